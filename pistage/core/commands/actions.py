@@ -9,10 +9,12 @@ from pistage.value import Tagged
 
 
 class PutAction(Tagged, tag="put_action"):
-    """Register `text` as a new version of the action `name`, unless the latest version has the same text.
+    """Register `text` as a new version of the action (reusable pipeline) `name`.
 
-    An action can use bound secrets only once its version is accepted. Unless `needs_acceptance` is set, the command
-    also accepts the version, even if it already existed.
+    No version is added if the latest version has the same text.
+
+    By default, the command also marks the version with this text as accepted, which allows the action to use restricted
+    (bound) secrets. Set `needs_acceptance` to leave that step to a separate review.
     """
 
     at: int = 0

@@ -7,7 +7,10 @@ from pistage.value import Frozen, Tagged
 
 
 class PutEnvironment(Tagged, tag="put_environment", since=5):
-    """Create an environment or replace its rule. The state machine resolves the rule's repository names to ids."""
+    """Create a deployment environment, or replace the rule that determines what may deploy there.
+
+    The rule refers to repositories by name. These names are resolved to ids when the command is applied.
+    """
 
     at: int = 0
     project: str
@@ -27,13 +30,13 @@ class DeleteEnvironment(Tagged, tag="delete_environment", since=5):
 
 
 class DeploymentVerdict(Frozen):
-    """The leader's decision (its verdict) on whether a deployment may proceed.
+    """The leader's decision on whether a deployment may proceed.
 
     The decision is ignored if the environment has changed since the Raft log index `fence`.
 
-    At most one of four reasons is set: `refusal` fails the deployment, `superseded` cancels it, `problem` makes it wait
-    for another decision, and `doubt` requires an admin's confirmation. If none is set, the deployment proceeds to its
-    approval, and then acquires the environment's lock.
+    At most one of four reasons is set. `refusal` fails the deployment, and `superseded` cancels the deployment.
+    `problem` postpones the decision, and `doubt` requires an admin's confirmation. Without a reason, the deployment
+    waits for any required approval, and then acquires the environment's lock.
     """
 
     run_id: str

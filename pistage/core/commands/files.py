@@ -27,8 +27,10 @@ class RemoveArtifacts(Tagged, tag="remove_artifacts", since=2):
 
 
 class CacheKey(Frozen):
-    """Identifies a cache by its owner (see `machine.cache_owners`), its key, and the hash of the files that it depends
-    on.
+    """Identifies a stored pipeline cache.
+
+    `key` is the cache's name, and `files_hash` is the hash of the files that the cache depends on. The other fields,
+    such as the project and Git ref, determine which tasks share the cache (see `machine.cache_owners`).
     """
 
     project: str

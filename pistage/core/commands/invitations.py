@@ -81,11 +81,11 @@ class NameAgent(Tagged, tag="name_agent", since=4):
 
 
 class AdoptAdmissions(Tagged, tag="adopt_admissions", since=4):
-    """Revoke the agent join tokens that were created under a different cluster token, and migrate those of earlier
-    releases.
+    """Revoke the agents' join tokens that were created under a cluster token other than the current one.
 
-    A join token of an earlier release is treated as created under the current cluster token. Unlike newer join tokens,
-    it assigns no name or labels to an agent, so the agents that joined with it retain their current ones.
+    The command also migrates the join tokens of earlier releases, which are treated as created under the current
+    cluster token. Unlike newer join tokens, these assign no name or labels. Agents that joined with such a token
+    therefore retain their current name and labels.
     """
 
     at: int = 0

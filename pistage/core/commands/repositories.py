@@ -83,7 +83,8 @@ class MoveHeads(Tagged, tag="move_heads", since=4):
 class BeginHeads(Tagged, tag="begin_heads", since=4):
     """Record the initial branches, tags and pull requests of a repository, without creating runs for them.
 
-    Rejected if the repository has changed since the leader read it, under the same conditions as `MoveHeads`.
+    `fence` identifies the version of the repository's record that the leader read. As with `MoveHeads`, the command is
+    rejected if the repository has changed since.
     """
 
     at: int = 0
@@ -126,10 +127,11 @@ class FileSchedule(Frozen):
 
 
 class FollowSchedules(Tagged, tag="follow_schedules", since=4):
-    """Synchronize a repository's schedules with the pipeline files at `commit`, which the schedules will run.
+    """Make a repository's schedules match those declared in its pipeline files at `commit`.
 
-    Schedules that are not in `schedules` are deleted, unless their pipeline file is listed in `broken`. Occurrences
-    before the time `since`, on the leader's clock, are skipped.
+    `schedules` lists the declared schedules, which will run that commit. All other schedules of the repository are
+    deleted, except those whose pipeline file is listed in `broken`. Scheduled times before `since`, on the leader's
+    clock, get no run.
     """
 
     at: int = 0

@@ -43,11 +43,11 @@ class DropOutput(Tagged, tag="drop_output"):
 
 
 class ArchiveOutput(Tagged, tag="archive_output"):
-    """Record that all logs of the runs in `run_ids` have been copied to the archive at `url`.
+    """Record that all logs of the runs in `run_ids` have been copied to the object store at `url`.
 
     `place` is the location of the logs within each run's archive directory. A command lists at most
-    `retention.DROPS_MAX` runs. A run that is already archived retains its earlier location, because files may refer to
-    it.
+    `retention.DROPS_MAX` runs. A run that is already archived retains its earlier location, because files on the
+    masters may point to that location.
     """
 
     at: int = 0

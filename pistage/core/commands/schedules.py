@@ -26,8 +26,8 @@ class NewSchedule(Frozen):
 class PutSchedules(Tagged, tag="put_schedules"):
     """Replace all schedules of a pipeline.
 
-    The schedules run the pipeline file `source` or, if that is empty, the latest version of `action` at the time of
-    each run. Occurrences before `since`, on the leader's clock, are skipped.
+    `source` is the text of the pipeline file to run. If `source` is empty, each run uses the then latest version of the
+    registered action `action`. Scheduled times before `since`, on the leader's clock, get no run.
     """
 
     at: int = 0
@@ -60,20 +60,19 @@ class EnableSchedule(Tagged, tag="enable_schedule"):
 
 
 class Fire(Frozen):
-    """The leader's decision on one occurrence of a schedule, or on several missed occurrences up to `until`.
+    """The leader's decision on whether to create a run for one scheduled time of a schedule.
 
-    `nominal` is the scheduled time in milliseconds UTC. Only the leader computes it, because masters may have different
-    time zone data.
+    `nominal` is the scheduled time in milliseconds UTC. Only the leader computes this time, because masters may have
+    different time zone data. One decision can also cover several missed times, up to `until`.
 
-    `plan` is an index into the plans of the `FireSchedules` command. If it is set, a run is created unless the
-    schedule's `overlap` policy prevents it. If it is None, `reason` explains why there is no run.
+    `plan` selects the pipeline to run, as an index into the plans of the `FireSchedules` command. A run is created
+    unless the schedule's `overlap` policy prevents that. If `plan` is None, `reason` explains why there is no run.
 
-    The decision is rejected unless `fence` matches the schedule's latest change, and the schedule has been processed up
-    to exactly the time `after`. This prevents occurrences from being skipped silently.
+    Two checks prevent scheduled times from being skipped silently. `fence` must match the schedule's latest change, and
+    the schedule must have been processed up to exactly the time `after`.
 
-    For an occurrence of a backfill, `backfill` holds the backfill's id, and `after` is the time up to which the
-    backfill has been processed. If `plan` is None, the backfill either has no occurrences left or stops because of
-    `reason`.
+    For a backfill, which runs past dates, `backfill` holds the backfill's id, and `after` is the backfill's progress. A
+    `plan` of None then means that the backfill has no dates left, or stops because of `reason`.
     """
 
     schedule_id: str

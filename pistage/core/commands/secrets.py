@@ -49,10 +49,10 @@ class SealAnew(Tagged, tag="seal_anew", since=2):
 
 
 class KeepGiven(Tagged, tag="keep_given", since=3):
-    """Store secret values that were passed to a run or written inline in a pipeline file.
+    """Store ad hoc secrets: values that were passed to a run or written inline in a pipeline file.
 
-    Their names start with SECRET_GIVEN and are derived from the value, so storing a value again only extends its
-    lifetime.
+    Each secret's name starts with the prefix `SECRET_GIVEN`, and is derived from the value. Storing the same value
+    again therefore only extends the lifetime of the existing secret.
     """
 
     at: int = 0
@@ -62,9 +62,10 @@ class KeepGiven(Tagged, tag="keep_given", since=3):
 
 
 class ForgetGiven(Tagged, tag="forget_given", since=3):
-    """Delete secret values that were passed to a run or written inline in a pipeline file, as stored by `KeepGiven`.
+    """Delete ad hoc secrets: values that were passed to a run or written inline in a pipeline file.
 
-    `names` lists them as (project, name) pairs. A value is retained if it was supplied again after the time `since`.
+    The command `KeepGiven` stored these values. `names` lists them as (project, name) pairs. A value is retained if it
+    was supplied again after the time `since`.
     """
 
     at: int = 0

@@ -12,11 +12,12 @@ from pistage.value import Frozen, Hidden, Tagged
 
 
 class PutWebhook(Tagged, tag="put_webhook"):
-    """Create or update a webhook.
+    """Create or update a webhook. In the result, `is_new` indicates whether the webhook was created.
 
-    Its deliveries run the pipeline file `source` or, if that is empty, the registered action `action`. If `secret` is
-    None, an existing webhook retains its secret, and a new one gets `secret_if_new`. When all masters support encrypted
-    webhook secrets, `sealed` carries the secret instead of these two fields. The result contains `is_new`.
+    Each delivery runs the pipeline file `source`. If `source` is empty, the registered action `action` runs instead.
+
+    `secret` is the signing secret. If `secret` is None, an existing webhook retains its secret, and a new webhook gets
+    `secret_if_new`. Once all masters support encrypted webhook secrets, the encrypted field `sealed` replaces both.
     """
 
     at: int = 0
@@ -45,11 +46,13 @@ class DeleteWebhook(Tagged, tag="delete_webhook"):
 class DeliverWebhook(Tagged, tag="deliver_webhook"):
     """Create the run for a webhook delivery.
 
-    `keys` identify the delivery. If an earlier delivery had one of them, its run is returned and no new one is created.
-    The command is rejected if the webhook has changed since the leader read it, which `fence` detects.
+    `keys` identify the delivery. If an earlier delivery had any of these keys, the earlier run is returned instead.
 
-    `source` is the pipeline file, if it differs from the webhook's own. An untrusted run shares caches and concurrency
-    groups only with the runs of the same `pull_request`, or with no other run if that is None.
+    `fence` identifies the version of the webhook that the leader read; the command is rejected if the webhook has
+    changed since. `source` is the pipeline file to run, or "" for the file stored with the webhook.
+
+    An untrusted run shares caches and concurrency groups only with runs of the same `pull_request`. Without a pull
+    request, such a run shares nothing.
     """
 
     at: int = 0
@@ -91,10 +94,11 @@ class AfterFire(Frozen):
 
 
 class FireAfters(Tagged, tag="fire_afters"):
-    """Create the downstream runs that one `after` trigger has yet to start, one for each entry of `fires`.
+    """Create downstream runs for an `after` trigger, one for each finished upstream run listed in `fires`.
 
     If `plan` is None, no runs are created, and `reason` explains why. Entries that were already processed are rejected.
-    All are rejected if the trigger has changed since the leader read it, which `fence` detects.
+    `fence` identifies the version of the trigger that the leader read; all entries are rejected if the trigger has
+    changed since.
     """
 
     at: int = 0

@@ -42,9 +42,10 @@ def _put_version(tx: Transaction, command: c.PutAction) -> dict[str, object]:
 
 
 def accept(tx: Transaction, command: c.AcceptAction) -> dict[str, object]:
-    """Accept the latest version of an action.
+    """Mark the latest version of a registered action (a reusable pipeline) as reviewed and accepted.
 
-    The reviewed text is identified by its hash, because version numbers can be reused.
+    The command identifies the reviewed text by its hash, because version numbers can be reused. Raise PistageError
+    `conflict` if the latest version has a different text.
     """
     newest = tx.db.execute(_NEWEST, (command.project, command.name)).fetchone()
     if newest is None:

@@ -89,8 +89,9 @@ _TRY_AGAIN: Final = f"UPDATE commit_status SET is_final = 0 WHERE repository_id 
 
 
 def claim(tx: Transaction, project: str, run_id: str, git: GitFacts | None, *, is_retry: bool = False) -> None:
-    """Make a new run count towards the status of its commit, in place of any older run of the same ref and pipeline
-    file.
+    """Make a new run count towards the commit status that is posted to the Git provider.
+
+    The new run replaces any older run with the same commit, ref and pipeline file.
     """
     if git is None:
         return
@@ -110,18 +111,18 @@ def claim(tx: Transaction, project: str, run_id: str, git: GitFacts | None, *, i
 
 
 def note_rollback(tx: Transaction, run_id: str) -> None:
-    """Ensure that a successful rollback does not give a passing status to a commit that never passed before.
+    """Prevent a successful rollback from giving a passing commit status to a commit that never passed.
 
-    A rollback skips the other environments and their tests, so its success proves nothing about the commit.
+    A rollback skips the other environments and their tests, so a successful rollback proves nothing about the commit.
     """
     tx.db.execute(_NEVER_PASSED, (run_id,))
 
 
 def note_cancelled(tx: Transaction, run_id: str) -> None:
-    """Flag a cancelled run as `is_undeployed` if it passed except for deployments that did not run.
+    """Flag a cancelled run as `is_undeployed` if everything passed except deployments that never ran.
 
-    The run's commit status ignores such deployments. The flag is stored so that run lists can show this without reading
-    the run's tasks.
+    The status that is posted to the Git provider ignores such deployments. Storing the flag lets run lists show the
+    same result without loading each run's tasks.
     """
     if (found := _checked_tasks(tx, run_id)) and approval_gates.check_without_gates(*found) == (State.SUCCEEDED, ""):
         tx.db.execute("UPDATE run SET is_undeployed = 1 WHERE id = ?", (run_id,))
@@ -137,9 +138,10 @@ def record(tx: Transaction, command: c.RecordStatus) -> dict[str, object]:
 
 
 def record_ref_moved(tx: Transaction, repository_id: str, ref: str, commit: str) -> None:
-    """Update the statuses of `commit` after the branch, tag or pull request `ref` has moved on to another commit.
+    """Update the statuses of `commit` after the branch, tag or pull request `ref` has moved to another commit.
 
-    If the ref's run for the old commit was cancelled, the runs of other refs now determine that commit's status.
+    Several refs can contribute a run to one commit's status. If the run from `ref` was cancelled, only the runs from
+    other refs count from now on.
     """
     if _is_by_ref(tx):
         tx.db.execute(f"DELETE FROM commit_status WHERE {_LEFT} AND NOT {_HAS_RUN}", (repository_id, commit, ref))
@@ -147,10 +149,10 @@ def record_ref_moved(tx: Transaction, repository_id: str, ref: str, commit: str)
 
 
 def forget_run(tx: Transaction, run_id: str) -> None:
-    """Delete the commit status records of a run that is about to be deleted.
+    """Delete the records that tie a run to commit statuses, because the run is about to be deleted.
 
-    The record of a failed run is retained while its ref still points to the commit, so that the failure continues to
-    count.
+    The record of a failed run is retained while the run's branch or other ref still points to the commit. Deleting the
+    run thus does not remove the failure from the commit's status.
     """
     tx.db.execute(_FORGET_RUN, {"run_id": run_id, "forgets_failures": not _is_by_ref(tx)})
 
@@ -190,10 +192,10 @@ def _is_by_ref(tx: Transaction) -> bool:
 
 
 def _claim_alone(tx: Transaction, row: dict[str, object]) -> None:
-    """Make a run the only one that determines its commit's status, unless a more trusted run already does.
+    """Make one run the sole source of a commit status, as older masters (command version 4) do.
 
-    A run of the default branch is the most trusted, and a fork's run the least. This reproduces the behavior of older
-    masters (command version 4).
+    `row` describes the run and the status. Nothing changes if a more trusted run already provides the status. A run of
+    the default branch is the most trusted, and a fork's run is the least trusted.
     """
     tx.db.execute(f"DELETE FROM commit_status WHERE {_OF_STATUS} AND rank <= :rank", row)
     if tx.db.execute(f"SELECT 1 FROM commit_status WHERE {_OF_STATUS}", row).fetchone() is None:

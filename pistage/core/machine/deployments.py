@@ -1,8 +1,8 @@
 """Tracks deployments to environments, and blocks each deploying task until it may start.
 
-Every task with `deploys` gets a `deployment` row when its run is created. The leader then decides whether the
-deployment may proceed, and `repositories.environments` applies that decision (its verdict) to the row. The row of a
-deployment that has started outlives its run, as history.
+When a run is created, each of its tasks with `deploys` gets a row in the `deployment` table. The leader then decides
+whether the deployment may proceed, and `repositories.environments` applies that decision to the row. Once a deployment
+has started, its row serves as history and outlives the run.
 """
 
 from __future__ import annotations
@@ -121,9 +121,10 @@ _AFTER_RESTORE: Final = (
 
 
 def note_run(tx: Transaction, run_id: str, plan: Plan) -> None:
-    """Create a deployment record for each task of a new run that has `deploys` and is not skipped.
+    """Create a deployment record for each task of a new run that deploys to an environment.
 
-    These deployments count as newer than all existing ones.
+    Tasks that the plan skips get no record. Each environment orders its deployments by age, and the new records become
+    the newest.
     """
     for position, task in enumerate(plan.tasks):
         if task.deploys is not None and task.skip_reason is None:
@@ -133,23 +134,22 @@ def note_run(tx: Transaction, run_id: str, plan: Plan) -> None:
 
 
 def note_pusher(tx: Transaction, run_id: str, login: str) -> None:
-    """Record the Git provider account `login`, which pushed the run's commit, as the one that caused the run's
-    deployments.
+    """Attribute a run's deployments to `login`, the Git provider account that pushed the run's commit.
 
-    This has no effect if a user started or retried the run.
+    Nothing changes if a user started or retried the run.
     """
     if login:
         tx.db.execute(_PUSHED_BY, (run_id, login))
 
 
 def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, list[TaskKey]]:
-    """Create the deployment records of a retried run, by copying those of the original run.
+    """Create the deployment records of a retry, by copying those of the original run.
 
-    An environment orders its deployments from old to new. Each copy takes the position of its original, except that a
-    rollback becomes the newest.
+    Each environment orders its deployments by age. A copy is as old as its original, except that a rollback counts as
+    the newest deployment.
 
-    Return the task that performs the rollback, or None, and a list of the other deploying tasks that are not carried
-    over from the original run.
+    Return two values. The first is the task that performs a rollback, or None. The second lists the other deploying
+    tasks whose results the retry does not carry over.
     """
     rows = [dict(zip(_COPIED, row, strict=True)) for row in tx.db.execute(_OF_RUN, (command.retry_of,)).fetchall()]
     target = command.rolls_back or next((row["environment"] for row in rows if row["is_rollback"]), "")
@@ -227,8 +227,8 @@ def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reas
     Nothing happens if the task has no unfinished deployment. A matrix that succeeds only because of `may_fail` counts
     as a failed deployment.
 
-    A deployment that held the lock but never ran has changed nothing. It is removed from the environment's history, and
-    the leader's decisions on other deployments that relied on it become invalid.
+    A deployment that held the lock but never ran has not changed the environment, and is removed from the environment's
+    history. Any decision that the leader based on that deployment becomes invalid.
     """
     for project, environment, begun in tx.db.execute(_END, (state, reason, tx.at, *key.id)).fetchall():
         is_judged_by_jobs = state is State.SUCCEEDED and command_version(tx.db) >= versions.PARTIAL_DEPLOYMENTS_SINCE
@@ -245,15 +245,16 @@ def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reas
 
 
 def forget_run(tx: Transaction, run_id: str) -> None:
-    """Delete the deployments of a deleted run, except those in an environment's recent history."""
+    """Delete a deleted run's deployment records, except those that an environment's recent history shows."""
     tx.db.execute(_FORGET, (run_id,))
     tx.db.execute("UPDATE deployment SET is_kept = 0 WHERE run_id = ?", (run_id,))
 
 
 def refuse_to_abandon(tx: Transaction, agent: str, attempt_ids: list[str]) -> None:
-    """Raise PistageError `conflict` if one of these attempts is a deployment, which prevents the removal of its agent.
+    """Reject the removal of an agent, with PistageError `conflict`, if the agent is running a deployment.
 
-    The agent could continue to deploy until its lease expires.
+    `attempt_ids` lists the agent's running attempts. A removed agent keeps running its tasks until its lease expires,
+    so the deployment could continue.
     """
     if (row := tx.db.execute(_ON_AGENT, (json.dumps(attempt_ids),)).fetchone()) is not None:
         hint = "cancel that task, or stop the agent and wait until it is lost; then remove the agent"

@@ -102,10 +102,12 @@ def record(tx: Transaction, task: TaskKey) -> None:
 
 
 def replace_earlier_results(db: sqlite3.Connection) -> None:
-    """Migrate the task results that earlier releases stored, and delete those that were meant for reuse.
+    """Upgrade the task results that earlier releases stored, deleting those that later runs could reuse.
 
-    Each task's last successful run is recorded first. The old results are unsafe to reuse: their task may have had a
-    failed attempt, and they lack the `files_key` by which a later failure would find and invalidate them.
+    Before the deletion, the last successful run of each task is recorded.
+
+    The old results are unsafe to reuse for two reasons. The task may have had a failed attempt. Also, a later failure
+    could not find and invalidate these results, because they lack the lookup key `files_key`.
     """
     for statement in (*_ADOPT, "DELETE FROM task_result WHERE key != ''", _UNFINISHED_LEAVE_NO_RESULT):
         db.execute(statement)

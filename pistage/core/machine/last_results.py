@@ -1,7 +1,8 @@
-"""Tracks whether each pipeline is failing, per ref, event type and schedule, to detect when a run fixes it.
+"""Tracks whether each pipeline is currently failing, to detect the run that fixes the pipeline.
 
-The most recently created run counts, not the last one to finish. A retry is ordered like the run that it repeats,
-because it has the same commit.
+The result is tracked separately for each Git ref, event type and schedule. It comes from the run that was created last,
+which is not always the run that finished last. A retry takes the position of the original run in that order, because
+both have the same commit.
 """
 
 from __future__ import annotations

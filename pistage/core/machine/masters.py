@@ -69,10 +69,10 @@ def command_version(db: sqlite3.Connection) -> int:
 
 
 def has_allow_list(db: sqlite3.Connection) -> bool:
-    """Return whether all masters are recent enough to enforce three protections.
+    """Return whether all masters are recent enough to enforce the allow lists for untrusted runs.
 
-    They restrict which queues and notification channels untrusted runs may use, count untrusted runs separately, and
-    limit each project to its share of the cluster-wide limits.
+    These lists restrict which queues and notification channels untrusted runs may use. The same command version also
+    counts untrusted runs separately, and limits each project to its share of the cluster-wide limits.
     """
     return command_version(db) >= versions.ALLOW_LISTS_SINCE
 

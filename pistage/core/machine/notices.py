@@ -259,10 +259,10 @@ def _create(tx: Transaction, about: _Subject) -> None:
 
 
 def _is_meant(tx: Transaction, about: _Subject) -> bool:
-    """Return whether a notification channel that subscribes to a pipeline by name should be notified about `about`.
+    """Return whether the channels that subscribe to a pipeline by name should be notified of an event.
 
-    `about` is a run or schedule of that pipeline. If the pipeline is in a repository, only its schedules and the runs
-    of its default branch qualify.
+    `about` is the run or schedule that the event concerns. If the pipeline is in a repository, only the repository's
+    schedules and the runs of its default branch qualify.
     """
     if about.missed is None:
         return matches_pipeline_rule(tx.db, about.id)

@@ -1,6 +1,7 @@
-"""User offboarding: when a user loses a role, stops everything that depends on it or transfers it to a successor.
+"""Offboards users: stops or transfers the triggers, credentials and other objects of a user who loses a role.
 
-Triggers and notification channels stop without a state change, because each use checks the role of their creator.
+Stopping a trigger or notification channel needs no change to the state, because the creator's role is checked whenever
+the object is used.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Attributes a commit to the accounts that pushed it, using all pushes to the ref since its last run."""
+"""Determines which Git provider accounts pushed a commit, and so caused the commit's runs.
+
+All pushes to the ref since the ref's last run are taken into account.
+"""
 
 from __future__ import annotations
 
@@ -60,9 +63,9 @@ def of_past_commit(db: sqlite3.Connection, repository_id: str, ref: str, commit:
 
 
 def of_pull_request(db: sqlite3.Connection, repository_id: str, about: PullRequest, commit: str, at: int) -> Causes:
-    """Return the author of a pull request and the accounts that pushed to its branch.
+    """Return the accounts responsible for a pull request: its author, and those who pushed to its branch.
 
-    A fork's branch is in another repository and is not included.
+    For a pull request from a fork, pushes to the branch are not included, because that branch is in another repository.
     """
     own = of_last_push(db, repository_id, about.ref, commit, at)
     return (

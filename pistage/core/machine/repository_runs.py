@@ -51,10 +51,11 @@ def ref_of(plan: Plan, repository_id: str | None) -> str | None:
 def matches_pipeline_rule(
     db: sqlite3.Connection, run_id: str, branches: Sequence[str] = (), tags: Sequence[str] = ()
 ) -> bool:
-    """Return whether a rule that names this run's pipeline, such as an `after` trigger, applies to the run.
+    """Return whether a run is covered by a rule that names the run's pipeline, such as an `after` trigger.
 
-    If the pipeline name starts with a repository name and a slash, the run must belong to that repository. Its ref must
-    then match `branches` or `tags`, or be the default branch if both are empty.
+    A pipeline name such as `shop/CI` refers to the repository `shop`, and the run must really belong to that
+    repository. The run's ref must then match the rule's `branches` or `tags`, or be the default branch if both are
+    empty.
     """
     project, name, repository_id, ref = db.execute(_RUN, (run_id,)).fetchone()
     named = repository_named_in(db, project, name)

@@ -25,9 +25,9 @@ WHERE number > 1 ORDER BY created_at, id
 def assign(db: sqlite3.Connection, repository_id: str) -> None:
     """Keep a repository's commit status names distinct from those of other repositories with the same URL.
 
-    Call this when a repository gets a new URL. It chooses the repository's scope, a string that becomes part of its
-    status names. The current scope is retained if possible, because required checks at the Git provider refer to
-    statuses by name.
+    Call this function when a repository gets a new URL. The function chooses a scope: a string, such as the project's
+    name, that becomes part of the status names. The current scope is retained if possible, because required checks at
+    the Git provider refer to statuses by name.
     """
     project, name, own = db.execute(
         "SELECT project, name, status_scope FROM repository WHERE id = ?", (repository_id,)
@@ -38,10 +38,10 @@ def assign(db: sqlite3.Connection, repository_id: str) -> None:
 
 
 def assign_all(db: sqlite3.Connection) -> None:
-    """Upgrade existing repositories so that those with the same URL get distinct commit status names.
+    """Upgrade existing repositories so that those with the same URL post commit statuses under distinct names.
 
-    The oldest repository with each URL retains its names. The others get a scope, which is an additional part in their
-    names.
+    The oldest repository with each URL retains its status names. Every other repository gets a distinguishing string,
+    such as its project's name, added to its status names.
     """
     for (repository_id,) in db.execute(_LATER_ONES).fetchall():
         assign(db, repository_id)

@@ -1,7 +1,8 @@
-"""Withholds a bound secret from a branch or repository whose name may have been reused, by suspending that binding.
+"""Withholds bound secrets from a branch or repository whose name may have been reused.
 
-For example, a branch that was deleted and created again may belong to someone else. Only a binding to an exact branch
-name is suspended. A pattern is meant to apply to all matching branches, including new ones.
+A bound secret is restricted to certain repositories or branches, by name. A branch that was deleted and created again
+may belong to someone else, so its access to the secret is suspended. This applies only if the secret names the exact
+branch. A branch pattern is meant to cover all matching branches, including new ones.
 """
 
 from __future__ import annotations
@@ -43,9 +44,8 @@ def suspend(tx: Transaction, repository_id: str, ref: str, reason: str) -> None:
 
 
 def renew(tx: Transaction, project: str, secret: str) -> None:
-    """Make a secret available again to the repositories and branches for which it was suspended after a possible name
-    reuse.
+    """Give a secret again to the repositories and branches that lost access because their name may have been reused.
 
-    The suspension records are retained, so that retrying the run of an earlier commit cannot expose the secret.
+    The records of the lost access are retained, so that retrying the run of an earlier commit cannot expose the secret.
     """
     tx.db.execute(_RENEW, (tx.at, project, secret))

@@ -148,14 +148,13 @@ def note_skips(tx: Transaction, ref: str, commit: str, skipped: Iterable[Fingerp
 
 
 def note_attempt(tx: Transaction, task: TaskKey, state: State, observed: ObservedInputs | None) -> None:
-    """Invalidate a task's reusable results if one of its attempts shows that the task can fail, even if it will be
-    retried.
+    """Stop reusing a task's earlier results once an attempt shows that the task can fail.
 
-    If the attempt or one of its steps failed, the task stores no result. Its earlier results for the same files are
-    invalidated on every ref, whatever their other inputs. The same happens if the attempt succeeded but did not report
-    the inputs that it used (`observed` is None), for example after a step was retried.
+    If the attempt or one of its steps failed, the task stores no result, even if a retry succeeds. The task's earlier
+    results for the same files are invalidated on every ref, whatever their other inputs. A successful attempt has the
+    same effect if it did not report its inputs (`observed` is None), for example after a step was retried.
 
-    If it is unknown which files the task used, a failed step invalidates all results of the task. An untrusted run
+    If the files that the task used are unknown, a failed step invalidates all results of the task. An untrusted run
     never invalidates results.
     """
     if command_version(tx.db) < versions.FAILED_ATTEMPTS_SINCE:
@@ -172,16 +171,19 @@ def note_attempt(tx: Transaction, task: TaskKey, state: State, observed: Observe
 
 
 def note_pass(tx: Transaction, task: TaskKey) -> None:
-    """Record that a task has passed, either by running or by reusing a result."""
+    """Record a task's latest success, as the baseline for detecting outdated file patterns (see `last_passes`).
+
+    Reusing an earlier result counts as a success.
+    """
     if command_version(tx.db) >= versions.FAILED_ATTEMPTS_SINCE:
         last_passes.record(tx, task)
 
 
 def note_end(tx: Transaction, task: TaskKey, state: State, observed: ObservedInputs | None) -> None:
-    """Update reusable results after a task with `reuse` has run.
+    """Store a finished task's result for reuse by later runs, or invalidate earlier results if the task failed.
 
-    A success stores a result for the run's ref. A failure deletes the results with the same key on all refs; a failed
-    step counts as a failure even with `may_fail`. An untrusted run changes nothing.
+    This applies to tasks with `reuse`. A success is stored for the run's Git ref. A failure deletes the results for the
+    same inputs on all refs. A failed step counts as a failure even with `may_fail`. An untrusted run changes nothing.
     """
     if (row := tx.db.execute(_KEYED, task.id).fetchone()) is None:
         return
@@ -205,7 +207,10 @@ def forget_key(tx: Transaction, key: str, ref: str) -> int:
 
 
 def forget_incomplete(tx: Transaction, run_id: str, position: int | None = None) -> None:
-    """Invalidate the reusable results of a run, or of one of its tasks, after it has lost logs or artifacts."""
+    """Stop later runs from reusing the task results of a run whose logs or artifacts are incomplete.
+
+    `position` limits this to one task of the run.
+    """
     tx.db.execute(_LEFT_BY, (run_id, position))
     tx.db.execute(_INCOMPLETE, (run_id, position))
 
@@ -216,7 +221,7 @@ def forget_agent(tx: Transaction, agent_id: str) -> None:
 
 
 def forget_reusable(tx: Transaction, repository_id: str, ref: str) -> None:
-    """Invalidate the reusable results of a deleted ref, even if a new ref has the same name."""
+    """Delete the reusable task results of a deleted Git ref, so that a new ref with that name cannot use them."""
     tx.db.execute("DELETE FROM task_result WHERE repository_id = ? AND ref = ? AND key != ''", (repository_id, ref))
 
 

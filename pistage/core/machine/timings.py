@@ -1,7 +1,7 @@
-"""Measures, for metrics, how long attempts wait for capacity and how long they occupy it.
+"""Collects metrics on how long attempts wait for an agent, and how long they then occupy that agent.
 
-An attempt counts only once its first step starts. Until then it can still move to another agent, and its task is still
-waiting.
+An attempt is measured only once its first step starts. Until then, the attempt can still move to another agent, so its
+task counts as waiting.
 """
 
 from __future__ import annotations

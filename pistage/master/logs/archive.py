@@ -46,7 +46,10 @@ class Archive:
     """
 
     def __init__(self, url: str) -> None:
-        """Raise PistageError `usage` if obstore is not installed or `url` is not an object store URL."""
+        """Create a client for the object store at `url`.
+
+        Raises PistageError `usage` if the package obstore is not installed, or if `url` is not an object store URL.
+        """
         self.url = url
         self._obstore = _package()
         self._store, self._uploads = self._opened(_ANSWER), self._opened(_PARTS)

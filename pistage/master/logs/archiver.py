@@ -96,7 +96,11 @@ class Archiver:
             await wait_at_most(wake_up, _CHECK_EVERY_S)
 
     async def lead(self) -> None:
-        """Upload compacted logs to the archive, and delete dropped logs from it, until cancelled."""
+        """Maintain the log archive (an object store) on the leader, until cancelled.
+
+        Each round uploads compressed logs, and deletes the archived logs that retention has removed. It also downloads
+        the log indexes that no master has any more.
+        """
         while True:
             wake_up = self._wake_up
             errors: list[str] = []

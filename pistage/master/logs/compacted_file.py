@@ -155,9 +155,10 @@ def _compress(codec: Codec, data: bytes) -> tuple[Codec, bytes]:
 
 
 class CompactedFile:
-    """A reader for a compacted log file or its stub.
+    """Reads the compressed file that holds all logs of a finished attempt.
 
-    It is thread-safe, and closes when the last reference is dropped.
+    The local file may be only a small pointer to the archive, in which case the data is read from there. The reader is
+    thread-safe, and closes the file when the last reference to the reader is dropped.
     """
 
     def __init__(self, path: Path, fd: int) -> None:

@@ -87,9 +87,9 @@ class _EndedAttempt(Frozen, kw_only=False):
         return streams.keys() <= self.reported.keys() or now >= self.finished_at + _UNREPORTED_WAIT_MS
 
     def differs(self, part: StepStream, stream: Stream, sha256: str) -> bool:
-        """Return whether the stored stream is known to differ from what the step printed.
+        """Return whether a stored log stream, with the digest `sha256`, differs from what the agent reported.
 
-        A stream with a gap cannot be verified.
+        Return False if the two cannot be compared, because the agent reported no digest or some output is missing.
         """
         return part in self.reported and stream.last_gap is None and self.reported[part][1] != sha256
 

@@ -30,10 +30,10 @@ class FeedPolicy(Mutable, kw_only=False):
     _postponed: dict[str, tuple[ReplicatedRun, float]] = field(default_factory=dict)
 
     def offer(self, run: ReplicatedRun, others_needed: int, voters: frozenset[str]) -> None:
-        """Send a run's new log data at once to only as many followers as are needed to acknowledge it.
+        """Send a run's new log data to the fewest followers that must store it before it is acknowledged.
 
-        That number is `others_needed`, and they are chosen from `voters`. The remaining followers receive the data
-        later.
+        `others_needed` is the number of these followers, which are chosen from the voting masters in `voters`. The
+        remaining followers receive the data later.
         """
         first = self._first_followers(run, others_needed, voters)
         for node_id, feed in self.feeds.items():
@@ -53,10 +53,10 @@ class FeedPolicy(Mutable, kw_only=False):
             feed.offer(run)
 
     def offer_postponed(self) -> None:
-        """Send log data to the followers that were skipped when it arrived, if it should wait no longer.
+        """Send log data to the followers whose copy was postponed, for each run that should wait no longer.
 
-        That is the case if the run's output has paused, the other followers are slow to acknowledge it, or the maximum
-        delay has passed.
+        New data first goes to only as many followers as an acknowledgement needs. The others get the data when the
+        run's output pauses, when the first followers are slow to store it, or after a maximum delay.
         """
         now = time.monotonic()
         for run, since in list(self._postponed.values()):

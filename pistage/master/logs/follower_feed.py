@@ -89,9 +89,9 @@ class FollowerPosition(Mutable, kw_only=False):
 class ReplicatedRun(Mutable, kw_only=False):
     """The leader's replication state for one run's logs, during one Raft term.
 
-    A new leader prepares each run in two stages. `caught_up` is set once it has all log data that previous leaders
-    acknowledged. `is_open` is set after that, by the first write. From then on, the log index has a record that marks
-    the start of this term, and the run's logs are sent to the followers.
+    A new leader prepares each run in two stages. First, the leader collects all log data that previous leaders
+    acknowledged, and sets `caught_up`. Then the first write marks the start of this term in the log index, and sets
+    `is_open`. From then on, the run's logs are sent to the followers.
     """
 
     run_id: str
@@ -174,7 +174,7 @@ class FollowerFeed:
         self._has_due.set()
 
     def forget(self, run_id: str) -> None:
-        """Stop sending this run's logs."""
+        """Remove a run from the queue of runs whose logs are to be sent to this follower."""
         self.due.pop(run_id, None)
 
     async def serve(self) -> None:

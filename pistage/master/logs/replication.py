@@ -106,7 +106,7 @@ class OutputReplication:
         return await self._leader.readable(run_id)
 
     def drop(self, run_ids: Sequence[str]) -> None:
-        """Stop replicating these runs, because their logs were dropped."""
+        """Stop sending the logs of these runs to other masters, because the logs were deleted."""
         if self._leader is not None:
             self._leader.drop(run_ids)
 

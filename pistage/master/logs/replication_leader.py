@@ -110,7 +110,7 @@ class ReplicationLeader:
     # --- for the sessions and readers ---------------------------------------------------------------------------
 
     async def append(self, run_id: str, frame: OutputFrame | OutputGap) -> asyncio.Future[AppendResult]:
-        """Accept a log frame, and return a future that completes once the frame is replicated.
+        """Accept a chunk of log output, and return a future that completes once enough masters have stored the chunk.
 
         The future raises PistageError if replication fails temporarily.
         """
@@ -130,8 +130,8 @@ class ReplicationLeader:
     async def readable(self, run_id: str) -> int:
         """Return how many records of the run's log index are safe to show to clients.
 
-        That covers the records from earlier Raft terms, which this leader first collects from the other masters, and
-        the records that it has replicated since.
+        Two kinds of records are safe: those from earlier Raft terms, and those replicated in the current term. This
+        method first waits until the leader has collected the earlier records from the other masters.
         """
         run = self._run_of(run_id)
         if not run.caught_up.is_set():
@@ -299,9 +299,10 @@ class ReplicationLeader:
         return run
 
     def _evict_idle_runs(self) -> None:
-        """Evict some idle runs from memory.
+        """Free memory by discarding the replication state of some runs that have no logs in transit.
 
-        If a follower still lacks some of their logs, the next sweep detects that.
+        A follower may still lack logs of these runs. The next periodic comparison with that follower detects the
+        difference.
         """
         idle = [run_id for run_id, run in self._runs.items() if run.is_idle and run_id not in self._to_survey]
         for run_id in idle[: _RUNS_MAX // 4]:
@@ -352,7 +353,10 @@ class ReplicationLeader:
         return ours, theirs
 
     async def _ask_all(self, question: CopyQuestion, needed: int) -> dict[str, CopyAnswer]:
-        """Send a request to all other masters. Once `needed` voters have responded, wait only briefly for the rest."""
+        """Send a log replication request to all other masters, and return their responses by node id.
+
+        Once `needed` voting masters have responded, wait only briefly for the rest.
+        """
         answers: dict[str, CopyAnswer] = {}
 
         async def ask(node_id: str) -> None:

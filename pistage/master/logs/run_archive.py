@@ -19,10 +19,10 @@ _MEMBER: Final = re.compile(r"index|[0-9a-z]{26}(\.sealed|\.stub|/\d+\.[12])")
 
 
 def pack_run(directory: Path, count: int) -> Generator[bytes, None, None]:
-    """Yield chunks of a tar archive with the run's first `count` index records and their log data.
+    """Stream a run's logs as a tar archive, with the first `count` index records and their log data.
 
-    Each iteration blocks, and the caller must close the generator. Log data is written before its record, so the files
-    contain at least what these records describe.
+    Each iteration does blocking I/O, and the caller must close the generator. The archive has all the data of these
+    records, because log data is always written before its index record.
     """
     with suppress(FileNotFoundError), (directory / "index").open("rb") as index:
         yield from _member("index", index, min(count * RECORD_BYTES, os.fstat(index.fileno()).st_size))

@@ -90,9 +90,10 @@ class FrameRecord(Frozen, kw_only=False):
 
     @property
     def makes_room(self) -> bool:
-        """Return whether this record marks output that was omitted because of a log size limit.
+        """Return whether this record marks output that was omitted because the log reached a size limit.
 
-        The stream's final output is still stored after such a record.
+        Only the middle of the log stream is omitted: the last bytes that the step prints are still stored after this
+        record.
         """
         return self.kind is RecordKind.GAP_LIMIT and self.length > 0
 
@@ -116,10 +117,11 @@ class FrameRecord(Frozen, kw_only=False):
 
 
 def barrier(run_id: str, term: int) -> FrameRecord:
-    """Return the record that a new leader appends first to a run that has logs from earlier terms.
+    """Return the log index record that marks the start of a new leader's Raft term (a barrier record).
 
-    By Raft §5.4.2, records from earlier terms are safe only once a record of the leader's own term follows them.
-    Without the barrier, a shorter replica with a later term could replace acknowledged logs.
+    The leader appends this record first to each run that has logs from earlier terms. By Raft §5.4.2, records from
+    earlier terms are safe only once a record of the leader's own term follows them. Without the barrier, a shorter
+    replica with a later term could replace acknowledged logs.
     """
     return FrameRecord(run_id, "0", 0, 0, 0, 0, term, kind=RecordKind.BARRIER)
 

@@ -105,7 +105,10 @@ class OpenRun(Mutable, kw_only=False):
 
     @property
     def disk_bytes(self) -> int:
-        """Return the run's disk usage, including the index, which is as large as the data for one-line frames."""
+        """Return the disk space that the run's logs use, including their index.
+
+        The index is significant: if output arrives one line at a time, the index is as large as the log data.
+        """
         return self.kept_bytes + self.count * RECORD_BYTES
 
     def stream(self, key: StreamKey) -> Stream:
@@ -236,8 +239,9 @@ class _StoredLengths:
         return self._known[key]
 
     def hold(self, run: OpenRun, block: IndexBlock) -> bool:
-        """Return whether the run's log files really contain all the bytes that `block`, the summary of its next group
-        of index records, accounts for.
+        """Return whether the log files on disk contain all the data that a stored index summary describes.
+
+        `block` is the summary of the next group of index records to be loaded into `run`.
         """
         parts = block.streams.items()
         return all(not part.size or run.stream(key).kept + part.size <= self.of(key) for key, part in parts)
@@ -269,11 +273,11 @@ def _unseal_beyond_index(run: OpenRun) -> bool:
 
 
 def expand_for_writing(directory: Path, attempt_id: str) -> bool:
-    """Decompress an attempt's compacted logs so that more can be appended, and return whether that succeeded.
+    """Decompress an attempt's log file so that more output can be appended, and return whether that succeeded.
 
-    It fails if the compacted file is damaged, or if the logs exist only in the archive, because the writer thread
-    cannot wait for a download. The file is then moved aside, the run's log is truncated before this attempt, and the
-    leader sends the rest again.
+    Decompression fails if the file is damaged. It also fails if the logs exist only in the archive, because the writer
+    thread cannot wait for a download. After a failure, the local file is moved aside, the run's log is truncated before
+    this attempt, and the leader sends the rest again.
     """
     path, what = run_index.compacted_path(directory, attempt_id), ""
     try:

@@ -127,10 +127,10 @@ class OutputStore:
     # --- also for requests from other masters ---
 
     async def survey(self, term: int, run_ids: Sequence[str]) -> tuple[Extent, ...]:
-        """Report to the leader of Raft term `term` how much of each run's log this master has: the number of index
-        records, and the term of the last one.
+        """Return how much of each run's log this master has, so that the leader can find the most complete copy.
 
-        This master first promises durably to reject the leaders of earlier terms.
+        Each result holds the number of index records, and the Raft term of the last record. `term` is the leader's
+        term. Before answering, this master records on disk that it rejects the leaders of earlier terms.
         """
         return await self._run_job(lambda: self._writer.survey(term, run_ids))
 
@@ -157,15 +157,19 @@ class OutputStore:
         return tuple(Extent(name, *run_index.extent(self.directory / name / "index")) for name in newest)
 
     async def read_batch(self, run_id: str, start: int, end: int, bytes_max: int) -> RecordBatch:
-        """Read records `start` to `end - 1` and their data: at most `bytes_max` bytes, but at least one record."""
+        """Read a run's log index records `start` to `end - 1` with their log data, to send to another master.
+
+        The batch is limited to `bytes_max` bytes of data, but always includes at least one record.
+        """
         parts = await asyncio.to_thread(run_index.read_batch, self.directory / run_id, start, end, bytes_max)
         return RecordBatch(run_id, start, *parts)
 
     async def fetch(self, run_id: str, start: int, before: bytes, bytes_max: int) -> Fetched:
         """Read a run's log records for another master that is catching up, starting at record number `start`.
 
-        `before` is the other master's copy of the record before `start`. If it differs from the local one, the two logs
-        have diverged, and the result contains only the record number to try next.
+        `before` is the other master's copy of record `start - 1`. If that copy differs from the local record, the two
+        logs have diverged. The result then contains only the record number from which the other master should ask
+        again.
         """
         return await asyncio.to_thread(self._fetch, run_id, start, before, bytes_max)
 

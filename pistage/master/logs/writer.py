@@ -165,8 +165,9 @@ class OutputWriter:
     def _is_within_limits(self, run: OpenRun, stream: Stream, record: FrameRecord) -> bool:
         """Return whether a record may be appended to a run's log without exceeding a limit.
 
-        Separate limits apply to ordinary log data, to the tail that is stored after a stream has been cut short, and to
-        the number of gaps. If even a gap is rejected, the agent abandons the stream, and the rest of it is missing.
+        There are three kinds of limits: on ordinary log data, on the final bytes that are still stored after a stream
+        has exceeded its limit, and on the number of markers for missing output. If even such a marker is rejected, the
+        agent stops sending the stream, and the remaining output is lost.
         """
         if record.gap is not None:
             return run.gaps < _GAPS_MAX and not (record.makes_room and run.tails >= self._tails_max)
@@ -182,10 +183,10 @@ class OutputWriter:
     def promise(self, term: int) -> None:
         """Record on disk that this master rejects log writes from leaders of Raft terms below `term`.
 
-        Raises PistageError `conflict` if a higher term is already recorded.
+        A new leader collects all logs that were acknowledged before its term. The stored term prevents an old leader
+        from acknowledging further logs afterwards.
 
-        A new leader collects all logs that were acknowledged before its term. This record prevents an old leader from
-        acknowledging more after that.
+        Raises PistageError `conflict` if a higher term is already recorded.
         """
         self._refuse_deposed(term)
         if term == self.term:
@@ -210,7 +211,10 @@ class OutputWriter:
         )
 
     def extend(self, term: int, batches: Sequence[RecordBatch]) -> tuple[Fit, ...]:
-        """Store batches of records from the leader, after truncating any conflicting local records."""
+        """Store the log data and index records that the leader of Raft term `term` has sent to this follower.
+
+        Local records that conflict with the leader's are truncated first. Returns one result for each batch.
+        """
         self.promise(term)
         touched: dict[str, OpenRun] = {}
         return self._durably(touched, lambda: tuple(self._store_batch(batch, touched) for batch in batches))
@@ -293,11 +297,11 @@ class OutputWriter:
     def seal(self, run_id: str, attempt_id: str, fresh: Path | None, seen: FileStamps, aside: Path) -> bool:
         """Replace an attempt's uncompressed log files with the compressed file `fresh`.
 
-        Returns False if the uncompressed files have changed since the caller recorded `seen`. Otherwise they are moved
-        to the path `aside`, for the caller to delete.
+        `seen` describes the uncompressed files as the caller last observed them. Returns False if they have changed
+        since. Otherwise they are moved to the path `aside`, for the caller to delete.
 
-        A crash may leave either form or both, each complete. If both exist, call this with `fresh=None` to remove the
-        uncompressed files.
+        A crash leaves complete logs: uncompressed, compressed or both. If both exist, call this method with
+        `fresh=None` to remove the uncompressed files.
         """
         directory = self._directory / run_id
         plain = directory / attempt_id

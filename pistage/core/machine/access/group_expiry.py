@@ -68,9 +68,9 @@ def token_end(db: sqlite3.Connection, user: str, project: str | None, wanted: in
 
 
 def as_approver(account: Account | None, *, is_strict: bool, at: int) -> Account | None:
-    """Return the account as it counts for approvals that require membership of a single sign-on group.
+    """Return a user's account for an approval check, without single sign-on groups that have expired.
 
-    In a strict project, the user's groups are removed if they have expired by the time `at`.
+    Group membership expires only in strict projects (`is_strict`). `at` is the time of the check.
     """
     if account is not None and is_strict and (account.groups_until or 0) <= at:
         return replace(account, groups=())

@@ -53,9 +53,9 @@ def users_of(db: sqlite3.Connection, *, forge_url: str, account_id: str | int | 
 
 
 def has_other_account(db: sqlite3.Connection, user: str, *, forge_url: str, account_id: str, login: str) -> bool:
-    """Return whether a user is linked only to other account ids at this Git provider.
+    """Return whether a user is linked to accounts at a Git provider, but not to the account `account_id`.
 
-    If so, a matching name does not mean that the account is theirs.
+    In that case the account must not be attributed to the user, even if its login matches the user's name.
     """
     place = provider_of(forge_url).partition("://")[2]
     asked = {"user": user, "place": place, "id": account_id, "login": login.lower()}
@@ -94,9 +94,10 @@ def note(tx: Transaction, user: str, provider: str, account_id: str, login: str)
 
 
 def unlink(tx: Transaction, command: c.UnlinkAccount) -> None:
-    """Remove linked accounts.
+    """Remove the links between a user and their accounts at a Git provider or single sign-on provider.
 
-    Unlinking the single sign-on account also ends the user's sessions and removes their group-based roles.
+    Unlinking the single sign-on account also ends the user's browser sessions, and removes the roles that came from
+    single sign-on groups.
     """
     name, provider = accounts.require_account(tx, command.user).name, provider_of(command.provider)
     count = tx.db.execute(_UNLINK, (name, provider, command.account_id, command.login.lower())).rowcount

@@ -76,7 +76,7 @@ def _lose_attempts(tx: Transaction, agent_id: str, reason: str) -> list[str]:
 
 
 def _fail_tasks_on_lost_volumes(tx: Transaction, agent_id: str, reason: str) -> None:
-    """Fail the waiting tasks that need volumes on a lost agent, if those volumes held the work of earlier tasks."""
+    """Fail the waiting tasks that need files which earlier tasks wrote to volumes on an agent that is now lost."""
     waiting = tx.db.execute(_ON_LOST_VOLUMES, (agent_id,)).fetchall()
     for run_id, position, name, state in waiting:
         why = f"the volumes that it shares are lost with their agent: {reason}"

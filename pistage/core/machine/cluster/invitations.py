@@ -157,9 +157,9 @@ def _admit(tx: Transaction, command: c.AdmitAgent) -> dict[str, object]:
 def _take_id(tx: Transaction, agent_id: str, former: str) -> None:
     """Give the id `agent_id` to an agent that is joining the cluster, and revoke the earlier credentials for that id.
 
-    Raise PistageError `conflict` if another agent owns the id. An agent owns an id if it has an unrevoked credential
-    for it; the joining agent proves this with `former`, the digest of its earlier credential. An agent that uses the
-    cluster token has no credential, and owns its id for as long as it is registered.
+    Raise PistageError `conflict` if another agent owns the id. The owner is the agent that has an unrevoked credential
+    for the id. A rejoining agent proves ownership with `former`, the digest of its earlier credential. An agent that
+    uses the shared cluster token has no credential, and owns its id while registered.
     """
     known = tx.db.execute(_CREDENTIALS_OF, (agent_id,)).fetchall()
     holders = [digest for digest, revoked_at in known if revoked_at is None]

@@ -61,8 +61,10 @@ class RestoreMark(Frozen):
 def mark_restored(db: sqlite3.Connection, mark: RestoreMark, *, skipped: int) -> None:
     """Mark a state database as restored from a backup, and advance its counters so that no number is issued twice.
 
-    Numbers may have been issued since the backup. Run numbers and agent epochs, which count an agent's restarts,
-    therefore continue from the highest existing counter value plus `skipped`. No master may have the database open.
+    The counters are the run numbers and the agent epochs, which count an agent's restarts. Further values may have been
+    issued since the backup, so all counters continue from the highest stored value plus `skipped`.
+
+    Call this function only while no master has the database open.
     """
     meta.put(db, {meta.RESTORE: codec.to_json(RestoreMark, mark)})
     # A later failure or `cache rm` may have invalidated any reusable result.
@@ -93,18 +95,18 @@ def avoid_repeats(db: sqlite3.Connection, at: int) -> None:
 
 
 def cancel_unfinished(db: sqlite3.Connection, index: int, at: int, *, is_all: bool) -> None:
-    """Cancel unfinished runs in a restored state, without cleanup work.
+    """Cancel the unfinished runs that cannot safely continue after a restore from backup.
 
-    The changes are attributed to the Raft log entry `index`.
+    No cleanup steps run. The changes are attributed to the Raft log entry `index`.
 
     With `is_all`, every unfinished run is cancelled. Otherwise a run is cancelled if it depends on volumes that a
-    finished task wrote. Such a run may have finished since the backup, in which case its agent has removed the volumes
-    and would create empty ones.
+    finished task wrote. The run may have finished since the backup, and the agent would then replace the removed
+    volumes with empty ones.
 
     Runs that were deploying are always cancelled, because a later deployment may have replaced theirs.
 
-    Running attempts that have artifacts are always marked as lost. Agents do not resend the artifacts that they stored
-    since the backup, so these attempts would succeed without them.
+    Running attempts that produce artifacts are always marked as lost. Agents do not resend the artifacts that they
+    stored since the backup, so these attempts would succeed with artifacts missing.
     """
     tx = Transaction(db, index, at)
     for run_id in deployments.mark_history_unknown(tx):

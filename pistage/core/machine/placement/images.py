@@ -25,7 +25,11 @@ ORDER BY job.position, attempt.number LIMIT 1
 
 
 def record_image(tx: Transaction, event: ImageResolved) -> str:
-    """Store the digest of an image with its attempt, and return it. It is "" if the image has none."""
+    """Record the digest of a container image that an attempt uses, and return that digest.
+
+    If the jobs of a matrix share the image, the first digest that any job reported is used. The result is "" if the
+    image has no digest.
+    """
     first = tx.db.execute(_OF_MATRIX, (event.attempt_id, event.name)).fetchone() if event.is_shared else None
     digest: str = event.digest if first is None else first[0]
     (stored,) = tx.db.execute("SELECT images FROM attempt WHERE id = ?", (event.attempt_id,)).fetchone()

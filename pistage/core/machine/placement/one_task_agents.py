@@ -1,7 +1,7 @@
 """Tracks one-task (ephemeral) agents.
 
-Such an agent is in the state `fresh` until it is assigned a task. It is then `spent`, and gets only the tasks that are
-co-located with the first one, which means that they share its networks or volumes.
+Such an agent is in the state `fresh` until it is assigned a task, and in the state `spent` afterwards. A spent agent
+gets only co-located tasks: those that share networks or volumes with the agent's first task.
 """
 
 from __future__ import annotations

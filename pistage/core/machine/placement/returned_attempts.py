@@ -28,10 +28,10 @@ FROM task WHERE run_id = ?1 AND position = ?2
 
 
 def mark_returned(tx: Transaction, key: TaskKey, attempt_id: str, result: Result) -> tuple[int, int] | None:
-    """Record that an agent gave back an attempt without starting it, so that its task can be queued again.
+    """Record that an agent gave back an attempt without starting it, so that the task can be queued again.
 
-    Return two times. The first is when the task originally became ready, so that its `queue_timeout` continues to run.
-    The second is the earliest time to schedule it again.
+    Return two times. The first is when the task originally became ready, so that the `queue_timeout` does not restart.
+    The second is the earliest time at which the task may be scheduled again.
 
     If a step has already started, or the task was given back too often, record nothing and return None.
     """

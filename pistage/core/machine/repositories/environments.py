@@ -1,6 +1,7 @@
-"""Stores deployment environments, and applies the leader's decisions (verdicts) on whether deployments may proceed.
+"""Stores deployment environments, and applies the leader's decisions on whether deployments may proceed.
 
-A decision makes a deployment stop, wait, or acquire its environment's lock.
+A decision ("verdict" in identifiers) stops a deployment, makes it wait, or lets it start. A starting deployment
+acquires its environment's lock, so that only one deployment runs there at a time.
 """
 
 from __future__ import annotations
@@ -121,8 +122,8 @@ def _create(tx: Transaction, place: tuple[str, str]) -> str:
 def _delete(tx: Transaction, command: c.DeleteEnvironment) -> None:
     """Delete an environment and its deployment history.
 
-    The deployment records of runs that still exist are removed from the history but not deleted. A retry of such a run
-    needs them to determine whether it is older than other deployments.
+    If a deployment's run still exists, the deployment's record is only hidden from the history. A retry of that run
+    needs the record to determine whether it would replace a newer deployment.
     """
     place = (command.project, command.name)
     if not tx.db.execute(f"DELETE FROM environment WHERE {_NAMED}", place).rowcount:

@@ -69,17 +69,18 @@ def delete_all(tx: Transaction, repository_id: str) -> None:
 
 
 def _definition_of(repository: StoredRepository, one: c.FileSchedule) -> str:
-    """Return the value of the `definition` column for a schedule that a repository's pipeline file declares.
+    """Return the key that identifies a schedule declared in a repository's pipeline file.
 
-    For other schedules, this column holds the name of the submitted pipeline. The value here starts with a space, so it
-    cannot collide with such a name.
+    The key is stored in the schedule's `definition` column. Other schedules store the name of their submitted pipeline
+    there. The key starts with a space, so that it cannot collide with a pipeline name.
     """
     return f" {codec.canonical_json([repository.id, one.file, one.key])}"
 
 
 def _follow_endings(tx: Transaction, repository: StoredRepository, wanted: dict[str, c.FileSchedule]) -> None:
-    """Preserve a schedule, with its paused state and history, when its file extension changes between `.yaml` and
-    `.yml`.
+    """Preserve schedules when their pipeline file is renamed from `.yaml` to `.yml`, or the reverse.
+
+    Each schedule retains its history, and stays paused if it was paused.
     """
     ids = {row[0]: row[1] for row in tx.db.execute(_OWN, (repository.id,)).fetchall()}
     for definition, one in wanted.items():
@@ -116,10 +117,10 @@ def _put(
 
 
 def _note_causes(tx: Transaction, repository: StoredRepository, commit: StoredCommit, changed: set[str]) -> None:
-    """Record the accounts that pushed `commit` as responsible for the schedules that it added or changed.
+    """Record the accounts that pushed `commit` as responsible for the schedules that the commit added or changed.
 
-    `changed` holds the names of these schedules. Schedules that already existed when the repository was added have no
-    such record.
+    `changed` holds the names of these schedules. No accounts are recorded for schedules that already existed when the
+    repository was added to Pistage.
     """
     own = push_attribution.of_commit(tx.db, repository.id, commit.git.ref, commit.git.commit, tx.at)
     for schedule_id, name, text in tx.db.execute(_CAUSES, (repository.id,)).fetchall():

@@ -84,8 +84,9 @@ class ApprovalReview(NamedTuple):
 def hold_back(tx: Transaction, key: TaskKey, first: TaskKey) -> bool:
     """Return whether the task `key`, which is otherwise ready to run, must wait for approval.
 
-    The first call requests the approval. If the approval message is a runtime expression, its value is read from the
-    task `first`. That is the task that would be queued first: `key` itself, or one of its matrix jobs.
+    The first call requests the approval. The message for approvers may be a template that is evaluated during the run.
+    The evaluated text is then read from `first`, which is `key` itself or, for a matrix, the job that would be queued
+    first.
     """
     if (known := tx.db.execute(_STATE, key.id).fetchone()) is not None:
         return bool(known[0] != ApprovalState.APPROVED)
@@ -112,9 +113,10 @@ def ask_again(tx: Transaction, key: TaskKey, change: str) -> None:
 
 
 def ask_admin(tx: Transaction, key: TaskKey, message: str) -> None:
-    """Make a task wait for a confirmation from any project admin, in place of the approval in the task's plan.
+    """Make a task wait until any project admin confirms that the task may proceed.
 
-    Unlike that approval, the confirmation gives the task no access to secrets.
+    The request shows `message`, and replaces any existing approval request of the task. Unlike an approval that the
+    pipeline file requires, this confirmation gives the task no access to secrets.
     """
     tx.db.execute(_FORGET, key.id).fetchall()
     _ask(tx, key, None, Approval(by=("role:admin",), allows_self=True), message)
@@ -219,10 +221,10 @@ def withdraw(tx: Transaction, key: TaskKey) -> None:
 
 
 def inherit_starters(tx: Transaction, run_id: str, earlier_id: str) -> None:
-    """Copy the list of users who caused the run `earlier_id` to `run_id`, its retry or downstream run.
+    """Make the users who caused the run `earlier_id` also count as having caused the new run `run_id`.
 
-    These users cannot be independent approvers of the new run either. The copy preserves that after the earlier run is
-    deleted.
+    The new run is a retry or a downstream run of the earlier run, so these users cannot be its independent approvers.
+    The names are copied, because the earlier run may be deleted.
     """
     if command_version(tx.db) < versions.APPROVALS_SINCE:  # every master must store the same rows
         return

@@ -99,10 +99,10 @@ def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
 def _lacks_another(
     tx: Transaction, command: c.DecideApproval, asked: _Asked, review: approval_requests.ApprovalReview
 ) -> bool:
-    """Return whether this approval is only the first of two that the task requires.
+    """Return whether a task must wait for a second approver after the approval in `command`.
 
-    A strict project requires two approvers if one of the users who caused the run is unknown. That guarantees that at
-    least one approver did not cause the run. Since it is not known which one, both must approve the same inputs.
+    A strict project requires two approvers if it is unknown who caused the run. At least one of the two then did not
+    cause the run. Either approver could be the independent one, so both must approve the same inputs.
     """
     if tx.at < review.starters.awaited_until:
         raise PistageError(Code.CONFLICT, "the forge has not told yet who pushed", hint="try again in a few seconds")

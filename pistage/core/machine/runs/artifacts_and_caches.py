@@ -43,7 +43,10 @@ _HAS_HEAD: Final = "SELECT 1 FROM head WHERE repository_id = ? AND ref = ?"
 
 
 def store_artifact(tx: Transaction, event: c.ArtifactStored, *, run_id: str, task: str) -> None:
-    """Record an artifact of a running attempt, replacing the same artifact of an earlier attempt."""
+    """Record an artifact that a running attempt has uploaded.
+
+    If an earlier attempt of the task stored an artifact with the same name, the new artifact replaces the old one.
+    """
     kept_until = None if event.keep_ms is None else min(tx.at + event.keep_ms, INSTANT_MAX)
     about = (event.name, event.bundle, event.files, event.size, tx.at, kept_until, event.keep_ms, event.attempt_id)
     replaced = _size_in(tx.db.execute(_REPLACED_ARTIFACT, (event.attempt_id, event.name)))

@@ -96,11 +96,10 @@ def _accept(tx: Transaction, event: c.Accepted, run_id: str, task: str) -> None:
 
 
 def _wait(tx: Transaction, event: c.AttemptWaits, run_id: str, task: str) -> None:
-    """Record why an attempt cannot proceed on its agent yet, for example because of an image pull or a lack of
-    capacity.
+    """Record why an attempt is waiting on its agent, for example for an image pull or for free capacity.
 
-    The reason is shown on the task, which has no `reason` at other times while it runs. If capacity is lacking, the
-    leader is asked to search for another agent.
+    Users see the text as the task's `reason`, which is otherwise empty while a task runs. If the agent lacks capacity,
+    the leader is asked to search for another agent.
     """
     reason = event.reason[: limits.REASON_CHARS_MAX]
     if tx.db.execute(_WAIT, {"reason": reason, "attempt": event.attempt_id, "is_pull": event.is_pull}).rowcount:
@@ -342,9 +341,10 @@ def _grow(tx: Transaction, key: TaskKey, task: Task) -> None:
 
 
 def _seek_room_for_gang(tx: Transaction, key: TaskKey, gang: str, memory_bytes: int) -> None:
-    """Make the tasks that are co-located with this task require an agent with at least `memory_bytes` of memory.
+    """Make all tasks that must share an agent with the task `key` require at least `memory_bytes` of memory.
 
-    This is needed when the task's own memory limit is raised, because they all must run on the same agent.
+    Call this when the memory limit of the task `key` is raised, so that the shared agent is large enough. `gang` names
+    the group of tasks that share the agent.
     """
     others = tx.db.execute(
         "SELECT position, state, demand FROM task WHERE run_id = ? AND gang = ? AND position <> ? ORDER BY position",

@@ -5,8 +5,10 @@ name alone is not enough: any user can give a pipeline the name of an action, an
 with the action's secrets. Likewise, caches written by unapproved code, or by actions that no admin has accepted, never
 reach more privileged code.
 
-A run shares no caches at all in two cases: its pipeline file has become or ceased to be a registered action since the
-run was created, or the Git provider had not confirmed its repository's identity at that time.
+A run shares no caches at all in two cases:
+
+- The run's pipeline file has become a registered action, or has ceased to be one, since the run was created.
+- When the run was created, the Git provider had not confirmed the identity of the run's repository.
 """
 
 from __future__ import annotations
@@ -58,9 +60,9 @@ class CacheOwner(Frozen):
     A task can also read some other caches: an untrusted run reads those of trusted runs, and a run of any ref reads
     those of the default branch.
 
-    `action` separates the caches of registered actions. It holds the SHA-256 of the action that the run executes, or
-    else the hashes of the actions that request secrets. If the task has an approval or depends on an action that no
-    admin has accepted, `action` is a digest that also covers these facts.
+    `action` keeps the caches of registered actions (reusable pipelines) apart. If the run executes an action, the field
+    is that action's SHA-256. Otherwise the field holds the hashes of the called actions that request secrets. A task's
+    approval, and any dependence on an action that no admin has accepted, are hashed into the field too.
     """
 
     project: str

@@ -146,11 +146,11 @@ def cancel_matrix_jobs(tx: Transaction, matrix: TaskKey, reason: str, *, is_fina
 
 
 def _cleanup_until(tx: Transaction, run_id: str, task: str | None = None, *, is_final: bool) -> int | None:
-    """Return the time until which the cleanup work (`when: always`) of a cancelled run or task may continue.
+    """Return the deadline for the cleanup work (`when: always`) of a cancelled run or task.
 
     The tasks of a run clean up together, so the longest grace period among them applies. With `is_final`, there is no
-    grace period. Return None if the oldest masters (command version 1), which cannot store a deadline, may be in the
-    cluster.
+    grace period. Return None while the cluster is at command version 1, because masters of that version cannot store a
+    deadline.
     """
     if command_version(tx.db) == versions.FIRST:
         return None

@@ -29,9 +29,9 @@ _CANCELS_MAX = 100
 def stored_group(project: str, concurrency: Concurrency | None) -> str | None:
     """Return the name under which a run's concurrency group is stored, or None if the run has no group.
 
-    The name is prefixed with `project`, so that equal group names in different projects do not collide. Throughout this
-    module, `project` is really a namespace from `Origin.group_space`, which also separates repositories and external
-    contributors.
+    The name is prefixed with `project`, so that unrelated groups with equal names do not collide. Throughout this
+    module, `project` is the prefix from `Origin.group_space`, which differs for each project, repository and external
+    contributor.
     """
     return None if concurrency is None else f"{project}/{concurrency.group}"
 
@@ -57,10 +57,11 @@ def cancel_excess(
 ) -> None:
     """Cancel the oldest runs in each concurrency group that has `overflow: cancel-old` and exceeds its limit.
 
-    `newest` names the new run in the cancellation reason. If the new run belongs to a repository, only runs of the same
-    `ref` are counted and cancelled; the new run waits for those of other refs.
+    `made` holds the concurrency settings of the runs that were just created. `newest` is the name of the newest run,
+    for use in the cancellation reason. If that run belongs to a repository, only runs of the Git ref `ref` are counted
+    and cancelled, and the new run waits for the runs of other refs.
 
-    Call this for every new run, because it also marks the runs that a backfill delays.
+    Call this function for every new run, because it also marks the runs that have to wait behind a backfill.
     """
     asking = [one for one in made if one is not None and one.overflow is not Overflow.QUEUE]
     for concurrency in dict.fromkeys(asking):
@@ -74,12 +75,13 @@ def cancel_excess(
 
 
 def _queue_behind_backfill(tx: Transaction, project: str, concurrency: Concurrency) -> bool:
-    """Return whether a backfill is delaying a concurrency group, so that new runs must queue regardless of its
-    `overflow` policy.
+    """Return whether new runs of a concurrency group must queue, because a backfill has caused a backlog.
 
-    The delay lasts while a backfill run is running, and afterwards until the runs that it delayed have finished. Those
-    runs are marked with `is_delayed`. The policy applies again sooner if the group would be full even without the
-    backfill, so that `cancel-old` still stops a run that hangs.
+    A backfill runs a schedule for past dates. While one of its runs is in progress, new runs queue whatever the group's
+    `overflow` policy is, and are marked with `is_delayed`. The policy applies again once the marked runs have finished.
+
+    The policy applies sooner if the group would be full even without the backfill, so that `cancel-old` still stops a
+    run that hangs.
     """
     group = stored_group(project, concurrency)
     delayed, overlapping = tx.db.execute(_DELAYED, (group,)).fetchone()

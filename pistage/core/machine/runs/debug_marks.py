@@ -83,9 +83,10 @@ def _write(tx: Transaction, run_id: str, known: DebugMark) -> None:
 
 
 def _count_as_starter(tx: Transaction, run_id: str, owner: str) -> None:
-    """Count the user `owner`, who opened a debug shell, among those who started the run, for all its pending approvals.
+    """Stop the user `owner`, who opened a debug shell in a run, from being that run's independent approver.
 
-    The user may have modified the run, and so cannot be its independent approver.
+    The user may have modified the run. All pending approvals of the run therefore treat the user as having started the
+    run.
     """
     for position, text in tx.db.execute(_WAITING, (run_id,)).fetchall():
         terms: ApprovalTerms = codec.from_json(ApprovalTerms, text)

@@ -43,9 +43,9 @@ def transitions_of(
     - `excused` holds the tasks that the plan itself skips, which do not block their dependents.
     - `needs` maps each task to its dependencies.
 
-    If `needs` is None, the rules of the oldest masters (command version 1) apply. Every result except success is then a
-    failure. Also, if a task is cancelled before it starts, its dependents do not wait for the tasks that it depended
-    on.
+    Pass None for `needs` to get the behavior of the oldest masters (command version 1), which differs in two ways.
+    Every result except success counts as a failure. And if C needs B, B needs A, and B is cancelled before starting,
+    then C does not wait for A.
     """
     failed = None if needs is None else _failed(states, needs)
     has_changed = True

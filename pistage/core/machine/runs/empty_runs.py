@@ -1,4 +1,7 @@
-"""Decides whether a local run did nothing. Such a run fails, because it proves nothing about the pipeline."""
+"""Detects a local run in which no step ran and no task result was reused.
+
+Such a run fails, because it proves nothing about the pipeline.
+"""
 
 from __future__ import annotations
 

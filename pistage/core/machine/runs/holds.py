@@ -1,8 +1,8 @@
 """Tracks steps that are paused for debugging after a failure ("holds"), and resumes or fails them.
 
-The attempt stays `running` during a hold. The step is paused while the hold has no `outcome`, which a user or an agent
-drain sets. A hold with an outcome but no `ended_at` is a decision that the agent has not yet confirmed; it is resent in
-each of the agent's sessions.
+Each pause has a database row, and the attempt stays `running` throughout. A user's decision, or draining the agent,
+sets the row's `outcome`. The agent's confirmation then sets `ended_at`. An unconfirmed decision is sent again whenever
+the agent reconnects.
 """
 
 from __future__ import annotations

@@ -103,11 +103,10 @@ def note_causes(tx: Transaction, run_id: str, causes: Causes | None) -> None:
 
 
 def note_schedule(tx: Transaction, run_id: str, name: str) -> None:
-    """Record the creator of the schedule `name` as having caused its run, so that they cannot be the run's independent
-    approver.
+    """Record the creator of the schedule `name` among the users who caused one of the schedule's runs.
 
-    This applies even if the run was started manually. For a schedule in a repository, the accounts that pushed it are
-    recorded instead.
+    The creator then cannot be the run's independent approver, even if the run was started manually. If the schedule is
+    declared in a repository, the accounts that pushed the declaration are recorded instead.
     """
     row = tx.db.execute(_SCHEDULE, (run_id, name)).fetchone()
     if row is None or command_version(tx.db) < versions.PUSHES_SINCE:

@@ -46,9 +46,10 @@ _ROWS = (
 
 
 def remove(tx: Transaction, command: c.RemoveRuns) -> dict[str, object]:
-    """Delete runs. Under `refused`, the result has a reason and a hint for each run that was not deleted.
+    """Delete the runs that the command lists, except those that must be retained.
 
-    These hints are part of the result that masters compare, so their wording must not change.
+    In the result, `refused` has a reason and a hint for each retained run. Do not reword these texts: masters compare
+    their results with each other, even across releases.
     """
     tx.db.execute("DELETE FROM removed_run WHERE at < ?", (tx.at - REMOVALS_KNOWN_MS,))
     refused: dict[str, tuple[str, str]] = {}

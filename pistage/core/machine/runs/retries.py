@@ -165,9 +165,10 @@ def _confine(tx: Transaction, project: str, run_id: str, head: Plan) -> None:
 
 
 def _set_hold(tx: Transaction, command: c.RetryRun) -> None:
-    """Apply the command's pause-on-failure timeout (`hold_s`) to the retry's tasks.
+    """Set how long a retry's failed steps stay paused for debugging, from the command's `hold_s`.
 
-    It is never inherited, because a user with the runner role may retry a run for which an editor enabled it.
+    The original run's setting is never inherited. An editor may have enabled the pause, whereas a retry needs only the
+    lower runner role.
     """
     asked = {"run_id": command.run_id, "hold_s": command.hold_s}
     for position, spec, demand in tx.db.execute(_HELD_OR_ALL, asked).fetchall():

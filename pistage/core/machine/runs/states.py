@@ -164,7 +164,10 @@ def _settle_matrix(tx: Transaction, key: TaskKey, may_fail: int | None) -> State
 
 
 def _needs_in(rows: Sequence[_TaskRow]) -> dict[str, list[str]]:
-    """Return the dependencies of each task. A matrix also depends on its jobs."""
+    """Map each task's name to the names of the tasks that it waits for.
+
+    A matrix task waits for its own jobs, as well as for its declared dependencies.
+    """
     needs: dict[str, list[str]] = {row.name: json.loads(row.needs) for row in rows}
     name_of = {row.position: row.name for row in rows}
     for row in rows:
@@ -282,10 +285,12 @@ AND state = 'pending' AND reuse_state = 'waiting' AND legs_max IS NULL
 
 
 def release_task(tx: Transaction, key: TaskKey) -> None:
-    """Queue a pending task whose runtime expressions are evaluated and that nothing blocks any more.
+    """Queue a pending task that is ready: its runtime expressions are evaluated, and nothing blocks it.
 
-    The task that asks for approval of a fork's commit has no steps, so it succeeds immediately instead. The caller must
-    then call `settle`, which updates the run and its pending tasks.
+    One special task only holds back a fork's run until a user approves. That task has no steps, so it succeeds
+    immediately instead of being queued.
+
+    The caller must then call `settle`, which updates the run and its pending tasks.
     """
     if key.position == APPROVAL_POSITION and _needs_approval(tx, key.run_id):
         end_task(tx, key, State.PENDING, State.SUCCEEDED, "")
@@ -308,8 +313,8 @@ def end_task(tx: Transaction, key: TaskKey, old: State, new: State, reason: str)
 
     The caller must then call `settle`, which updates the run and its pending tasks.
 
-    A task with `may_fail` that fails before its approval is cancelled instead, so that its dependents cannot run as if
-    it had been approved.
+    If a task with `may_fail` fails while still unapproved, the task is recorded as cancelled. Otherwise the tolerated
+    failure would let dependent tasks run without the approval.
     """
     if (old, new) == (State.PENDING, State.FAILED) and approval_requests.may_fail_unapproved(tx.db, key):
         new = State.CANCELLED

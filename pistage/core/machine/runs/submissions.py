@@ -171,10 +171,10 @@ def load_idempotent_result(
 
 
 def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]) -> list[tuple[str, int]]:
-    """Create runs with the given ids, and return their ids and numbers.
+    """Create a run for each `(run id, prepared run)` pair, and return the ids and run numbers.
 
-    The drafts must come from `draft_of` in the same transaction. Raise PistageError `conflict` if a concurrency group
-    is full.
+    The prepared runs must come from `draft_of` in the same transaction. Raise PistageError `conflict` if a concurrency
+    group is full.
     """
     if runs:  # untrusted runs and runs of commits are never batched, so the first run is representative
         stranger = untrusted.contributor_key(
@@ -228,10 +228,10 @@ def store_idempotent_result(
 
 
 def take_numbers(tx: Transaction, project: str, name: str, count: int, *, tree: str = "") -> int:
-    """Reserve `count` consecutive run numbers for the pipeline `name`, and return the last one.
+    """Reserve `count` consecutive run numbers for the pipeline `name`, and return the last number.
 
-    For a run of a local working tree, `tree` is the prefix of the pipeline's name, as in `TREE/CI`. All pipelines with
-    the same name after that prefix share one counter, so that `CI#3` identifies exactly one run.
+    Runs of a local working tree have pipeline names such as `TREE/CI`, and `tree` is then the prefix `TREE`. All
+    pipelines whose names differ only in that prefix share one counter, so that `CI#3` identifies exactly one run.
     """
     asked = {"project": project, "name": name, "count": count, "counted_from": meta.counted_from(tx.db)}
     last, short_name = tx.db.execute(_TAKE_NUMBERS, asked).fetchone()
@@ -283,10 +283,10 @@ class Draft(Frozen, kw_only=False):
         return self.plan.name
 
     def for_time(self, time: ScheduledTime | None) -> Draft:
-        """Return a copy of this prepared run data for the logical date `time`, the scheduled time that the run
-        represents.
+        """Return a copy of this template for new runs, with `time` as the scheduled time that the runs represent.
 
-        The tasks are not planned again, so they must not depend on the date. If `time` is None, nothing changes.
+        The pipeline's tasks are not expanded again, so they must not depend on that time. If `time` is None, the
+        template is returned unchanged.
         """
         if time is None:
             return self
@@ -393,10 +393,10 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
 
 
 def _is_late(task: Task) -> bool:
-    """Return whether the leader must process a task during the run, before the task can be queued or ask for approval.
+    """Return whether a task needs a decision from the leader during the run, and so cannot be queued directly.
 
-    This is true of a task with runtime expressions, a matrix, an approval or a deployment, and of one that the plan
-    rejects.
+    That is the case if the task has runtime expressions, a matrix, an approval or a deployment, or if planning rejected
+    the task. The leader's decision also precedes any request for approval.
     """
     return (
         bool(task.late or task.refusal)

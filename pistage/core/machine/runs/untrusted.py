@@ -52,7 +52,7 @@ def contributor_key(tx: Transaction, *, is_untrusted: bool, known: str | None, r
 
 
 def of_pull_request(webhook: str, pull_request: int | None) -> str | None:
-    """Return the string that identifies a pull request as the external contributor behind a webhook's untrusted runs.
+    """Return the label that groups a webhook's untrusted runs for one pull request, to isolate them from others.
 
     An example is "pull request 7 of NAME", where NAME identifies the webhook. Return None if there is no pull request.
     """

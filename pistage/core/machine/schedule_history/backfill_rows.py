@@ -40,7 +40,10 @@ def load(db: sqlite3.Connection, schedule_id: str) -> Backfill | None:
 
 
 def save(tx: Transaction, record: Backfill) -> None:
-    """Store a backfill, marking it as finished if it has no occurrences left and its last run has finished."""
+    """Store the progress of a backfill, which runs a schedule for past dates.
+
+    The backfill is marked as finished if no dates are left and all of its runs have finished.
+    """
     if record.state is BackfillState.RUNNING and record.cursor >= record.until and not record.running:
         record = replace(record, state=BackfillState.FINISHED, total=record.started)
     tx.db.execute(_PUT, (record.schedule_id, record.owner, record.has_room, codec.to_json(Backfill, record)))

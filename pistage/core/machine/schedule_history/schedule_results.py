@@ -165,12 +165,14 @@ def _set_interval(tx: Transaction, key: schedule_followers.TimeKey, time: Schedu
 
 
 def run_ended(tx: Transaction, run_id: str, state: State, afters: Sequence[tuple[str, bool]] = ()) -> None:
-    """Update the result of a schedule occurrence after its run, or a run downstream of it, has finished.
+    """Update the overall result of a scheduled execution after its run, or a downstream run, has finished.
 
-    `run_id` may also be the placeholder id of a downstream run that was not created. `afters` lists the `after`
-    triggers that the run activated, each with True if it is due or False if it failed.
+    `run_id` may also be the placeholder id of a downstream run that was never created. `afters` has a pair for each
+    `after` trigger that the finished run activated: the trigger's id, and True if the trigger will start a run or False
+    if the trigger failed.
 
-    Once a scheduled run and all its downstream runs have finished, its backfill counts it and can start the next run.
+    If the scheduled run is part of a backfill, the backfill counts that run once all downstream runs have finished too.
+    The backfill can then start its next run.
     """
     found = schedule_followers.note_end(
         tx, run_id, state, afters if afters and backfill_rows.has_intervals(tx.db) else ()

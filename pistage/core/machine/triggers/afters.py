@@ -64,7 +64,10 @@ def carry_out(tx: Transaction, command: c.AfterCommand) -> dict[str, object]:
 
 
 def put(tx: Transaction, command: c.PutAfter) -> dict[str, object]:
-    """Create or update an `after` trigger. Runs that are already due will use the new pipeline file."""
+    """Create or update an `after` trigger, which runs one pipeline when another finishes.
+
+    Downstream runs that were already triggered, but not created yet, will use the new pipeline file.
+    """
     _refuse_circles(tx, command)
     known = _id_of(tx, command.project, command.definition)
     _refuse_too_many(tx, command, known)

@@ -84,9 +84,9 @@ def fire(tx: Transaction, one: c.Fire, draft: Draft | None, source: str) -> str:
 
 
 def _run(tx: Transaction, record: Backfill, one: c.Fire, draft: Draft, origin: Origin) -> None:
-    """Create a backfill's next run, and record the backfill's progress.
+    """Create the run for the next past date of a backfill, and save the backfill's progress.
 
-    The progress is saved before the run is created, because a run with nothing to do finishes immediately.
+    The progress is saved first, because a run with nothing to do finishes immediately and then updates the backfill.
     """
     time = draft.plan.scheduled or ScheduledTime(at="")
     moved = replace(record, cursor=one.nominal, last_at=time.at, running=(*record.running, one.run_id))

@@ -15,9 +15,10 @@ from pistage.core.machine.runs.submissions import Draft, draft_of
 
 
 def is_takeover(tx: Transaction, maker: str, setter: str) -> bool:
-    """Return whether a trigger that `maker` created gets a new owner when `setter` sets it up again.
+    """Return whether a trigger changes owner when `setter` updates a trigger that `maker` created.
 
-    The two names must differ, and at least one must be a user account: all other callers count as one owner.
+    The two names must differ, and at least one must belong to a user account. All callers without a user account count
+    as the same owner.
     """
     return maker != setter and any(rows.is_name_of_user(tx.db, name) for name in (maker, setter))
 

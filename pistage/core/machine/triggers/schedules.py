@@ -100,10 +100,10 @@ def carry_out(tx: Transaction, command: c.ScheduleCommand) -> dict[str, object]:
 def put(
     tx: Transaction, command: c.PutSchedules, identity: removed_schedules.ScheduleIdentity | None = None
 ) -> dict[str, object]:
-    """Replace all schedules of a pipeline.
+    """Replace all schedules of a pipeline with those in the command.
 
-    Unchanged schedules continue as they are, and a schedule that a user paused stays paused. Pass `identity` for a
-    schedule from a repository, so that a rename is recognized. Such a command always contains just one schedule.
+    Unchanged schedules continue, and a schedule that a user paused stays paused. For a repository, the command holds
+    just one schedule; pass its `identity`, so that a renamed schedule retains its history.
     """
     known = {row[0]: row[1:] for row in tx.db.execute(_OF_DEFINITION, (command.project, command.definition))}
     _refuse_too_many(tx, command, known.keys())

@@ -81,8 +81,9 @@ class _BackwardSearch:
 
 
 def _streams_by_block(directory: Path, before: int) -> Iterator[tuple[int, dict[StreamKey, int]]]:
-    """Yield `(group number, newline count by log stream)` for each fixed-size group of log index records, up to record
-    number `before`.
+    """Count each log stream's newlines in every fixed-size group of a run's log index records.
+
+    Yields `(group number, newline count by stream)`. Only the records before record number `before` are counted.
     """
     number = 0
     for block in index_blocks.each(directory / "blocks"):

@@ -57,11 +57,10 @@ class LineSplitter:
         self.number = number  # number of the next line to be completed
 
     def unknown_streams(self, pieces: Collection[OutputPiece]) -> dict[int, set[StreamKey]]:
-        """Find the log streams for which the start of the current line is unknown, because reading starts in the middle
-        of the stream.
+        """Return the log streams in which reading may start mid-line, so that the line's start must be looked up.
 
-        Only the streams of the chunks in `pieces` are checked. The result is grouped by the run that holds the log.
-        Call `set_line_starts` for these streams before passing the chunks to `feed`.
+        Only streams that occur in the log chunks `pieces` are checked. The result is grouped by the run that holds the
+        stream. Call `set_line_starts` for these streams before passing the chunks to `feed`.
         """
         first: dict[Key, OutputPiece] = {}
         for piece in pieces:

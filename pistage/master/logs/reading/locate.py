@@ -32,9 +32,11 @@ class OutputUnit(StrEnum):
 class OutputPosition(Frozen, kw_only=False, order=True, not_compared="lines inner"):
     """A position in the logs that a client reads, which can span several runs.
 
-    `source` is the index of the run, `record` is the number of a record in that run's log index, and `skip` is a byte
-    offset in that record's data. For line numbering, `lines` counts the newlines of the selected streams before that
-    record, and `inner` counts those within the record, before `skip`.
+    `source` is the run's position among the runs being read. `record` is the number of a record in that run's log
+    index, and `skip` is a byte offset in that record's data.
+
+    Two fields serve for line numbering. `lines` counts the newlines of the selected streams before the record, and
+    `inner` counts the newlines in the record's first `skip` bytes.
     """
 
     source: int = 0
@@ -108,7 +110,10 @@ class SelectionLayout:
         return self._find_unit(unit, number, is_timed=False), max(0, number - there)
 
     def find_from_end(self, unit: OutputUnit, count: int) -> tuple[OutputPosition, int]:
-        """Return the position and line number of the last `count` bytes, chunks or lines in the time range."""
+        """Return the read position and line number at which the last `count` units of the logs start, like `tail`.
+
+        `unit` is bytes, chunks or lines. Only logs in the query's time range are counted.
+        """
         if unit is OutputUnit.PIECE:
             position = self._find_piece_from_end(count)
             return position, position.line
@@ -221,9 +226,9 @@ class SelectionLayout:
         )
 
     def _find_unit(self, unit: OutputUnit, number: int, *, is_timed: bool) -> OutputPosition:
-        """Return the position in the logs of the byte or line (depending on `unit`) with this number.
+        """Return the read position of byte or line `number` in the selected logs.
 
-        If `is_timed` is set, only logs in the query's time range are counted.
+        `unit` selects bytes or lines. If `is_timed` is set, only logs in the query's time range are counted.
         """
         left = number if unit is OutputUnit.BYTE else number - 1  # bytes or newlines still to pass
         lines = 0

@@ -169,7 +169,11 @@ class _ChunkMatches(Mutable, kw_only=False):
 
 
 class _OpenLine(Mutable, kw_only=False):
-    """A log line whose newline has not arrived yet. `held` is None if it is too long to buffer and must be reread."""
+    """A log line whose newline has not arrived yet.
+
+    `held` buffers the bytes received so far. For a line that is too long to buffer, `held` is None and the bytes must
+    be read from disk again.
+    """
 
     place: int
     record: FrameRecord
@@ -211,7 +215,10 @@ class LineSearch:
         return self._open_lines.keys()
 
     def unfinished(self) -> dict[Key, LineSpan]:
-        """Return the unfinished line of each stream, whether it matches or not, without line numbers."""
+        """Return each log stream's last line, if that line has no newline yet.
+
+        These lines have no line numbers, and are returned whether or not they match the search pattern.
+        """
         return {
             (source, key): LineSpan(0, source, open_line.record, open_line.place, open_line.length, None, is_open=True)
             for (source, key), open_line in self._open_lines.items()
@@ -439,16 +446,17 @@ class _SearchTask:
         self.steps = [(step, search(step) if isinstance(step, _Chunk) else None) for step, _ in self.steps]
 
     async def is_whole(self) -> bool:
-        """Wait for the search to finish, and return whether it covered all the data.
+        """Wait for the search to finish, and return whether it reached the end of all the log data.
 
-        It did not if any part had more matches than were requested.
+        Return False if the search of any range stopped early because it reached the limit on matches.
         """
         return all([(await found).more is None for _, found in self.steps if found is not None])
 
     async def more(self) -> tuple[_Chunk, int]:
-        """Return where to resume a search that stopped at its match limit: the range of log data, and the offset in it.
+        """Return where to resume a log search that stopped at its match limit: a range of data and an offset in it.
 
-        Call this only if the task searches a single range, and did not reach its end.
+        Call this method only if the batch consists of a single range, and the search stopped before the end of that
+        range.
         """
         ((chunk, found),) = self.steps
         assert isinstance(chunk, _Chunk) and found is not None, "it has more"

@@ -61,10 +61,11 @@ class StreamSelection:
         self._included = {}
 
     def is_growing(self, source: int) -> bool:
-        """Return whether a reader that follows the logs has to wait for more output from the run `sources[source]`.
+        """Return whether a reader that follows live logs must wait for more output from the run `sources[source]`.
 
-        That is true only for the run that the client requested, and only while it is last in `sources`. Earlier runs
-        whose results it reused are appended to that list after the selected tasks have finished.
+        `sources` lists the requested run, and any earlier runs whose task results were reused. Only the requested run
+        can produce more output. Earlier runs are appended after the selected tasks have finished, so the reader waits
+        only while the requested run is last in the list.
         """
         return self.sources[source] == self.run_id == self.sources[-1]
 

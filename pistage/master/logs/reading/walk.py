@@ -28,8 +28,9 @@ _SORTED_AT_ONCE = 1 << 16  # records buffered for sorting; about 30 MB
 class OutputPiece(Frozen, kw_only=False):
     """A reference to a chunk of log output that is being read.
 
-    It covers `kept` bytes of the data of one log index record, starting at byte `skip`. If `missing` is set, it marks
-    output that was not stored instead. `lines` is the number of newlines before it in the streams being read.
+    The chunk is `kept` bytes long, and starts `skip` bytes into the data of the log index record `record`. If `missing`
+    is set, the chunk has no data and marks output that was not stored. `lines` is the number of newlines before the
+    chunk, in the streams being read.
     """
 
     source: int
@@ -66,8 +67,8 @@ class LiveRuns(Protocol):
     async def is_over(self, run_id: str, news: asyncio.Event) -> bool:
         """Return whether the run has finished, so that no more logs can arrive.
 
-        `news` is the wake-up event that the caller got from the method `news`. The result is True only if the run was
-        seen to be finished after that event was obtained.
+        The caller must first get a wake-up event from the method `news`, and pass that event here. The result is True
+        only if the run was observed to be finished after the caller got the event.
         """
 
     async def update_attempts(self, selection: StreamSelection) -> None:
@@ -91,8 +92,9 @@ class LiveRuns(Protocol):
         """
 
     async def lost(self, selection: StreamSelection, source: int) -> Sequence[tuple[FrameRecord, MissingOutput]]:
-        """Return notices for output that a finished run printed, but that is absent from its stored logs without being
-        marked as missing.
+        """Return messages for the reader about log output that a finished run printed but that was lost.
+
+        This covers only losses that the stored logs do not already mark as missing.
         """
 
 

@@ -117,8 +117,9 @@ class _DataclassFields:
 
 
 class _Shown:
-    """Gives the value classes `Frozen` and `Mutable` a `repr` that omits secrets, and makes the functions of the
-    `dataclasses` module accept them.
+    """Mixin that gives the value classes `Frozen` and `Mutable` a `repr` that omits secret fields.
+
+    The mixin also lets functions such as `dataclasses.fields` treat these classes as dataclasses.
     """
 
     __slots__ = ()

@@ -67,9 +67,10 @@ class ProjectMember(TypedDict, total=False):
 
 
 class UserDependent(TypedDict, total=False):
-    """A resource that stops working when a user loses their role.
+    """A resource, such as a schedule or an API token, that stops working when a certain user loses their role.
 
-    Either it acts on that user's behalf, like a schedule, or the user has seen its credential, as with an API token.
+    A resource depends on a user in one of two ways. A schedule, for example, acts on the user's behalf. An API token,
+    for example, has a secret that the user has seen.
     """
 
     kind: str  # repository, schedule, webhook, after, receiver, run, token, join_token or invitation

@@ -89,9 +89,10 @@ class ExplainedAttempt(AttemptHead, total=False):
 
 
 class TaskReuse(TypedDict, total=False):
-    """Whether a task with `reuse` found an earlier result to reuse (a hit), or had to run (a miss).
+    """Whether a task was skipped by reusing the result of an earlier run, as the pipeline key `reuse` allows.
 
-    On a hit, the task shows the attempts of the earlier run that its `kept_from` field names.
+    If the result was reused (`is_hit`), the task shows the attempts from the earlier run. The task's `kept_from` field
+    names that run.
     """
 
     is_hit: bool

@@ -28,7 +28,10 @@ class RepositoryPipeline(TypedDict, total=False):
 
 
 class RepositoryPipelines(TypedDict, total=False):
-    """The pipelines in a commit, with the Git context that a manual run of them would have."""
+    """The pipelines in one commit of a repository.
+
+    `git` has the repository, ref, commit and event that a manually started run of these pipelines would get.
+    """
 
     git: RunGit
     is_untrusted: bool

@@ -6,9 +6,9 @@ from typing import TypedDict
 
 
 class SuspendedBinding(TypedDict, total=False):
-    """A suspended permission for a repository or branch to use a secret.
+    """A permission for a repository or branch to use a secret, which has been suspended for the given `reason`.
 
-    It has no effect until an admin binds the secret again.
+    The permission has no effect until an admin grants it again.
     """
 
     secret: str

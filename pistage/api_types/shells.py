@@ -6,7 +6,10 @@ from typing import TypedDict
 
 
 class Shell(TypedDict, total=False):
-    """A debug shell, which starts when the client opens its WebSocket."""
+    """A debug shell that a user has requested in a step of a run.
+
+    The shell's process starts only when the client connects to the shell's WebSocket.
+    """
 
     id: str
     run_id: str

@@ -42,7 +42,10 @@ class BackupCalls:
         return await _unbroken(self._transport, save, "the backup")
 
     async def fetch_block(self, digest: bytes) -> bytes | None:
-        """Fetch a content-addressed block of stored files and verify its digest. Return None if the block is lost."""
+        """Download one block of artifact or cache data for a backup, identified by its SHA-256 `digest`.
+
+        The data is verified against the digest. Return None if the cluster no longer has the block.
+        """
         request = Request(method="GET", path=f"{API}/cluster/backup/blocks/{digest.hex()}")
 
         async def fetch() -> bytes | None:

@@ -21,15 +21,17 @@ _PAGE = 500
 
 
 class Calls:
-    """The base of the API client: an async context manager that sends requests to the masters at `servers`.
+    """Base class of the API client: an async context manager that sends requests to a cluster's masters.
 
-    One reachable master is enough. Every method raises PistageError on failure: either the master's error, or
-    `unavailable` if retrying did not help. Requests are retried for `first_patience_s` seconds until a master has
-    responded once, and for `patience_s` seconds after that.
+    `servers` has the masters' URLs, and one reachable master is enough. A request that fails raises PistageError:
+    either the master's error, or `unavailable` if retrying did not help. Requests are retried for `first_patience_s`
+    seconds until a master has responded once, and for `patience_s` seconds after that.
 
-    The client needs an event loop unless a blocking `network` is given. `tell` is called with a message when a master
-    disconnects during a stream; by default the message is logged. Requests apply to `project`. If that is None, they
-    apply to the token's project, or else to the project `default`.
+    The client needs an event loop unless `network` is a blocking HTTP implementation. The callback `tell` receives a
+    message for the user when a master disconnects during a stream. By default that message is logged.
+
+    Requests apply to `project`. If `project` is None, they apply to the token's project, or else to the project
+    `default`.
     """
 
     def __init__(
@@ -68,7 +70,7 @@ class Calls:
         return self._transport.network
 
     async def pause(self, seconds: float) -> None:
-        """Sleep, with or without an event loop."""
+        """Sleep for `seconds`: on the event loop for an asyncio client, or by blocking the thread otherwise."""
         await self.network.sleep(seconds)
 
     async def __aenter__(self) -> Self:

@@ -51,9 +51,11 @@ class Client(
     # --- runs ----------------------------------------------------------------------------------------------
 
     async def submit_run(self, body: Mapping[str, Any], *, request_key: str | None = None) -> Run:
-        """Start a run, and return it.
+        """Start a run of a pipeline, and return the run.
 
-        `body` is {"definition": text} or {"action": name}, with optional `with`, `start_node` and `hold_s`.
+        `body` has the text of a pipeline file (`definition`) or the name of an `action`. Its optional keys are `with`
+        (the parameters), `start_node`, and `hold_s` (seconds to pause a failed step for debugging).
+
         `request_key` is an idempotency key: repeating a request with the same key returns the same run. By default a
         random key is used, which makes the client's own retries safe.
         """
@@ -63,10 +65,10 @@ class Client(
     async def submit(
         self, body: Mapping[str, Any], *, request_key: str | None = None, may_replace: bool = True
     ) -> Run | Triggers:
-        """Start a run like `submit_run`. If the pipeline declares triggers, register them instead of starting a run.
+        """Submit a pipeline: register its triggers, such as schedules, or start a run if it declares no triggers.
 
-        If `may_replace` is false and existing triggers would change, raises PistageError `conflict`, which lists the
-        changes in `details["changes"]`.
+        `body` and `request_key` are as for `submit_run`. If `may_replace` is false and existing triggers would change,
+        raise PistageError `conflict`. The error lists the changes in `details["changes"]`.
         """
         headers = {"Idempotency-Key": request_key or new_idempotency_key()}
         made = await self._post("/runs", body, headers=headers, parameters={} if may_replace else {"create_only": "1"})
@@ -77,10 +79,13 @@ class Client(
         return Triggers(made["schedules"], made.get("after"), made.get("warnings", ()), made.get("changes"))
 
     async def submit_runs(self, body: Mapping[str, Any], *, request_key: str | None = None) -> dict[str, Any]:
-        """Start up to 1,000 runs of one pipeline atomically. The result's `items` has the id and number of each run.
+        """Start up to 1,000 runs of one pipeline in a single request, so that either all are created or none.
 
-        `body` is {"definition": text} or {"action": name}, plus `runs`, a list of {`with`, `start_node`}. `request_key`
-        is one idempotency key for the whole batch; see `submit_run`.
+        `body` has the text of a pipeline file (`definition`) or the name of an `action`. Its key `runs` lists the runs,
+        each with its parameters (`with`) and `start_node`. `request_key` is one idempotency key for the whole batch, as
+        in `submit_run`.
+
+        The result's `items` has the id and number of each run.
         """
         headers = {"Idempotency-Key": request_key or new_idempotency_key()}
         return cast(dict[str, Any], await self._post("/runs/batch", body, headers=headers))
@@ -194,9 +199,10 @@ class Client(
         return cast("Run", await self._post(f"{_run_path(run)}/resume", body, headers=headers))
 
     async def cancel_run(self, run: str, *, task: str | None = None, is_now: bool = False) -> Run:
-        """Cancel a run or one of its tasks. A task finishes once its processes have exited.
+        """Cancel a run, or only the given `task`, and return the run.
 
-        Cleanup steps get time to run, unless `is_now`, which also stops a cleanup in progress.
+        A cancelled task counts as finished only once its processes have exited. The task's cleanup steps normally still
+        get time to run. With `is_now` they get none, and a cleanup that is in progress is stopped.
         """
         parameters = {} if task is None else {"task": task}
         parameters |= {"now": "1"} if is_now else {}
@@ -482,9 +488,10 @@ class Client(
         projects: Sequence[str] = (),
         is_once: bool = False,
     ) -> AgentToken:
-        """Create a join token that gives agents this name, these labels and these projects.
+        """Create a join token, with which new agents can join the cluster.
 
-        By default the token admits one agent and expires after ten minutes.
+        Agents that join with the token get the given `name`, `labels` and `projects`. The token admits up to `agents`
+        agents, and expires after `age_s` seconds, by default ten minutes.
         """
         body: dict[str, Any] = {"agents": agents} | ({} if age_s is None else {"age_s": age_s})
         body |= ({"name": name} if name else {}) | ({"labels": dict(labels)} if labels else {})
@@ -492,9 +499,10 @@ class Client(
         return cast("AgentToken", await self._post("/agents/invitations", body))
 
     async def fetch_invitations(self, *, with_ended: bool = False) -> list[dict[str, Any]]:
-        """Fetch the valid join tokens.
+        """Fetch the join tokens with which new agents can currently join the cluster.
 
-        With `with_ended`, also fetch those that agents have used but that are not valid anymore.
+        With `with_ended`, the result also includes tokens that are no longer valid, provided that an agent has used
+        them.
         """
         parameters = {"all": "1"} if with_ended else {}
         request = Request(method="GET", path=f"{API}/agents/invitations", parameters=parameters)
@@ -533,15 +541,20 @@ class Client(
         return cast("Agent", await self._post(f"/agents/{quoted(agent_id)}/resume", {}))
 
     async def remove_agent(self, agent_id: str, *, is_forced: bool = False) -> dict[str, Any]:
-        """Remove an agent, and return {was_connected, attempts_lost}. A connected or busy agent needs `is_forced`."""
+        """Remove an agent from the cluster. Set `is_forced` to remove an agent that is connected or busy.
+
+        The result has the keys `was_connected` and `attempts_lost`, for the task attempts that were lost through the
+        removal.
+        """
         parameters = {"force": "1"} if is_forced else {}
         request = Request(method="DELETE", path=f"{API}/agents/{quoted(agent_id)}", parameters=parameters)
         return cast(dict[str, Any], await self._transport.fetch_json(request))
 
     async def fetch_cluster(self, *, asks_each: bool = False) -> dict[str, Any]:
-        """Fetch the cluster's status, as the responding master sees it.
+        """Fetch the status of the cluster and its masters, as known to the master that handles the request.
 
-        With `asks_each`, that master also queries the others, and includes each master's own report as `own`.
+        With `asks_each`, that master also asks every other master for its status. Each master's report about itself is
+        returned under the key `own`.
         """
         return cast(dict[str, Any], await self._get("/cluster", {"each": "1"} if asks_each else None))
 
@@ -569,9 +582,9 @@ class Client(
         return await backup.save_snapshot(self._transport, request, path)
 
     async def make_login_link(self, path: str = "") -> LoginLink:
-        """Create a single-use login link that opens the console page `path`, such as "/runs".
+        """Create a single-use link that logs a browser in to the web console and opens `path`, such as "/runs".
 
-        With a user's token, the result is just the URL of that page.
+        If this client authenticates with a user's token, the link only opens the page and does not log the browser in.
         """
         link = await self._post("/session/links", {"path": path})
         if link.get("is_public_url"):

@@ -103,10 +103,11 @@ class Output:
         limit: int | None = None,
         is_followed: bool = True,
     ) -> AsyncGenerator[dict[str, Any], None]:
-        """Yield at most `limit` log lines as JSON objects, from the start or from the last `tail` lines.
+        """Yield a run's log lines as JSON objects, reconnecting as needed.
 
-        With a `pattern`, only matching lines are yielded. `tail` then sets where the search starts, and `limit` counts
-        matches.
+        Reading starts at the first line, or `tail` lines before the end if `tail` is given, and stops after `limit`
+        lines. With a `pattern`, only matching lines are yielded. `limit` then counts only matching lines, while `tail`
+        still counts all lines.
         """
         offset = -(tail or 0)
         if tail is not None and (is_followed or tail == 0 or selection.is_by_time):
@@ -131,7 +132,7 @@ class Output:
         return BytePosition(by, offset, lines_max=limit, must_repeat=must_repeat)
 
     async def _first_line(self, selection: Selection, tail: int) -> int:
-        """Return the line number at which the last `tail` lines currently start."""
+        """Return the number of the first line to read in order to get the last `tail` lines of the selected logs."""
         selection = selection.but(is_by_time=False)  # lines are numbered in order of arrival
         first = await self._fetch_one(selection, LinePosition(-max(tail, 1)))
         if first is None:
@@ -290,7 +291,11 @@ def line_of(value: Mapping[str, Any]) -> Line | Gap:
 
 
 def search_result_of(value: Mapping[str, Any]) -> Line | Unread | Searched:
-    """Convert a log search result: a matching line, a run that could not be searched, or the end marker."""
+    """Convert one JSON object from a log search response to the corresponding dataclass.
+
+    The result is a `Line` for a matching line, `Unread` for a run that could not be searched, or `Searched` for the
+    summary that ends the response.
+    """
     if value.get("kind") == "end":
         return Searched(runs=int(value.get("runs") or 0), next=value.get("next") or None)
     if value.get("kind") == "refused":

@@ -149,8 +149,9 @@ class LinePosition:
         return dict(gap)
 
     def _break_off(self, origin: object) -> None:
-        """Treat the unfinished last line of the log stream `origin` as complete, because the output that follows it is
-        missing.
+        """End the unfinished last line of a log stream, because the output that followed that line was lost.
+
+        `origin` identifies the stream, such as one step's stdout. Any later text counts as a new line.
         """
         self._broken_off.add(origin)
         had = self._had.setdefault(origin, _Received())
@@ -174,10 +175,10 @@ class LinePosition:
 
 
 class _Received:
-    """Counts the characters of a log stream that the client already has, so that repeated text can be dropped after a
-    reconnect.
+    """Counts the characters of an unfinished log line that a client has received, to skip them if they repeat.
 
-    `all` counts from the end of the last complete line, and `behind_gap` from the last marker for missing output.
+    The master sends such characters again after a reconnect. `all` is the count since the end of the last complete
+    line, and `behind_gap` is the count since the last marker for lost output.
     """
 
     def __init__(self) -> None:

@@ -81,13 +81,17 @@ class SocketNetwork:
             self._woken.wait(seconds)
 
     async def aside(self, work: Callable[..., T], *arguments: Any) -> T:
-        """Call `work` directly, since there is no event loop to block."""
+        """Run the blocking function `work` in the calling thread, and return its result.
+
+        The asyncio implementation needs a separate thread for such work, but this implementation has no event loop to
+        block.
+        """
         return work(*arguments)
 
     def another(self) -> SocketNetwork:
-        """Return a second, independent HTTP implementation that trusts the same CA certificates.
+        """Return a new `SocketNetwork` for another client, with its own connections and the same trusted CAs.
 
-        Aborting this one's requests with `cut` also aborts those of the new one.
+        Calling `cut` on the original object also aborts the requests of the new object.
         """
         other = SocketNetwork(self._authorities)
         self._others.append(other)
@@ -101,9 +105,10 @@ class SocketNetwork:
         self._used.clear()
 
     def cut(self, error: BaseException) -> None:
-        """Abort this client's HTTP requests from another thread.
+        """Abort this client's HTTP requests. Unlike the other methods, this one may be called from any thread.
 
-        The thread that sends them gets `error` at once if it is blocked, or otherwise at its next call.
+        `error` is raised in the thread that uses the client: at once if that thread is blocked, and otherwise at its
+        next request or sleep.
         """
         self._cut = error
         self._woken.set()

@@ -177,10 +177,10 @@ class Transport:
             self._tell("lost the connection to the master; reconnecting")
 
     def patience(self, seconds: float | None = None) -> RetryDeadline:
-        """Start a timer that limits how long a request is retried, by default according to whether a master has ever
-        responded to this client.
+        """Return a new deadline that limits how long a failing request is retried.
 
-        The default is short until the first response and long afterwards. `seconds` overrides it.
+        The deadline is `seconds` from now, if given. Otherwise it is short if no master has responded to this client
+        yet, and long once a master has responded.
         """
         usual_s = self._patience_s if self._has_answered else self._first_patience_s
         return RetryDeadline(seconds or usual_s, self.network.sleep)

@@ -14,11 +14,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Triggers(ClientValue):
-    """The triggers that were set up for a pipeline: its schedules, and the rule that starts it after another pipeline
-    (`after`), if it has one.
+    """The triggers that were registered when a pipeline was submitted: its schedules and its `after` rule.
 
-    `changes` lists how they differ from the pipeline's previous triggers. It is None if there were none, or if the
-    master does not report changes.
+    The `after` rule, if there is one, starts the pipeline when a run of another pipeline finishes.
+
+    `changes` lists the differences from the pipeline's previous triggers. `changes` is None if the pipeline had no
+    triggers before, or if the master does not report changes.
     """
 
     schedules: list[Schedule]
@@ -125,7 +126,7 @@ class Selection(ClientValue):
     is_by_time: bool = False
 
     def parameters(self) -> dict[str, str]:
-        """Return the filter as query parameters."""
+        """Return the URL query parameters that restrict a log request to the selected task, step, stream and so on."""
         named = {
             "task": self.task,
             "step": self.step,

@@ -63,7 +63,11 @@ def load(
 
 
 def peek(key: str, *, flags: Mapping[str, object], file: Path | None) -> object:
-    """Return one key's value without validation, even if other keys are invalid. Return None if unset or unreadable."""
+    """Read the raw value of the single setting `key` from the flags, the environment or the configuration file.
+
+    Nothing is validated, so this works even if other settings are invalid. Return None if the setting is unset or the
+    file is unreadable.
+    """
     from pistage.core.values.nodes import text_values
     from pistage.files import read_mapping
 

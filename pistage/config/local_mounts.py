@@ -18,7 +18,10 @@ _TREE_NAME_CHARS_MAX = 40
 
 
 def opened_paths(data_dir: Path) -> tuple[str, ...]:
-    """Return the extra paths that the agent in `data_dir` may mount."""
+    """Return the extra host paths that `pistage run` has allowed the local agent to mount for steps.
+
+    `data_dir` is the agent's data directory, where the list is stored.
+    """
     return _read(data_dir / _FILE)
 
 

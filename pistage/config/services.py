@@ -61,7 +61,10 @@ def _as_words(value: object) -> object:
 
 
 def _as_document(value: object) -> object:
-    """Parse a flag or environment variable for a structured key as YAML, as it would be written in a file."""
+    """Parse the text of a flag or environment variable as YAML, for a setting whose value is a mapping or list.
+
+    Such a setting can thus be written as in the configuration file. A value that is not a string is returned unchanged.
+    """
     if not isinstance(value, str):
         return value
     try:
@@ -137,7 +140,11 @@ LogFormat = Literal["text", "json"]
 class _Section(Model, forbid_unknown_fields=True):
     @classmethod
     def resolved(cls, values: Mapping[str, Any], origins: Mapping[str, str]) -> Self:
-        """Build the settings from raw values. Raise PistageError `usage` naming any invalid key and its origin."""
+        """Validate the raw values from flags, environment variables and files, and return them as a settings object.
+
+        If a value is invalid, raise PistageError `usage`. The error names the key and the source of the value, which
+        `origins` provides.
+        """
         try:
             return cls.model_validate(values)
         except InvalidValueError as error:

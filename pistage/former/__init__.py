@@ -1,9 +1,11 @@
-"""Backward compatibility: keeps the module paths and names of released versions importable after they have moved.
+"""Backward compatibility: keeps the module paths and names of earlier releases importable after a move.
 
-Each line of `names.txt` starts with a released module that was removed or lost some names. It then lists the modules
-that hold its names today, and the names that were renamed or moved, as `Old=New`, `Old=module:New` or, for a module
-that it imported, `old=module:`. The listed modules may be former ones themselves. `scripts/move` writes these lines.
-The modules in this package are shims for removed code, and nothing else imports them. See
+`names.txt`, which `scripts/move` writes, records the moves. Each line starts with an old module that was removed or
+lost some names. Next come the modules that now contain those names, which may have moved again since. The line also
+lists individual names: `Old=New` for a renamed name, `Old=module:New` for a moved name, and `old=module:` for a module
+that the old module imported.
+
+The modules in this package are shims for removed code, and no current code imports them. See
 docs/internals/architecture.md.
 """
 
@@ -78,10 +80,10 @@ class _Loader:
 
 
 def _find(module: ModuleType, own: Callable[[str], Any] | None, name: str) -> Any:
-    """Look up a name that `module` had in an earlier release, and return the object from its current location.
+    """Resolve a name that has moved out of `module` since an earlier release, so that old imports still work.
 
-    This function serves as the module's `__getattr__`. `own` is the module's original `__getattr__`, if any, and is
-    tried first.
+    This function is installed as the module's `__getattr__`, and returns the object from its current location. `own` is
+    the module's original `__getattr__`, if any, and is tried first.
     """
     words = _table()[module.__name__]
     places = [word for word in words if "=" not in word]

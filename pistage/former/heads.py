@@ -1,4 +1,4 @@
-"""Keeps working the functions with which release 0.3.0 queried the runs of a Git ref.
+"""Compatibility shims for the functions with which release 0.3.0 queried the runs of a Git ref.
 
 Current code uses `runs_of_head` instead.
 """
@@ -13,9 +13,9 @@ from pistage.master.state.queries.repositories.head_queries import runs_of_head
 
 
 async def newest_runs(snapshot: Snapshot, repository: Row, head: Row) -> dict[str, str]:
-    """Map each pipeline file to the ID of its newest run on the ref `head`.
+    """Return the id of each pipeline file's newest run on one branch, tag or pull request (`head`).
 
-    Runs for the ref's latest commit take precedence over other runs.
+    The result is keyed by pipeline file. Runs for the latest commit of `head` take precedence over other runs.
     """
     return {run.file: run.id for run in await runs_of_head(snapshot, repository, head)}
 

@@ -51,11 +51,10 @@ def as_sent(name: str, content: bytes) -> bytes:
 
 
 def one_script(first: str, modules: Mapping[str, bytes]) -> bytes:
-    """Return the source of the web console's JavaScript module `first`, unchanged.
+    """Return the source code of one JavaScript module of the web console, unchanged.
 
-    This function exists for code written for earlier releases.
-
-    The other `modules` are not bundled with it, because it imports them itself.
+    `modules` maps module names to source code, and `first` is the name of the module to return. This is a compatibility
+    shim for code written against earlier releases. No bundling is needed, because the module loads its own imports.
     """
     return modules[first]
 

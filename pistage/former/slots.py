@@ -1,6 +1,6 @@
-"""Keeps working the way in which release 0.4.0 read a schedule's results: one result per time slot.
+"""Compatibility shim for the way in which release 0.4.0 read a schedule's results: one result per time slot.
 
-The slots are the intervals into which the schedule's current cron expression divides time.
+A slot is the interval between two consecutive times of the schedule's current cron expression.
 """
 
 from __future__ import annotations

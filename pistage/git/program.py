@@ -75,14 +75,15 @@ async def run_git(
 ) -> bytes:
     """Run git with the arguments `words` in `directory`, and return its standard output.
 
-    When this returns or raises, git and its children have exited.
+    By the time this function returns or raises, git and its child processes have exited.
 
-    The credentials of `remote` are sent only to its URL. `lock` is a file descriptor that git inherits, so that its
-    `flock` lasts as long as git runs, even if this process is killed. To make git read a user's own configuration, pass
-    that user's environment variables as `personal`.
+    The credentials in `remote` are sent only to that remote's URL. `lock` is a locked file descriptor for git to
+    inherit, so that the `flock` lasts as long as git runs, even if the calling process is killed. To make git read a
+    user's own configuration, pass that user's environment variables as `personal`.
 
     Raise `GitError` (`unavailable`) if git fails or times out, and `PistageError` (`conflict`) if git is not installed.
-    Output beyond `output_bytes_max` raises `PistageError` (`too_large`), unless `may_cut` allows it to be truncated.
+    Output beyond `output_bytes_max` is truncated if `may_cut` is set, and otherwise raises `PistageError`
+    (`too_large`).
     """
     with _settings_for(remote) as of_remote:
         environment = _environment(_SETTINGS | of_remote | dict(settings or {}), personal) | dict(variables or {})

@@ -16,14 +16,16 @@ _BOOLEAN: Final = ("config", "--default=true", "--get", "--bool")
 
 
 class TreeListing(Frozen):
-    """The files of a working tree, as listed by Git.
+    """The paths in a Git working tree, grouped by how Git treats them.
 
-    `modes` maps each tracked path to its mode in the index. `others` holds the untracked files and `nested` the nested
-    repositories, excluding ignored ones. `sparse` and `assumed` hold the files that Git does not check for changes,
-    because of a sparse checkout or the assume-unchanged flag.
+    `modes` maps each tracked path to its file mode in Git's index. `others` has the untracked files, and `nested` has
+    the nested repositories. Both exclude ignored paths.
 
-    `has_modes` and `has_links` are false on a file system without file modes or symbolic links, such as a Windows
-    drive. Git then takes that information from the index.
+    Git does not check the files in `sparse` and `assumed` for changes, because of a sparse checkout and the
+    assume-unchanged flag respectively.
+
+    `has_modes` is false if the file system has no file modes, and `has_links` is false if it has no symbolic links, as
+    on a Windows drive. Git then takes the missing information from its index.
     """
 
     modes: Mapping[str, str]
@@ -59,12 +61,12 @@ async def list_tree(git: Callable[..., Awaitable[bytes]]) -> TreeListing:
 
 
 def working_files(top: Path, listed: TreeListing) -> Iterator[WorkingFile]:
-    """Yield the files in `listed`, Git's listing of the working tree at `top`, that actually exist on disk, in sorted
-    order.
+    """Yield the files of a Git working tree that exist on disk, sorted by path.
 
-    Paths with a symbolic link among their parent directories are skipped.
+    `top` is the tree's root directory, and `listed` is Git's list of the tracked and untracked files. A path is skipped
+    if one of its parent directories is a symbolic link.
 
-    This does blocking I/O and may raise `OSError`.
+    This function does blocking I/O and may raise `OSError`.
     """
     directories = {"": True}
 

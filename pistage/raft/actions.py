@@ -20,15 +20,15 @@ class HardState(Frozen):
 
 
 class Persist(Frozen):
-    """A Raft node's request to write to disk.
+    """A Raft node's request to write changes of its log, term and vote to disk.
 
-    After syncing, the caller must pass the event `Durable(seq, term, last_index)` to the node.
+    The code that drives the node must write each request atomically, after all earlier requests. Several requests may
+    share a transaction and a sync. After the sync, that code must pass the event `Durable(seq, term, last_index)` to
+    the node.
 
-    Each request must be written atomically, after all earlier ones. Several may share a transaction and a sync.
-
-    The fields must be applied in this order. `install` empties the log and makes a fetched snapshot the current state.
-    `base` drops the entries up to that position. `truncate_from` drops the entry at that index and all later ones.
-    Finally, `entries` are appended.
+    Apply the fields in the following order. First, `install` empties the log and makes a fetched snapshot the current
+    state. Second, `base` drops the entries up to the given position. Third, `truncate_from` drops the entries from the
+    given index on. Finally, `entries` are appended.
     """
 
     seq: int
@@ -91,11 +91,11 @@ class Refusal(StrEnum):
 
 
 class Reply(Frozen):
-    """A Raft node's immediate response to the request that `token` identifies.
+    """A Raft node's immediate acceptance or rejection of a request, such as a proposal of new log entries.
 
-    If the request was accepted, `index` and `term` locate its first log entry, and the request completes when that
-    entry is applied. If an entry from another term is applied at `index` instead, the request was lost and had no
-    effect.
+    `token` is the id that the caller gave the request. If the request was accepted, `index` and `term` locate the first
+    log entry that it created, and the request completes when that entry is applied. If an entry from another term is
+    applied at `index` instead, the request was lost and had no effect.
     """
 
     token: int

@@ -1,13 +1,14 @@
-"""Detects state corruption by comparing the digests of the nodes' states at the same log index.
+"""Detects state corruption by comparing hashes (digests) of the Raft nodes' states at the same log index.
 
-If two digests differ, the majority is right. A follower reports to its leader the index up to which their states
-matched, and whether they ever differed. The leader reports the index up to which a majority has the same state as it
-does.
+If two digests differ, the majority is right. Each follower reports the index up to which its state matched the
+leader's, and whether the two states ever differed. The leader in turn reports the index up to which a majority shares
+the leader's state.
 
-- A follower whose state differs below that index is corrupt, and stops.
-- A leader stops if so many followers differ that no majority can have its state.
-- If no majority decides within an election timeout, for example because a third node is down, the follower that differs
-  stops. No response is better than two conflicting ones.
+A follower whose state differs below the leader's reported index is corrupt, and stops. A leader stops if so many
+followers differ that no majority can share the leader's state.
+
+If no majority decides within an election timeout, for example because a third node is down, the differing follower
+stops. That is safer than letting two nodes give conflicting responses.
 
 Corruption therefore stops one node, not the cluster.
 """

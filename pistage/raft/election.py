@@ -139,7 +139,11 @@ def on_timeout_now(node: NodeState) -> None:
 
 
 def _hears_a_leader(node: NodeState) -> bool:
-    """Return whether this node is the leader, or heard from one within the last election timeout (§6.4.1)."""
+    """Return whether this node has evidence of a live leader, so that it should not support a new election.
+
+    That is the case if this node is the leader itself, or has heard from the leader within the last election timeout
+    (§6.4.1).
+    """
     if node.leadership is not None:
         return True
     return node.leader is not None and node.now - node.heard_tick < node.settings.election_ticks

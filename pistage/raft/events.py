@@ -87,7 +87,10 @@ class SnapInstalled(Frozen):
 
 
 class SnapFailed(Frozen):
-    """The snapshot fetch that `InstallSnap` requested has failed. The leader will offer a snapshot again."""
+    """The event that informs a Raft node that the snapshot download it requested (`InstallSnap`) has failed.
+
+    The leader will later ask the node to download a snapshot again.
+    """
 
 
 class Transfer(Frozen):

@@ -96,7 +96,11 @@ class Log:
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def entries(self, first: int, last: int, bytes_max: int | None = None) -> tuple[Entry, ...]:
-        """Return the entries `first` through `last`, limited to `bytes_max` but always including the first."""
+        """Return the Raft log entries from the index `first` to the index `last`, inclusive.
+
+        The result is cut short if the payloads would exceed `bytes_max` bytes, but the first entry is returned
+        regardless of its size.
+        """
         found = tuple(self._entries[first - self.base.index - 1 : last - self.base.index])
         if bytes_max is None:
             return found
@@ -108,9 +112,10 @@ class Log:
         return found
 
     def newest_at_most(self, term: int, up_to: int) -> int:
-        """Return the index of the last entry that is at or before `up_to` and whose term is at most `term`.
+        """Find the latest log index at which this log could still match another node's log after a mismatch.
 
-        If there is none, return the index of the last compacted entry (`base`).
+        The result is the index of the last entry whose index is at most `up_to` and whose term is at most `term`. If
+        there is no such entry, the result is the index of the last compacted entry.
         """
         within = min(max(up_to - self.base.index, 0), len(self._entries))
         return self.base.index + bisect_right(self._entries, term, 0, within, key=_term)

@@ -57,10 +57,10 @@ def on_commit(node: NodeState, leadership: Leadership) -> None:
 
 
 def on_round(node: NodeState, leadership: Leadership, progress: FollowerProgress, number: int) -> None:
-    """Record that a follower acknowledged the round of heartbeats `number`, and serve the waiting reads once a majority
-    has.
+    """Count a follower's heartbeat response toward the majority that the leader needs to serve pending reads.
 
-    Such an acknowledgment proves that the follower still recognized this leader after the round started.
+    `number` identifies the round of heartbeats that the follower responded to. The response proves that the follower
+    still recognized this leader after that round started. The reads are served once a majority has responded.
     """
     progress.round = max(progress.round, number)
     if leadership.reads.confirming:

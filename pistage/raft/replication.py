@@ -44,9 +44,9 @@ def propose(node: NodeState, event: e.Propose) -> None:
 
 
 def append_own(node: NodeState, leadership: Leadership, entries: list[Entry]) -> None:
-    """Append entries to the leader's log, and replicate them in parallel with its own write.
+    """Append new entries to the leader's log, and start sending them to the followers.
 
-    See §10.2.1 of the dissertation.
+    The leader does not wait for its own disk write before sending (§10.2.1 of the Raft dissertation).
     """
     leadership.uncommitted_bytes += m.weight_of(entry.payload for entry in entries)
     node.append(entries)
@@ -106,9 +106,10 @@ def on_append_resp(node: NodeState, leadership: Leadership, progress: FollowerPr
 
 
 def on_append_reject(node: NodeState, progress: FollowerProgress, message: m.AppendReject) -> None:
-    """Probe an earlier index after a log mismatch.
+    """Handle a follower's rejection of log entries by resending from an earlier index where the logs may match.
 
-    The follower's hint skips entries, so that this takes one round trip per term instead of one per entry (§5.3).
+    The leader uses the hint in the rejection to skip back a whole term at a time, instead of one entry per round trip
+    (§5.3).
     """
     is_current = message.prev_index == progress.next - 1 if progress.feed is FeedMode.PROBE else True
     if not is_current or message.prev_index <= progress.match or progress.feed is FeedMode.SNAPSHOT:
@@ -164,10 +165,10 @@ def step_down_if_removed(node: NodeState) -> None:
 
 
 def on_append(node: NodeState, message: m.Append) -> None:
-    """Handle an AppendEntries message on a follower.
+    """Handle an AppendEntries message on a follower: store the leader's entries, or reject them on a mismatch.
 
-    A delayed message may contain fewer entries than the log already has, and must not truncate matching ones (figure
-    2).
+    The follower's log is truncated only where it conflicts with the message. A delayed message can end earlier than the
+    log does, and must not remove the later entries (figure 2 of the Raft paper).
     """
     prev_index, prev_term, entries = message.prev_index, message.prev_term, message.entries
     last_new = prev_index + len(entries)
@@ -190,7 +191,10 @@ def on_append(node: NodeState, message: m.Append) -> None:
 
 
 def _without_known(node: NodeState, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-    """Drop the leading `entries` that this node's log already has with the same index and term, and return the rest."""
+    """Return the log entries received from the leader that this follower still has to append.
+
+    Entries at the start of `entries` are skipped if the follower's log already has them with the same index and term.
+    """
     for n, entry in enumerate(entries):
         if not node.log.has(entry.index, entry.term):
             return entries[n:]

@@ -90,7 +90,10 @@ class NodeState:
         return not self.writes.is_disk_full and not self.writes.is_stalled(self.now, self.settings.election_ticks)
 
     def send(self, message: m.Message) -> None:
-        """Send a message at once. Use this only for messages that do not depend on durable state."""
+        """Queue a message to another Raft node, to be sent without waiting for pending disk writes.
+
+        For a message that is only valid once this node's state is on disk, such as a vote, use `promise` instead.
+        """
         self._out.append(a.Send(message=message))
 
     def promise(self, message: m.Message) -> None:
@@ -179,10 +182,10 @@ class NodeState:
         self._fatal = self._fatal or a.Fatal(reason=reason, is_state_damaged=is_state_damaged)
 
     def _finish(self) -> list[a.Action]:
-        """Return the actions that result from the event just processed, in the order in which they must be executed.
+        """Finish processing a Raft event, and return the resulting actions in the order in which to execute them.
 
-        The disk write comes first. It is followed by the messages that depend on it, the entries to apply, and any
-        change of role.
+        The disk write comes first. Next are the messages to send, then the log entries to apply, and finally any change
+        of role.
         """
         if self._fatal is not None:
             return [self._fatal]
@@ -284,9 +287,9 @@ class ForwardedReads:
         self._due.append((due_tick, ticket))
 
     def expired(self, tick: int) -> list[int]:
-        """Drop the reads that were forwarded to the leader and got no response in time.
+        """Remove the read requests that this follower forwarded to the leader and that have timed out by `tick`.
 
-        Return their request ids (`token`).
+        Return the ids of those client requests, so that the caller can reject them.
         """
         found = []
         while self._due and self._due[0][0] <= tick:

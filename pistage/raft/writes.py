@@ -47,21 +47,20 @@ class Writes:
         return self.last_seq
 
     def truncate_from(self, index: int) -> None:
-        """Stop counting the log entries from `index` on as durable, because they were removed from the log.
+        """Stop counting the log entries from `index` on as stored on disk, because the log was truncated there.
 
-        Pending disk writes of those entries are disregarded too. Otherwise their completion would make new entries at
-        the same indexes appear durable (the ABA problem, as described in etcd).
+        Disk writes that are still pending no longer count for those indexes either. Otherwise, when such a write
+        completed, new entries at the same indexes would wrongly appear to be on disk. etcd calls this the ABA problem.
         """
         self.stable_index = min(self.stable_index, index - 1)
         for write in self._in_flight:
             write.last_index = min(write.last_index, index - 1)
 
     def settle(self, seq: int, *, is_of_this_term: bool) -> None:
-        """Record that the disk write number `seq` and all earlier ones have completed, and advance the last durable log
-        index (`stable_index`).
+        """Record that the disk writes up to sequence number `seq` have completed, so their log entries are durable.
 
-        If the write was requested in an earlier Raft term (`is_of_this_term` is false), the index is not advanced. A
-        newer write follows, which will advance it.
+        This advances `stable_index`, the last log index that is on disk. If `is_of_this_term` is false, the write was
+        requested in an earlier Raft term, and `stable_index` stays unchanged until a newer write completes.
         """
         self.is_disk_full = False
         while self._in_flight and self._in_flight[0].seq <= seq:

@@ -45,7 +45,10 @@ class Inode(Frozen, kw_only=False):
 
 
 class BundleEntry(Frozen, not_compared="inode"):
-    """A file, directory or symlink in a bundle. `path` is relative, with non-UTF-8 bytes as surrogate escapes."""
+    """A file, directory or symbolic link in a stored artifact or cache.
+
+    `path` is a relative path. Bytes in the path that are not valid UTF-8 appear as surrogate escapes.
+    """
 
     path: str
     kind: FileKind = FileKind.FILE

@@ -49,7 +49,7 @@ def boot_id() -> str:
 
 
 def own_base_ms() -> int:
-    """Return the machine's boot time according to its own clock."""
+    """Return the time at which this machine booted, in UTC milliseconds by the machine's uncorrected clock."""
     return machine_ms() - boottime_ms()
 
 
@@ -64,10 +64,10 @@ def go_by(base_ms: int | None) -> None:
 
 
 def follow(base_ms: int | None) -> None:
-    """Make an agent's clock follow the time that it learned from a master.
+    """Correct an agent process's clock to the time that the agent learned from a master.
 
-    The correction is given as `base_ms`: the time at which this machine booted, expressed in the master's time. If a
-    master runs in the same process, the correction that it sets with `go_by` takes precedence.
+    `base_ms` is the time at which this machine booted, expressed in the master's time. If a master runs in the same
+    process, that master's own correction (`go_by`) takes precedence.
     """
     global _followed_ms  # noqa: PLW0603
     _followed_ms = base_ms

@@ -30,7 +30,7 @@ class Codec(IntEnum):
 
 
 def available() -> tuple[Codec, ...]:
-    """Return the installed codecs, with the best one last."""
+    """Return the compression formats that this installation supports, with the preferred format last."""
     return (Codec.RAW, Codec.ZLIB) if _module() is None else (Codec.RAW, Codec.ZLIB, Codec.ZSTD)
 
 

@@ -39,10 +39,11 @@ class CheckoutRequest(Frozen):
 
 
 class CheckoutAccess(Frozen):
-    """The Git URL and credentials with which an agent checks out an attempt's repository.
+    """The Git URL and credentials with which an agent checks out the repository for a task attempt.
 
-    Two attempts may share the agent's local copy of a repository only if they have the same `repository_id` and the
-    same external contributor (`stranger`, which is "" for trusted runs).
+    An agent may use one local copy of a repository for two attempts only if both have the same `repository_id` and the
+    same `stranger`. `stranger` identifies the external contributor behind an untrusted run, and is "" for a trusted
+    run.
     """
 
     remote: GitRemote

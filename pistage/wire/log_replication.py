@@ -1,8 +1,11 @@
-"""The protocol for replicating step logs between masters, which happens outside the Raft log.
+"""The protocol with which masters replicate the output logs of steps, separately from the Raft log.
 
-The leader sends requests ("questions" in identifiers) as one msgpack list, `[kind, group id, ...fields in order]`, and
-a response is `[...fields]`. Index records have the same bytes as on disk. `term` is the leader's term. A master that
-has responded to a term rejects lower terms from then on.
+The leader sends each request as one msgpack list, `[kind, group id, ...fields in order]`, and the response is the list
+`[...fields]`. Identifiers call a request a "question". The records of a log's index are sent exactly as they are stored
+on disk.
+
+The field `term` is the leader's Raft term. Once a master has responded to a request, that master rejects all requests
+with a lower term.
 """
 
 from __future__ import annotations
@@ -26,10 +29,10 @@ class Extent(Frozen, kw_only=False):
 
     @property
     def rank(self) -> tuple[int, int]:
-        """Return a key for deciding which master's copy of a run's logs is the most up to date: the last term first,
-        then the number of records.
+        """Return a sort key for finding the master whose copy of a run's logs is the most up to date.
 
-        As with Raft logs (§5.4.1), the copy with the higher key has all output that was acknowledged in either copy.
+        The key is the Raft term of the copy's last record, followed by the number of records. As with Raft logs
+        (§5.4.1), the copy with the higher key has all output that was acknowledged in either copy.
         """
         return (self.term, self.count)
 

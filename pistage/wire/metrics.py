@@ -120,7 +120,10 @@ def _bounded(labels: LabelValues, known: Collection[LabelValues]) -> LabelValues
 
 
 def _shortened(value: str) -> str:
-    """Return a label value as a printable string of bounded length. A checksum keeps altered values distinct."""
+    """Make a Prometheus label value safe to export, by truncating it and removing unprintable characters.
+
+    If the value had to be changed, a checksum of the original is appended, so that different values remain distinct.
+    """
     if len(value) <= _VALUE_CHARS_MAX and value.isprintable():
         return value
     checksum = f"~{zlib.crc32(value.encode(errors='surrogatepass')):08x}"

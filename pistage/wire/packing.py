@@ -18,9 +18,10 @@ _last_id = ""
 
 
 def new_id() -> str:
-    """Return a unique, unguessable id that is greater than this process's previous one (see `ids.next_id`).
+    """Return a unique, unguessable id that sorts after all ids that this process has generated so far.
 
-    Runs start and are listed in id order, so generate their ids in the order that they should have.
+    Runs are started and listed in the order of their ids, so generate the ids of several runs in the intended order.
+    See `ids.next_id` for the format.
     """
     global _last_id  # noqa: PLW0603 - all code in a process shares one sequence
     with _id_lock:

@@ -71,7 +71,11 @@ def pack_clock_question(sent_ms: int) -> bytes:
 
 
 def pack_clock_answer(question: bytes, heard_ms: int, answered_ms: int) -> bytes | None:
-    """Return the response to a clock query, or None if `question` is another kind of message."""
+    """Serialize the response to another master's request for the current time, which is used to compare clocks.
+
+    `heard_ms` is when the request arrived, and `answered_ms` is when the response is sent. Return None if the message
+    `question` is not such a request.
+    """
     return pack_value([*unpack_value(question), heard_ms, answered_ms]) if _is_clock_message(question) else None
 
 

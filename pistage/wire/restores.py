@@ -1,7 +1,7 @@
-"""The endpoint at which an agent asks whether the cluster was restored from a backup and the restore still awaits
-confirmation.
+"""Defines the endpoint at which an agent checks whether a restore of the cluster still awaits confirmation.
 
-An empty response means no.
+After a restore from a backup, a cluster administrator must confirm the restored state. An empty response means that no
+confirmation is pending.
 """
 
 RESTORE_PATH = "/agent/v1/restore"

@@ -45,7 +45,10 @@ class HeldAttempt(Frozen):
 
 
 class Hello(Tagged, tag="hello"):
-    """The agent's first message, with its identity and the attempts that it still has."""
+    """The first message that an agent sends after connecting to a master.
+
+    The message identifies the agent, and lists the task attempts that the agent still has on record.
+    """
 
     protocol: int = PROTOCOL
     info: AgentInfo
@@ -82,10 +85,13 @@ class EventReport(Tagged, tag="report"):
 
 
 class OutputFrame(Frozen):
-    """A chunk of one step's log output, starting at byte `offset` of `stream` (1 is stdout, 2 is stderr).
+    """A chunk of a step's log output that an agent sends to a master.
 
-    `at` is when the agent read it, in UTC milliseconds. It has at most `limits.FRAME_BYTES_MAX` bytes, which may be
-    compressed in transit with a codec that `Welcome` lists.
+    The chunk starts at byte `offset` of `stream` (1 is stdout, 2 is stderr). `at` is the time at which the agent read
+    the output, in UTC milliseconds.
+
+    `data` has at most `limits.FRAME_BYTES_MAX` bytes. It may be compressed in transit, in a format that the master
+    listed in its `Welcome` message.
     """
 
     attempt_id: str
@@ -132,7 +138,10 @@ class OutputGap(Tagged, tag="log_gap"):
 
 
 class HeldVerdict(Frozen):
-    """The leader's decision on an attempt that an agent still has: continue it, or stop it and clean up."""
+    """The leader's decision on whether an agent continues a task attempt that the agent still has on record.
+
+    If `is_kept` is false, the agent must stop the attempt and clean up.
+    """
 
     attempt_id: str
     is_kept: bool
@@ -225,11 +234,13 @@ class UnknownAssign(Tagged, tag="assign"):
 
 
 class Cancel(Tagged, tag="cancel"):
-    """The leader's request to an agent to stop an attempt: first with a stop signal, and after a grace period with a
-    kill.
+    """The leader's request to an agent to stop a task attempt.
 
-    The agent reports `Finished` once the processes are certainly gone. `cleanup_s` is the number of seconds allowed for
-    cleanup steps from then on. If several requests arrive, the shortest limit applies.
+    The agent sends the attempt's processes a stop signal, and kills them after a grace period. The agent reports
+    `Finished` once the processes are certainly gone.
+
+    `cleanup_s` is the number of seconds that the task's cleanup steps may still take. If several requests arrive, the
+    shortest limit applies.
     """
 
     attempt_id: str
@@ -462,11 +473,10 @@ def _assign_in(fields: dict[str, Any]) -> Assign | UnknownAssign:
 
 
 def _left_out(sent: Any, read: Any) -> Iterator[str]:
-    """Yield the names of the fields in a received message that this version does not understand, at any depth.
+    """Yield the names of the fields in a received message that this version of Pistage does not know.
 
-    Empty fields are ignored.
-
-    `sent` is the message as it arrived, and `read` is what remains of it after decoding.
+    `sent` is the raw message, and `read` is the same message after decoding, which drops unknown fields. The two are
+    compared at every level of nesting. Unknown fields with empty values are ignored.
     """
     if isinstance(sent, dict):
         for name, value in sent.items():

@@ -1,11 +1,11 @@
-"""The protocol of a debug shell, spoken between a user's client and the helper program that runs the shell inside the
-step (the supervisor, shell.c).
+"""The protocol between a user's client and the helper program (shell.c) that runs a debug shell in a step.
 
-Each message ("frame") is one letter for its type followed by its data, and is sent as one binary WebSocket message.
+Each message, also called a frame, is one letter for its type followed by its data, and is sent as one binary WebSocket
+message.
 
-The client sends a ping every `limits.SHELL_PING_S`, so that each end notices when the other is gone. It sends at most
-`WINDOW_BYTES` of unacknowledged input, so that control messages never wait behind input. Output is throttled by socket
-backpressure.
+The client sends a ping every `limits.SHELL_PING_S`, so that each end notices when the other end is gone. The client
+sends at most `WINDOW_BYTES` of unacknowledged input, so that control messages never wait behind input. Output is
+throttled by socket backpressure.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class ShellAnswer(StrEnum):
 
 
 class ShellFrame(NamedTuple):
-    """One frame of the debug shell protocol, in either direction."""
+    """One message between a debug shell and its client, such as keyboard input, output or the exit code."""
 
     kind: ShellOrder | ShellAnswer
     data: bytes = b""

@@ -1,6 +1,6 @@
-"""The messages with which agents announce uploads of artifacts and caches, and look up caches.
+"""The messages with which an agent announces the upload of an artifact or cache, or searches for a cache.
 
-The file contents are transferred separately, as blocks.
+These messages carry no file contents. The contents are split into blocks and transferred separately.
 """
 
 from __future__ import annotations
@@ -70,6 +70,9 @@ def unpack_fields(kind: type[T], raw: bytes) -> T:
 
 
 def unpack_digests(raw: bytes) -> list[bytes]:
-    """Deserialize a list of digests. Raise `PistageError` (`invalid`) if it is malformed."""
+    """Deserialize a msgpack list of SHA-256 digests, which identify blocks of an artifact or cache.
+
+    Raise `PistageError` (`invalid`) if the list is malformed.
+    """
     digests: list[bytes] = codec.from_plain(list[Digest], unpack_value(raw))
     return digests

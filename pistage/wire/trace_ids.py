@@ -14,9 +14,10 @@ def trace_id_of(run_id: str) -> str:
 
 
 def span_id_of(owner_id: str, part: str | int = "") -> str:
-    """Return the OpenTelemetry span id (8 bytes, in hex) of the run or attempt with the id `owner_id`.
+    """Derive the OpenTelemetry span id (8 bytes, in hex) of a run, task, attempt or step.
 
-    With `part`, return that of a task in the run, given by position, or of a step in the attempt, given by id.
+    For a run or an attempt, pass its id as `owner_id`. For a task, pass the run's id, and the task's position in the
+    run as `part`. For a step, pass the attempt's id, and the step's id as `part`.
     """
     return hashlib.sha256(f"{owner_id}/{part}".encode()).hexdigest()[:16]
 

@@ -51,9 +51,9 @@ def _commit_prefix(text: str) -> str:
 
 
 class WorkingTreeBody(Body):
-    """Describes the Git working tree on the user's machine from which a pipeline file was submitted.
+    """The part of a run request that describes the user's local Git working tree, which holds the pipeline file.
 
-    Only a local cluster accepts this.
+    Only a cluster on the user's own machine accepts a working tree.
 
     `file` is the path of the pipeline file, and `files` maps the names of other files in the tree to their contents.
     """
@@ -83,9 +83,9 @@ class SubmissionBody(RunSource):
 
 
 class RefBody(Body):
-    """A `branch` or `tag`, or the default branch if neither is set.
+    """The part of a request that selects a Git commit by `branch` or `tag`, or else on the default branch.
 
-    `commit` selects a commit on that ref by a prefix of its id.
+    `commit` optionally selects a specific commit on that branch or tag, and may be a prefix of the commit id.
     """
 
     # Empty values are rejected, so that a script with an unset variable does not run on the default branch by accident.
@@ -154,7 +154,11 @@ class RetryBody(Body):
 
 
 class ResumeBody(Body):
-    """The task whose paused steps should run again or, with `fail`, fail. `step` selects one paused step by its id."""
+    """A request to resume a task whose failed steps were paused for debugging.
+
+    The paused steps run again, unless `fail` is set, which lets them fail. `step` restricts the request to the step
+    with that id.
+    """
 
     task: Annotated[str, Meta(max_length=limits.REASON_CHARS_MAX)]
     step: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None

@@ -35,7 +35,10 @@ class ShellConnection:
         self._socket, self._kinds, self._lost = socket, kinds, lost
 
     async def receive(self) -> ShellFrame:
-        """Receive the next frame. Raise PistageError `invalid` if the message is not a valid frame."""
+        """Wait for the next debug shell message on the WebSocket, and return the message.
+
+        Raise PistageError `invalid` if the message is malformed.
+        """
         try:
             async with asyncio.timeout(limits.SHELL_SILENCE_S):
                 message = await self._socket.receive()
@@ -55,7 +58,10 @@ class ShellConnection:
             await self._socket.send_bytes(frame.packed())
 
     async def finish(self, last: ShellFrame, wait_s: float) -> None:
-        """Send the last frame and wait for the peer to close, because closing first could discard output."""
+        """Send a debug shell's final message, and wait up to `wait_s` seconds for the other end to disconnect.
+
+        Closing the WebSocket from this end first could discard output that the other end has not read yet.
+        """
         with suppress(PistageError, TimeoutError):
             async with asyncio.timeout(wait_s):
                 await self.send(last)

@@ -155,7 +155,10 @@ class AccountCalls(Calls):
         return list((await self._get(f"/members/{quoted(name)}/dependents"))["items"])
 
     async def transfer_member(self, name: str, heir: str) -> list[UserDependent]:
-        """Remove a user's role in the project, and transfer the dependent objects as `transfer_user` does."""
+        """Remove the user `name` from the project, and hand the objects that depend on that user to the user `heir`.
+
+        Such objects include schedules. The result lists the transferred objects, as in `transfer_user`.
+        """
         return await self._transfer(f"/members/{quoted(name)}", heir)
 
     async def _transfer(self, path: str, heir: str) -> list[UserDependent]:

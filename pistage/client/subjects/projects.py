@@ -29,7 +29,7 @@ class ProjectCalls(Calls):
         return cast("ListedProject", await self._send("PUT", f"/projects/{quoted(name)}", body or {}))
 
     async def fetch_strictness(self, project: str | None = None) -> Strictness:
-        """Fetch whether a project is strict, and the security risks that strict mode removes in it.
+        """Fetch whether a project is in strict mode (safer defaults), and the security risks that this mode removes.
 
         `project` defaults to the client's project.
         """

@@ -26,9 +26,9 @@ class TriggerCalls(Calls):
         return await self._page("/schedules", {"limit": limit, "cursor": cursor})
 
     async def fetch_schedule(self, name: str, *, count: int = 10, gaps: int | None = None) -> Schedule:
-        """Fetch a schedule with its next `count` run times, and its latest gaps (periods without a successful run).
+        """Fetch a schedule, with its next run times and the latest periods in which it had no successful run.
 
-        `gaps` is the number of gaps to return, by default 20.
+        `count` is the number of run times to return. `gaps` is the number of such periods to return, by default 20.
         """
         query = {"next": str(count)} | ({} if gaps is None else {"gaps": str(gaps)})
         return cast("Schedule", await self._get(f"/schedules/{quoted(name)}", query))

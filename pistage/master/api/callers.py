@@ -39,10 +39,10 @@ class Callers(Frozen):
         return caller
 
     def owner_of(self, request: web.Request) -> str:
-        """Return the name to record as the owner of what a request creates.
+        """Return the name to record as the owner of an object that the request creates, such as a run.
 
-        This is the caller's name, or the cluster's default owner name (`cluster_owner`) on routes that need no
-        credential.
+        This is the caller's name. Routes that need no credential have no caller, and use the default name
+        `cluster_owner`.
         """
         caller = request.get(CALLER)
         return self.cluster_owner if caller is None else caller.name

@@ -164,9 +164,10 @@ async def _forward_to_leader(context: Masters, request: web.Request, url: str, b
 
 
 async def raise_once_deposed(context: Masters, url: str) -> None:
-    """Wait until the leader at `url` is deposed, then raise PistageError.
+    """Wait until the master at `url` is no longer the leader, then raise PistageError.
 
-    This aborts a forwarded request whose response may never come because the leader's process hangs.
+    Run this alongside a request that was forwarded to that master, to abort the request if the master hangs and never
+    responds.
     """
     replica = context.replica
     while True:

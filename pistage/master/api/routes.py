@@ -130,9 +130,9 @@ ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
 
 
 def declared_routes() -> list[declaration.Route]:
-    """Return the declarations of all API routes without needing a running master.
+    """Return the declarations of all API routes, for use without a running master.
 
-    Their handlers are therefore unbound methods.
+    The handlers in these declarations are unbound methods.
     """
     return [route for classes in ROUTE_CLASSES.values() for one in classes for route in routes_in(one)]
 

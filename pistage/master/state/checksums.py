@@ -52,11 +52,11 @@ REPLACE_HINT = (
 
 
 class ChecksummedConnection(sqlite3.Connection):
-    """A SQLite connection that ensures that an outdated file of page checksums is never left behind.
+    """A SQLite connection that deletes the database's checksum file if closing would make the file stale.
 
-    SQLite updates the database file with a checkpoint when the last connection closes. The old checksums would then
-    report every updated page as corrupt. So unless it is closed through `PageChecksums.close`, this connection deletes
-    the checksum file.
+    When the last connection closes, SQLite copies its write-ahead log into the database file. The old page checksums
+    would then report every updated page as corrupt. Only `PageChecksums.close` updates the checksums, so closing the
+    connection in any other way deletes them.
 
     The next start then computes new checksums. That is safe because the database was intact when it was opened.
     """

@@ -50,11 +50,13 @@ def require_token(
     *,
     gate: ClientAuthorizer | None = None,
 ) -> Middleware:
-    """Return the middleware that rejects a missing (401) or insufficient (403) credential before the body is read.
+    """Return middleware that checks a request's credential before the body is read.
 
-    `token` is the cluster token. Instead of it, a browser may send a session cookie, an agent its own secret, and a
-    user an API token. These are verified by `logins`, `agents` and `gate`, respectively. Routes between masters accept
-    only the masters' credential, so that no client can impersonate a master.
+    A missing credential gets status 401, and an insufficient one gets 403.
+
+    The accepted credentials are the cluster token (`token`), a session cookie (verified by `logins`), an agent's secret
+    (verified by `agents`), and a user's API token (verified by `gate`). Routes between masters accept only the masters'
+    credential, so that no client can impersonate a master.
 
     If `token` is None, no credential is required, and browsers must use a loopback address or a host name in `names`.
     """

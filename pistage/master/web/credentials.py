@@ -12,10 +12,10 @@ KEY_PROOFS: Final = "Pistage-Master-Proofs"
 
 
 def credential_of(token: str | None) -> str | None:
-    """Derive the credential that masters use with each other from the cluster token.
+    """Return the credential with which masters authenticate to each other, derived from the cluster token.
 
-    A separate credential prevents clients and agents from using the routes between masters by accident. It does not
-    stop one that has the cluster token and deliberately derives it.
+    Having a separate credential prevents clients and agents from calling the master-to-master routes by accident. It is
+    no protection against a client that has the cluster token and deliberately derives the credential.
     """
     return token and hmac.new(token.encode(), b"pistage masters", hashlib.sha256).hexdigest()
 

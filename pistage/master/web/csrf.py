@@ -117,10 +117,12 @@ def is_stream(request: web.Request) -> bool:
 
 
 def reject_unknown_host(request: web.Request, names: Collection[str]) -> None:
-    """Raise PistageError `forbidden` if a browser reaches a master that has no token under an unknown host name.
+    """Raise PistageError `forbidden` if a browser's request names an unknown host in its Host header.
 
-    This prevents DNS rebinding: an attacker's name may resolve to this master, and the browser would then treat the
-    attacker's pages as same-origin.
+    Loopback names and the hosts in `names` are known.
+
+    This check protects a master that requires no login against DNS rebinding. In that attack, the attacker's host name
+    resolves to this master, so the browser treats the attacker's pages as same-origin.
     """
     name = _PORT.sub("", request.headers.get(hdrs.HOST, "")).strip("[]").removesuffix(".").lower()
     is_ours = not name or is_loopback(name) or name.endswith(".localhost") or name in names

@@ -106,7 +106,7 @@ def answer(value: object, *, status: int = 200, headers: dict[str, str] | None =
 def answer_cached(request: web.Request, value: Mapping[str, object]) -> web.Response:
     """Build a JSON response with an ETag, or a 304 response if the client already has that version.
 
-    The field `applied_index`, the current Raft log position, is excluded from the ETag, because it also changes with
+    The ETag ignores the field `applied_index`. That field is the current Raft log position, which also changes with
     unrelated writes.
     """
     text = json.dumps(value, ensure_ascii=False)

@@ -70,8 +70,9 @@ class AuditHandlers(ClientHandlers, kw_only=False):
 
 
 def audited_routes(routes: Sequence[Route]) -> Mapping[Handler, AuditedRoute]:
-    """Map each request handler to what the audit log needs to know about its route, such as the name of the action and
-    whether it changes anything.
+    """Map each request handler to the description of its route that the audit log needs.
+
+    The description includes the action name to record, and whether the route modifies anything.
     """
     return {
         route.handler: AuditedRoute(

@@ -218,10 +218,10 @@ def _invitation(row: Row) -> ListedInvitation:
 
 
 async def _admitted_agent(snapshot: Snapshot, reference: str) -> tuple[str, str]:
-    """Resolve `reference`, the id or name of an agent, to its id and name.
+    """Look up an agent by `reference`, an id or a name, and return (id, name).
 
-    This also finds an agent that has a credential but is not registered, because it was removed or has never connected.
-    Its id is then returned as its name too.
+    An agent that was removed or has never connected is also found, provided that it has a credential. Such an agent has
+    no recorded name, so its id is returned in both places.
     """
     try:
         return await agent_queries.resolve_agent(snapshot, reference)

@@ -49,7 +49,10 @@ class LoginHandlers(ClientHandlers, kw_only=False):
     identity_provider: IdentityProvider | None
 
     async def refuse_until_upgraded(self) -> None:
-        """Raise PistageError `unavailable` until all masters support logins. An older leader would respond with 404."""
+        """Raise PistageError `unavailable` if any master runs a version that is too old for browser logins.
+
+        Without this check, a login that is forwarded to such an old leader would fail with status 404.
+        """
         if self.callers.has_token and self.replica.command_version == versions.FIRST:
             # A new cluster accepts requests shortly before it knows its Raft command version.
             await self.members.until_known()

@@ -40,9 +40,10 @@ _RENEWED: Final = {DependentKind.WEBHOOK: "webhooks.set", DependentKind.TOKEN: "
 
 
 async def dependents_response(replica: Replica, before: Account, after: Account | None) -> web.Response:
-    """Build a response that lists the resources that stop working if an account changes from `before` to `after`.
+    """Build a response that lists the resources, such as schedules, that a change to a user would disable.
 
-    `after` is None if the user is removed.
+    `before` is the user's current account. `after` is the account with the changed roles, or None if the user is
+    removed.
     """
     async with replica.reader.snapshot() as snapshot:
         lost = owners.stopped_dependents(

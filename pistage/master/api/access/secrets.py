@@ -204,7 +204,10 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         return http.answer(await self._shown(project, name))
 
     async def _rule_of_repositories(self, sent: SecretBody, project: str) -> dict[str, Any]:
-        """Validate the body's repository, branch and tag restrictions, and return them as `SecretRule` fields."""
+        """Validate which repositories, branches and tags a request allows to use a secret.
+
+        `sent` is the request body. The restrictions are returned as a dict of `SecretRule` fields.
+        """
         given = {"repositories": sent.repositories, "branches": sent.branches, "tags": sent.tags}
         fields = {name: tuple(dict.fromkeys(items)) for name, items in given.items() if items is not None}
         for pattern in (*(sent.branches or ()), *(sent.tags or ())):
@@ -222,10 +225,10 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         return fields | {"repository_ids": tuple(ids)}
 
     async def _refuse_predefined(self, actions: Iterable[str], project: str) -> None:
-        """Raise PistageError `invalid` if a secret would be bound to a predefined action.
+        """Raise PistageError `invalid` if a secret would be restricted to one of Pistage's predefined actions.
 
-        Such a binding would not protect the secret, because any pipeline can call the action and choose where it sends
-        the secret.
+        That restriction would not protect the secret, because any pipeline can call a predefined action and choose
+        where the action sends the secret.
         """
         for action in (name for name in actions if name in predefined_actions()):
             if (await self.planner.find_action(action, project)).is_predefined:

@@ -152,10 +152,10 @@ class SsoHandlers(Mutable, kw_only=False):
         return name
 
     def _refuse_if_groups_matter(self, name: str, user: ProviderUser) -> None:
-        """Reject a single sign-on login if the user's groups could not be determined, and the user had groups at the
-        previous login.
+        """Reject a single sign-on login with unknown groups if the user had groups at the previous login.
 
-        Those earlier groups could then be neither confirmed nor removed.
+        Call this when the identity provider did not supply the user's groups. The login is rejected because the stored
+        groups, which grant roles, can be neither confirmed nor removed.
         """
         account = self.directory.accounts.get(name)
         if account is not None and account.groups:

@@ -228,13 +228,12 @@ class UserHandlers(ClientHandlers, kw_only=False):
         return None if password is None else await self.passwords.hash(password, self.callers.address_of(request))
 
     def _subject_in(self, sent: UserBody) -> str | None:
-        """Validate and return the subject, that is, the identity provider's id, of a single sign-on user who is being
-        created.
+        """Validate and return the identity provider's id (the "subject") in a request to create a user.
 
-        Return None for other kinds of user.
+        Return None if the new user does not use single sign-on.
 
-        Such users are identified only by their subject. If they were matched by name, anyone who took that name at the
-        provider could log in as them.
+        Single sign-on users are identified only by their subject. If they were matched by name, anyone who took that
+        name at the provider could log in as them.
         """
         if sent.kind != "sso" and sent.subject is None:
             return None

@@ -14,10 +14,10 @@ _BYTES_MAX: Final = 16 * limits.MIB  # total size of the encoded events
 
 
 class FeedPosition(NamedTuple):
-    """A listener's progress in the change feed.
+    """How far a client has read in the change feed.
 
-    `number` is the sequence number of the last change that the listener has received. `entry` is the Raft log index up
-    to which the listener therefore has all changes.
+    `number` is the sequence number of the last change that the client received. `entry` is the Raft log index up to
+    which the client has received all changes.
     """
 
     number: int

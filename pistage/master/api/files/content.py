@@ -29,9 +29,10 @@ Headers = Mapping[str, str]
 async def send_part(
     request: web.Request, reader: BundleReader, root: BundleRoot, place: tuple[int, int], headers: Headers
 ) -> web.StreamResponse:
-    """Stream part of a bundle (a stored set of files), such as one file, honoring the request's Range header.
+    """Stream one byte range of an artifact's stored content, such as one file, as the HTTP response.
 
-    `place` is the offset and size of the part within the bundle's content.
+    `root` identifies the stored content, and `place` is the (offset, size) of the range. The request's Range header can
+    select a smaller part of that range.
     """
     offset, size = place
     if request.headers.get("If-Match", etag := headers.get("ETag", "")) != etag:

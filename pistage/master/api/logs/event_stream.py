@@ -96,9 +96,9 @@ class EventStream:
             await self._turns.take()
 
     async def _send_slice(self, page: EventPage) -> None:
-        """Send the client the next few log events from `page`, without waiting for it to read them.
+        """Send the next few log events from `page` to the client, without waiting for the client to read them.
 
-        Then let the next client send, since clients take turns on the event loop.
+        Concurrent log streams take turns on the event loop, and this call ends this stream's turn.
         """
         try:
             if events := self._slice_of(page):
@@ -108,9 +108,9 @@ class EventStream:
             self._turns.done()
 
     def _slice_of(self, page: EventPage) -> list[bytes]:
-        """Take the next server-sent events from a `page` of log records, and advance this stream's position past them.
+        """Return the next few server-sent events from a `page` of log records, and advance the stream position.
 
-        Their total size is at most `SLICE_BYTES`, unless a single event is larger.
+        The events total at most `SLICE_BYTES`, unless a single event is larger.
         """
         events: list[bytes] = []
         size = 0
@@ -151,11 +151,10 @@ class EventStream:
         return self._run_events.encode(OutputPiece(self._source, self._at, record, 0, self._part, len(data)), data)
 
     async def _write_gaps(self, what: str, first: int) -> None:
-        """Notify the client of missing log output, with one event for each missing part that has no log record of its
-        own.
+        """Send the client one event for each gap in the logs that is not already marked by a log record.
 
-        `what` is "dropped" for output that was deleted, or "lost" for output that was lost. Events with a number below
-        `first` are skipped.
+        `what` selects the kind of gap: "dropped" for deleted output, or "lost" for lost output. Events with a number
+        below `first` are skipped.
         """
         number = 0 if what == "dropped" else SOURCE_RECORDS_MAX // 2
         for record, missing in await self._run_events.gaps(what, self._source, self._live):

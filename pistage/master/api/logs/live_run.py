@@ -49,7 +49,7 @@ class LiveRunStatus(Frozen):
         return self.context.output_store.signals.changed(run_id)
 
     async def readable(self, run_id: str) -> int:
-        """Return how many of a run's log records replication currently allows this master to serve.
+        """Return how many of a run's log records this master may serve, given the progress of log replication.
 
         There is no limit if the client accepts stale data.
 

@@ -39,8 +39,8 @@ class LogResponseFormat(Enum):
 class LogRequestOptions(Frozen):
     """The parsed options of a request for a run's logs: which logs to return, and in which format.
 
-    `by` selects whether `offset` and `limit` count bytes, lines or chunks. A client that resumes in the middle of the
-    chunk at `offset` gives the number of bytes that it already has in `part`.
+    The field `by` selects the unit of `offset` and `limit`: bytes, lines or chunks. `part` is for a client that resumes
+    in the middle of a chunk. It is the number of bytes of the first chunk that the client already has.
     """
 
     form: LogResponseFormat

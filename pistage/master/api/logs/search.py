@@ -42,10 +42,10 @@ _CURSOR = re.compile(r"([0-9a-z]{26})(?:\.(\d{1,18})(?:\.(\d{1,18}))?)?", re.ASC
 
 
 class _Cursor(Frozen, kw_only=False):
-    """The run and line number at which a log search continues.
+    """The pagination cursor of a log search: the run and line number at which the search continues.
 
-    If missing output splits a line into several parts, they all have the same line number. `sent` counts how many of
-    these parts were already sent.
+    A gap in the logs can split a line into several parts that share one line number. `sent` counts the parts of the
+    current line that were already sent.
     """
 
     run_id: str

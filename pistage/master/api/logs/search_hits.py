@@ -25,10 +25,12 @@ async def write_hits(
     total: int,
     listed_max: int,
 ) -> None:
-    """Stream the result of a log search that returns only line numbers and a count.
+    """Stream a log search response that has only the numbers of the matching lines and their count.
 
-    `found` yields the matching lines. All are counted, and the numbers of the first `listed_max` are sent. The response
-    also reports progress: the callback `searched` gives the number of lines searched so far, out of `total`.
+    `found` yields the matching lines. All of them are counted, but at most `listed_max` line numbers are sent.
+
+    The response also reports the search's progress. `searched()` returns the number of lines searched so far, and
+    `total` is the number of lines to search.
     """
     count, listed, last = 0, 0, -1
     numbers: list[int] = []

@@ -122,12 +122,12 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
         return repository if secret and is_signed else None
 
     async def _fresh_signer(self, request: web.Request, delivery: Delivery) -> StoredRepository:
-        """Retry the signature check of a Git provider's webhook request after catching up with the leader.
+        """Catch up with the leader, then check the signature of a Git provider's webhook request again.
 
-        Return the repository whose secret signed it.
+        Return the repository whose secret signed the request.
 
-        This is needed because a test request can arrive immediately after the repository is added, before this master
-        knows about it.
+        The second check is needed because the provider's test request can arrive before this master has learned of a
+        newly added repository.
         """
         try:
             async with asyncio.timeout(_LEADER_WAIT_S):

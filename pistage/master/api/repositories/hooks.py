@@ -38,9 +38,9 @@ class ForgeHook(Frozen):
     def of(
         repository: ForgeRepository, masters: Masters, public_url: str, project: str, name: str, *, former_id: str
     ) -> ForgeHook:
-        """Describe the webhook through which a Git provider notifies this cluster of a repository's events.
+        """Build the object that manages a repository's webhook at its Git provider.
 
-        The webhook points at `public_url` if that is set, and otherwise at this master.
+        The webhook's target URL is based on `public_url` if that is set, and otherwise on this master's URL.
         """
         path, own = http.in_project(HOOK_PATH + name, project), masters.peers.hello().url
         bases = {public_url, own, *map(masters.url_of, masters.replica.membership.voters)}

@@ -69,12 +69,9 @@ class RepositoryPipelineHandlers(ClientHandlers, kw_only=False):
 async def fetch_commit(
     replica: Replica, watcher: Watcher, project: str, name: str, at: RefBody, *, is_viewer: bool = False
 ) -> tuple[str, Commit]:
-    """Resolve the branch, tag or commit that `at` specifies to the commit that a manual run of the repository `name`
-    would use.
+    """Find the commit for a manual run of the repository `name`, and return (repository id, commit).
 
-    Return the repository's id and that commit.
-
-    Call this only on the leader.
+    `at` specifies the branch, tag or commit that the user asked for. Call this only on the leader.
     """
     if at.branch and at.tag:
         raise PistageError(Code.INVALID, "expected a branch or a tag, got both")

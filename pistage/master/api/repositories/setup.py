@@ -230,10 +230,9 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         return {"hook": None, "warnings": warnings + ([] if known is None else await self._remove_hook(known))}
 
     async def _give_up(self, known: StoredRepository, *, is_asked_for: bool, is_elsewhere: bool) -> list[str]:
-        """Delete the stored repository `known` because a different repository is being added under its name and must
-        not inherit anything from it.
+        """Delete the stored repository `known`, so that a different repository can be added under its name.
 
-        Return warnings for the user.
+        The deletion ensures that the new repository inherits nothing from the old one. Return warnings for the user.
 
         Raises PistageError unless the user explicitly requested the replacement (`is_asked_for`).
         """

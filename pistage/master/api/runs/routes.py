@@ -347,10 +347,10 @@ class RunHandlers(Mutable, kw_only=False):
             return await run_queries.earlier_request(snapshot, sent.key, digests, wire.now_ms())
 
     def _digest_of(self, sent: _RunRequest, secrets: Mapping[str, str], source: str) -> str:
-        """Return the digest of a request, by which a retry of it is recognized.
+        """Return the digest to store for a request, so that a retry of the request can be recognized.
 
-        If the request contains a secret, the digest is computed with a key. With a plain hash, someone who knows the
-        rest of the body could use the digest to check guesses of the secret.
+        If the request contains a secret, a keyed hash is used. With a plain hash, someone who knows the rest of the
+        body could use the digest to check guesses of the secret.
         """
         has_secret = bool(secrets) or KEPT_PASSWORD in source
         return self.given_values.name(sent.sha256) if has_secret else sent.sha256

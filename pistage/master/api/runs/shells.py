@@ -117,10 +117,10 @@ class ShellHandlers(Mutable, kw_only=False):
         return attempt
 
     async def _mark(self, shell: RequestedShell, attempt: Row) -> None:
-        """Mark the run as debugged, then check again that the debug shell is allowed.
+        """Record that a debug shell was opened in a run, then check again that the shell is allowed.
 
-        The second check is needed because a task may have started and received its secrets between the first check and
-        the marking.
+        Between the first check and the recording, another task may have started and received secrets that the shell
+        must not access.
         """
         await self.replica.propose(
             MarkDebugged(
@@ -209,7 +209,11 @@ async def _raise_once(withdrawn: asyncio.Event) -> None:
 
 
 def _chosen(attempt: Row, rows: Sequence[Row], wanted: str | None) -> Step:
-    """Return the step whose id or name is `wanted`. The default is the only paused, or else running, step."""
+    """Choose the step in which to open a debug shell, among the attempt's paused and running steps (`rows`).
+
+    `wanted` is a step's id or name. If it is None, a paused step is preferred to a running one. Raises PistageError
+    `conflict` unless exactly one step matches.
+    """
     planned = {step.id: step for step in codec.from_json(Task, attempt["spec"]).steps()}
     steps: list[Step] = [planned[row["id"]] for row in rows if row["id"] in planned]
     if not steps:

@@ -202,7 +202,7 @@ def _state_of(row: Row) -> State:
 
 
 def _cancelled_with_run(row: Row, facts: _RunFacts) -> Cancellation | None:
-    """Return the details of the run's cancellation, to explain why the task in `row` stopped or will stop.
+    """Return the details of the run's cancellation if that explains why the task in `row` stops.
 
     Return None if the run was not cancelled, or if the task finished in a state other than `cancelled`.
     """

@@ -97,12 +97,10 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
         return http.answer(shown)
 
     async def _format_at(self, url: str, project: str, name: str) -> NoticeFormat:
-        """Choose the message format for a notification channel whose settings specify none.
+        """Choose the default message format for a notification channel, based on the channel's `url`.
 
-        The choice is based on the channel's `url`.
-
-        An existing channel that uses JSON stays with JSON if its host is unchanged. Rerunning a script that sets up the
-        channel therefore does not change the payload.
+        An existing channel that uses JSON stays with JSON as long as its host is unchanged. Setting up the same channel
+        again therefore does not change its messages.
         """
         async with self.replica.reader.snapshot() as snapshot:
             rows = [row for row in await notice_queries.receivers(snapshot, project) if row["name"] == name]

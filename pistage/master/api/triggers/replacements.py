@@ -125,8 +125,8 @@ def _text_of(parameters: Mapping[str, Any], name: str) -> str:
 def _without_secrets(values: list[str]) -> Iterator[str]:
     """Yield the old and new values of a trigger's parameter in a form that is safe to display.
 
-    If one value refers to a secret by name and the other is a literal, the literal is shown as "(hidden)". It may be
-    the secret's own value, which the reference now replaces.
+    If one value is a reference to a secret and the other is a literal, the literal is replaced with "(hidden)". The
+    literal may be the secret's value, which the user has just moved into the secret.
     """
     reference = f'{{"{FROM_SECRET}": '
     is_secret = any(reference in value for value in values)

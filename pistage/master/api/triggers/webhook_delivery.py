@@ -1,11 +1,11 @@
-"""Parses incoming webhook requests ("deliveries"), verifies their signatures, and derives the deduplication keys by
-which a redelivery is recognized.
+"""Parses incoming webhook requests ("deliveries") and verifies their signatures.
 
-There are two signature formats: GitHub's covers only the body, and Pistage's also covers a timestamp. GitLab does not
-sign requests, but sends the secret itself.
+GitHub's signature format covers only the body, and Pistage's own format also covers a timestamp. GitLab does not sign
+requests, but sends the secret itself.
 
-Two different deliveries can have the same body. They are distinguished by their delivery id or their timestamp.
-GitHub's have only the id.
+The module also derives the deduplication keys by which a resent delivery is recognized. The body alone is not enough,
+because two different deliveries can have the same body. The keys therefore use the delivery id or the timestamp.
+GitHub's deliveries have only the id.
 """
 
 from __future__ import annotations
@@ -93,12 +93,10 @@ class Delivery(Frozen):
         return f"{self.signed_at}.".encode() if self.signed_at else b""
 
     def keys(self) -> tuple[str, ...]:
-        """Return the keys by which a repeat of this webhook delivery is recognized, so that it does not start a second
-        run.
+        """Return the deduplication keys that prevent a resent webhook request from starting a second run.
 
-        There are up to two. One is a digest of the id that the sender gave the delivery, if any. The other is a digest
-        of the body and the signed timestamp. That second key is omitted if the delivery has an id but no signed
-        timestamp.
+        If the sender gave the request an id, a digest of that id is a key. A digest of the body and the signed
+        timestamp is another key, except for requests that have an id but no signed timestamp.
         """
         named = hashlib.sha256(b"named\0" + _bytes_of(self.name)).hexdigest()
         if self.name and not self.signed_at:
@@ -108,10 +106,10 @@ class Delivery(Frozen):
         return (signed.hexdigest(), named) if self.name else (signed.hexdigest(),)
 
     def payload(self) -> bytes:
-        """Return the JSON object that was sent, either as the body or in the form field `payload`.
+        """Return the webhook request's JSON object as bytes, from the body or from the form field `payload`.
 
-        Raises PistageError `invalid` for anything else. A large payload is not parsed here, but later, when its values
-        are read.
+        Raises PistageError `invalid` if the request has no JSON object. A large payload is fully validated only later,
+        when its values are read.
         """
         try:
             text = self.body if encoding_of(self.body) == (b"", "utf-8") else decode_text(self.body).encode()

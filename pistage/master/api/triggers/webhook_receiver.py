@@ -107,9 +107,8 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
     async def _accept(self, request: web.Request) -> tuple[AcceptedDelivery, OriginalDelivery | None, float]:
         """Read a webhook request and verify its signature.
 
-        Return three values: the verified delivery, the raw HTTP request, and the number of seconds to wait for the
-        leader to create the run. The raw request is included only if the leader may run an older version, which needs
-        it. Otherwise it is None.
+        Return (verified request, raw HTTP request, seconds to wait for the leader to create the run). Only a leader
+        that runs an older version needs the raw request, so that item is None unless the leader may be older.
         """
         proof = proof_in(request.headers)
         async with self._slots.of(request):

@@ -47,7 +47,7 @@ class DeliveryResponse(Frozen, kw_only=False):
 
 
 class OriginalDelivery(Frozen, kw_only=False):
-    """The original HTTP request of a delivery, for forwarding to a leader that runs an older version."""
+    """The raw HTTP request that a webhook received, for forwarding to a leader that runs an older version."""
 
     path: str
     headers: dict[str, str]

@@ -143,13 +143,13 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
         return web.Response(status=204)
 
     async def _needs_new_secret(self, project: str, name: str, sent: str | None) -> bool:
-        """Return whether updating an existing webhook requires generating a new secret.
+        """Return whether a new secret must be generated when an existing webhook is updated.
 
-        `sent` is the secret in the request, if any.
+        A webhook that was disabled because its owner lost access needs a different secret, because the former owner
+        knows the old secret. For any other webhook, the result is False.
 
-        A webhook that was stopped because its owner lost their role needs a different secret, because the former owner
-        knows the old one. Return True in that case if `sent` is None, and raise PistageError `conflict` if it is the
-        old secret.
+        `sent` is the secret in the update request, if any. A different secret makes generating one unnecessary. Raise
+        PistageError `conflict` if `sent` is the old secret.
         """
         async with self.replica.reader.snapshot() as snapshot:
             row = await webhook_queries.webhook(snapshot, project, name)

@@ -174,9 +174,10 @@ async def _add_holds(snapshot: Snapshot, run_id: str, tasks: Sequence[TaskAnswer
 
 
 def hide_from_visitor(run: dict[str, Any]) -> None:
-    """Remove the fields that visitors may not see from a run, in place.
+    """Remove from `run`, in place, the fields that visitors of a public project may not see.
 
-    Call this before computing the ETag, which could otherwise confirm a guess about a hidden value.
+    Call this before computing the response's ETag. Otherwise a visitor could use the ETag to confirm a guess about a
+    hidden value.
     """
     seen = anonymous_fields.RUN(run)
     run.clear()
@@ -269,7 +270,10 @@ def _task(
 
 
 def _cleanup_until(row: Row, spec: Task) -> int | None:
-    """Return the deadline for a cancelled task's cleanup, or None if it has no cleanup."""
+    """Return the deadline by which a cancelled task must finish cleaning up.
+
+    Return None if the task has already finished or has nothing to clean up.
+    """
     is_cleaning = row["cancel_reason"] is None or spec.body.cleans_up
     return None if State(row["state"]).is_terminal or not is_cleaning else row["cleanup_until"]
 

@@ -96,7 +96,7 @@ def task_trends(tasks: Sequence[Row]) -> PipelineDetails:
     def usual_s(name: str) -> float:
         """Return a task's typical duration in seconds.
 
-        If the task never ran because it always reused an earlier result, return the median time that this saved.
+        If the task never ran because it always reused an earlier result, return the median time saved by reuse.
         """
         return (
             statistics.typical_duration_s(timings[name])

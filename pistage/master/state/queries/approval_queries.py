@@ -106,9 +106,9 @@ async def given_to(snapshot: Snapshot, run_id: str, task: str) -> Row | None:
 
 
 async def causes_of_waiting(snapshot: Snapshot, run_id: str, task: str) -> Causes | None:
-    """Return the Git pushes and accounts that caused a run, for deciding an approval of its task `task`.
+    """Return the Git pushes and accounts that caused a run, as input for an approval decision.
 
-    Return None if that task is not waiting for approval.
+    Return None unless the run's task `task` is waiting for approval.
     """
     if (row := await snapshot.row(_CAUSES, (run_id, task))) is None:
         return None
@@ -127,7 +127,7 @@ async def overdue(snapshot: Snapshot, now: int, count: int) -> tuple[tuple[str, 
 
 
 async def demands(snapshot: Snapshot, project: str, secrets: Iterable[str]) -> dict[str, tuple[str, ...]]:
-    """Map the name of each secret in `secrets` to those who must approve its use by a task.
+    """Return who must give approval before a task may use each of the `secrets`, keyed by secret name.
 
     Secrets that need no approval are omitted.
     """

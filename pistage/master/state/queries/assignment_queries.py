@@ -41,9 +41,9 @@ UrlOfRun = Callable[[str, str], str]
 async def assignments(
     snapshot: Snapshot, attempt_ids: Sequence[str], url_of_run: UrlOfRun | None = None, *, is_traced: bool = False
 ) -> tuple[list[wire.Assign], list[Finished]]:
-    """Build the messages that order agents to start these attempts.
+    """Build the messages that assign the attempts in `attempt_ids` to their agents.
 
-    Return them together with a second list, which has a `Finished` event for each attempt that cannot start.
+    Return the messages, and a second list with a `Finished` event for each attempt that cannot start.
     """
     if not attempt_ids:
         return [], []
@@ -75,9 +75,10 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
 
 @lru_cache(maxsize=1024)
 def _mismatch(demand: str, info: str, *, is_untrusted: bool) -> str | None:
-    """Return the reason why an agent cannot run a task, or None.
+    """Return the reason why an agent cannot run a task, or None if it can.
 
-    The agent may have reconnected with another version since it was chosen.
+    `demand` has the task's requirements and `info` describes the agent, both as JSON. The scheduler has already checked
+    this, but the agent may since have reconnected with another version.
     """
     asked = replace(demands.from_json(demand), is_untrusted=is_untrusted)
     return next(demands.mismatches_except_size(asked, codec.from_json(AgentInfo, info)), None)

@@ -56,7 +56,10 @@ async def live_attempts(snapshot: Snapshot, agent_id: str) -> list[LiveAttempt]:
 
 
 async def live_runs(snapshot: Snapshot, agent_id: str) -> list[str]:
-    """Return the unfinished runs in which an agent has had an attempt, and whose volumes it may still hold."""
+    """Return the ids of the unfinished runs in which an agent has had an attempt.
+
+    The agent may still have volumes that belong to these runs.
+    """
     # The unary + stops SQLite from using the agent index, which would scan all of this agent's attempts for each run.
     rows = await snapshot.rows(
         "SELECT run.id FROM run WHERE run.state IN ('pending', 'queued', 'running') AND EXISTS"
@@ -147,9 +150,9 @@ async def requesting_attempt(
 
 
 async def unplaced_task(snapshot: Snapshot, run_id: str, position: int) -> Row:
-    """Load the details of a task and its run before the task is assigned to an agent.
+    """Load the details of a task that is not yet assigned to an agent, together with its run's details.
 
-    The row has the same task and run columns as the one that `requesting_attempt` loads for an assigned task.
+    The row has the same task and run columns as the row that `requesting_attempt` returns for an assigned task.
     """
     [row] = await snapshot.rows(_UNPLACED, (run_id, position))
     return row

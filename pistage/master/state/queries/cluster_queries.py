@@ -20,7 +20,7 @@ async def cluster_id(snapshot: Snapshot) -> str:
 
 
 async def masters(snapshot: Snapshot) -> list[Row]:
-    """Return the id, URL, Pistage version and command version of each registered master."""
+    """Return each master's id, URL, Pistage version, and the version of the Raft commands that it supports."""
     return await snapshot.rows("SELECT id, url, version, command_version FROM master ORDER BY id")
 
 

@@ -57,7 +57,7 @@ _STILL_STORED: Final = "SELECT position, name FROM artifact WHERE run_id = ?"
 
 
 class MissingArtifactError(PistageError):
-    """A task cannot start, because an artifact in its `files` was stored but has since been deleted."""
+    """A task cannot start, because an artifact that the task needs as input has been deleted."""
 
     def __init__(self, task: str, artifact: str) -> None:
         hint = "pistage retry RUN --failed creates it again"
@@ -82,8 +82,10 @@ async def removed_artifacts(snapshot: Snapshot, run_id: str) -> set[tuple[str, s
 async def files_at_start(snapshot: Snapshot, run_id: str, task: Task) -> tuple[StoredFiles, ...]:
     """Return the artifacts and checkpoints to put into a task's workspace before its first step.
 
-    For a matrix job, `task` must have the job's name. Raise MissingArtifactError if an artifact was deleted. An
-    artifact that was never stored is not an error here; the agent adds a note about it.
+    For a matrix job, `task.name` must be the name of the job, not of the matrix.
+
+    Raise MissingArtifactError if a needed artifact was deleted. An artifact that was never stored is omitted without an
+    error, and the agent reports its absence.
     """
     found: list[StoredFiles] = []
     absent: set[tuple[str, str]] = set()
@@ -137,8 +139,8 @@ class StoringAttempt(Frozen):
 async def storing_attempt(snapshot: Snapshot, attempt_id: str, fence: int, agent_id: str | None) -> StoringAttempt:
     """Load the attempt for which an agent wants to upload or download artifacts or caches.
 
-    Raise PistageError `stale_fence` unless the attempt is still running on the agent `agent_id`. Pass None for a caller
-    with the cluster token, who may act for any agent.
+    Raise PistageError `stale_fence` unless the attempt is still running on the agent `agent_id`. Pass None as
+    `agent_id` if the request uses the cluster token, which allows access on behalf of any agent.
     """
     row = await snapshot.row(_ATTEMPT, (attempt_id, fence, agent_id))
     if row is None or State(row["state"]).is_terminal:
@@ -154,9 +156,10 @@ WHERE attempt.id = ?1 AND attempt.fence = ?2 AND attempt.agent_id = COALESCE(?3,
 
 
 async def artifact_bytes(snapshot: Snapshot, attempt: StoringAttempt, name: str) -> int:
-    """Return the total size of a run's other artifacts when `attempt` is about to upload the artifact `name`.
+    """Return how many bytes of artifacts a run has, to check an upload against the run's size limit.
 
-    An earlier version of that artifact is not counted, because the upload replaces it.
+    `attempt` is about to upload the artifact `name`. An earlier version of that artifact is not counted, because the
+    upload replaces that version.
     """
     return int(await snapshot.value(_OTHER_BYTES, (attempt.run_id, attempt.position, name)))
 
@@ -270,12 +273,10 @@ ORDER BY {CACHE_KEY} LIMIT ?13
 
 
 async def bundles(reader: Reader) -> AsyncIterator[tuple[str, ArtifactKey | None]]:
-    """Yield a pair for each stored set of files (bundle) that is in use: the digest of the files, and the key of the
-    artifact that uses them.
+    """Yield (digest of the stored files, artifact key) for the artifacts and caches that exist.
 
-    The key is None if a cache uses them.
-
-    A digest may be yielded more than once.
+    This shows which stored files are still in use. For a cache, the artifact key is None. The same digest may be
+    yielded more than once.
     """
     for sql, first in ((_ARTIFACT_BUNDLES, ("", -1, "")), (_CACHE_BUNDLES, ("", *_BEFORE_ALL))):
         after: tuple[object, ...] = first

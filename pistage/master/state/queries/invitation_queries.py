@@ -38,9 +38,10 @@ async def invitation_with_id(snapshot: Snapshot, invitation_id: str) -> str | No
 
 
 async def is_known(snapshot: Snapshot, invitation: str, credential: str, token_digest: str) -> bool:
-    """Return whether the cluster recognizes a joining agent's join token (`invitation`) or its own `credential`.
+    """Return whether a joining agent has presented a known join token or a known agent credential.
 
-    Both are digests of the secrets, and `token_digest` identifies the current cluster token.
+    All three arguments are digests: `invitation` of the join token, `credential` of the agent's own secret, and
+    `token_digest` of the current cluster token.
     """
     return await snapshot.row(_IS_KNOWN, (invitation, credential, token_digest)) is not None
 
@@ -94,7 +95,11 @@ AND (SELECT MIN(revoked_at IS NOT NULL) FROM agent_credential WHERE agent_id = ?
 
 
 async def is_enrollment_closed(snapshot: Snapshot, agent_id: str, token_digest: str) -> bool:
-    """Return whether an agent is unregistered and the cluster token may not be used to enroll new agents."""
+    """Return whether a new agent must be rejected because the cluster token can no longer add agents.
+
+    The result is False for an agent that is already registered. `token_digest` is the digest of the current cluster
+    token.
+    """
     sql = "SELECT 1 FROM meta WHERE key = ? AND value = ? AND NOT EXISTS (SELECT 1 FROM agent WHERE id = ?)"
     return await snapshot.row(sql, (CLOSED_TOKEN, token_digest, agent_id)) is not None
 
@@ -138,11 +143,11 @@ async def credentials_to_refresh(snapshot: Snapshot, now: int, *, seen_before: i
 
 
 async def is_adoption_due(snapshot: Snapshot, token_digest: str) -> bool:
-    """Return whether the leader needs to propose `AdoptAdmissions`, the Raft command that brings join tokens and agent
-    credentials up to date.
+    """Return whether any stored join token or agent credential is in an outdated form.
 
-    It is needed if a join token is not linked to the current cluster token (`token_digest`), or if a master of an older
-    release created a credential.
+    If so, the leader must propose the Raft command `AdoptAdmissions` to update them. A join token is outdated if it is
+    not linked to the current cluster token, whose digest is `token_digest`. A credential is outdated if a master of an
+    older release created it.
     """
     return bool(await snapshot.value(_IS_ADOPTION_DUE, (token_digest,)))
 

@@ -173,8 +173,8 @@ async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent
 def _told_of_missed(row: Row) -> NoticeContent:
     """Build the content of the notification that a schedule missed some of its run times.
 
-    It includes a placeholder run, although none was started, so that message templates written for finished runs still
-    work.
+    No run was started, but the content includes a placeholder run, so that message templates written for finished runs
+    still work.
     """
     missed: MissedTimes = codec.from_json(MissedTimes, row["missed"])
     first, last = (local_rfc3339(at, missed.timezone) for at in (missed.first, missed.last))
@@ -210,9 +210,9 @@ def _times(row: Row, *keys: str) -> dict[str, str | None]:
 
 
 def _printable(text: str, chars_max: int) -> str:
-    """Truncate and sanitize a string so that any template accepts it.
+    """Truncate `text` and replace characters that a notification template cannot render, such as NUL.
 
-    A failure reason comes from an agent and may contain any character.
+    This is needed for text from agents, such as a failure reason, which may contain any character.
     """
     return text[:chars_max].replace("\0", "\ufffd").encode("utf-8", "replace").decode()
 

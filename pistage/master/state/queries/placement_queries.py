@@ -78,9 +78,10 @@ async def unplaced_work(snapshot: Snapshot) -> list[Shortage]:
 
 
 async def agents_to_retire(snapshot: Snapshot, idle: Collection[str]) -> list[tuple[str, int, bool]]:
-    """Return the agents that are no longer needed and can be retired, each as (id, epoch, whether it is up).
+    """Return the agents that are no longer needed and can be retired.
 
-    Two kinds of agent are considered: those whose id is in `idle`, and single-use agents, which run only one task.
+    The candidates are the agents whose ids are in `idle`, and single-use agents, which run only one task. Each item has
+    the agent's id, its `epoch` column, and whether the agent is up.
     """
     rows = await snapshot.rows(_UNUSED, (json.dumps(sorted(idle)),))
     return [(agent_id, epoch, bool(is_up)) for agent_id, epoch, is_up in rows]

@@ -1,4 +1,7 @@
-"""Queries for an unconfirmed restore. Until a restore is confirmed, nothing is deleted based on the restored state."""
+"""Queries about a restore from backup that an administrator has not confirmed yet.
+
+Until the restore is confirmed, nothing is deleted based on the restored state.
+"""
 
 from __future__ import annotations
 

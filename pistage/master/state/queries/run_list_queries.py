@@ -26,7 +26,10 @@ _IS_WAITING: Final = """id IN (
 
 
 class GitFilter(Frozen):
-    """Filters runs by Git context. None and () match everything. `commit` is a lower-case prefix."""
+    """The Git criteria for a list of runs, such as the repository, ref or pull request.
+
+    A field that is None or () matches every run. `commit` is a lower-case prefix of a commit hash.
+    """
 
     repository: str | None = None
     ref: str | None = None
@@ -125,9 +128,9 @@ def _index_for(git: GitFilter) -> str:
 
 
 def _by_states(wanted: RunFilter) -> RunFilter:
-    """Return a filter for the run list that has only the project and run states of `wanted`.
+    """Return a copy of the run filter `wanted` with only its project and run states.
 
-    Comparing the two shows whether `wanted` has any other conditions.
+    If the copy equals `wanted`, the filter has no other conditions.
     """
     return RunFilter(project=wanted.project, states=wanted.states)
 

@@ -84,7 +84,10 @@ async def commit_of(snapshot: Snapshot, schedule_id: str) -> Commit | None:
 
 
 async def repository_of(snapshot: Snapshot, schedule_id: str) -> Row | None:
-    """Return the `id`, `name`, `is_lost` and `problem` of a schedule's repository, or None if it has none."""
+    """Return the repository that declares a schedule, or None if no repository does.
+
+    The row has the columns `id`, `name`, `is_lost` and `problem`.
+    """
     return await snapshot.row(_REPOSITORY, (schedule_id,))
 
 

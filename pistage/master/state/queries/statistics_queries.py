@@ -76,7 +76,7 @@ async def specs_of(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
 
 
 async def steps_of(snapshot: Snapshot, attempt_ids: Sequence[str]) -> list[Row]:
-    """Return the steps that were executed in these attempts."""
+    """Return the steps that were executed in the attempts `attempt_ids`, for pipeline statistics."""
     return await snapshot.rows(_STEPS, (json.dumps(attempt_ids), _STEPS_MAX))
 
 

@@ -16,9 +16,9 @@ from pistage.master.state.queries.reuse_queries import IS_HELD
 
 
 async def tasks_to_show(snapshot: Snapshot, run_id: str, task_name: str | None) -> list[Row]:
-    """Return the tasks of a run for display, or only the named task.
+    """Return a run's tasks for display. If `task_name` is given, return only that task.
 
-    Large outputs are omitted when many tasks are shown.
+    If all tasks are returned and their outputs exceed a total size limit, the large outputs are omitted.
     """
     [outputs] = await snapshot.rows(_OUTPUTS, (run_id,))
     is_small = task_name is not None or outputs["size"] <= limits.SHOWN_OUTPUTS_CHARS_MAX

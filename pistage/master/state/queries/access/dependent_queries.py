@@ -19,10 +19,10 @@ SELECT EXISTS (SELECT 1 FROM former_user WHERE name = ?1) AS was_user,
 
 
 async def of_user(snapshot: Snapshot, name: str, now: int) -> list[Row]:
-    """Return the resources that work only as long as the user `name` has their role, such as the schedules and
-    repositories that the user owns.
+    """Return the resources that depend on the user `name` having access, such as the user's schedules.
 
-    The rows are the input of `owners.stopped_dependents`.
+    Repositories that the user owns are another example. Pass the rows to `owners.stopped_dependents` to find the
+    resources that a change of roles would disable.
     """
     return await snapshot.rows(owners.DEPENDENTS, (name, now))
 

@@ -55,9 +55,9 @@ async def open_steps(snapshot: Snapshot, attempt_id: str) -> list[Row]:
 
 
 async def reachable_tasks(snapshot: Snapshot, run_id: str, position: int) -> list[Row]:
-    """Return the tasks that a debug shell in the task at `position` could access: that task, and the tasks placed with
-    it that share volumes or networks.
+    """Return the tasks whose data a user could access from a debug shell in the task at `position`.
 
-    Tasks that never had an attempt are omitted.
+    These are the task itself and the tasks that share volumes or networks with it on the same agent. Tasks that never
+    had an attempt are omitted.
     """
     return await snapshot.rows(_WITHIN_REACH, (run_id, position))

@@ -19,7 +19,8 @@ async def is_taken(snapshot: Snapshot, name: str) -> bool:
 
 
 async def has_lapsed_groups(snapshot: Snapshot, at: int) -> bool:
-    """Return whether any role granted through a single sign-on group has expired by the time `at`, so that the Raft
-    command `LapseGroups` would remove it.
+    """Return whether any role granted through a single sign-on group has expired by the time `at`.
+
+    The Raft command `LapseGroups` removes such roles, and is needed only if the result is True.
     """
     return await snapshot.row(group_expiry.DUE, (None, at)) is not None

@@ -13,9 +13,10 @@ SELECT COALESCE(repository, ''), IIF(is_untrusted, COALESCE(NULLIF(stranger, '')
 
 
 async def repository_and_contributor(snapshot: Snapshot, run_id: str) -> tuple[str, str]:
-    """Return the name of a run's repository, and the identifier of the external contributor if the run is untrusted.
+    """Return (repository name, id of the external contributor) for a run, with "" for a missing value.
 
-    Each is "" if there is none.
+    An external contributor is someone without push access, such as the author of a pull request from a fork. Only
+    untrusted runs have such a contributor.
     """
     ((name, stranger),) = await snapshot.rows(_OF_RUN, (run_id,))
     return name, stranger

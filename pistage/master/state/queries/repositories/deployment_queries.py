@@ -53,10 +53,10 @@ _HEAD: Final = "SELECT commit_id FROM head WHERE repository_id = ? AND ref = 're
 
 
 class OrderedDeployment(Frozen):
-    """A deployment, with the facts needed to decide whether it is older or newer than another deployment to the same
-    environment.
+    """A deployment, with the facts needed to order it among the deployments to the same environment.
 
-    Despite its name, a higher `age` means a newer deployment: it increases with the creation time of the original run.
+    The field `age` increases with the creation time of the original run. Despite the name, a higher `age` therefore
+    means a newer deployment.
     """
 
     title: str

@@ -148,9 +148,9 @@ async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[H
 
 
 async def pull_request_runs(snapshot: Snapshot, repository: Row, commit: str) -> list[Row]:
-    """Look up how a commit fared in pull requests, newest run first.
+    """Return the results of the trusted pull request runs on a commit, newest first.
 
-    For each pipeline file, return the `pull_request` and `state` of its newest trusted pull request run on that commit.
+    Only the newest such run of each pipeline file is included. Each row has the run's `pull_request` and `state`.
     """
     return await snapshot.rows(_IN_PULL_REQUESTS, (repository["project"], commit, repository["id"]))
 

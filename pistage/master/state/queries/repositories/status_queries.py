@@ -72,11 +72,10 @@ class OpenStatus(Frozen):
 
 
 async def open_statuses(snapshot: Snapshot, repository_id: str) -> list[OpenStatus]:
-    """Load the commit statuses of a repository whose final result has yet to be posted to the Git provider, oldest run
-    first.
+    """Load a repository's commit statuses whose final result is not yet posted to the Git provider.
 
-    A commit's status combines the runs of all refs that point to it. The result therefore has an item for each such
-    ref, even if that ref's result was already posted.
+    One commit status combines the runs of all refs that point to the commit. The list therefore has an item for each of
+    those refs, including refs whose result was already posted. The oldest run comes first.
     """
     found = [
         await _with_deployments(snapshot, row, await _with_tests(snapshot, _status_of(row)))
@@ -93,11 +92,13 @@ async def open_statuses(snapshot: Snapshot, repository_id: str) -> list[OpenStat
 
 
 async def checked_tasks(snapshot: Snapshot, run: Row, run_id: str) -> tuple[list[CheckedTask], set[str]]:
-    """Load what is needed to compute a run's commit status while ignoring deployments that await approval (see
-    `check_without_gates`).
+    """Load a run's tasks in order to compute the commit status that is posted to the Git provider.
 
-    Return the run's tasks, and the names of the tasks that failed earlier for the same commit. Both are empty if the
-    run has no deployments.
+    The status ignores deployments that await approval (see `check_without_gates`), so the tasks matter only if the run
+    has deployments.
+
+    Return the tasks, and the names of the tasks that failed earlier for the same commit. Both are empty if the run has
+    no deployments.
     """
     if not run["has_deployments"]:
         return [], set()

@@ -59,9 +59,9 @@ async def suspended(
 
 
 async def blocking_suspensions(snapshot: Snapshot, run_id: str, secret: str) -> list[Row]:
-    """Return the records that deny a run the use of `secret` because its repository's or branch's permission was
-    suspended.
+    """Return the suspensions that prevent a run from using `secret`.
 
-    Those that cover the whole repository come first.
+    A suspension blocks the access of a repository or branch to a secret. Suspensions of the whole repository come
+    first.
     """
     return await snapshot.rows(_BARRING, (run_id, secret))

@@ -69,10 +69,12 @@ class PreparedMaster(Frozen):
 
 
 class RestoreChoices(Frozen):
-    """Options for restoring a snapshot.
+    """Options for restoring a cluster from a snapshot of its state.
 
-    If `is_replacing` is set, an existing master's data is moved aside. `skipped_numbers` is how far to advance run
-    numbers, to avoid repeating those that were assigned after the snapshot. It is estimated if not set.
+    If `is_replacing` is set, the data of an existing master in the directory is moved aside.
+
+    `skipped_numbers` is how many run numbers to skip, so that new runs do not reuse the numbers of runs that were
+    created after the snapshot. If it is None, the amount is estimated.
     """
 
     is_trial: bool = False

@@ -228,10 +228,10 @@ class ClientGate:
             self._logins.note_used([token.digest])
 
     def _hang_up_on_refused(self) -> None:
-        """Disconnect streaming readers who have lost their permission.
+        """Disconnect clients that are reading a streamed response but have lost the permission to do so.
 
-        A reader whose role was only lowered is disconnected too, because the stream's content was selected when it
-        started.
+        A client whose role was merely lowered is disconnected too, because the content of the stream was selected for
+        the earlier role.
         """
         for admission in list(self._readers):
             request = admission.request

@@ -65,7 +65,10 @@ class Directory:
         self._advance(max([index, *(outcome.index for outcome in held)]), changes)
 
     async def serve(self) -> None:
-        """Reload the cache whenever a Raft snapshot replaces the state, until cancelled."""
+        """Reload the cached users, tokens, sessions and projects whenever a Raft snapshot replaces the state.
+
+        Runs until cancelled.
+        """
         while True:
             await self._is_replaced.wait()
             self._is_replaced.clear()

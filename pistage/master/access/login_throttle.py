@@ -62,10 +62,11 @@ class LoginThrottle:
             )
 
     def begin(self, user: str, origin: str, now_s: float) -> None:
-        """Count a login attempt as failed until `note_right` is called, so that parallel attempts cannot bypass the
-        limit.
+        """Register the start of a login attempt, and count it as failed in advance.
 
-        Raises the same error as `refuse_if_slowed`.
+        Counting in advance stops parallel password guesses from bypassing the rate limit. Call `note_right` if the
+        password turns out to be correct. Raises PistageError `forbidden` if the attempt comes too soon after earlier
+        failures.
         """
         self.refuse_if_slowed(user, origin, now_s)
         self._add(user, origin, now_s)

@@ -19,9 +19,10 @@ from pistage.master.state.queries.access import strictness_queries as queries
 
 
 async def load_open_defaults(snapshot: Snapshot, project: str) -> list[OpenDefault]:
-    """Return the security risks that a project has under the default settings, with the effect of making it strict.
+    """List the security risks that the permissive default settings leave in a project.
 
-    The list is the same whether or not the project is already strict.
+    Each item also describes what changes with the project's `--strict` setting. The list is the same whether or not
+    that setting is already on.
     """
     rules = {name: codec.from_json(SecretRule, rule) for name, rule in await queries.secret_rules(snapshot, project)}
     found: list[OpenDefault] = []

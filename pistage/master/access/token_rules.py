@@ -48,11 +48,10 @@ def grant_for(
     projects: Mapping[str, Project],
     now: int,
 ) -> Grant:
-    """Decide the owner, project, role and expiry of the API token that the caller requests.
+    """Decide the owner, project, role and expiry of a new API token, from the caller's request `asked`.
 
-    Raise PistageError if the caller may not create it.
-
-    `configured` is the project that the request is addressed to.
+    `configured` is the project that the HTTP request is addressed to. Raises PistageError if the caller may not create
+    such a token.
     """
     if asked.all_projects and asked.project is not None:
         raise PistageError(Code.INVALID, "expected project or all_projects, not both")
@@ -115,7 +114,10 @@ def _project_for(asked: TokenBody, account: Account, caller: Caller, configured:
 
 
 def _is_administered(account: Account, project: str | None, caller: Caller) -> bool:
-    """Return whether `account` is a service account of `project` and the caller is an admin of that project."""
+    """Return whether `account` is a service account of `project` and the caller is that project's admin.
+
+    Such a caller may create API tokens for the account.
+    """
     is_service = account.kind is UserKind.SERVICE and not account.is_operator
     return is_service and project is not None and project in account.roles and caller.role_in(project) is Role.ADMIN
 

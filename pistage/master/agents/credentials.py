@@ -53,10 +53,13 @@ class AgentCredentials:
         self.token_digest = hmac.new(key, b"pistage invitations", "sha256").hexdigest()
 
     async def serve(self) -> None:
-        """Keep the join token records up to date, until cancelled.
+        """Periodically update the stored records of agents' join tokens, until cancelled.
 
-        Join tokens that were created under a different cluster token are revoked. Agents that joined before join tokens
-        could grant names and labels are granted the ones that they already have.
+        If the cluster token has changed, the join tokens that were created under the previous cluster token are
+        revoked.
+
+        In older versions, join tokens did not grant names and labels. An agent that joined under such a version is
+        granted its current name and labels.
         """
         replica = self._replica
         while replica.command_version < versions.SINCE[AdoptAdmissions]:
@@ -138,7 +141,10 @@ def _is_proof(proof: str, digest: str, invitation: str) -> bool:
 
 
 def invited_in(request: web.Request) -> InvitedAgent | None:
-    """Return the agent that authenticated this request with its own secret, or None if it used the cluster token."""
+    """Return the agent that sent this HTTP request, if the agent authenticated with its own secret.
+
+    An agent obtains such a secret with a join token. Returns None for an agent that uses the shared cluster token.
+    """
     if (agent_id := request.get(AGENT)) is None:
         return None
     return InvitedAgent(agent_id, digest_of(request.headers["Authorization"].partition(" ")[2].strip()))

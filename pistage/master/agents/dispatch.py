@@ -108,10 +108,11 @@ class Dispatcher:
             self._effects.clear()
 
     async def _load_view(self) -> tuple[View, list[Effect]]:
-        """Load the scheduler's in-memory view of tasks and agents from the state.
+        """Load the scheduler's in-memory model of tasks and agents from the state database.
 
-        Buffered changes that the loaded state already includes must not be applied again. They are removed from the
-        buffer, and their effects are returned with the view, for the caller to carry out.
+        Returns the model and a list of side effects, such as messages to agents, for the caller to carry out. These
+        effects belong to buffered changes that the loaded state already includes. Those changes are removed from the
+        buffer, so that they are not applied to the model twice.
         """
         view, effects = View(), list[Effect]()
         async with self._replica.reader.snapshot() as snapshot:

@@ -71,9 +71,10 @@ class AgentFileAccess:
             raise PistageError(Code.FORBIDDEN, "no step of this task has a cache with this key")
 
     async def let_read(self, attempt_id: str, bundle: str) -> None:
-        """Grant an attempt read access to all blocks of a bundle (the files of one artifact or cache).
+        """Allow an attempt to download all data of one artifact or cache, identified by the digest `bundle`.
 
-        The attempt can then finish its download even if a newer bundle replaces this one in the meantime.
+        The permission is remembered, so the download can finish even if the artifact or cache is replaced in the
+        meantime.
         """
         readable = self._readable.setdefault(attempt_id, _Readable())
         self._readable.move_to_end(attempt_id)
@@ -169,10 +170,11 @@ class AgentFileAccess:
     # --- referencing files in events ---
 
     async def checked(self, agent: InvitedAgent, events: Sequence[AttemptEvent]) -> tuple[AttemptEvent, ...]:
-        """Filter an agent's events so that they refer only to artifacts and caches that the agent owns.
+        """Filter an agent's reports so that it cannot claim an artifact or cache that it does not own.
 
-        An event that stores a cache which the agent does not own is dropped. An event that stores such an artifact is
-        replaced with one that marks the attempt lost, because the attempt must not succeed without its artifact.
+        `events` are the reported events, and the accepted ones are returned. An event that claims such a cache is
+        dropped. An event that claims such an artifact is replaced with an event that marks the attempt lost, because
+        the attempt must not succeed without its artifact.
 
         Raises PistageError `unavailable` if ownership cannot be checked at the moment.
         """

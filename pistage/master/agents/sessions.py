@@ -171,13 +171,17 @@ class Sessions:
         return (session.refusal or "it accepts no new tasks") if session.is_leaving else ""
 
     def silent_s(self, agent_id: str) -> float:
-        """Return the seconds since the agent's last message, or since this master started listening, if later."""
+        """Return how many seconds an agent has been silent.
+
+        The time counts from the agent's last message, or from when this master started listening to agents, whichever
+        is later.
+        """
         return time.monotonic() - max(self._last_heard.get(agent_id, 0.0), self._listening_since)
 
     def send(self, agent_id: str, message: wire.ToAgent) -> None:
-        """Send a message to the agent if it is connected.
+        """Send a message to an agent, or drop the message if the agent is not connected.
 
-        Otherwise, the message is rebuilt from the state when it connects.
+        Dropping is safe, because the messages that an agent needs are rebuilt from the state when the agent connects.
         """
         if session := self._sessions.get(agent_id):
             if isinstance(message, wire.Assign):

@@ -57,7 +57,11 @@ class AgentSession(Mutable, kw_only=False):
     pong_or_end: asyncio.Event = field(default_factory=asyncio.Event)  # set when a pong arrives or the session closes
 
     def goodbye(self) -> wire.Goodbye | None:
-        """Return the final message that asks the agent to exit or switch leaders, or None if it should reconnect."""
+        """Return the last message to send to the agent before its connection is closed.
+
+        The message asks the agent to exit, or to connect to the new leader. Returns None if the agent should simply
+        reconnect.
+        """
         if self.retirement:
             return wire.Goodbye(reason=self.retirement, is_final=True)
         return wire.Goodbye(reason="another master is now the leader", leader=self.leader) if self.leader else None
@@ -180,11 +184,13 @@ class SessionTraffic:
                     self._session.run_of.pop(event.attempt_id, None)
 
     async def _checked_return(self, event: AttemptEvent) -> AttemptEvent:
-        """Decide whether a task that an agent gave back may be queued again, and set the event's `is_returned` to
-        match.
+        """Decide whether to requeue a task that an agent has handed back instead of running it.
 
-        If the agent rejected the task, it is queued again only if another agent can run it. It is never queued again
-        while a master is too old to support this. All other events are returned unchanged.
+        Returns `event` with `is_returned` set to that decision. Events that do not hand back a task are returned
+        unchanged.
+
+        A task that the agent rejected is requeued only if another agent can run it. No task is requeued while some
+        master is too old to support requeuing.
         """
         if not (isinstance(event, Finished) and event.is_returned):
             return event

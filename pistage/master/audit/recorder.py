@@ -39,10 +39,10 @@ _REFUSED_BYTES_MAX: Final = 32 * limits.MIB  # enough to remember 16,000 denied 
 
 
 class RequestAuditEntry:
-    """Builds the single audit log entry of a request that may propose several Raft commands.
+    """Builds one audit log entry for an HTTP request, even if the request proposes several Raft commands.
 
-    Each command is stored with the entry, including all details collected so far, and that version replaces the
-    previous one.
+    Each command carries an updated version of the entry, with all details collected so far. That version replaces the
+    previous version in the audit log.
     """
 
     def __init__(self, describe: Callable[[Command], AuditEntry]) -> None:
@@ -197,9 +197,10 @@ class AuditRecorder:
             await asyncio.sleep(_PAUSE_S)
 
     async def flush(self, *, is_last: bool = True) -> None:
-        """Write the buffered entries: all of them if `is_last`, otherwise those that are due.
+        """Write the audit log entries that are buffered in memory.
 
-        If PistageError is raised, the entries stay buffered.
+        Counts of repeated rejections normally wait for a while before they are written. `is_last` writes them at once,
+        as needed on shutdown. If PistageError is raised, the entries stay buffered.
         """
         async with self._writing:
             now_ms = self._replica.now_ms()

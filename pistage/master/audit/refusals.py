@@ -64,10 +64,11 @@ class RejectionCounter:
         return len(self._tallies)
 
     def count(self, entry: AuditEntry, now_ms: int) -> None:
-        """Count a rejected request for a later audit log entry.
+        """Count a rejected request, so that repeated rejections can be reported in one audit log entry.
 
-        To bound memory, details are dropped when there are too many counters. If the sender has too many, the requested
-        action is not recorded. If its whole class of senders (`_Pool`) has too many, the sender is not recorded either.
+        There is one counter for each kind of rejection. To bound memory, kinds are merged when there are too many
+        counters. If one client has too many, the requested action is no longer recorded. If a whole category of
+        clients, such as anonymous ones, has too many, the client is not recorded either.
         """
         tally = self._tallies.get(_kind_of(entry)) or self._new_tally(entry)
         if not tally.count:

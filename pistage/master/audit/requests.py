@@ -180,9 +180,9 @@ class _AuditedRequest(Mutable, kw_only=False):
                 return "", ""
 
     def _entry(self, details: Details, actor: tuple[str, str] | None = None) -> AuditEntry:
-        """Build the request's audit log entry.
+        """Build the audit log entry for this HTTP request.
 
-        From an unauthenticated request, only the names of a user, a project and a webhook are recorded.
+        If the request is unauthenticated, the only names taken from it are those of a user, a project and a webhook.
         """
         request, permission = self.request, self.route.permission
         user, credential = actor or _sender_of(request)

@@ -59,10 +59,12 @@ def find_backup(path: Path) -> BackupSource:
 
 
 class RestoredContents:
-    """Restores run logs and artifacts into a master's data directory, and collects what is missing.
+    """Restores run logs and artifacts into a master's data directory, and lists those that are lost.
 
-    Call `bring_back` before a master opens the state. `url` is the archive's URL, or "" if there is no archive. Logs
-    that stay in the archive are only checked for existence, unless `reads_all` is set.
+    Call `bring_back` to do the work, before a master opens the state database.
+
+    `url` is the address of the archive (an object store), or "" if there is none. Archived logs are not copied. They
+    are only checked for existence, or read in full if `reads_all` is set.
     """
 
     def __init__(self, data_dir: Path, backup: Path | None, url: str, *, reads_all: bool = False) -> None:

@@ -103,9 +103,9 @@ def peer_urls(settings: MasterConfig) -> frozenset[str]:
 def founder_of(
     settings: MasterConfig, token: str | None, port_tls: PortTls | None = None, tls: ssl.SSLContext | None = None
 ) -> Founder:
-    """Return the parameters with which this master bootstraps a cluster, such as its own URL and those of its peers.
+    """Return the settings that this master needs to form a new cluster, such as its own and its peers' URLs.
 
-    Raises PistageError `usage` if the master's settings are inconsistent.
+    Raises PistageError `usage` if the master's configuration is inconsistent.
     """
     url = advertised_url(settings)
     peers = tuple(sorted({*peer_urls(settings), url}))
@@ -224,9 +224,10 @@ async def _agree_on_founders(founder: Founder, hello: PeerHello, session: aiohtt
 
 
 async def _fetch_founder(session: aiohttp.ClientSession, url: str, ours: PeerHello) -> PeerHello | PistageError:
-    """Fetch the handshake message ("hello") of another initial master, or return the error that rules that master out.
+    """Fetch the handshake message of another master, while the initial masters are forming a cluster.
 
-    A cluster key mismatch is returned instead of raised, because either master may have the wrong key.
+    If the request fails, or the two masters have different cluster keys, the error is returned instead of raised. A key
+    mismatch must not stop this master, because the wrong key may be on either side.
     """
     theirs = await fetch_hello(session, url)
     return theirs if isinstance(theirs, PistageError) else key_mismatch_error(ours, theirs) or theirs

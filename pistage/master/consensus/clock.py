@@ -34,7 +34,7 @@ class Machine(Protocol):
     """
 
     def own_base_ms(self) -> int:
-        """Return the machine's boot time according to its own clock, in UTC milliseconds."""
+        """Return when the machine booted, in UTC milliseconds, according to its uncorrected system clock."""
 
     def boottime_ms(self) -> int:
         """Return the milliseconds since the machine booted."""
@@ -50,7 +50,7 @@ class Machine(Protocol):
 
 
 class MasterClock:
-    """Agrees on the current time with the other masters.
+    """A clock that follows the time on which the masters agree, instead of trusting one machine's clock.
 
     Run `serve` on every master, and call `correct_log` only on the leader. `file` stores the agreed time across
     restarts of the master.
@@ -118,10 +118,10 @@ class MasterClock:
         return None
 
     def _save(self) -> None:
-        """Save the machine's boot time, measured in the time that the masters have agreed on.
+        """Save the time that the masters agree on, so that this master still knows it after a restart.
 
-        After a restart, the master uses it to avoid immediately trusting a system clock that was changed while it was
-        down.
+        The time is saved as the moment at which this machine booted. A restarted master then does not immediately trust
+        a system clock that was changed while the master was down.
         """
         self._saved_base_ms = self._base_ms
         with contextlib.suppress(OSError):  # without the file, the next master trusts the machine's clock at once
@@ -177,7 +177,10 @@ class MasterClock:
                 log.info("could not correct the Raft log's timestamps: %s", refusal)
 
     async def until_log_is_wrong(self) -> None:
-        """Wait until the Raft log's time is wrong and `correct_log` should be called."""
+        """Wait until the Raft log is found to have timestamps in the future, written by a wrong clock.
+
+        The caller should then call `correct_log`.
+        """
         await self._log_is_wrong.wait()
 
     def _is_log_wrong(self) -> bool:

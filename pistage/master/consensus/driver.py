@@ -89,9 +89,10 @@ class RaftTiming(Frozen):
 
     @staticmethod
     def of(*, election_timeout_s: float) -> RaftTiming:
-        """Return the timing for an election timeout.
+        """Derive the Raft timer settings from the election timeout, given in seconds.
 
-        An election starts after one to two timeouts without a leader. The leader sends eight heartbeats per timeout.
+        An election starts after one to two such timeouts without a leader. The leader sends eight heartbeats per
+        timeout.
         """
         return RaftTiming(tick_s=election_timeout_s / _ELECTION_TICKS)
 
@@ -450,7 +451,10 @@ class Driver:
         self._compact(batch)
 
     def _compact(self, applied: Sequence[raft.Entry]) -> None:
-        """Compact the log up to the durable state, except for the newest entries, which a follower may need."""
+        """Delete old Raft log entries whose effects are safely on disk in the state database.
+
+        The newest entries are retained, because a lagging follower may still need them.
+        """
         durable = self.state.durable_index
         self._log.forgotten_to = forgotten = min(self.state.log_forgotten_to, durable)
         if (through := self._trimming.cut(self.node.log, applied, durable=durable, forgotten=forgotten)) is not None:

@@ -212,7 +212,11 @@ class Peers:
         return stream
 
     async def _duplicate_of(self, theirs: PeerHello) -> str:
-        """Return the URL of another live process with a peer's id, or "" if the peer only restarted or moved."""
+        """Detect whether a connecting master has the same node id as another master process that is running.
+
+        `theirs` is the connecting master's handshake message. Returns the URL of the other process, or "" if there is
+        none, as when the master has only restarted or moved.
+        """
         known = self.hellos.get(theirs.node_id)
         is_other = known is not None and known.incarnation != theirs.incarnation
         return known.url if known is not None and is_other and await has_duplicate(self.http, theirs, known.url) else ""
@@ -324,7 +328,10 @@ class _Link:
             await asyncio.sleep(backoff.take() * random.uniform(0.5, 1.0))
 
     async def _handshake(self, stream: aiohttp.ClientWebSocketResponse, ours: PeerHello) -> bool:
-        """Exchange hellos, and return whether the other master supports clock queries."""
+        """Exchange handshake messages with another master, and check that it is the expected master.
+
+        Returns whether that master supports queries for its clock time.
+        """
         sent_ms = clock.boottime_ms()
         await stream.send_bytes(pack_hello(ours))
         theirs = unpack_hello(await stream.receive_bytes(timeout=_HELLO_S))
@@ -393,7 +400,10 @@ class _Link:
 
 
 def _enable_keepalive(connection: Any) -> None:
-    """Enable TCP keepalive to detect a severed connection within a minute, even if it only receives."""
+    """Enable TCP keepalive on a socket, so that a broken connection is detected within a minute.
+
+    This works even for a socket that only receives data.
+    """
     if connection is not None:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 30)

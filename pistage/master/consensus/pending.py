@@ -83,17 +83,20 @@ class PendingRequests:
             answered(reply)
 
     def on_read_ready(self, ready: raft.ReadReady) -> None:
-        """Complete a pending read with its read index."""
+        """Resume a waiting linearizable read, now that the Raft node has confirmed it.
+
+        The read's future receives the log index that the state must reach before the read is served.
+        """
         self._reply_handlers.pop(ready.token, None)
         future = self._reads.pop(ready.token, None)
         if future is not None and not future.done():
             future.set_result(ready.index)
 
     def record_log_position(self, proposals: Sequence[Proposal], reply: raft.Reply) -> None:
-        """Handle the Raft node's reply to a batch of proposals.
+        """Handle the Raft node's acceptance or rejection of a batch of proposed commands.
 
-        If they were accepted, remember their log positions, which are consecutive from `reply.index`, so that each can
-        be completed when it is applied. If they were rejected, fail them.
+        Accepted proposals have consecutive log indexes, starting at `reply.index`. Those indexes are recorded, so that
+        each proposer can be notified when its entry is applied. Rejected proposals fail at once.
         """
         if reply.refusal is not None:
             refusal = refusal_of(reply)
@@ -187,7 +190,10 @@ _REFUSALS: Final[dict[raft.Refusal, tuple[Code, str, str]]] = {
 
 
 def refusal_of(reply: raft.Reply) -> PistageError:
-    """Convert the core's rejection of a request into a `PistageError`. The request had no effect."""
+    """Convert the Raft node's rejection of a request, such as a proposal, into a `PistageError`.
+
+    A rejected request has had no effect.
+    """
     assert reply.refusal is not None, "the request was accepted"
     code, message, hint = _REFUSALS[reply.refusal]
     return PistageError(code, message, hint=hint)

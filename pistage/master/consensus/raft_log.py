@@ -207,8 +207,9 @@ class RaftLog:
     def _leave_no_trace(self) -> None:
         """Make sure that deleted Raft entries cannot be recovered from the database file.
 
-        SQLite overwrites the data that the current transaction deletes. Data that was deleted earlier is overwritten
-        later. Until then, the table `zeros` exists as a reminder of that work.
+        This makes SQLite overwrite whatever the current transaction deletes. The remains of earlier deletions are
+        overwritten in a separate pass afterwards. The table `zeros` is created to mark that this pass is still
+        outstanding.
         """
         self._db.execute("PRAGMA secure_delete = ON")
         self._db.execute("CREATE TABLE IF NOT EXISTS zeros (filling BLOB NOT NULL)")

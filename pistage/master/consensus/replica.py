@@ -211,7 +211,7 @@ class Replica:
         return {peer: one.match for peer, one in followers.items() if one.heard_tick > self.node.now - _HEARD_TICKS}
 
     def elapsed_ms(self, tick: int) -> int:
-        """Return the milliseconds since the node's tick counter was at `tick`."""
+        """Return the milliseconds that have passed since `tick`, a past value of the Raft node's timer count."""
         return round((self.node.now - tick) * self._driver.tick_s * 1000)
 
     @property
@@ -270,7 +270,7 @@ class Replica:
 
     @property
     def lag_s(self) -> float:
-        """Return the longest event loop delay of the last ten seconds."""
+        """Return the longest event loop delay of the last ten seconds, in seconds, as a measure of overload."""
         return self._driver.lag_s
 
     def on_applied(self, listener: Listener) -> None:
@@ -295,7 +295,7 @@ class Replica:
             await self.until_role_changes()
 
     async def until_deposed(self) -> None:
-        """Wait until `is_leading` is false."""
+        """Wait until this master is no longer the active leader (`is_leading`)."""
         while self.is_leading:
             await self.until_role_changes()
 
@@ -350,11 +350,12 @@ class Replica:
 
     @contextmanager
     def witnessed_by(self, witness: AuditEntrySource) -> Iterator[None]:
-        """Attach an audit log entry from `witness` to each Raft command that the current asyncio task proposes inside
-        the `with` statement.
+        """Audit the Raft commands that the current asyncio task proposes inside the `with` statement.
 
-        A command and its audit log entry are stored in the same Raft log entry. `witness` is tracked per task, because
-        a context variable would be inherited by other tasks that a request starts or wakes.
+        `witness` supplies an audit log entry for each command, and the two are stored in the same Raft log entry.
+
+        `witness` is looked up by asyncio task. A context variable would not work, because other tasks that the request
+        starts or wakes would inherit it.
         """
         task = asyncio.current_task()
         outer, self._witnesses[task] = self._witnesses.get(task), witness

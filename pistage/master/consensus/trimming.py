@@ -18,10 +18,10 @@ _ENTRY_BYTES: Final = 2 * limits.KIB
 
 
 class LogTrimming:
-    """Decides when to compact the Raft log.
+    """Decides when to delete old entries from the Raft log, and how many.
 
-    It retains `entries_kept` entries, or fewer if they are large. The log grows by half that amount between
-    compactions.
+    Each compaction retains the newest `entries_kept` entries, or fewer if the entries are large. The next compaction
+    happens when the log has grown by half of that amount.
     """
 
     def __init__(self, entries_kept: int) -> None:

@@ -68,7 +68,10 @@ class BlockArchiver:
                 await self._store(archive, bytes.fromhex(bundle))
 
     async def compare(self) -> None:
-        """Upload the blocks that the archive lacks, and delete old archived blocks that no artifact references."""
+        """Synchronize the archive (an object store) with the cluster's current artifacts.
+
+        Artifact data that the archive lacks is uploaded. Old archived data that no artifact references is deleted.
+        """
         archive = await archived_blocks(self._replica, self._url)
         self._there = await asyncio.to_thread(archive.listed)
         unnamed = {digest for digest, at_s in self._there.items() if at_s < time.time() - self._kept_s}

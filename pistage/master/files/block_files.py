@@ -1,7 +1,9 @@
 """Artifact and cache blocks on this master's disk: one file per block, named by its SHA-256 digest.
 
-A file's modification time records when an upload last needed the block. Its access time records when a sweep last found
-the block referenced. Every method is blocking and thread-safe.
+Garbage collection uses two timestamps of each file. The modification time records when an upload last needed the block.
+The access time records when an artifact or cache was last found to reference the block.
+
+Every method is blocking and thread-safe.
 """
 
 from __future__ import annotations
@@ -28,7 +30,10 @@ _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 
 
 class BlockFiles:
-    """The block files under `directory`. A file gets its final name only after it is complete and synced."""
+    """Stores blocks of artifact and cache data on this master's disk, one file per block, in `directory`.
+
+    A file gets its final name only after it is complete and synced to disk.
+    """
 
     def __init__(self, directory: Path, refuse_unless_space: Callable[[], None]) -> None:
         self._directory, self._refuse_unless_space = directory, refuse_unless_space
@@ -96,9 +101,9 @@ class BlockFiles:
         return None
 
     def _remove(self, path: Path, opened: BinaryIO) -> bool:
-        """Delete the block file at `path`, unless it has been replaced since it was opened as `opened`.
+        """Delete a file of artifact or cache data, unless another file has since replaced it at `path`.
 
-        Return whether it was deleted.
+        `opened` is an open handle of the file to delete. Returns whether the file was deleted.
         """
         with self._removing:
             if not os.path.samestat(os.fstat(opened.fileno()), path.stat()):
@@ -139,11 +144,11 @@ class BlockFiles:
         return [digest for digest in digests if self._path(digest).exists()]
 
     def remove_before(self, wall_s: float, marked_s: float | None = None) -> int:
-        """Garbage collect the blocks of artifact and cache data that have not been used recently, and return how many
-        were deleted.
+        """Delete unused artifact and cache data from this disk, and return the number of blocks deleted.
 
-        A block is deleted if its last upload was before `wall_s`, and it was last marked as referenced before
-        `marked_s`. Both are Unix times, and `marked_s` defaults to `wall_s`.
+        A block of data is unused if both conditions hold: no upload has needed it since `wall_s`, and garbage
+        collection has not found a reference to it since `marked_s`. Both are Unix times, and `marked_s` defaults to
+        `wall_s`.
         """
         removed = 0
         for path in self._directory.glob("[0-9a-f][0-9a-f]/*"):

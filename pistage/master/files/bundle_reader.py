@@ -34,9 +34,9 @@ class PlacedEntry(Frozen, kw_only=False):
 
 
 class BundleReader:
-    """Reads bundles of stored files for users.
+    """Lists and reads the files in stored artifacts and caches, to serve them to users.
 
-    Only a few blocks are in memory at a time, however large the files are.
+    Only a few blocks of data are in memory at a time, however large the files are.
     """
 
     def __init__(self, blocks: BlockStore) -> None:

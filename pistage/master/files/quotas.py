@@ -66,7 +66,11 @@ class FileQuotas:
             )
 
     def cache_bytes_max(self) -> int:
-        """Return the size limit for all caches together, assuming that all masters have disks of this size."""
+        """Return the limit, in bytes, on the total size of all caches in the cluster.
+
+        The limit is a share of the cluster's storage capacity. That capacity is estimated by assuming that every
+        master's disk is as large as this master's disk.
+        """
         members = len(self._replica.membership.members)
         room = shutil.disk_usage(self._directory).total * members // min(COPIES, members)
         return int(room * self._cache_share)

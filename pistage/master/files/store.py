@@ -144,7 +144,11 @@ class BlockStore:
         raise refusal
 
     async def refuse_unless_there(self, digests: Sequence[bytes]) -> None:
-        """Check that all these blocks exist somewhere, without reading them. Raises the same errors as `get`."""
+        """Check that each of these blocks of file data exists on some master or in the archive.
+
+        The blocks are not read. Raises PistageError `not_found` if a block is lost, or `unavailable` if a source that
+        may have the block does not respond.
+        """
         absent = set(digests).difference(await self.present_here(digests))
         refusal: PistageError | None = None
         for node_id in self._others(min(absent)) if absent else ():
@@ -209,10 +213,9 @@ class BlockStore:
         return [digest for digest in wanted if held[digest] < min(COPIES, len(members))]
 
     async def in_place(self, digests: Sequence[bytes]) -> set[bytes]:
-        """Check which of these data blocks are present on every master that should store them, and return their
-        digests.
+        """Return the digests of those file data blocks that are on all the masters responsible for them.
 
-        Pass only blocks that this master is not responsible for storing.
+        Pass only blocks that this master is not responsible for, because only other masters are asked.
         """
         members = self._group.membership.members
         wanted = await self.run(_by_master, members, digests)
@@ -296,7 +299,10 @@ class BlockStore:
         return await self.run(self._files.remove_before, before_s, marked_s)
 
     async def run(self, work: Callable[..., T], *arguments: Any) -> T:
-        """Run `work` in one of the store's threads. Returns only when it is done, even if the caller is cancelled."""
+        """Call the blocking function `work` in one of this store's worker threads, and return its result.
+
+        If the caller is cancelled, the cancellation takes effect only after `work` has finished.
+        """
         return await finish_even_if_cancelled(
             asyncio.get_running_loop().run_in_executor(self._threads, work, *arguments)
         )

@@ -40,9 +40,9 @@ _COARSE_S: Final = 2.0  # timestamp resolution of some file systems
 
 
 class BlockSweeper:
-    """Periodically repairs and garbage collects this master's blocks. Run `serve` on every master.
+    """Periodically deletes unused artifact and cache data from this master, and fetches missing data.
 
-    `is_short` returns whether disk space is low.
+    Run `serve` on every master. The callback `is_short` returns whether disk space is low.
     """
 
     def __init__(
@@ -84,14 +84,14 @@ class BlockSweeper:
             await wait_at_most(self._has_new_members, max(_SOON_S, rest_s))
 
     async def sweep(self, *, is_mending: bool = True) -> bool:
-        """Delete unreferenced blocks and fetch missing ones.
+        """Delete unreferenced blocks of artifact and cache data from this master, and fetch missing blocks.
 
-        Return whether this master has every artifact block that it should store.
+        Returns whether this master has all the artifact data that it should store. If `is_mending` is False, missing
+        blocks are neither fetched nor reported.
 
-        If `is_mending` is False, missing blocks are neither fetched nor reported. Nothing is done on a master that is
-        not a cluster member, because all its blocks would appear to belong to other masters.
-
-        Raises PistageError `unavailable` without a quorum, because the sweep must know about recently stored files.
+        Nothing is done if this master is not a cluster member, because all its blocks would appear to belong to other
+        masters. Raises PistageError `unavailable` without a quorum, because recently stored files might then appear
+        unreferenced.
         """
         began_s = time.time() - _COARSE_S
         await until_fresh(self._replica)
@@ -200,9 +200,10 @@ class BlockSweeper:
         return None
 
     async def _keep_surplus(self, digests: Sequence[bytes]) -> None:
-        """Protect local copies of blocks that belong on other masters from deletion, until those masters have them.
+        """Retain local blocks of file data that belong on other masters, until those masters have them.
 
-        After that, the local copies are not marked as referenced any more, and a later sweep deletes them.
+        Such blocks are protected from garbage collection by marking them as referenced. A block that has reached all
+        its masters is no longer marked, so the local copy is eventually deleted.
         """
         if here := await self._blocks.present_here(digests):
             in_place = await self._blocks.in_place(here)

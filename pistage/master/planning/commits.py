@@ -121,9 +121,9 @@ def scheduled_submission(commit: Commit, parameters: dict[str, Any]) -> Submissi
 
 
 def submission_of(commit: Commit) -> Submission:
-    """Return the planner's input for the pipeline file `commit.git.file`.
+    """Build the request to plan a run from one pipeline file of a commit, `commit.git.file`.
 
-    Its `text`, which is shown to users, is empty if the file is binary or too large.
+    The request's `text` is the file content that is shown to users. It is empty if the file is binary or too large.
     """
     content, text = commit.files[commit.git.file], ""
     if len(content) <= limits.DOCUMENT_BYTES_MAX:
@@ -164,7 +164,10 @@ def _twin_of(commit: Commit) -> str | None:
 
 
 async def _errors_of_triggers(planner: Planner, commit: Commit, project: str) -> Sequence[Finding]:
-    """Return errors that prevent a pipeline file from ever being triggered, and that no run would otherwise report."""
+    """Return the errors in a pipeline file's triggers, such as a misplaced event or an invalid schedule.
+
+    Such errors can prevent the file from ever starting a run, so no failed run would otherwise report them.
+    """
     if not skip_ci_marker(commit.git) and await asyncio.to_thread(may_have_lost_events, commit.files[commit.git.file]):
         found = await _checked(planner, commit, project)
         if found is not None and any(one.code == MISPLACED_EVENT for one in found.errors):
@@ -198,9 +201,10 @@ async def _checked(planner: Planner, commit: Commit, project: str) -> Lint | Non
 
 
 def _schedules_in(repository: str, file: str, found: Lint | None) -> Iterator[FileSchedule]:
-    """Yield the schedules of a file.
+    """Yield the cron schedules that a repository's pipeline file defines.
 
-    They are named after the file, so that files with the same `name` do not collide.
+    `found` is the result of linting the file. Schedule names are based on the file name, so that two files with the
+    same `name` key do not collide.
     """
     for name, schedule in found.schedules.items() if found is not None else ():
         key = "" if found is not None and name == found.name else name

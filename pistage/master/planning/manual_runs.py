@@ -19,9 +19,10 @@ from pistage.value import replace
 
 
 def manual_submission(commit: Commit, pipeline: str, given: Mapping[str, Any]) -> Submission:
-    """Return the submission for the pipeline file whose path, `name` or stem is `pipeline`.
+    """Build the request to plan a manual run of one pipeline file in a commit.
 
-    This parses files, so call it in a thread.
+    `pipeline` selects the file by its path, its `name` key, or its file name without the extension. `given` holds the
+    user's inputs. This parses files, so call it in a thread.
     """
     git = replace(commit.git, file=_file_named(commit, pipeline))
     commit = replace(commit, git=git)

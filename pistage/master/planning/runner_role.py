@@ -19,7 +19,7 @@ def needs_editor(what: str, hint: str = _HINT) -> PistageError:
 
 
 def hold_needs_editor() -> PistageError:
-    """Return the error for a user with the `runner` role who requests that failed steps be paused."""
+    """Return the error for using `--hold`, which pauses failed steps, without the `editor` role."""
     return needs_editor("pausing a failed step", "start it without --hold, or ask an editor")
 
 

@@ -63,9 +63,10 @@ class _DueTask(Frozen, kw_only=False):
 
 
 class RuntimeExpressionResolver:
-    """Evaluates the runtime expressions of tasks that are due. Run `serve` while this master is the leader.
+    """Evaluates runtime expressions: templates in a task that read the outputs of earlier tasks.
 
-    After a leader change, the new leader continues with the tasks that are still due.
+    A task's expressions are evaluated as soon as those outputs are available. Run `serve` while this master is the
+    leader. After a leader change, the new leader continues with the tasks that are still waiting.
     """
 
     def __init__(
@@ -96,7 +97,11 @@ class RuntimeExpressionResolver:
         return bool(due)
 
     async def _due_tasks(self, snapshot: Snapshot) -> list[_DueTask]:
-        """Load the next due tasks with their dependencies. Fewer tasks are loaded if the outputs are large."""
+        """Load the next batch of tasks whose runtime expressions can be evaluated now.
+
+        The outputs of each task's dependencies are loaded too, because the expressions read them. The batch is smaller
+        if those outputs are large.
+        """
         found: list[_DueTask] = []
         total = 0
         rows = await task_queries.due_to_resolve(snapshot, _TASKS_AT_ONCE)

@@ -74,9 +74,10 @@ def last_past_time(row: Row) -> int:
 
 
 def requested_time(row: Row, schedule: Schedule, at: str | None) -> ScheduledTime:
-    """Return the logical date for a manual run of a schedule: now, or the past time `at`.
+    """Determine which date a manually started run of a schedule is for (its logical date).
 
-    Raises PistageError `invalid` if `at` is not a past time of the schedule.
+    `at` is the past time that the user requested, or None for the current time. Raises PistageError `invalid` unless
+    `at` is a past time at which the schedule was to run.
     """
     if at is None:
         return days.logical_time(schedule, wire.now_ms())

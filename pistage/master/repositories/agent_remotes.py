@@ -51,10 +51,13 @@ class AgentRemotes:
         return remote
 
     async def _is_private(self, anonymous: GitRemote) -> bool:
-        """Return whether cloning needs credentials, by probing the repository with Git.
+        """Return whether cloning a repository needs credentials, by trying `git ls-remote` without any.
 
-        The provider's API is not used, because a server can require a login for a repository that it calls public.
-        During an outage, the last result applies. If there is none, no credentials are handed out.
+        The Git provider's API is not used, because a server can require a login even for a repository that the API
+        reports as public.
+
+        If the server is down, the previous result is returned. Without a previous result, False is returned, so that no
+        credentials are handed out.
         """
         async with self._probing[anonymous.url]:
             probed_at, is_private = self._needs_login.get(anonymous.url, (None, False))

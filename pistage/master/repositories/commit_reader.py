@@ -56,11 +56,13 @@ class CommitReader(Frozen):
         return self.distrust.marked(facts, pusher or "")
 
     async def read(self, event: RepositoryEvent) -> list[Commit]:
-        """Read an event's commit, and return one `Commit` for each of the event's ref updates, each with its own Git
-        context.
+        """Read the commit of a repository event, such as a push, with its message and pipeline files.
 
-        A push to a merge queue branch gives two: one as a push, and one as the pull request that the branch tests. The
-        list is empty if the Git object is not a commit. Raises the same errors as `MasterMirror`.
+        The result has one `Commit` for each ref that the event updates, each with its own Git context. A push to a
+        merge queue branch gives two items: one for the push, and one for the pull request that the branch tests. The
+        list is empty if the ref does not point to a commit.
+
+        Raises the same errors as `MasterMirror`.
         """
         # Tags can arrive by the hundred, and mostly point to commits that were already fetched with a branch.
         is_tag = event.git_ref.startswith(TAGS)

@@ -50,9 +50,9 @@ class Deployer:
         return has_proposed or has_problem
 
     async def _decide(self, place: _Place) -> tuple[bool, bool]:
-        """Decide on an environment's waiting deployments.
+        """Decide whether each deployment that is waiting for one environment may proceed.
 
-        Returns whether a command was proposed, and whether a repository could not be read.
+        Returns two flags: whether any decision was proposed through Raft, and whether reading a Git repository failed.
         """
         async with self._replica.reader.snapshot() as snapshot:
             cases = await deployment_queries.due_cases(snapshot, *place)

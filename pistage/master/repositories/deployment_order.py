@@ -82,11 +82,13 @@ def _refusal_of(case: DeploymentCase, *, is_protected: bool) -> str:
 
 
 def _allowing_command(case: DeploymentCase) -> str:
-    """Return a `pistage environment set` command that would allow this run to deploy, for use in a hint.
+    """Return a `pistage environment set` command that would allow this run to deploy, for an error hint.
 
-    The command replaces the environment's rule, so it repeats the rule in full and adds the run's ref or repository. If
-    both are missing, no options are suggested: adding both would allow every combination of refs and repositories, so
-    the admin has to choose.
+    That command replaces the environment's whole access rule. The suggestion therefore repeats the current rule, and
+    adds the run's ref or repository.
+
+    If the rule allows neither the ref nor the repository, the command is suggested without options and the admin has to
+    choose. Adding both would allow every combination of the listed refs and repositories.
     """
     rule, own, more = case.rule, case.own.repository, []
     if case.repository_id in rule.repository_ids:
@@ -137,13 +139,14 @@ async def _may_precede_unknown(case: DeploymentCase, rivals: Sequence[OrderedDep
 async def _superseded_by(
     own: OrderedDeployment, rivals: Sequence[OrderedDeployment], ancestry: Ancestry | None
 ) -> tuple[str, str]:
-    """Check whether the deployment `own` is obsolete because of another deployment to the same environment.
+    """Check whether a newer deployment to the same environment makes the deployment `own` obsolete.
 
-    Returns two messages, either of which may be "". The first names the superseding deployment and explains why. If
-    there is none, the second names a deployment whose commit can never be compared with this one.
+    Returns a pair of messages, `(superseded, doubt)`. `superseded` names the newer deployment, or is "" if there is
+    none. In the latter case, `doubt` may name a deployment whose commit cannot be compared with the commit of `own`.
+    Otherwise `doubt` is "".
 
-    `rivals` are the other deployments, latest start first. The ordering of deployments is not transitive, so all of
-    them are checked, back to the last rollback.
+    `rivals` are the environment's other deployments, latest start first. "Newer" is not transitive, so all of them are
+    checked, back to the last rollback.
     """
     doubt = ""
     # Set once this commit is found to descend from another deployment's commit. That commit was not an ancestor of the

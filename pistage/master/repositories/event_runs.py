@@ -134,7 +134,10 @@ def for_version_4(moves: Sequence[HeadMove]) -> list[HeadMove]:
 
 
 def with_failed_runs(moves: Sequence[HeadMove], refusal: str) -> list[HeadMove]:
-    """Return the ref updates with each run replaced by one that fails with the reason `refusal`."""
+    """Make all runs that were planned for a repository event fail at once, with the message `refusal`.
+
+    `moves` are the event's ref updates, each with its runs. Modified copies are returned.
+    """
     return [
         replace(move, runs=tuple(replace(run, plan=run.plan.refused(refusal)) for run in move.runs)) for move in moves
     ]

@@ -19,11 +19,13 @@ from pistage.value import replace
 async def read_manual_commit(
     replica: Replica, repository_id: str, ref: str, commit: str, reader: CommitReader
 ) -> Commit:
-    """Return the commit of `ref` whose id starts with `commit`, or raise PistageError if there is none.
+    """Find the commit for a manual run, from the ref and the commit id prefix that the user gave.
 
-    An empty `ref` means the default branch, and an empty `commit` means the ref's latest commit. An earlier commit of a
-    branch is trusted only if it was once the branch's tip, because a merge also brings in unreviewed commits, such as a
-    fork's commit that the next commit reverts.
+    An empty `ref` means the default branch, and an empty `commit` means the ref's latest commit. Raises PistageError if
+    the ref has no such commit.
+
+    An earlier commit of a branch is marked untrusted unless it was once the branch's tip. The reason is that a merge
+    also brings in unreviewed commits, such as a fork's commit that the next commit reverts.
     """
     ref = ref or BRANCHES + reader.default_branch
     if (head := reader.seen.get(ref)) is None:

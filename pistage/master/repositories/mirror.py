@@ -273,9 +273,10 @@ class MasterMirror:
         return True
 
     async def _read(self, *words: str, **given: Any) -> bytes:
-        """Run a Git command that reads objects, and delete the mirror if it fails.
+        """Run a Git command that reads from the local clone. If the command fails, delete the clone.
 
-        A fetch does not detect damage in existing objects, and so would never repair it.
+        The clone may be damaged, and must then be fetched from scratch: an ordinary fetch does not detect or repair
+        damage in existing objects.
         """
         try:
             return await self._git(*words, **given)

@@ -21,9 +21,9 @@ log = logging.getLogger(__name__)
 
 
 class MirrorSpace:
-    """Evicts idle mirrors to maintain `free_bytes_min` of free disk space.
+    """Deletes unused local Git clones to maintain at least `free_bytes_min` bytes of free disk space.
 
-    A mirror is in use while its lock is held or a `reading` block is active.
+    A clone is in use while its lock is held, or while code runs inside `with reading(...)` for it.
     """
 
     def __init__(self, directory: Path, free_bytes_min: int, locks: Mapping[str, asyncio.Lock]) -> None:
@@ -55,7 +55,7 @@ class MirrorSpace:
             await self._is_used.wait()
 
     async def make_room(self) -> None:
-        """Evict mirrors until enough disk space is free, or all remaining mirrors are in use."""
+        """Delete local Git clones, oldest first, until enough disk space is free. Clones in use are skipped."""
         self._is_used.set()
         async with self._turn:
             for mirror in await run_in_thread(self._oldest_first) if self._is_short() else ():
@@ -63,10 +63,10 @@ class MirrorSpace:
                     await self._evict(mirror)
 
     async def _evict(self, mirror: Path) -> None:
-        """Delete a local clone of a repository to free disk space, unless it is locked.
+        """Delete a local clone of a repository to free disk space, unless the clone is locked.
 
-        This never waits for the lock. That could deadlock, because its holder, or the next waiter, may itself be
-        waiting for space in `make_room`.
+        Waiting for the lock could deadlock: the task that holds the lock, or gets it next, may itself be waiting for
+        disk space in `make_room`.
         """
         with suppress(OSError, TimeoutError):
             async with asyncio.timeout(0) as at_once, self._locks[mirror.name]:

@@ -40,10 +40,13 @@ class PathFilter:
         self._changed: dict[str, tuple[str, ...] | None] = {}  # changed paths, by the commit compared with
 
     async def apply(self, run: FileRun, commit: Commit, stands_for: Sequence[str]) -> tuple[FileRun | FileSkip, str]:
-        """Apply `paths` filters to a run: skip each task that passed earlier and whose files have not changed since.
+        """Apply `paths` filters to a run: skip each task that passed earlier and whose files are unchanged.
 
         Returns the updated run and "". If the whole pipeline file is skipped, returns a `FileSkip` and the reason
-        instead. A run for a push can also count as the run of pull requests; `stands_for` lists their refs.
+        instead.
+
+        The run for a push can also serve as the run for the branch's pull requests. `stands_for` lists the refs of
+        those pull requests.
         """
         if not run.plan.fingerprints:
             return run, ""

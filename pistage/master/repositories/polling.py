@@ -46,7 +46,10 @@ _TOO_MANY: Final = f"the repository had more than {limits.EVENTS_A_MINUTE_MAX} e
 
 
 class PollContext(Frozen, dict=True):
-    """The dependencies and settings shared by all repository polls of a master. `mirrors` is a directory."""
+    """The dependencies and settings that a master uses to poll any of its Git repositories.
+
+    `mirrors` is the directory that holds the master's local clones.
+    """
 
     replica: Replica
     planner: Planner
@@ -85,11 +88,12 @@ class RepositoryPoller:
         self.is_behind = False
 
     async def look(self, repository: StoredRepository, cause: str, sender: str = "", *, is_read: bool = False) -> bool:
-        """Poll the Git repository and create runs for the refs that have moved. Return whether any has moved.
+        """Poll the Git repository, create runs for the refs that have moved, and return whether any has moved.
 
-        If something cannot be read, all work that does not depend on it is still done, and then PistageError is raised.
-        `sender` is the user whose webhook event caused the poll. It is used only during an upgrade, while the state
-        cannot record who pushed what. If `is_read` is set, the refs that were seen are retained for `last_reader`.
+        If part of the repository cannot be read, the rest is still processed, and then PistageError is raised.
+
+        `sender` is the user whose webhook event caused the poll. That name is used only during an upgrade, while the
+        state cannot record who pushed what. Set `is_read` to retain the polled refs for a later call of `last_reader`.
         """
         sight = await self._sight_of(repository)
         self._sight = sight if is_read else None
@@ -129,9 +133,10 @@ class RepositoryPoller:
         return replace(reader, distrust=UntrustedRules.of(repository.settings, is_strict=project.is_strict))
 
     def mirror_lock(self, repository: StoredRepository) -> asyncio.Lock:
-        """Return the mirror's lock.
+        """Return the lock that protects this master's local Git clone of the repository.
 
-        Hold it during a poll and its reads, because deployments also fetch into the mirror.
+        Hold the lock while polling and while reading the polled commits, because deployment checks also fetch into the
+        clone.
         """
         return self._parts.mirror_locks[repository.id]
 
@@ -149,9 +154,10 @@ class RepositoryPoller:
     async def _with_pushers(
         self, repository: StoredRepository, reader: CommitReader, sight: _Sight, *, is_confirmed: bool
     ) -> CommitReader:
-        """Determine who pushed to the refs that moved, and return a reader with that information.
+        """Determine which user pushed to each ref that has moved, and return `reader` with those users added.
 
-        If the provider's API is unavailable, runs are still created, and only their secrets wait for it.
+        If the Git provider's API is unavailable, the users may remain unknown. Runs are still created then. Only their
+        access to secrets has to wait until the API responds.
         """
         assert sight.at_forge is not None
         async with self._parts.replica.reader.snapshot() as snapshot:
@@ -253,10 +259,11 @@ class RepositoryPoller:
     async def _catch_up(
         self, repository: StoredRepository, unread: Sequence[tuple[RepositoryEvent, PistageError]], cause: str
     ) -> None:
-        """After a restore from backup, record that the repository's refs in the state are up to date again.
+        """Mark a repository as up to date again, once polling has caught up after a restore from backup.
 
-        This is postponed while some refs cannot be read (`unread`). After a few polls, those refs are recorded without
-        runs, so that they do not block all others.
+        `unread` lists the ref updates whose commits could not be read. While there are any, the repository is not
+        marked. After a few polls, those updates are recorded without starting runs, so that they do not block the other
+        refs.
         """
         self._looks_since_restore += 1
         if unread and self._looks_since_restore < _RESTORE_LOOKS_MAX:
@@ -288,7 +295,7 @@ class RepositoryPoller:
             await self._take_default_branch(repository, reader)
 
     async def _take_default_branch(self, repository: StoredRepository, reader: CommitReader) -> None:
-        """Record the repository's default branch, and update the schedules from it."""
+        """Record the name of the repository's default branch, and reload the cron schedules defined on it."""
         replica, name = self._parts.replica, reader.default_branch
         try:
             await follow_default_branch(replica, self._parts.planner, repository, await reader.read_default_branch())
@@ -348,9 +355,10 @@ class RepositoryPoller:
 
 
 class _Sight(Frozen, kw_only=False):
-    """The raw result of a poll: the Git server's ref listing and the provider's pull requests.
+    """The raw result of polling a repository: its list of refs and its open pull requests.
 
-    If `problem` is set, the pull requests are the last known ones.
+    If the Git provider could not list the pull requests, `problem` holds the error, and the last known pull requests
+    are used.
     """
 
     remote: GitRemote

@@ -59,9 +59,10 @@ class PushTracker:
         return None
 
     async def doubt(self, repository: StoredRepository) -> None:
-        """Mark the repository as unverified.
+        """Record that the repository may have been replaced by a different one with the same address.
 
-        Its refs moved, but neither the provider's API nor a signed webhook delivery confirmed its identity.
+        Call this when refs have moved, but neither the Git provider's API nor a signed webhook delivery has confirmed
+        the repository's id.
         """
         self._is_doubted = True
         await self._replica.propose(

@@ -38,11 +38,11 @@ class StalePatterns:
         self.selecting: dict[str, tuple[str, ...]] = {}  # by task, the patterns that `failures` found to select files
 
     async def failure(self, key: str, task: str, patterns: Sequence[str], empty: Sequence[str]) -> str:
-        """Return an error message if one of a task's path patterns is stale, otherwise "".
+        """Return an error message if one of a task's path patterns has stopped matching files, otherwise "".
 
-        A pattern is stale if it matches no file now, but did in the commit where the task last passed. `empty` lists
-        the `patterns` that match no file now. If the earlier commit cannot be read, the patterns that were recorded
-        when the task passed are used instead.
+        `patterns` are all the task's patterns, and `empty` are those that match no file in the run's commit. An empty
+        pattern is an error if it matched files in the commit where the task last passed. If that earlier commit cannot
+        be read, the list of matching patterns that was recorded at the time is used instead.
         """
         # These runs record no pass, so a task that only they run would borrow that of another task permanently.
         records_none = self._git.event is GitEvent.MANUAL or (self._git.event is GitEvent.SCHEDULE and key == "paths")
@@ -90,12 +90,12 @@ class StalePatterns:
         return {task: failure for task, failure in found.items() if failure}
 
     async def _files_at(self, last: LastPass) -> CommitFiles:
-        """Return the files of the commit in which a task last passed (`last`).
+        """List the files of the commit in which a task last passed, to compare with the files of this run.
 
-        Raise PistageError if they cannot be listed.
+        `last` records that commit. Raises PistageError if the files cannot be listed.
 
-        The run's own commit may be older than that one, or on another branch, and so may never have had those files. In
-        that case, the merge base of the two commits is listed instead.
+        This run's commit may be older than `last.commit`, or on another branch, and so may never have had the same
+        files. In that case, the merge base of the two commits is listed instead.
         """
         may_be_older = self._git.event is GitEvent.MANUAL or "" < self._retry_of < last.run_id
         wanted = (last.commit, self._git.commit if last.ref != self._git.ref or may_be_older else None)
@@ -116,14 +116,14 @@ async def load_files(listing: Awaitable[bytes]) -> CommitFiles | PistageError:
 
 
 def passes_to_compare(passes: Sequence[LastPass], task: str, empty: Sequence[str]) -> dict[LastPass, list[str]]:
-    """Choose the earlier successful run to compare with for each path pattern that now matches no file.
+    """For each path pattern that matches no file, choose an earlier successful run to compare with.
 
-    `empty` lists those patterns, and `passes` records the latest successes of tasks. The result groups the patterns by
-    the chosen record.
+    The comparison shows whether the pattern used to match files. `empty` lists the patterns, and `passes` has a record
+    of the latest success of each task. The result groups the patterns by the chosen record.
 
-    The task's own record is used if there is one. Otherwise the task may have been renamed, so another task's record is
-    used. One in which the pattern matched files is preferred, because the latest one may come from an unrelated task
-    that ran after the files were moved.
+    The record of `task` itself is used if it exists. Otherwise the task may have been renamed, so another task's record
+    is used. A record in which the pattern matched files is preferred, because the latest record may come from an
+    unrelated task that ran after the files were moved.
     """
     candidates = [one for one in passes if one.task == task][:1] or passes
     found: dict[LastPass, list[str]] = {}

@@ -53,10 +53,10 @@ class _Due(Frozen, kw_only=False):
 
     @property
     def untold(self) -> list[CommitStatus]:
-        """Return the commit statuses that the Git provider may not have received yet.
+        """Return the commit statuses that the Git provider may not have received yet, in posting order.
 
-        The pipeline's own status comes before those of its deployments, so that a deployment alone cannot turn a commit
-        green.
+        The pipeline's own status comes before the statuses of its deployments. Otherwise, a successful deployment alone
+        could turn the commit green.
         """
         told = [set() if one.problem else set(one.posted.split("\n")) for one in self.parts]
         return [one for one in (self.status, *self.deployments) if any(self._line_of(one) not in its for its in told)]
@@ -95,10 +95,10 @@ class StatusPoster:
             return await open_statuses(snapshot, repository.id)
 
     async def post(self, repository: StoredRepository, statuses: list[OpenStatus], *, is_retry: bool = True) -> None:
-        """Post the statuses that have changed. Those whose last post failed are included only with `is_retry`.
+        """Post the commit statuses that have changed to the Git provider.
 
-        Raises PistageError if a status remains unposted. A status that the provider rejects does not block other
-        commits.
+        A status whose previous post failed is sent again only if `is_retry` is set. If the provider rejects a status,
+        the statuses of other commits are still posted. Raises PistageError if any post fails.
         """
         refusal = None
         for together in await self._batches(repository, statuses):
@@ -211,10 +211,11 @@ class StatusPoster:
                 await self._replica.propose(RecordStatus(run_id=one.run_id, posted=due.said, is_final=one.has_ended))
 
     async def _record_problem(self, one: OpenStatus, error: PistageError) -> bool:
-        """Record a failure to post a commit status, and return whether to stop retrying.
+        """Record a failure to post a run's commit status, and return whether to stop retrying.
 
-        Retries normally stop some time after the run has finished. For the latest commit of a ref they continue through
-        any outage, because the Git provider may still show an outdated success.
+        Retries normally stop some time after the run has finished. If the run is for the latest commit of a ref,
+        retries continue for as long as the error is temporary, because the Git provider may still show an outdated
+        success.
         """
         is_old = one.has_ended and self._replica.now_ms() > (one.finished_at or 0) + limits.NOTICE_AGE_MAX_MS
         is_given_up = is_old and not (one.is_at_head and error.code in TRANSIENT_CODES)

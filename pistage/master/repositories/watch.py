@@ -87,9 +87,10 @@ class Watch:
         self._must_look.set()
 
     def ask(self, read: Read[Any] = CommitReader.read_default_branch) -> asyncio.Future[Any]:
-        """Request an immediate poll of the repository, followed by a call of `read` to get data from its commits.
+        """Request an immediate poll of the repository, and return a future for data from its current commits.
 
-        Return a future for the result of `read`.
+        After the poll, the callback `read` is called to get that data. By default, it reads the latest commit of the
+        default branch.
         """
         if self._is_over:
             raise watch_is_gone()

@@ -73,7 +73,10 @@ class Watcher:
         return found
 
     async def refresh(self, repository_id: str) -> None:
-        """Poll a repository on the leader, and wait briefly for it. Any result or error is recorded in the state."""
+        """Request an immediate poll of a repository, and wait briefly for the poll to finish.
+
+        Call this on the leader. The poll's result or error is recorded in the state, not returned.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(REFRESH_S):
                 await self._is_settled.wait()

@@ -39,10 +39,9 @@ from pistage.value import Frozen, field, replace
 
 
 class DueRun(Frozen):
-    """A run with tasks that are waiting for a decision on result reuse, and the data needed to compute their reuse
-    keys.
+    """The data about a run that is needed to decide whether its ready tasks can reuse earlier results.
 
-    `patterns` holds the `reuse.paths` of all its unfinished tasks.
+    `patterns` holds the `reuse.paths` of all unfinished tasks of the run.
     """
 
     row: Row
@@ -56,10 +55,10 @@ class DueRun(Frozen):
 
 
 class KeyedTask(Frozen):
-    """A task with its runtime expressions evaluated, and the key under which a reusable result is looked up.
+    """A task with its reuse key: a hash of its inputs, by which a reusable earlier result is found.
 
-    If the run uses a local working tree instead of a commit, `files` is the digest of the input files, which the agent
-    must confirm.
+    The task's runtime expressions have been evaluated. `files` is set only for a run that uses a local working tree
+    instead of a commit. It is the digest of the task's input files, which the agent must confirm.
     """
 
     task: Task
@@ -76,7 +75,10 @@ class _Files(Frozen):
 
 
 class KeyMaker:
-    """Computes the reuse keys of a run's tasks for one round of decisions, reading each set of files only once."""
+    """Computes reuse keys for the tasks of a run: hashes of their inputs, used to find earlier results.
+
+    Each set of input files is read only once per instance. Use an instance for one round of reuse decisions.
+    """
 
     def __init__(self, replica: Replica, contents: ContentDigests, run: DueRun) -> None:
         self._replica, self._contents, self._run = replica, contents, run
@@ -88,10 +90,10 @@ class KeyMaker:
             self._stale = StalePatterns(list_files, run.git, run.last_passes, retry_of=run.retry_of)
 
     async def check_patterns(self, task: Task, planned_name: str) -> tuple[Patterns, str]:
-        """Check a task's `reuse.paths` for stale patterns, which matched files before but match none in this run.
+        """Check whether a pattern in a task's `reuse.paths` used to match files but matches none in this run.
 
-        Returns the patterns that do select files, and the reason why the task must fail, or "". This works even if the
-        task has no reuse key.
+        Returns the patterns that do match files, and an error message with which the task must fail, or "" if all is
+        well. The check works even for a task that cannot reuse results.
         """
         if task.reuse is None:
             return (), ""

@@ -99,9 +99,10 @@ class _Round:
         self._keys, self._misses = KeyMaker(replica, contents, run), MissExplainer(replica, contents, run)
 
     async def decision(self, due: Row) -> ReuseDecision:
-        """Decide whether a task is a reuse hit or miss.
+        """Decide whether a task can reuse an earlier result or has to run.
 
-        Never raises, because an exception would stop this leader, and then each of its successors.
+        On any error, the decision is that the task runs. No exception is raised, because that would crash this leader
+        and then each new leader in turn.
         """
         made = ReuseDecision(run_id=self._run["id"], position=due["position"])
         try:

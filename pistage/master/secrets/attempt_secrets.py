@@ -115,11 +115,12 @@ async def secrets_for(
 async def refuse_unless_for_task(
     snapshot: Snapshot, run_id: str, position: int, rules: Mapping[str, SecretRule]
 ) -> None:
-    """Check that a task that has no agent yet may receive its secrets, and raise the same PistageError as `secrets_for`
-    if not.
+    """Check that a task may use its secrets, before the task is assigned to an agent.
 
-    Restrictions of a secret to particular agents are ignored. `rules` maps secret names to their access rules. Do not
-    call this for a task that uses identity tokens.
+    Raises the same PistageError as `secrets_for` if access is denied. `rules` maps secret names to their access rules.
+    Restrictions to particular agents are ignored, since there is no agent yet.
+
+    Do not call this for a task that uses identity tokens.
     """
     row = await attempt_queries.unplaced_task(snapshot, run_id, position)
     uses = secret_uses_of(json.loads(row["spec"]), row["late"])
@@ -223,7 +224,7 @@ def how_to_run_trusted(row: Row) -> str:
 
 
 def repositories_text(name: str, rule: SecretRule) -> str:
-    """Describe the repositories and refs to which a secret is bound, for use in messages."""
+    """Describe which repositories, branches and tags may use a secret, for an error message."""
     refs = refs_text(rule.branches, rule.tags)
     return f"the secret {name!r} is only for runs of {' or '.join(rule.repositories)}{refs and ' on '}{refs}"
 
@@ -296,9 +297,10 @@ def _binding(name: str, repositories: Sequence[str], *refs: str) -> str:
 
 
 def _refuse_unless_approved(name: str, rule: SecretRule, approval: Row | None) -> None:
-    """Raise PistageError `forbidden` unless the task has an approval that satisfies the secret's rule.
+    """Check that a task has been approved by someone whose approval the secret's access rule requires.
 
-    The current rule is checked against the approver's roles and groups as they were at the time of the decision.
+    Raises PistageError `forbidden` if not. The secret's current rule applies, but the approver's roles and groups are
+    those from the time of the approval.
     """
     reason = describe_secret_requirement(name, rule.approved_by)
     if approval is None:

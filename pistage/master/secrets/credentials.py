@@ -139,10 +139,10 @@ class Credentials:
         await self._replica.propose(ForgetLog())  # purge the entries added meanwhile, and flush the state
 
     async def _next_in_clear(self) -> PutWebhook | PutReceiver | None:
-        """Find a webhook or notification channel whose credentials are still in plain text, and return the command that
-        stores it again so that they get encrypted.
+        """Find a webhook or notification channel whose credentials are still stored in plain text.
 
-        Return None if none is left.
+        Returns a Raft command that saves the webhook or channel again, which the caller uses to encrypt the
+        credentials. Returns None if all credentials are encrypted.
         """
         async with self._replica.reader.snapshot() as snapshot:
             webhook = await webhook_queries.first_in_clear(snapshot)

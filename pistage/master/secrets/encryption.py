@@ -24,8 +24,8 @@ def seal(key: bytes, content: bytes, *about: str | int) -> str:
 def unseal(key: bytes, sealed: str, *about: str | int) -> bytes:
     """Decrypt a value that was encrypted with `seal`.
 
-    `about` is the associated data, and must be the same as for the encryption. Raises PistageError `storage` if it or
-    the key differs, or if the value is corrupt.
+    `about` is the AES-GCM associated data. Raises PistageError `storage` if `key` or `about` differs from what was
+    passed to `seal`, or if the value is corrupt.
     """
     from cryptography.exceptions import InvalidTag  # noqa: PLC0415
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415

@@ -1,7 +1,8 @@
-"""Restricts bound secrets and identity tokens to code that an admin has accepted.
+"""Restricts bound secrets and identity tokens to code that an admin has reviewed and accepted.
 
-If a version of a registered action that no admin accepted can influence a task, the task gets no secret that is bound
-to a repository or an action. It also gets no identity token that names a repository or an action.
+A bound secret is one that only certain repositories or registered actions (reusable pipelines) may use. A task gets no
+such secret if it can be influenced by an action version that no admin has accepted. Nor does that task get an identity
+token that names a repository or an action.
 """
 
 from __future__ import annotations
@@ -39,10 +40,11 @@ async def refuse_unless_guarded(snapshot: Snapshot, attempt: Row, use: StepSecre
 
 
 async def action_for_token(snapshot: Snapshot, attempt: Row, use: StepSecret) -> str:
-    """Return the name of the registered action to include in the claims of a step's identity token, or "" for none.
+    """Return the name of the registered action that a step's identity token (OIDC) may claim, or "".
 
-    No action is included if the task can be influenced by an action version that no admin has accepted. If that happens
-    in a run of a repository, whose token would also claim a Git ref, PistageError `forbidden` is raised instead.
+    The token names no action if the task can be influenced by an action version that no admin has accepted. If the run
+    also belongs to a repository, PistageError `forbidden` is raised instead, because the token would still claim a Git
+    ref.
     """
     name = next(
         (name for name, is_present in (await actions_requesting(snapshot, attempt, use)).items() if is_present), ""
@@ -76,12 +78,12 @@ def accept_command(project: str, action: str) -> str:
 async def _unaccepted(
     snapshot: Snapshot, attempt: Row, asker: str, *, is_isolated: bool
 ) -> tuple[str, str | None] | None:
-    """Find a registered action that can influence the task although no admin has accepted it.
+    """Find an action (a reusable pipeline) that can influence the task but that no admin has accepted.
 
-    Returns the action's name and SHA-256, or None if there is none.
+    Returns the action's name and the SHA-256 of the unaccepted version, or None if there is no such action.
 
-    `asker` names the action on whose behalf a secret is requested. The whole run may consist of that action, so its
-    newest version is checked too. If that version is not accepted, the result is `(asker, None)`.
+    `asker` names the action that requests a secret. That action may be the run's entire pipeline, so its newest version
+    is checked too. If that version is not accepted, the result is `(asker, None)`.
     """
     unaccepted = await action_queries.unaccepted_in(snapshot, attempt["run_id"])
     task = unaccepted and json.loads(attempt["spec"])["name"]  # for a matrix job, the name of its matrix

@@ -141,9 +141,10 @@ class IdTokenSigner:
 
 
 def _public_rsa_key(key: RSAPrivateKey) -> dict[str, str]:
-    """Return an RSA key's public JWK.
+    """Return the public part of an RSA key as a JSON Web Key.
 
-    The key id is derived from the key itself, because after a restore the same cluster key may get a different RSA key.
+    The key id is a hash of the RSA key. It cannot be based on the cluster key, because after a restore from backup the
+    same cluster key may get a different RSA key.
     """
     numbers = key.public_key().public_numbers()
     n, e = (_base64(number.to_bytes(-(-number.bit_length() // 8), "big")) for number in (numbers.n, numbers.e))

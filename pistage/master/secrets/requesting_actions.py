@@ -11,12 +11,13 @@ from pistage.master.state.queries import action_queries, run_queries
 
 
 async def actions_requesting(snapshot: Snapshot, row: Row, use: StepSecret) -> dict[str, bool]:
-    """Return the registered actions on whose behalf a step requests a secret, for checking a secret that is restricted
-    to certain actions.
+    """Return the registered actions (reusable pipelines) on whose behalf a step requests a secret.
 
-    The result maps each action to whether the run uses its newest version. Two kinds of action count. One is the action
-    whose source refers to the secret. The other is an action that is the run's entire pipeline file, but only if
-    `use.is_exposed` is false.
+    This is needed to check a secret that only certain actions may use. The result maps each action's name to whether
+    the run uses the action's newest version.
+
+    An action counts if its own source refers to the secret. An action also counts if it is the run's entire pipeline
+    file, unless `use.is_exposed` is set.
     """
     pins, source = await run_queries.pinned_actions(snapshot, row["run_id"])
     texts = [pins.get(use.action)]

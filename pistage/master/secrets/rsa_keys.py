@@ -50,14 +50,14 @@ class RsaKeys:
         return [key for key in self._keys.values() if key is not None]
 
     async def serve(self) -> None:
-        """Wait until this master has loaded the RSA key of the current cluster key."""
+        """Load the current RSA key for signing identity tokens, retrying until the key is available."""
         while not await self.load():  # noqa: ASYNC110 - it depends on the leader, the state and the other masters
             await asyncio.sleep(_LOOK_EVERY_S)
 
     async def load(self) -> bool:
-        """Load the keys from the state, and on the leader generate the current one if needed.
+        """Load the RSA keys for identity tokens from the state, and return whether the current key is loaded.
 
-        Returns False while the current key is missing.
+        If the current key does not exist yet and this master is the leader, the key is generated first.
         """
         current = next(iter(self._keys), None)
         if current is None:

@@ -51,7 +51,10 @@ async def refuse_shell(snapshot: Snapshot, attempt: Row, person: str) -> None:
 
 
 async def refuse_if_debugged(snapshot: Snapshot, attempt: Row, uses: Sequence[StepSecret]) -> None:
-    """Raise PistageError `forbidden` if any user who had a shell in the run may not use one of these secrets."""
+    """Deny secrets to a run that someone without access to them has entered with a debug shell.
+
+    Raises PistageError `forbidden` if any user who opened a shell in the run may not use one of the secrets in `uses`.
+    """
     if (mark := mark_in(attempt["debugged"])) is None:
         return
     for use in uses:
@@ -64,15 +67,14 @@ async def refuse_if_debugged(snapshot: Snapshot, attempt: Row, uses: Sequence[St
 async def _closed_to(
     snapshot: Snapshot, run: Row, use: StepSecret, person: str, *, given_since: int | None = None
 ) -> str:
-    """Check whether the user `person` could obtain a secret in a run of their own.
+    """Describe a secret that the user `person` must not see in a debug shell, or return "" if they may.
 
-    Return "" if so, and otherwise a description of the secret for an error message.
+    The description is for an error message. A user may see a secret if they could obtain it in a run of their own,
+    assuming that they have the editor role. A restriction to an agent label is no obstacle, since any task can request
+    such an agent.
 
-    The user is assumed to have the editor role. A restriction to an agent label is no obstacle, since any task can
-    request such an agent.
-
-    `given_since` is the time at which a task received the secret. If the secret was changed after that, the user counts
-    as unable to obtain it, because the access rule of the old value is unknown.
+    `given_since` is the time at which a task received the secret. A secret that was changed after that time must not be
+    seen, because the access rule of its old value is unknown.
     """
     if use.name.startswith(ID_TOKEN):
         if run["repository_id"] is not None:

@@ -54,7 +54,10 @@ class SecretSources:
         return _value_in(await self._read(_document(place)), place)
 
     async def _read(self, document: str) -> str | Mapping[str, Any]:
-        """Read a source: the string in a file or variable, or all fields of a Vault secret."""
+        """Read a secret from an external address: a file, an environment variable or a Vault path.
+
+        Returns a string for a file or a variable, and a mapping of all fields for a Vault secret.
+        """
         kind, colon, rest = document.partition(":")
         if not colon or kind not in self._readers or not rest:
             raise PistageError(Code.INVALID, f"{document[:200]!r} is not a valid source of a secret", hint=_FORMS)
@@ -81,7 +84,10 @@ class SecretSources:
         return await self._vault.fields(place)
 
     async def _outcome(self, document: str) -> str | Mapping[str, Any] | PistageError:
-        """Read a source, and return any error instead of raising it, so that the other reads are not cancelled."""
+        """Read a secret from an external source, and return any PistageError instead of raising it.
+
+        Several sources are read concurrently, and an exception would cancel the other reads.
+        """
         try:
             return await self._read(document)
         except PistageError as error:

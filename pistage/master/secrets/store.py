@@ -135,7 +135,9 @@ class SecretStore:
     async def delete(self, project: str, name: str, check: Callable[[SecretRule | None], None]) -> None:
         """Delete a secret. Call this on the leader.
 
-        `check` receives the secret's rule, or None if the rule is unreadable, and can raise to prevent the deletion.
+        The callback `check` can raise an error to prevent the deletion. It receives the secret's access rule, or None
+        if that rule is unreadable.
+
         Raises PistageError `not_found` if the secret does not exist.
         """
         async with self._changing:
@@ -184,8 +186,10 @@ class SecretStore:
     async def sealing(self, project: str, name: str) -> AsyncIterator[Seal | None]:
         """Yield a function that encrypts a value as the next version of the secret `name`.
 
-        The caller must propose the encrypted value through Raft before leaving the `async with` statement. Yields None
-        instead unless every master would be able to decrypt it.
+        The caller must propose the encrypted value through Raft before leaving the `async with` statement.
+
+        If some master might lack the cluster key, and so could not decrypt the value, None is yielded instead of a
+        function.
         """
         if not self.is_shared:
             yield None
@@ -200,8 +204,11 @@ class SecretStore:
     def _next(self, known: Row | None, floor: int, newest: Row | None, project: str, name: str) -> Seal:
         """Return a function that encrypts a value as the next version of a secret.
 
-        The new version number is higher than both `floor` and the version in `known`, the secret's stored row. `newest`
-        is the stored row of the latest data encryption key. If that key is not usable, the function creates a new one.
+        `known` is the secret's current database row, if any. The new version number is higher than both that row's
+        version and `floor`.
+
+        `newest` is the database row of the latest encryption key. If that key is missing or unusable, the returned
+        function creates a new key.
         """
         version = max(0 if known is None else known["version"], floor) + 1
 
@@ -270,7 +277,10 @@ class SecretStore:
         return found
 
     def refuse_unless_ready(self, since: int = versions.FIRST + 1) -> None:
-        """Raise PistageError unless this master has a cluster key and all masters support command version `since`."""
+        """Raise PistageError if the cluster cannot store secrets yet.
+
+        This master must have a cluster key, and all masters must support version `since` of the Raft command format.
+        """
         if not self._keys:
             raise self.missing_key()
         if self._replica.command_version < since:
@@ -299,9 +309,10 @@ class SecretStore:
         return DataKey(id=key_id, wrapped=wrapped, wrapped_by=wrapping.fingerprint)
 
     def _newest_key(self, newest: Row | None) -> tuple[str, DataKey | None]:
-        """Return the id of the data key for encrypting, and the key's record if it was newly created.
+        """Choose the key with which to encrypt new secret values, and create a key if none is usable.
 
-        The key is decrypted and cached as a side effect.
+        `newest` is the database row of the latest such key. Returns the chosen key's id, and the record to store if the
+        key is new, otherwise None. The key is also decrypted and cached.
         """
         if newest is None or newest["wrapped_by"] in self._lost:
             made = self._made_key()

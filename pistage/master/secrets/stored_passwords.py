@@ -33,7 +33,11 @@ _AT_ONCE: Final = 100  # documents per Raft command
 
 
 class _Found(Mutable, kw_only=False):
-    """One batch of the migration: rewritten documents, their passwords by project and name, and the last row read."""
+    """A batch of stored pipeline files or tasks from which plaintext registry passwords were extracted.
+
+    `texts` holds the rewritten documents, and `passwords` the extracted values by project and name. `row` is the last
+    database row that was read.
+    """
 
     row: int
     texts: list[StoredText] = field(default_factory=list)

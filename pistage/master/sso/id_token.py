@@ -80,9 +80,10 @@ def _keys_for(header: Mapping[str, Any], keys: Sequence[Mapping[str, Any]]) -> I
 
 
 def _refuse_foreign(claims: Mapping[str, Any], client_id: str, nonce: str) -> None:
-    """Check the claims that OpenID Connect adds to JWT validation: `azp`, `nonce` and `sub`.
+    """Raise PistageError unless an OIDC ID token was issued to this client, for this login.
 
-    Additional audiences are accepted only if `azp` shows that the token was issued to this client.
+    This checks the claims that plain JWT validation does not: `azp` (authorized party), `nonce` and `sub`. A token with
+    further audiences is accepted only if `azp` is this client's id.
     """
     is_ours_alone = claims["aud"] in (client_id, [client_id])
     if claims.get("azp", client_id if is_ours_alone else None) != client_id:

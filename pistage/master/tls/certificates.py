@@ -158,15 +158,17 @@ class RecordedKeyFingerprints:
     def refuse_others(self) -> None:
         """Raise PistageError `usage` if this master was started with the wrong cluster key.
 
-        The keys are compared with those that the master had at its previous start. At least one of those must still be
-        present, or be declared lost.
+        At least one of the cluster keys from the master's previous start must still be configured, or be declared lost.
         """
         last = self._load()
         if last and set(last).isdisjoint([*self._present, *self._lost]):
             raise wrong_key("the certificates of this cluster are derived from", last[0], self._present)
 
     def remember(self) -> None:
-        """Record the fingerprints of the current keys. Call this after the master has accepted them."""
+        """Save the fingerprints of this master's cluster keys, so that the next start can detect a wrong key.
+
+        Call this only after the keys have passed the master's startup checks.
+        """
         if self._load() != self._present:
             with suppress(OSError):  # a master must be able to start on a full disk
                 self._file.write_text(" ".join(self._present) + "\n", encoding="ascii")

@@ -49,10 +49,10 @@ class TraceExporter:
         self._cursor = 0
 
     async def open(self) -> None:
-        """Set the initial export position to the latest event, when the master starts.
+        """Make the trace export start at the current end of the event history. Call this on master startup.
 
-        Unless a leader has saved an export position in the replicated state, the first trace is therefore that of the
-        next run to finish.
+        Runs that finished earlier are then not exported. If a leader has saved an export position in the replicated
+        state, that position takes precedence.
         """
         async with self._replica.reader.single() as snapshot:
             self._cursor = await trace_queries.last_event(snapshot)

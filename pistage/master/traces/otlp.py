@@ -42,7 +42,11 @@ class TraceSpan(Frozen):
 
 
 class ExportResult(Frozen):
-    """The result of one export request. `rejected` counts spans that must not be resent; `problem` is for logging."""
+    """The result of one request that sends trace spans to an OpenTelemetry collector.
+
+    `rejected` is the number of spans that the collector refused, which must not be sent again. `problem` describes any
+    failure, for logging.
+    """
 
     problem: str = ""
     rejected: int = 0

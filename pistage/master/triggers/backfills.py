@@ -73,9 +73,10 @@ class BackfillTrigger:
         return True
 
     async def _next_period(self, record: Backfill, schedule: Schedule) -> Period | None:
-        """Return the next schedule period for which the backfill should start a run, or None if there are no more.
+        """Return the next past period of a schedule that a backfill should run, or None if none is left.
 
-        The search continues from `record.cursor`.
+        `record` is the backfill. The search starts after `record.cursor`, the scheduled time that the backfill has
+        reached.
         """
         first, last, after = date.fromisoformat(record.first_day), date.fromisoformat(record.last_day), record.cursor
         while after < record.until:

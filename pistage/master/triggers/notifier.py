@@ -141,7 +141,10 @@ class Notifier:
     # --- delivery ----------------------------------------------------------------------------------------------
 
     def _start_due(self, tasks: asyncio.TaskGroup) -> int | None:
-        """Start as many due deliveries as the limits allow. Return when the next one is due, in milliseconds UTC."""
+        """Start sending the notifications whose send time has come, up to the concurrency limits.
+
+        Returns the send time of the next notification in milliseconds UTC, or None if no other can be scheduled yet.
+        """
         while True:
             found = self._next()
             if found is None or found[0] > self._replica.now_ms():
@@ -255,10 +258,10 @@ class Notifier:
     # --- channel tests ---
 
     async def test(self, receiver: Receiver, told: NoticeContent, delivery: str) -> PostResult:
-        """Send a test notification once, immediately, without recording it.
+        """Send a test notification to a channel immediately, without retrying it or recording the result.
 
-        Raises PistageError `invalid` if its body cannot be rendered, or `unavailable` while too many other tests are
-        running.
+        Raises PistageError `invalid` if the notification's body cannot be rendered, or `unavailable` while too many
+        other tests are running.
         """
         if self._tests.locked():
             raise PistageError(Code.UNAVAILABLE, "other channels are being tested", hint="try again in a few seconds")

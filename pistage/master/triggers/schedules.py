@@ -79,9 +79,10 @@ class _Batch(Mutable, kw_only=False):
     tasks: int = 0
 
     def add(self, fire: Fire, made: _SizedPlan | None) -> None:
-        """Add one due time of a schedule to the batch, with the plan `made` for its run.
+        """Add one occurrence of a cron schedule to the batch of runs to start.
 
-        If `made` is None, that time is recorded without starting a run.
+        `fire` describes the occurrence, and `made` is the plan for its run. If `made` is None, the occurrence is only
+        recorded, and no run is started.
         """
         if made is None:
             self.fires.append(fire)
@@ -326,7 +327,10 @@ class CronTrigger:
     async def _plan_file(
         self, about: EnabledSchedule, time: ScheduledTime, refresh: commits.Refresh | None
     ) -> _SizedPlan | PistageError:
-        """Plan a schedule that is defined in a repository. It is not cached, because every push changes its commit."""
+        """Plan a run of a cron schedule that is defined in a repository's pipeline file.
+
+        The plan is not cached, because it depends on the latest commit, which changes with every push.
+        """
         refusal = await commits.refusal_of_schedule(self._replica, about.id, refresh)
         async with self._replica.reader.single() as snapshot:
             commit = await schedule_queries.commit_of(snapshot, about.id)

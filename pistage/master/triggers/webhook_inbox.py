@@ -47,7 +47,10 @@ class WebhookInbox:
         return len(self._waiting)
 
     async def keep(self, accepted: AcceptedDelivery, project: str = "") -> None:
-        """Store a delivery durably. Raises PistageError `storage` if the disk or the project's share is full."""
+        """Save a webhook delivery to disk, so that it can be processed once there is a leader.
+
+        Raises PistageError `storage` if the disk is full, or if the project has used up its share of the inbox.
+        """
         raw, own = pack_accepted(accepted), self._size_of[project]
         if own + len(raw) > share_of(limits.DELIVERIES_KEPT_BYTES_MAX, of_others=self._size - own):
             raise PistageError(Code.STORAGE, f"{self.count} deliveries are waiting, and the inbox is full")
@@ -104,9 +107,10 @@ class WebhookInbox:
         await wait_at_most(self._is_empty, patience_s)
 
     async def _remove(self, name: str, *, is_kept: bool = False) -> None:
-        """Remove a delivery from the inbox.
+        """Remove a webhook delivery from the inbox, and delete its file.
 
-        With `is_kept`, its file is renamed to NAME.failed, so that it can be renamed back once the bug is fixed.
+        Set `is_kept` if a bug prevented the delivery from being processed. The file is then renamed to NAME.failed
+        instead, so that it can be renamed back once the bug is fixed.
         """
         size = await run_in_thread(_remove_file, self._directory / name, is_kept)
         self._size -= size

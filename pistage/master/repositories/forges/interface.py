@@ -76,7 +76,10 @@ class ForgeRepository(Protocol):
         """Return the provider's id of the repository. The id survives renames and is never reused."""
 
     async def fetch_pushes(self, pages: int) -> Sequence[Push]:
-        """Return the pushes and deletions on the newest pages of the activity history, which may lag Git by seconds."""
+        """Return the repository's recent pushes and ref deletions, from the Git provider's activity feed.
+
+        Only the newest `pages` pages are read. The feed may lag a few seconds behind the Git repository.
+        """
 
     async def fetch_merges(self) -> Sequence[Push]:
         """Return who opened and who merged the most recently merged pull requests."""

@@ -84,10 +84,10 @@ def put(tx: Transaction, secret: SealedSecret, rule: SecretRule, owner: str, new
 
 
 def _set(tx: Transaction, command: c.PutSecret) -> None:
-    """Store a secret that steps can reference, and record the Raft log index at which its value was set.
+    """Store a secret that steps can reference, and record the Raft log index at which the value was set.
 
-    The index reveals whether the value changed after a task's approval was requested. An approval does not cover such a
-    newer value.
+    An approval covers only the values that a task's secrets had when the approval was requested. The recorded index
+    makes later changes detectable.
     """
     key = (command.secret.project, command.secret.name)
     kept = tx.db.execute(_VALUE_INDEX, key).fetchone() if command.keeps_value else None

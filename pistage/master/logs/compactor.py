@@ -113,9 +113,10 @@ class _StoppingError(Exception):
 
 
 class LogCompactor:
-    """Compacts the logs of finished attempts.
+    """Compresses the log files of each finished attempt into a single file, in the background.
 
-    Pass every applied outcome to `on_applied`, run `serve` on every master, and call `close` afterwards.
+    Run `serve` on every master, and call `close` afterwards. Pass the outcome of every applied Raft command to
+    `on_applied`, which detects the attempts that have finished.
     """
 
     def __init__(

@@ -32,8 +32,8 @@ _DUE_MAX = 10_000  # maximum queue length; above it, a full sweep finds the runs
 class OutputRetention:
     """Deletes logs that exceed the retention limits on age, count or size. Run `serve` while this master is the leader.
 
-    Age is measured with `earliest_ms`, which returns a lower bound on the current time (ms UTC), however wrong the
-    clocks are.
+    The function `earliest_ms` must return a lower bound on the current time, in milliseconds UTC. Measuring age against
+    that bound prevents a wrong clock from deleting logs too early.
     """
 
     def __init__(self, replica: Replica, earliest_ms: Callable[[], int]) -> None:

@@ -132,7 +132,7 @@ def kind_of(reason: GapReason) -> RecordKind:
 
 
 def pack(record: FrameRecord) -> bytes:
-    """Encode a record for the index."""
+    """Encode a record as the fixed-size bytes that are stored in a run's log index file."""
     return _RECORD.pack(
         _bytes_of(record.attempt_id),
         int(record.step),

@@ -256,9 +256,9 @@ def _stored_length(directory: Path, key: StreamKey) -> int:
 
 
 def _unseal_beyond_index(run: OpenRun) -> bool:
-    """Decompress the log files that hold more data than the run's index describes, so that the excess can be truncated.
+    """Decompress the log files that hold more data than the run's index describes, so that they can be truncated.
 
-    Returns False if an attempt's file could not be decompressed, and was moved aside instead.
+    A file that cannot be decompressed is moved aside. Returns False in that case, and True otherwise.
     """
     beyond = []
     for path in run.directory.glob("*.sealed"):

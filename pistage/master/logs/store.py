@@ -1,9 +1,11 @@
 """Step logs on disk: one raw file per stream and one index per run, both append-only.
 
-`logs/<run>/<attempt>/<step>.<stream>` holds a stream's bytes as they were printed. `logs/<run>/index` has a fixed-size
-record for each frame, in order of arrival, so that a run can be read with its streams merged, and reading can resume at
-any record. A frame is appended exactly at the end of its stream: repeated bytes are trimmed, and a frame that starts
-past the end is rejected. A frame that is durable on this master is not necessarily acknowledged yet; see `replication`.
+`logs/<run>/<attempt>/<step>.<stream>` holds a stream's bytes as they were printed. Agents send these bytes in chunks
+("frames" in identifiers). `logs/<run>/index` has a fixed-size record for each chunk, in order of arrival. The index
+lets readers merge a run's streams, and resume at any record.
+
+A chunk is appended exactly at the end of its stream: repeated bytes are trimmed, and a chunk that starts past the end
+is rejected. A chunk that is durable on this master is not necessarily acknowledged to the agent yet; see `replication`.
 """
 
 from __future__ import annotations

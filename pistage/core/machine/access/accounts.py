@@ -135,9 +135,9 @@ def end_invitations_unless_operator(tx: Transaction, name: str) -> None:
 
 
 def set_subject(tx: Transaction, name: str, subject: str) -> None:
-    """Set the single sign-on subject that a user logs in with.
+    """Set the identifier (`subject`) by which the single sign-on provider identifies the user `name` at login.
 
-    Raise PistageError `conflict` if it belongs to another user.
+    Raise PistageError `conflict` if another user already has that identifier.
     """
     if other := tx.db.execute("SELECT name FROM user WHERE subject = ? AND name != ?", (subject, name)).fetchone():
         message = f"this subject is the user {other[0]!r} already"

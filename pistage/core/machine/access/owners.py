@@ -1,4 +1,7 @@
-"""Lists the columns that contain user names, and finds the objects that depend on their creator's role."""
+"""Finds the objects, such as schedules and webhooks, that work only while their creator has a certain role.
+
+The module also lists the database columns that contain user names, so that a name can be replaced in all of them.
+"""
 
 from __future__ import annotations
 

@@ -169,10 +169,10 @@ def _ask(tx: Transaction, key: TaskKey, task: Task | None, approval: Approval, m
 
 
 def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
-    """Update who may approve a task, from the latest information about which users caused its run.
+    """Update who may approve a task, from the latest information about which users caused the task's run.
 
-    Those users cannot be independent approvers. An approval that was already given remains valid. But if the approver
-    turns out to have caused the run, the approval gives the task no access to secrets.
+    Those users cannot be independent approvers. An existing approval remains valid even if the approver turns out to
+    have caused the run. In that case, however, the approval gives the task no access to secrets.
     """
     project, state, text, first = tx.db.execute(_ASKED, key.id).fetchone()
     terms: ApprovalTerms = codec.from_json(ApprovalTerms, text)

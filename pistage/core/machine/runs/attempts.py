@@ -242,10 +242,11 @@ def end(
 
 
 def _is_one_of_many(tx: Transaction, key: TaskKey, result: Result) -> bool:
-    """Advance the matrix that a finished task belongs to, and return whether the matrix continues to run.
+    """Queue the next jobs of a matrix after one job has finished, and return whether the matrix continues.
 
-    If it does, its next jobs are queued, and the run needs no other update. Return False if the task is not a matrix
-    job. If the job failed and the matrix has `fail_fast`, cancel the other jobs and return False.
+    True means that the caller need not update the rest of the run. Return False if the finished task is not a matrix
+    job, or was the last unfinished job. If the job failed and the matrix has `fail_fast`, cancel the other jobs and
+    return False.
     """
     found = legs.matrix_of(tx, key)
     if found is None or not found[-1]:

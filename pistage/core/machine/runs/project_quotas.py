@@ -51,11 +51,11 @@ class RemainingQuota:
     def refuse_unless_free(
         self, given_to: Collection[str] | None, wanted: Sequence[int], *, is_first: bool, is_untrusted: bool = False
     ) -> None:
-        """Raise PistageError `conflict` if a task would exceed its project's quota, or if the agent does not serve the
-        project.
+        """Raise PistageError `conflict` unless the project's quota and the chosen agent allow another task.
 
-        `given_to` lists the agent's projects, or is None for a shared agent. `wanted` holds the task's CPU, memory and
-        GPUs. Set `is_first` if the task would start its run, so that the quota on runs is checked too.
+        `given_to` lists the projects that the agent serves, or is None for a shared agent. `wanted` holds the task's
+        CPU, memory and GPUs. Set `is_first` for the first task of a run, so that the quota on concurrent runs is
+        checked too.
         """
         name, quota = self._project.name, self._project.quota
         if not takes_tasks_of(given_to, name, uses_shared_agents=self._project.uses_shared_agents):

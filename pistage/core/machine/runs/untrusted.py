@@ -40,11 +40,11 @@ def confined(db: sqlite3.Connection, project: str, plan: Plan) -> tuple[Plan, tu
 
 
 def contributor_key(tx: Transaction, *, is_untrusted: bool, known: str | None, run_id: str) -> str | None:
-    """Return the string that identifies the external contributor behind an untrusted run.
+    """Return the string that identifies the external contributor behind an untrusted run, such as a fork's run.
 
-    Runs with different strings share no caches or concurrency groups. The result is `known` if that is given, and
-    otherwise unique to this run. Return None for a trusted run, and while any master is too old to isolate
-    contributors.
+    Runs with different strings share no caches or concurrency groups. `known` is the contributor's identifier, if the
+    caller has one. Without `known`, the result is unique to this run. Return None for a trusted run, and while any
+    master is too old to isolate contributors.
     """
     if not is_untrusted or command_version(tx.db) < versions.CONTRIBUTOR_ISOLATION_SINCE:
         return None

@@ -300,7 +300,10 @@ class LineSearch:
         return task
 
     async def _collect(self, task: _SearchTask) -> list[_OrderedLine]:
-        """Return the matching lines that end within this search task, in no particular order."""
+        """Wait for the search of one batch of log data, and return the matching lines in no particular order.
+
+        Only lines that end within the batch are returned.
+        """
         matches: list[_OrderedLine] = []
         for step, found in task.steps:
             if found is None:

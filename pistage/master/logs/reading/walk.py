@@ -102,11 +102,10 @@ PieceBatch = list[OutputPiece]
 
 
 class RecordWalk(Mutable, kw_only=False):
-    """Iterates over the chunks of the logs that a client has selected, optionally following a run that is still in
-    progress.
+    """Iterates over the chunks of the logs that a client has selected, optionally waiting for live output.
 
-    The logs can span several runs, and `ends` gives the number of index records to read from each. A run that is being
-    followed is read past that number.
+    The logs can span several runs, and `ends` gives the number of index records to read from each run. With
+    `is_followed`, reading continues past that number until the run finishes.
     """
 
     files: OutputFiles

@@ -22,7 +22,8 @@ _RETRY_S = 5.0
 class Admission:
     """Tracks whether the agent accepts new tasks.
 
-    Admission is closed while the runtime, the disk or the journal has a problem, and permanently after `leave`.
+    Tasks are rejected while the runtime, the disk or the write-ahead log has a problem. They are rejected permanently
+    once `leave` has been called to shut the agent down.
     """
 
     def __init__(self) -> None:
@@ -88,19 +89,21 @@ class Admission:
             self._close(of, trouble)
 
     def refusal_for_hello(self) -> str:
-        """Return why the agent currently rejects new tasks, or "", for the first message of a new connection to a
-        master.
+        """Return why the agent currently rejects new tasks, or "" if it accepts them.
 
-        The reason is remembered as reported, so that it is not sent a second time.
+        The result goes into the first message of a new connection to a master. This call marks the reason as reported,
+        so that the reason is not sent a second time.
         """
         self._told = self.refusal
         return self._told
 
     async def announce(self, send: Send) -> None:
-        """Notify the master whenever the agent starts rejecting new tasks, or its reason for doing so changes.
+        """Notify the master whenever the agent starts rejecting new tasks, or the reason for that changes.
 
-        A reason that was already sent when connecting is not repeated. Return once the agent accepts tasks again. That
-        ends the connection, so that the agent reconnects and registers as available.
+        A reason that was already sent when connecting is not repeated.
+
+        Return once the agent accepts tasks again. Returning closes the connection to the master, so the agent
+        reconnects and registers as available.
         """
         while self.is_closed or not self._told:
             if self.refusal != self._told:

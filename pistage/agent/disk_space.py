@@ -126,13 +126,14 @@ class Housekeeper:
         return self._update_admission()
 
     async def free_more(self, began_ns: int, is_said_by_step: bool) -> bool:
-        """Free extra space after an attempt failed on a full disk, and return whether a retry may help.
+        """Free extra disk space after an attempt failed on a full disk. Return whether a retry may help.
 
-        A retry may help if cache items that the attempt never used were evicted after it started at `began_ns`.
+        `began_ns` is the attempt's start time. A retry may help if cached items that the attempt never used have been
+        evicted since then.
 
         `is_said_by_step` means that the disk-full error came from a step's log. Such an error may refer to any disk,
-        such as /dev/shm or a remote server. It therefore counts only if one of the agent's disks was low on space
-        during the attempt.
+        such as /dev/shm or a remote server. The error therefore counts only if one of the agent's disks was low on
+        space during the attempt.
         """
         self._note_if_low()
         is_believed = not is_said_by_step or self._low_ns >= began_ns

@@ -69,9 +69,9 @@ def _text(file: Path) -> str:
 
 
 def with_cdi_name(gpu: Gpu, described: Collection[str]) -> Gpu:
-    """Return `gpu` with its id replaced by its CDI (Container Device Interface) name, if that name is available.
+    """Return `gpu` with its Container Device Interface (CDI) name as its id, if the GPU has such a name.
 
-    `described` lists the available CDI device names. If none of them refers to this GPU, it is returned unchanged.
+    `described` lists the available CDI device names. If no name refers to this GPU, return `gpu` unchanged.
     """
     return next((replace(gpu, id=name) for name in _cdi_names(gpu) if name in described), gpu)
 

@@ -46,11 +46,10 @@ class Idleness:
         return is_due and not self._has_work()
 
     async def until_alone(self, is_needed: Callable[[], bool]) -> None:
-        """Wait until an agent with `exit_when_idle` has been idle for long enough to exit without the masters'
-        permission.
+        """Wait until the agent has been idle for so long that it may exit without the masters' permission.
 
-        The duration is given by `disconnected_timeout_s`. The timer restarts whenever the agent has a task or the
-        callback `is_needed` returns True.
+        This applies to an agent with the `exit_when_idle` setting. `disconnected_timeout_s` gives the required idle
+        time. The timer restarts whenever the agent has a task or the callback `is_needed` returns True.
         """
         needed_at = time.monotonic()
         while time.monotonic() - needed_at < disconnected_timeout_s(self._limit_s):

@@ -88,10 +88,11 @@ class LocalRuns:
     def tidy(self, welcome: Welcome, attempts: Collection[str]) -> None:
         """Start removing, in the background, the resources that finished runs left on this machine.
 
-        Call this after connecting to the leader.
+        Call this after connecting to the leader. The leader's first message, `welcome`, lists the active runs, so every
+        other run has finished.
 
-        The leader's first message, `welcome`, lists the active runs, so any other run has finished. `attempts` is a
-        live view of the ids of the agent's attempts, whose resources are preserved.
+        `attempts` has the ids of the agent's current attempts, whose resources are not removed. The collection must
+        stay up to date during the removal, so do not pass a copy.
         """
         self._live = set(welcome.live_runs)
         if welcome.cluster_id != self._cluster_id:

@@ -201,10 +201,10 @@ class AgentService:
 
     @property
     def _leaves_holds(self) -> bool:
-        """Return whether steps that are paused for debugging survive a shutdown of the agent, so that its next process
-        can take them over.
+        """Return whether steps that are paused for debugging survive a restart of the agent.
 
-        As for running steps, that requires a runtime whose steps outlive the agent, and an agent that is not ephemeral.
+        They survive if the runtime keeps steps alive without the agent and the agent is not ephemeral. The same
+        conditions apply to running steps.
         """
         return self._runtime.is_lasting and not self._settings.ephemeral
 

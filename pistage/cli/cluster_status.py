@@ -55,10 +55,11 @@ async def fetch_group_status(client: Client) -> Cluster:
 
 
 def _master(seen: Mapping[str, Any], said: Cluster | PistageError | None, furthest: int) -> dict[str, Any]:
-    """Build one master's entry in the cluster status, with its role, version, replication lag and disk state.
+    """Build one master's entry in the cluster status: its role, version, replication lag and disk state.
 
-    `seen` is the master's entry in the cluster's member list. `said` is its own status response, which takes
-    precedence, or the error if it did not respond. Lag is measured against the Raft log index `furthest`.
+    `seen` is the master's entry in the cluster's member list. `said` is the status that the master itself reported, or
+    the error if the master did not respond. Values in `said` take precedence over `seen`. Lag is measured against the
+    Raft log index `furthest`.
     """
     known: Mapping[str, Any] = said if isinstance(said, dict) and said["node"] == seen["id"] else {}
     applied = known.get("applied_index", seen.get("match_index"))
@@ -109,7 +110,11 @@ def columns(masters: Sequence[Mapping[str, Any]]) -> dict[str, stdio.Cell]:
 
 
 def health_summary(status: Mapping[str, Any]) -> str:
-    """Summarize in one line how many masters may fail, or how many must come back, followed by any warnings."""
+    """Summarize the cluster's health in one line, followed by any warnings.
+
+    The line states how many masters can fail without losing the quorum, or how many must come back to restore the
+    quorum.
+    """
     voters, may_fail = status["voters"], status["may_fail"]
     silent = [master["url"] or master["id"] for master in status["masters"] if master["error"] is not None]
     wrong = [

@@ -103,10 +103,10 @@ def call_cluster(
     may_found: bool = False,
     lasting: str = "",
 ) -> T:
-    """Connect to the cluster, call the async function `question` with the client, disconnect, and return its result.
+    """Connect to the cluster, and return the result of `await question(client)` after disconnecting.
 
-    If the command needs a cluster that keeps running after it exits, pass the reason as `lasting`. An embedded cluster
-    is then rejected with that reason.
+    Some commands need a cluster that keeps running after the command exits. Such a command passes an explanation as
+    `lasting`. If the cluster runs inside this process, an error with that explanation is raised.
     """
 
     async def answer() -> T:
@@ -304,11 +304,11 @@ async def _wait_for_guests(leaving: ExitStack, home: LocalDataDir) -> None:
 
 @contextmanager
 def _watched_owner(home: LocalDataDir, endpoint: Endpoint, guest: ExitStack, connection: Connection) -> Iterator[None]:
-    """Watch, from a background thread, for the exit of the other `pistage` process whose local cluster this command
-    uses.
+    """Watch in a background thread for the exit of the process that runs the local cluster.
 
-    When it exits, release this command's shared lock (`guest`), so that the next process to run the cluster does not
-    wait for it. Also set the event `connection.orphaned`, unless the process was `pistage dev`, which may be restarted.
+    When that process exits, release the shared lock (`guest`) that this command holds as a client. Otherwise the next
+    process to run the cluster would wait for the lock. Also set the event `connection.orphaned`, unless the exited
+    process was `pistage dev`, which may be restarted.
     """
     is_left = threading.Event()
     orphaned = connection.orphaned = threading.Event()

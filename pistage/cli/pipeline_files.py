@@ -29,12 +29,13 @@ def submission(
     mounts: Sequence[Mapping[str, object]] = (),
     script_name: str | None = None,
 ) -> dict[str, Any]:
-    """Build the request body that submits a run.
+    """Build the body of the API request that starts a run of `target`.
 
-    `target` is a pipeline file or a script if such a file exists, otherwise the name of a registered action.
+    `target` is the path of a pipeline file or a script. If no such file exists, `target` is the name of a registered
+    action.
 
-    `script_name` sets the run name for a script. Raises PistageError `usage` if it is given and `target` is not a
-    script, because a pipeline defines its own name.
+    `script_name` sets the run's name for a script. Passing `script_name` for anything else raises PistageError `usage`,
+    because a pipeline defines its own name.
     """
     body: dict[str, Any] = {}
     is_script = False
@@ -53,8 +54,9 @@ def submission(
 def inputs_of(
     parameters: dict[str, Any], start_node: str | None, mounts: Sequence[Mapping[str, object]] = ()
 ) -> dict[str, Any]:
-    """Build the part of a request to start a run that has the user's options: the parameters, the task to start at
-    (`start_node`) and the directories to mount.
+    """Convert the user's command-line options into fields of the API request that starts a run.
+
+    The options are the pipeline's parameters, the task to start at (`start_node`) and the directories to mount.
     """
     body: dict[str, Any] = {}
     if parameters:

@@ -74,10 +74,10 @@ async def show_until_finished(
     screen: ScriptScreen | None = None,
     server_hint: str = "",
 ) -> Run:
-    """Show the run's progress and logs until it finishes, on `screen` if given. Return the finished run.
+    """Show the run's progress and logs until the run finishes, and return the finished run.
 
-    `is_alone` means that no more agents will join the cluster. In that case, raise PistageError `unplaceable` if the
-    run has a task that none of the existing agents can ever run.
+    `screen` replaces the default display. `is_alone` means that no more agents will join the cluster. In that case,
+    raise PistageError `unplaceable` if no existing agent can ever run one of the run's tasks.
     """
     client, run_id = workers.client, run["id"]
     events = workers.start(lambda client, tell: _tell_events(client, run_id, tell))

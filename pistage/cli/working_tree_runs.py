@@ -19,7 +19,10 @@ _SHORT_COMMIT_CHARS = 7
 
 @dataclass(frozen=True, slots=True)
 class TreeFiles:
-    """The pipeline files to run, keyed by path relative to the current directory, and the local cluster's settings."""
+    """The pipeline files that were selected from a working tree to run, and the local cluster's settings.
+
+    The keys of `commits` are the files' paths, relative to the current directory.
+    """
 
     commits: dict[str, Commit]
     config: Config[ClientConfig]

@@ -35,11 +35,10 @@ class Stop(Frozen):
     spares: Cases = NO_CASES
 
     def result(self, cases: Cases = NO_CASES) -> Result:
-        """Return the result to report for an attempt or a step that this request, such as a cancellation or a timeout,
-        has ended early.
+        """Return the result to report for an attempt or a step that was ended early, such as by a timeout.
 
-        For a step, pass its `when` conditions as `cases`. If they make it a cleanup step, the reason adds that the time
-        for cleanup ran out.
+        For a step, pass its `when` conditions as `cases`. If the step is a cleanup step (such as `when: always`), the
+        result's reason also states that the cleanup time ran out.
         """
         more = ", and the cleanup time ran out" if cases & self.spares else ""
         return Result(state=self.state, failure=self.failure, reason=self.reason + more)
@@ -112,10 +111,10 @@ class StopController:
         return self._end_of(cases) <= asyncio.get_running_loop().time()
 
     def _end_of(self, cases: Cases) -> float:
-        """Return the event loop time at which a step with the `when` conditions `cases` must be interrupted.
+        """Return when a step must be interrupted because its attempt is ending early, in event loop time.
 
-        That is infinity until the attempt is requested to end early. After that it is the end of the cleanup time for a
-        cleanup step, and 0 for any other step.
+        `cases` are the step's `when` conditions. Return infinity if no early end has been requested. Otherwise return
+        the cleanup deadline for a cleanup step (such as `when: always`), and 0 for any other step.
         """
         if self.stop is None:
             return math.inf
@@ -123,11 +122,11 @@ class StopController:
 
     @asynccontextmanager
     async def scope(self, deadline: float | None = None, cases: Cases = NO_CASES) -> AsyncIterator[None]:
-        """Make the body of an `async with` statement interruptible: cancel it and raise StoppedError when the attempt
-        must end early, or at `deadline`.
+        """Run the body of an `async with` statement so that a cancellation or a timeout can interrupt it.
 
-        `deadline` is in event loop time. `cases` are the `when` conditions of the step being run, which may grant it
-        extra time as a cleanup step.
+        The body is cancelled and StoppedError is raised when the attempt must end early, or at `deadline` (in event
+        loop time). `cases` are the `when` conditions of the step being run. A cleanup step, such as `when: always`,
+        gets extra time before the interruption.
         """
         self._check_lease()
         if self.is_over(cases):

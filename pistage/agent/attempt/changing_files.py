@@ -25,11 +25,12 @@ async def store_when_stable(
     store: Callable[[Sequence[BundleEntry]], Awaitable[None]],
     settle: Settle,
 ) -> list[str]:
-    """Upload a set of files that may still be changing: list them with `find`, upload them with `store`, and start over
-    if one changes meanwhile.
+    """Upload files that may still be changing, and start over if a file changes during the upload.
 
-    The callback `settle` decides how to treat a file that keeps changing, and may omit it. Returns the omitted paths.
-    Raises FileChangedError if a file still changes during the last try.
+    The callback `find` lists the files, and `store` uploads them. `settle` decides how to treat a file that keeps
+    changing, and may omit that file.
+
+    Return the omitted paths. Raises FileChangedError if a file still changes during the last try.
     """
     sizes: dict[str, list[int]] = defaultdict(list)  # each file's size before each of its changes
     entries = await find()

@@ -114,13 +114,13 @@ class AttemptCheckout:
         await self._entry.flush()
 
     async def bring_edits(self, hold: int, run: Callable[[str], Awaitable[None]]) -> str:
-        """Copy the user's latest edits from the local working tree into the workspace when a paused step is resumed.
+        """Copy the user's latest edits from the local working tree into the workspace, and return a summary.
 
-        Return a one-line summary.
+        Call this when a step is resumed after a debugging pause. `hold` is the number of that pause. Unedited files and
+        `.git` stay as the steps left them. Raises ExecutionError on failure.
 
-        Files that were not edited, including `.git`, stay as the steps left them. `hold` is the number of the pause.
-        The callback `run` executes a script in the workspace root. After an agent restart it is given the same script
-        again, so that it can reattach to the command. Raises ExecutionError on failure.
+        The callback `run` executes a shell script in the workspace root. After an agent restart, `run` receives the
+        same script again, so that it can reattach to the running command.
         """
         async with self._editing:
             if self._entry.read(_DIGESTS) is None:

@@ -72,7 +72,10 @@ class ExportedVariables:
             raise ValueError(f"the variables in ${ENV} have {size} bytes; {most}: keep data in files")
 
     def _refuse_secrets(self, variables: Mapping[str, str], masks: Masks) -> None:
-        """Raise ValueError if a variable contains a secret, since the journal and the engine write them to disk."""
+        """Raise ValueError if a variable that a step exports to later steps contains a secret.
+
+        Exported variables are written to disk by both the agent's write-ahead log and the container engine.
+        """
         for name, value in variables.items():
             if (secret := masks.secret_in(name) or masks.secret_in(value)) is not None:
                 has = f"the variable '{name}' in ${ENV} contains a secret ({self._title_of(secret)}, or a part of it)"

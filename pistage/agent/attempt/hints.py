@@ -114,10 +114,10 @@ def _of_shell(step: Step, path: PurePosixPath) -> str:
 
 
 def _of_file_of_machine(task: Task, step: Step, path: PurePosixPath) -> str:
-    """Return advice for a step that failed because `path` was missing, if the user probably expected a file from their
-    own machine.
+    """Return advice for a step that failed to find `path`, a file that is probably on the user's machine.
 
-    The advice is to mount the file's directory, or to fill the empty workspace. Return "" if neither applies.
+    The advice is to mount the file's directory, or to put files into the empty workspace. Return "" if neither
+    suggestion applies.
     """
     if any(path.is_relative_to(mount.target) for mount in task.context_of(step).mounts):
         return ""

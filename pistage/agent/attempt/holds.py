@@ -80,7 +80,7 @@ class AttemptHolds:
         return bool(self._pausing)
 
     def held_s(self) -> float:
-        """Return the total seconds during which at least one step was paused."""
+        """Return the total seconds during which at least one step of the attempt was paused for debugging."""
         held_ms = reached = 0
         for hold in self._holds:
             end = self._ends.get(hold.event.number)
@@ -107,9 +107,9 @@ class AttemptHolds:
     def may_hold(self, step: Step) -> bool:
         """Return whether `step` would be paused for debugging if it failed now.
 
-        Pausing must be turned on for the task, and the step must be one that is not allowed to fail. No step is paused
-        while the attempt is stopping or the agent is draining, after an earlier pause ended without a resume, or once
-        the limit on pauses is reached.
+        The task must have pausing turned on, and the step must be required to succeed. The attempt must not be
+        stopping, and the agent must not be draining. Every earlier pause must have ended with a resume, and the number
+        of pauses must be below the limit.
         """
         task = self._assign.task
         if not task.hold_s or self._is_drained or self._brake.stop is not None or len(self._holds) >= limits.HOLDS_MAX:

@@ -1,6 +1,7 @@
 """Reports the digests of an attempt's container images to the masters.
 
-All jobs of a matrix must use the same image, so a matrix job waits for the masters to choose the digest.
+All jobs of a matrix must use the same version of an image. A matrix job therefore waits for the masters to choose one
+digest for all jobs.
 """
 
 from __future__ import annotations

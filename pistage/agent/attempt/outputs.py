@@ -19,7 +19,10 @@ _NOTE = "outputs:"
 
 
 class AttemptOutputs:
-    """Collects the files in $PISTAGE_OUTPUTS for one attempt. Does nothing if the task declares no outputs."""
+    """Collects a task's output values from the files that the attempt's steps write in $PISTAGE_OUTPUTS.
+
+    Does nothing if the task declares no outputs.
+    """
 
     def __init__(
         self, entry: JournalEntry, executor: Executor, title_of: Callable[[str], str] = lambda _: "one of the task"

@@ -405,11 +405,10 @@ class Runner:
             self._fail_at_once(refused(problem))
 
     async def _lost_if_crowded_out(self, result: Result) -> Result:
-        """Return `result`, changed to `lost` if the attempt failed on a full disk through no fault of its own, so that
-        the task is retried.
+        """Change a failed `result` to `lost` if a full disk on the agent caused it, so that the task retries.
 
-        That applies if an image pull ran out of space, or if the agent's unused caches occupied the space and have now
-        been evicted. The task must also be safe to retry.
+        There are two such cases: an image pull ran out of space, or the agent's unused caches filled the disk and have
+        now been evicted. Return `result` unchanged in other cases, or if the task is not safe to retry.
         """
         is_possible = result.failure in {FailureClass.FAILURE, FailureClass.PULL, FailureClass.LOST}
         if self._free_more is None or not is_possible or not hints.NO_SPACE.search(result.reason):
@@ -423,10 +422,10 @@ class Runner:
         return results.failed(FailureClass.LOST, result.reason) if result.failure is FailureClass.PULL else result
 
     def _may_run_again(self) -> bool:
-        """Return whether a failed attempt may be reclassified as lost, so that it is retried.
+        """Return whether a failed attempt may be reported as lost instead, which makes the task retry.
 
-        The task must allow retries of lost attempts. A deployment or an approved task is excluded once a step has
-        started. It may have had side effects, so an error message in its log is not enough to justify a retry.
+        The task must allow retries of lost attempts. Return False for a deployment or an approved task once a step has
+        started. Such a task may have had side effects, so an error message in its log does not justify a retry.
         """
         task = self._assign.task
         has_effects = task.deploys is not None or any(APPROVED_BY in step.env for step in task.steps())

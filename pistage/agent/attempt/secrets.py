@@ -70,11 +70,11 @@ class _SecretCalls:
         return await self._ask(assign) if values is None else values
 
     async def _begin(self, assign: Assign) -> Mapping[str, str] | None:
-        """Fetch the secrets of several attempts in one request, and return those of the attempt `assign`, which starts
-        the batch.
+        """Start a batch request for secrets, and return the secrets of the attempt `assign`.
 
         Other attempts can join the batch until the previous request completes or a short timeout passes. Return None if
-        the batch did not fetch this attempt's secrets, for example because no other attempt joined.
+        the batch did not fetch the secrets for `assign`. That happens, for example, if no other attempt joined, in
+        which case no request is sent.
         """
         together = self._next = _Together({assign.attempt_id: assign.fence})
         values: Mapping[str, Mapping[str, str]] = {}
@@ -116,7 +116,8 @@ class _SecretCalls:
 class _Together(Frozen, kw_only=False):
     """A batch of attempts whose secrets are fetched from the masters in one request.
 
-    `attempts` maps each attempt id to its fencing token. `answer` receives the granted secrets, keyed by attempt id.
+    `attempts` maps each attempt id to its fencing token, a number by which the masters recognize outdated attempts. The
+    future `answer` receives the granted secrets, keyed by attempt id.
     """
 
     attempts: dict[str, int]

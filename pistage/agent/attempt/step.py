@@ -112,12 +112,10 @@ class StepRunner:
         return results.failed(result.failure or FailureClass.FAILURE, f"{label}: {result.reason}", result.exit_code)
 
     def excuse(self, block: Block) -> bool:
-        """Forgive the failed steps in a group that the pipeline allows to fail, so that they do not fail the attempt.
+        """Discard the step failures in `block`, a group of steps that the pipeline allows to fail.
 
-        Return whether that was done.
-
-        Nothing is forgiven if no step in the group failed, or if one of its steps was stopped or lost instead of
-        failing on its own.
+        Those failures then do not fail the attempt. Return False and discard nothing if no step in the group failed, or
+        if a step in the group was stopped or lost. Otherwise return True.
         """
         own = {step.id for step in block.steps()}
         failures = [result for step, result in self._failures if step.id in own]
@@ -139,8 +137,9 @@ class StepRunner:
         return all(step.id in self._finished for step in _steps_of(node))
 
     def is_due(self, node: Node) -> bool:
-        """Return whether `node`, a step or a group of steps, has a step that is neither finished nor marked as skipped
-        in the run's plan.
+        """Return whether `node`, a step or a group of steps, has any step left to run.
+
+        Finished steps do not count, and neither do steps that the run's plan marks as skipped.
         """
         return any(step.id not in self._finished and step.skip_reason is None for step in _steps_of(node))
 
@@ -222,10 +221,9 @@ class StepRunner:
         return result if hint in result.reason else replace(result, reason=f"{result.reason}; {hint}")
 
     async def _with_outputs(self, step: Step, result: Result) -> Result:
-        """Collect the output values and environment variables that a finished step wrote, and return the step's final
-        result.
+        """Collect the outputs and environment variables that a finished step wrote. Return the step's result.
 
-        That is `result`, except that a success becomes a failure if what the step wrote is invalid.
+        The returned result is `result`, except that a success becomes a failure if a collected value is invalid.
         """
         if result.state is State.LOST:
             return result
@@ -244,10 +242,10 @@ class StepRunner:
         return results.failed(FailureClass.TIMEOUT, f"exceeded its timeout of {results.seconds(step.timeout_s)}")
 
     def note_stop(self) -> Stop:
-        """Return the request to end the attempt early, such as a cancellation, and save it in the write-ahead log for a
-        restarted agent.
+        """Save and return the request that is ending the attempt early, such as a cancellation.
 
-        Call this when the request has affected a step's result. It is saved only the first time.
+        Call this when the request has affected a step's result. The first call writes the request to the write-ahead
+        log, so that a restarted agent can restore it.
         """
         stop = self._brake.stop
         assert stop is not None, "a stop must have been requested"
@@ -312,10 +310,10 @@ class StepRunner:
         return result
 
     async def _bring_edits(self, step: Step, hold: StepHold, output: StepOutput, cases: Cases) -> Result | None:
-        """Copy the files that the user edited locally while the step was paused into the workspace, if the run is of a
-        local working tree.
+        """Copy the user's local file edits into the workspace before a paused step is resumed.
 
-        Return a failed step result if that goes wrong, otherwise None.
+        This applies only to a run of a local working tree. Return a failed step result if the edits cannot be applied,
+        otherwise None.
         """
 
         async def run(script: str) -> None:
@@ -494,12 +492,11 @@ class StepRunner:
     async def _start(
         self, step: Step, command: StepCommand, scope: AbstractAsyncContextManager[None]
     ) -> RunningCommand:
-        """Start a step's command and return it.
+        """Start a step's command, and return the running command.
 
-        Raises StoppedError if the start is interrupted, for example because the attempt is cancelled.
-
-        If the command may already be running, the start is given time to complete instead, so that the command can then
-        be terminated properly. This matters because a container engine can be slow to confirm a start.
+        Raises StoppedError if the start is interrupted, for example because the attempt is cancelled. However, a
+        container engine can be slow to confirm a start, so the command may already be running. In that case, first wait
+        a while for the confirmation, so that the command can be terminated properly.
         """
         context = self._assign.task.context_of(step)
         stopped: StoppedError | None = None

@@ -74,10 +74,10 @@ class StepOutput:
                     await self._send(stream, stream.masker.finish())
 
     async def place(self) -> StepLogPosition:
-        """Wait until the master has stored the step's log so far, and return the position at its end, from which a
-        restarted agent can continue.
+        """Wait until the master has stored the step's log so far, and return the log's end position.
 
-        Call this only while none of the step's commands is running.
+        A restarted agent can continue the log from that position. Call this only while none of the step's commands is
+        running.
         """
         await self.kept()
         return StepLogPosition(

@@ -1,8 +1,8 @@
-"""Walks the tree of a task's steps and decides which ones run, depending on earlier failures and on cancellation.
+"""Walks the tree of a task's steps and decides which steps run, based on failures and cancellation.
 
-An `async` step runs in the background, so the steps after it start immediately. They take its failure into account only
-if it has already failed by then. If only steps with `when: failure` remain, they wait for the `async` steps, because
-they would otherwise miss a failure.
+An `async` step runs in the background, so later steps start immediately. A later step is affected by the failure of an
+`async` step only if the failure has already happened. If only steps with `when: failure` remain, they wait for the
+`async` steps, so that no failure is missed.
 """
 
 from __future__ import annotations

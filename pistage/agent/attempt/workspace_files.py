@@ -113,7 +113,10 @@ class WorkspaceFiles:
 
     @asynccontextmanager
     async def checkpoints(self) -> AsyncIterator[None]:
-        """Store checkpoints (artifacts with `every`) periodically while the steps run inside the block."""
+        """Upload the task's checkpoints periodically for the duration of an `async with` statement.
+
+        A checkpoint is an artifact with the key `every`. Run the task's steps inside the statement.
+        """
         repeated = [artifact for artifact in self._assign.task.artifacts if artifact.every_s is not None]
         async with running(*(self._store_again_and_again(artifact) for artifact in repeated)):
             yield
@@ -173,9 +176,9 @@ class WorkspaceFiles:
                 self._remarks.add(f"artifact {artifact.name} was not stored: {reason}")
 
     async def _reason_not_to_store(self, artifact: Artifact, within_s: float | None, *, is_wanted: bool) -> str | None:
-        """Upload an artifact within `within_s` seconds. Return None on success, or the reason for the failure.
+        """Try to upload an artifact within `within_s` seconds. Return why the upload failed, or None.
 
-        If no files match the artifact's paths, that is a failure only with `is_wanted`.
+        If `is_wanted` is set, the upload also fails when no file matches the artifact's paths.
         """
         try:
             async with asyncio.timeout(within_s) as self._last_chance:
@@ -293,11 +296,11 @@ def artifact_root(patterns: Sequence[str], entries: Sequence[BundleEntry]) -> st
 
 
 def inner_target(link: BundleEntry, top: str, names: Sequence[str]) -> str | None:
-    """Return a symbolic link's target as a relative path, so that the link still works when an artifact is extracted
-    elsewhere.
+    """Return a symbolic link's target as a relative path, for storing the link in an artifact.
 
-    Return None if the target is outside `top`, the artifact's root directory. `names` are the absolute paths of the
-    workspace, which are used to resolve an absolute target.
+    A relative link still works when the artifact is extracted elsewhere. Return None if the target is outside `top`,
+    the artifact's root directory. `names` lists the absolute paths at which the workspace is visible, for resolving an
+    absolute target.
     """
     path = link.path[len(top) :].strip("/")
     if not link.target.startswith("/"):
@@ -309,10 +312,9 @@ def inner_target(link: BundleEntry, top: str, names: Sequence[str]) -> str | Non
 
 
 def _closed(entry: BundleEntry) -> BundleEntry:
-    """Return a file's entry with write permission removed for the group and others, for storing in an artifact.
+    """Return a file's entry without write permission for the group and others, to store in an artifact.
 
-    The agent may have added those permissions to the checkout only so that steps that run as different users can write
-    to it.
+    The agent may have added those permissions only to let steps with different users write to the checkout.
     """
     return entry if entry.kind is FileKind.LINK else replace(entry, mode=entry.mode & ~0o022)
 

@@ -157,10 +157,10 @@ class CheckoutFiles:
         self.size += entry.size
 
     def keep_only(self, patterns: Sequence[str]) -> None:
-        """Keep only the files that match `patterns`. Every `.git` and all empty directories are removed too.
+        """Reduce the checkout to the files that match `patterns`, without `.git` or empty directories.
 
-        Raises ExecutionError if no file matches, or if a selected link points to a path that is not selected. Otherwise
-        a task that searches for files, such as tests, could pass because it finds none.
+        Raises ExecutionError if no file matches, or if a matching symbolic link points to a path that does not match.
+        Without these checks, a task that searches for files, such as tests, could pass because it finds none.
         """
         passes = expression_of_list(patterns).fullmatch
         own = (one for one in self._entries.values() if "/.git/" not in f"/{one.path}/")

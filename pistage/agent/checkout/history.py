@@ -74,12 +74,11 @@ def read_shallow_commits(shallow: Path) -> frozenset[str]:
 
 
 async def history_of(git: RunGit, commit: str, depth: int, cut: frozenset[str], places: Sequence[str]) -> History:
-    """Determine which commits and refs a checkout of `commit` includes.
+    """Determine which commits and refs to include in the `.git` directory of a checkout of `commit`.
 
-    `depth` limits the history as in `git clone --depth`.
-
-    A `depth` of 0 selects the full history, plus all refs whose names start with a prefix in `places`. If the source
-    repository is itself shallow, `cut` lists its commits whose parents are missing.
+    `depth` limits the history as in `git clone --depth`. A `depth` of 0 selects the full history, plus all refs that
+    start with a prefix in `places`, such as `refs/tags/`. If the source repository is itself shallow, `cut` lists the
+    commits whose parents the source lacks.
     """
     if depth:
         return await _generations(git, commit, depth, cut)

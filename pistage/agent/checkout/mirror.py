@@ -63,7 +63,7 @@ class RedirectError(UnreachableError):
 
 
 class MirrorLimits(Frozen):
-    """The maximum total size of all mirrors, and the timeout of one Git command."""
+    """Limits for the agent's cached Git repositories: their total size, and the timeout of a Git command."""
 
     bytes_max: int
     timeout_s: float
@@ -147,10 +147,10 @@ class Mirror:
     # --- fetching -------------------------------------------------------------------------------------------
 
     async def history(self, remote: GitRemote, commit: str, depth: int, pull_request: int | None = None) -> History:
-        """Return a description of the Git history that a checkout of `commit` needs, after fetching any commits that
-        this cached repository lacks.
+        """Fetch the commits that a checkout of `commit` needs, unless this cached repository already has them.
 
-        `depth` limits the history as in a shallow clone. With 0, the full history of all branches and tags is included.
+        Return a description of the checkout's history. `depth` limits the history as in a shallow clone. A `depth` of 0
+        includes the full history of all branches and tags.
         """
         if not self.repository.exists():
             await self.empty()

@@ -31,10 +31,10 @@ _UNTRUSTED: Final = "untrusted-"
 
 
 class Mirrors:
-    """Manages the agent's Git mirrors.
+    """Manages the bare Git repositories (mirrors) in which the agent caches commits for checkouts.
 
-    Each repository of a project, and each of its submodules, has its own mirror. Every external contributor (`stranger`
-    in identifiers) gets separate mirrors for untrusted runs.
+    Each repository of a project has its own mirror, as does each submodule. For untrusted runs, every external
+    contributor (`stranger` in identifiers) gets separate mirrors.
     """
 
     def __init__(self, directory: Path, bounds: MirrorLimits) -> None:
@@ -46,11 +46,12 @@ class Mirrors:
 
     @asynccontextmanager
     async def held(self, access: CheckoutAccess, *, is_submodule: bool) -> AsyncIterator[Mirror]:
-        """Lock and yield the agent's cached copy of the Git repository that `access` refers to.
+        """Lock and yield the agent's cached copy of the Git repository that a checkout needs.
 
-        Untrusted runs use a separate copy for each external contributor, such as the author of a fork's pull request.
-        It is seeded from the copy that trusted runs use. A submodule's copy starts empty instead, because the
-        contributor may not be allowed to read the submodule.
+        `access` identifies the repository. Untrusted runs use a separate copy for each external contributor, such as
+        the author of a fork's pull request. A contributor's copy is initialized from the copy that trusted runs use.
+        For a submodule, the contributor's copy starts empty, because the contributor may not be allowed to read the
+        submodule.
         """
         name, trusted = _name_of(access, access.stranger), _name_of(access, "")
         async with self._locked(name) as mirror:

@@ -169,9 +169,10 @@ async def _check_out(
 
 
 async def _fetch_history(work: _Collection, part: _Part, mirror: Mirror, remote: GitRemote) -> History:
-    """Fetch a repository's history.
+    """Fetch the commits that a checkout needs from the Git server into the agent's cached repository.
 
-    If the server is unreachable, a shallow checkout falls back to the mirror's copy.
+    Return a description of that history. If the server is unreachable, a shallow checkout uses the commits that are
+    already cached, provided that none is missing.
     """
     try:
         return await mirror.history(remote, part.commit, part.depth, part.pull_request)

@@ -125,11 +125,10 @@ class _Tree:
     async def write_history(
         self, commit: str, depth: int, scratch: Path, listed: TreeListing, copied: AbstractSet[str]
     ) -> History:
-        """Write the Git data for a checkout of this local repository into the directory `scratch`, and return a
-        description of its history.
+        """Write the commits and the Git index for a checkout of this local repository into `scratch`.
 
-        The data consists of the commits up to `depth`, as far as the repository has them, and an index in which the
-        `copied` files are staged.
+        Up to `depth` levels of history are included, if the repository has them. The files in `copied` are staged in
+        the index. Return a description of the included history.
         """
         objects, shallow, index = [await self._path_of(name) for name in ("objects", "shallow", "index")]
         history = await self._history(commit, depth, read_shallow_commits(shallow)) if commit else History(commit="")

@@ -42,9 +42,9 @@ PathMapper = Callable[[str], str]
 
 
 class StoredBundle(Frozen, kw_only=False):
-    """Identifies a set of files, such as an artifact or a cache, that is stored on the masters.
+    """A reference to an artifact or a cache that is stored on the masters, with its file count and size.
 
-    `name` is the hex digest of the set's root block, through which its file list and contents are found.
+    `name` is the hex digest of the top-level metadata, which points to the file list and the file contents.
     """
 
     name: str
@@ -66,9 +66,9 @@ class FileTransfers:
 
     @classmethod
     def of_agent(cls, settings: AgentConfig, session: MasterSession) -> FileTransfers:
-        """Create the agent's uploader and downloader of artifacts and caches.
+        """Create the object that uploads and downloads an agent's artifacts and caches.
 
-        It contacts the masters that `session` knows.
+        Its requests go to the masters whose addresses the agent's connection (`session`) knows.
         """
         requests = FileRequests(session.calls, wait_s=settings.output_wait)
         return cls(requests, LocalBlockCache(settings.data_dir / "files", bytes_max=settings.cache_max))
@@ -150,9 +150,8 @@ class FileTransfers:
     async def _some(self, contents: Contents) -> list[bytes | bytearray]:
         """Read the next few chunks of file data to upload, as many as the memory limit allows.
 
-        Return an empty list at the end of `contents`.
-
-        A semaphore enforces the limit. Each chunk takes one slot, which must be released once the chunk is uploaded.
+        Return an empty list at the end of `contents`. Each returned chunk holds one slot of the semaphore that enforces
+        the memory limit. The caller must release that slot after uploading the chunk.
         """
         pieces: list[bytes | bytearray] = []
         while len(pieces) < _ASKED_AT_ONCE and not (pieces and self._room.locked()):

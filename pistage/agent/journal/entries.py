@@ -83,8 +83,9 @@ class JournalEntry:
         return bool(self._boot) and self._boot == boot_id()
 
     def contexts_left(self) -> set[str]:
-        """Return the ids of the task's contexts (containers, or their equivalent on the host) that have unfinished
-        steps.
+        """Return the ids of the attempt's execution environments that still have unfinished steps.
+
+        Such an environment ("context" in identifiers) is a container, or a group of processes on the host.
         """
         ended = {event.step for event in self.events if isinstance(event, StepFinished)}
         return {step.context for step in self.assign.task.steps() if step.id not in ended}
@@ -201,10 +202,10 @@ class Journal:
         return [self._entries[attempt_id] for attempt_id in sorted(self._entries)]
 
     async def begin(self, assign: Assign) -> JournalEntry:
-        """Record an assignment durably, and return its journal entry.
+        """Durably record a newly assigned attempt in the write-ahead log, and return the attempt's entry.
 
-        The caller may create resources for the attempt only after this has returned. It must not do so after a
-        JournalError.
+        The caller may create resources for the attempt, such as containers, only after this method has returned. If
+        JournalError is raised, the caller must create none.
         """
         assert ids.is_id(assign.attempt_id), "the attempt id must be valid"
         entry = JournalEntry(self, assign, boot=boot_id())

@@ -1,7 +1,8 @@
-"""Tracks assignments that are still being written to the journal, and the ids of recently finished attempts.
+"""Tracks newly assigned attempts until they are saved in the agent's write-ahead log (the journal).
 
-The session does not wait for the disk, which may be slow. A cancellation that arrives during the write is therefore
-stored, and applied once the attempt has started.
+The agent keeps handling the master's messages during the write, because the disk may be slow. A cancellation that
+arrives meanwhile is stored, and applied once the attempt has started. The module also remembers recently finished
+attempts, to recognize duplicate assignments.
 """
 
 from __future__ import annotations

@@ -53,8 +53,9 @@ class Segment:
 
     @property
     def is_worthless(self) -> bool:
-        """Return whether this write-ahead log file can be deleted without loss, because it had an I/O error before any
-        of its records were safely on disk.
+        """Return whether this write-ahead log file has failed and can be deleted without losing data.
+
+        That is the case if an I/O error occurred before any record in the file was safely on disk.
         """
         return self._failure is not None and not self._is_durable and self._flushing is None
 

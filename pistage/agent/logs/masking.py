@@ -163,11 +163,10 @@ class Masks:
         return by_end
 
     def _unfinished(self, text: bytes, start: int) -> int:
-        """Return the offset at which `text` ends with what could be the start of a secret, in any of its encodings.
+        """Find a suffix of `text` that may be the start of a secret that continues in the next log chunk.
 
-        Return `len(text)` if it does not.
-
-        The search starts at `start`, and the earliest such offset is returned.
+        Return the offset of the longest such suffix at or after `start`, or `len(text)` if there is none. All encodings
+        of the secrets are considered.
         """
         at = max(start, len(text) - self._longest + 1)
         while (found := self._keys.search(text, at)) is not None:
@@ -230,10 +229,10 @@ def _with_long_rows_as_text(pieces: list[bytes]) -> list[bytes]:
 
 
 def _sought_of(encodings: set[bytes]) -> set[bytes]:
-    """Return the prefixes to search for in order to find the encoded secrets (`encodings`) in a log.
+    """Return prefixes of the encoded secrets (`encodings`), to build the pattern that finds them in logs.
 
-    They are as long as the size limit of the search pattern allows. Shorter prefixes take less space, partly because
-    many encodings then share one.
+    The pattern has a size limit, so the prefixes are shortened as needed to stay within that limit. Shortening also
+    merges encodings that start with the same bytes.
     """
     length = _SOUGHT_BYTES
     while True:

@@ -127,8 +127,9 @@ class Outbox:
             self._held += stream.held - held
 
     def note_gap(self, key: StreamKey, offset: int, reason: GapReason) -> None:
-        """Queue a marker that an unknown amount of output is missing from the log stream `key` at `offset`, which must
-        be its current end.
+        """Queue a marker that an unknown amount of output is missing from the log stream `key`.
+
+        `offset` is the marker's position, which must be the current end of the stream.
         """
         stream = self._checked(key)
         stream.add_gap(offset, reason, at=now_ms())

@@ -221,5 +221,5 @@ def _is_name(text: str) -> bool:
 
 
 def _unquoted(value: str) -> str:
-    """Strip the quotes or the trailing comment from a value."""
+    """Strip the quotes or the trailing comment from a value in a secret that is a configuration file."""
     return quoted[2] if (quoted := _QUOTED.fullmatch(value)) else re.split(r"\s[#;]", value, maxsplit=1)[0].rstrip()

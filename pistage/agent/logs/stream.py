@@ -1,11 +1,12 @@
-"""The sender's state machine for one log stream: queued data, unacknowledged frames and the master's responses.
+"""The state machine that sends one log stream (a step's stdout or stderr) to the master.
 
-This is pure logic. The outbox does all waiting and reads the clock.
+It tracks queued data, unacknowledged messages and the master's responses. It performs no I/O: the `outbox` module does
+all waiting and reads the clock.
 
-The master responds to every message exactly once and in order, so responses are matched to messages by counting. A
-message is either a frame of log data or a gap, which marks missing output. A gap is sent only after all earlier
-messages are acknowledged, and later data waits for the response to it. That response can therefore never be confused
-with the response to a frame.
+A message is either log data (a frame) or a marker for missing output (a gap). The master responds to every message
+exactly once and in order, so responses are matched to messages by counting. A gap is sent only after all earlier
+messages are acknowledged, and later data waits for the gap's response. A response to a gap can therefore never be
+confused with a response to a frame.
 """
 
 from __future__ import annotations
@@ -161,8 +162,8 @@ class OutputStream:
     def takes_all(self) -> bool:
         """Return whether a step can write to this log stream without ever waiting for buffer space.
 
-        That is true once the log has reached the master's size limit or the stream is closed, because the agent then
-        discards all but, at most, the last bytes of the output.
+        This is true once the log has reached the master's size limit, or the stream is closed. The agent then discards
+        the output, except possibly its last bytes.
         """
         return self.is_full or self.is_over
 
@@ -373,8 +374,8 @@ class OutputStream:
     def _on_gap_ack(self, gap: QueuedGap, ack: OutputAck) -> None:
         """Handle the master's acknowledgement of `gap`, a marker for output that is missing from the log.
 
-        If the gap has a known length and the master reports that the log is at its size limit, nothing more will be
-        accepted, so the stream is closed.
+        Close the stream if the marker has a known length and the master reports that the log is at its size limit. The
+        master accepts nothing more in that case.
         """
         self.refusal = ""
         if gap.length and ack.is_full:

@@ -58,9 +58,10 @@ Send = Callable[[ToMaster], Awaitable[None]]
 
 
 class SessionOwner(Protocol):
-    """The callbacks through which the connection to the leader gets the messages to send and delivers incoming ones.
+    """The interface through which the agent exchanges messages over its connection to the leader.
 
-    The agent implements them.
+    The agent implements these methods. The connection calls them to get outgoing messages and to deliver incoming
+    messages.
     """
 
     def hello(self) -> Hello:
@@ -76,7 +77,10 @@ class SessionOwner(Protocol):
         """
 
     def id_taken(self, reason: str) -> None:
-        """Switch to a new agent id because another process uses the current one. The next `hello` reports it."""
+        """Switch to a new agent id, because another agent process is using the current id.
+
+        The agent reports the new id when it next connects to a master.
+        """
 
     def answered(self, sent_s: float) -> None:
         """Handle a master's response to one of the agent's heartbeats.

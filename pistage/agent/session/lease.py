@@ -37,7 +37,11 @@ def boottime_s() -> float:
 
 
 class Expiry(Frozen):
-    """Describes an expired lease: how long no master has responded, and the grace period left for running tasks."""
+    """Describes an agent that has lost contact with the masters for too long to keep running tasks.
+
+    `unanswered_s` is the time since a master last responded. `grace_s` is the time that running tasks have left to
+    stop.
+    """
 
     unanswered_s: float
     grace_s: float
@@ -46,8 +50,8 @@ class Expiry(Frozen):
 class Lease:
     """Tracks how long the agent may keep running tasks without a response from a master.
 
-    The countdown starts with a master's first response, unless `resume` restores it from before a restart. Once it has
-    expired, every check calls the callback `on_end`.
+    The countdown starts with a master's first response. After an agent restart, `resume` restores the saved countdown
+    instead. Once the time is up, every call of `check` calls the callback `on_end`.
     """
 
     def __init__(
@@ -99,10 +103,10 @@ class Lease:
             self._from_s, self._length_s = since, length
 
     def renew(self, sent_s: float, *, length_s: float | None = None) -> None:
-        """Extend the time for which tasks may keep running, because a master has responded to a message that was sent
-        at `sent_s`.
+        """Extend the time for which tasks may keep running (the lease), because a master has responded.
 
-        The lease then counts from `sent_s`. If it had already expired, the expiry callback `on_end` is called first.
+        The lease restarts from `sent_s`, the time at which the agent sent the message that was answered. If the lease
+        had already expired, the expiry callback `on_end` is called first.
         """
         self.check()
         if length_s is not None:

@@ -31,7 +31,10 @@ async def serve_shell(
     asked: OpenShell,
     serve: Callable[[OpenShell, ShellConnection], Awaitable[ShellFrame]],
 ) -> None:
-    """Connect to the leader and let `serve` run the shell. Its return value or PistageError is the final frame."""
+    """Open a WebSocket to the leader for a user's debug shell, and run the shell with the callback `serve`.
+
+    The last message on the WebSocket is the value that `serve` returns, or the PistageError that `serve` raises.
+    """
     if not ids.is_id(asked.shell_id):  # the id is used in paths
         raise PistageError(Code.INVALID, "a shell with a malformed id")
     async with access.http(timeout=aiohttp.ClientTimeout()) as http:

@@ -52,10 +52,10 @@ def config_class_of(role: str) -> type[MasterConfig] | type[AgentConfig] | type[
 def keys_as_options(
     *sections: str, renamed: Mapping[str, str] | None = None, kind: type[click.Option] = click.Option
 ) -> Decorator:
-    """Return a decorator that adds a command-line flag for each configuration key of `sections`.
+    """Return a decorator that adds a command-line flag for each key in the given configuration sections.
 
-    The command receives all values in one mapping, `flags`, with None for omitted flags. `renamed` maps a key to
-    another flag name, for commands that already use the usual name for something else.
+    The command receives all values in one mapping, `flags`, with None for omitted flags. `renamed` maps a key to a
+    different flag name, for a command that already has another flag with the default name.
     """
     fields: dict[str, Any] = {}
     owners: dict[str, list[str]] = {}
@@ -176,7 +176,8 @@ def ref_options(function: Callable[..., Any]) -> Callable[..., Any]:
 def _refuse_empty(_context: click.Context, _option: click.Parameter, value: str | None) -> str | None:
     """Reject an empty option value, which usually comes from an unset shell variable.
 
-    Otherwise it would count as omitted, and a release pipeline could run on the default branch by accident.
+    Without this check, `--tag "$TAG"` could count as omitted, and a release pipeline could run on the default branch by
+    accident.
     """
     if value == "":
         raise click.BadParameter("it is empty; give a value, or leave the option out")

@@ -293,7 +293,11 @@ def _described(plan: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _value_lines(task: Mapping[str, Any]) -> Iterator[str]:
-    """Yield lines that describe a task's matrix, approval, outputs, artifacts, caches and runtime expressions."""
+    """Yield the lines of `pistage plan` that describe how a task is configured.
+
+    The lines cover the task's matrix, approval, outputs, artifacts and caches, and the expressions that are evaluated
+    during the run.
+    """
     matrix = task.get("matrix") or {}
     late = {one["name"] for one in task.get("late") or [] if one["kind"] == "matrix"}
     for name, text in matrix.get("lists") or []:

@@ -111,12 +111,10 @@ class LocalDataDir:
         )
 
     def publish(self, endpoint: Endpoint) -> None:
-        """Write the local master's address to a file, so that other `pistage` processes can connect to it.
+        """Write the local master's address to a file, so that other `pistage` processes can connect.
 
-        The caller must hold the data directory's lock.
-
-        This also clears the list of directories that steps may mount, which other commands granted while the previous
-        cluster ran.
+        The caller must hold the data directory's lock. This also revokes the permissions to mount host directories that
+        commands granted to steps while the previous cluster was running.
         """
         close_paths(self.agent_dir)
         scratch = self._endpoint_file.with_suffix(".new")

@@ -16,7 +16,10 @@ _REGISTRY_S: Final = 120.0
 
 
 class Probe(Frozen):
-    """The result of checking whether a runtime or an image is usable. `reason` gives its version, or why it is not."""
+    """The result of checking whether a runtime or an image is usable.
+
+    On success, `reason` has details such as the version. On failure, `reason` explains the problem.
+    """
 
     is_usable: bool
     reason: str

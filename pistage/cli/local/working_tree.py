@@ -50,9 +50,9 @@ def read_tree(top: Path, named: str | None = None) -> Commit:
 
 
 def with_name(commit: Commit, agent_dir: Path) -> Commit:
-    """Return a copy of `commit`, the description of a local working tree, with the tree's name filled in.
+    """Return a copy of `commit` with the name by which the local agent finds the working tree.
 
-    This is the name by which the local agent, whose data is in `agent_dir`, identifies the tree's directory.
+    `commit` describes the state of the working tree. `agent_dir` is the agent's data directory.
     """
     return replace(commit, git=replace(commit.git, tree=tree_name(agent_dir, Path(commit.git.directory))))
 

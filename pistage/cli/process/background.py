@@ -58,7 +58,7 @@ class _ServiceThread(Generic[T]):
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def leave(self, *, is_failed: bool) -> None:
-        """Stop the service and wait for its thread."""
+        """Stop the asyncio service that runs in this background thread, and wait for the thread to exit."""
         assert self._loop is not None, "the service thread has started"
         self._is_block_failed = is_failed
         with suppress(RuntimeError):  # the event loop has already closed

@@ -42,10 +42,11 @@ class JsonFormatter(logging.Formatter):
 
 
 def _fields_of(record: logging.LogRecord) -> Iterator[tuple[str, str]]:
-    """Yield the structured fields of a log record as (key, value) pairs.
+    """Yield the (key, value) pairs of a log record that become separate fields in the JSON log.
 
-    Each `key=%s` in the format string is a field. If the format string starts with `%s`, the `key=value` pairs at the
-    start of the message are fields too. Pairs anywhere else in an argument are treated as plain text.
+    Each `key=%s` in the format string is a field, such as `attempt` in "attempt=%s started". If the format string
+    starts with `%s`, the `key=value` pairs at the start of the formatted message are fields too. Any other `key=value`
+    text inside an argument is not a field.
     """
     template = str(record.msg).replace("%%", "")
     arguments = record.args if isinstance(record.args, tuple) else ()

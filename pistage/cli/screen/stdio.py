@@ -61,7 +61,10 @@ def result_option(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def print_result(value: Any, *, fmt: str, text: str | None = None) -> None:
-    """Print the result of a command: `value` as JSON or YAML, else `text` if there is one."""
+    """Print a command's result in the output format `fmt`.
+
+    For JSON or YAML, print the data `value`. For the default format, print the human-readable `text`, if given.
+    """
     if fmt != "table":
         print_value(value, fmt=fmt)
     elif text is not None:

@@ -100,12 +100,10 @@ def _servers_in(config: Config[ClientConfig]) -> list[str]:
 
 
 def _invited_by(link: str, config: Config[ClientConfig]) -> tuple[list[str], str]:
-    """Parse an invitation link, with which a user sets a password.
+    """Parse a user's invitation link, and return the URLs of the masters to contact and the link's code.
 
-    Return the URLs of the masters to contact, and the link's code.
-
-    The link's own server is used by default. The configured masters are used instead if the link points to one of them,
-    or if they were given with `--server`.
+    The link lets the user set a password. By default, the server in the link is contacted. The configured masters are
+    used instead if they include that server, or if they were given with `--server`.
     """
     if (found := _LINK.fullmatch(link.strip())) is None:
         raise PistageError(

@@ -124,9 +124,10 @@ def _living_master(snapshot: Path, settings: MasterConfig, authorities: str) -> 
 
 
 def _try_cluster_key(state: Path, *, settings: MasterConfig, is_lost: bool) -> None:
-    """Check that the configured cluster key can decrypt the secrets in a backup, or raise PistageError `usage`.
+    """Check that the configured cluster key can decrypt a backup's secrets, or raise PistageError `usage`.
 
-    `is_lost` means that the user declared the key lost. In that case, only print how to start the master without it.
+    `is_lost` means that the user declared the key lost. In that case, skip the check and print how to start the master
+    with a new key.
     """
 
     if settings.cluster_key_file is not None and not is_lost:

@@ -136,7 +136,10 @@ async def _decide(
 
 @contextmanager
 def _naming_the_option() -> Iterator[None]:
-    """Add a hint about `--with` to errors about approval inputs, because the masters do not know the CLI's options."""
+    """Add a hint about the `--with` option to errors about missing or invalid inputs of an approval.
+
+    This is a context manager. The masters cannot add the hint, because they do not know the CLI's options.
+    """
     try:
         yield
     except PistageError as error:

@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 
 
 async def search(config: Config[ClientConfig], wanted: LogOptions) -> None:
-    """Print the matching log lines, newest run first, and then the cursor for further results."""
+    """Search the logs of many runs, and print the matching lines, newest run first.
+
+    If there are more results, print the `--cursor` option that fetches the next page.
+    """
     printer = SearchResultPrinter(shown=wanted.shown, has_times=wanted.has_times)
     count, end = 0, Searched(runs=0, next=None)
     async with connect(config) as connection:

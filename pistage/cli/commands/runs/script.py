@@ -136,9 +136,9 @@ async def _run(
 
 
 def _report_end(run: Run, *, is_verbose: bool) -> int:
-    """Return the exit code of `pistage script` for a finished run, and print why the run ended if it did not succeed.
+    """Return the exit code of `pistage script` for a finished run, and print the reason for a failure.
 
-    If the script itself exited with an error, that message appears only on a terminal or with `is_verbose`.
+    If the script itself exited with an error, the reason is printed only on a terminal or with `is_verbose`.
     """
     title = f"{run['name']}#{run['number']}"
     last = ((run.get("tasks") or [{}])[-1].get("attempts") or [{}])[-1]

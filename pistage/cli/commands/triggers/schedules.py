@@ -142,11 +142,11 @@ def add_schedule(
 
 
 def print_registered(schedules: Sequence[Schedule], target: str = "-", *, again: str = "", fmt: str = "table") -> None:
-    """Print newly registered schedules with their next run times, and suggest a command that runs the pipeline
-    immediately.
+    """Print newly registered schedules with their next run times.
 
-    `again` is the command line to suggest. Without it, one is built from `target`, the pipeline as the user named it,
-    or from the first schedule's name if `target` is "-".
+    Also suggest the command line `again` for running the pipeline immediately. The default suggestion is `pistage run
+    --now TARGET`, where `target` is the user's pipeline argument. If `target` is "-" (stdin), the default is `pistage
+    schedule run` for the first schedule.
     """
     for one in schedules:
         upcoming = one["next"]
@@ -277,8 +277,9 @@ async def show_history(client: Client, *, name: str, count: int, fmt: str) -> No
 
 
 def _suggest_backfills(schedule: Schedule) -> None:
-    """Suggest `schedule backfill` commands for the schedule's recent missed or failed times, which no regular run will
-    repeat.
+    """Print `pistage schedule backfill` commands that make up for a schedule's missed or failed runs.
+
+    Only recent occurrences are covered. The schedule does not repeat those runs by itself.
     """
     for only in ("missing", "failed"):
         gaps = [

@@ -85,10 +85,9 @@ FROM task_key JOIN task USING (run_id, position) WHERE run_id = ?
 
 
 async def due_runs(snapshot: Snapshot) -> dict[str, bool]:
-    """Return the runs for which the leader must check whether a task can reuse an earlier result instead of running,
-    oldest first.
+    """Return the runs in which a task awaits the leader's check for a reusable earlier result.
 
-    Each run id maps to whether the run is blocked by its concurrency group.
+    The result maps each run id to whether the run is blocked by its concurrency group. The oldest run comes first.
     """
     return {run_id: bool(is_held) for run_id, is_held in await snapshot.rows(_DUE_RUNS)}
 

@@ -46,8 +46,9 @@ ORDER BY run_id DESC, project, pipeline, task, key
 
 
 class LastPass(Frozen):
-    """The run, Git ref and commit in which a task last succeeded. `ref` is empty if that run used a local working
-    tree.
+    """The run, Git ref and commit in which a task last succeeded.
+
+    `ref` is empty if that run used a local working tree.
     """
 
     task: str | None  # None if the record belongs to a pipeline or key other than the requested one

@@ -34,10 +34,10 @@ def allowed_bind(source: str, roots: Iterable[str]) -> tuple[str, str]:
 
 
 def open_bind(root: str, path: str, source: str) -> int:
-    """Open the host path for a bind mount without following symbolic links, and return its file descriptor.
+    """Open the host `path` of a bind mount without following symlinks, and return the file descriptor.
 
-    `path` must be under the allowed directory `root`, and `source` is its name in error messages. Raises ExecutionError
-    `refused` unless it is a directory or a regular file.
+    `path` must be under the allowed directory `root`. `source` is the path as the task wrote it, for error messages.
+    Raises ExecutionError `refused` unless `path` is a directory or a regular file.
     """
     descriptor = _open_beneath(root, posixpath.relpath(path, root), source)
     if stat.S_IFMT(os.fstat(descriptor).st_mode) not in {stat.S_IFDIR, stat.S_IFREG}:

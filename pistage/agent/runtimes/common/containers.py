@@ -39,9 +39,10 @@ class DirectoryOwner(StrEnum):
 
 
 def container_argv(command: StepCommand, entrypoint: Sequence[str], default: Sequence[str]) -> list[str]:
-    """Return the argv of `command` in an image with this entrypoint and default command.
+    """Return the command line that a container must run for a step's `command`.
 
-    Raises ExecutionError if it is empty.
+    `entrypoint` and `default` are the image's ENTRYPOINT and CMD, which `command` may override. Raises ExecutionError
+    if the resulting command line is empty.
     """
     if command.script is not None:
         return script_argv(command.script)
@@ -85,7 +86,10 @@ def service_environment(service: Service) -> dict[str, str]:
 
 
 def service_command(service: Service, index: int = 0) -> StepCommand:
-    """Build the command for the service at `index` in its task, without its secrets."""
+    """Build the command that runs a service container, such as a test database.
+
+    `index` is the service's position in the task's list of services. The service's secrets are not included.
+    """
     env = service_environment(service)
     return StepCommand(key=f"s{index}", script=None, command=service.command, env=env, user=service.user)
 

@@ -98,18 +98,20 @@ class LaunchGate:
 
 
 class StepCommand(Frozen, not_compared="launch"):
-    """A command for a runtime to run for a step. `key` is unique within the attempt, such as "3" or "3-retry1".
+    """Describes the command that a runtime must run for one step.
 
-    There are three kinds. A `script` is shell code, which runs with `/bin/sh -e`. A `program` is a script in another
-    language, which the runtime converts to an argv. If both are None, the image runs with `entrypoint` and `command`,
-    where None selects the image's own value.
+    `key` is the command's id within the attempt, such as "3" or "3-retry1".
 
-    A program's files are supplied either as an `archive` to unpack in the container, or as `binds`, which are pairs of
-    a directory and its read-only mount point.
+    There are three kinds of command. A `script` is shell code, which runs with `/bin/sh -e`. A `program` is a script in
+    another language, which the runtime converts to an argv. If both fields are None, the image runs with `entrypoint`
+    and `command`, each of which defaults to the image's own value.
+
+    A program's files are supplied in one of two ways. `archive` is a tar archive to unpack in the container. `binds`
+    lists pairs of a directory and a read-only mount point.
 
     `env` is the complete environment, and `input` is the path of the file that becomes stdin. `is_resumed` means that
-    the command was reported as started before the agent restarted. The runtime calls `launch.begin` when it starts the
-    command.
+    the command was reported as started before the agent restarted. The runtime must call `launch.begin` when starting
+    the command.
     """
 
     key: str
@@ -188,7 +190,7 @@ class Sink(Protocol):
         """
 
     def length_of(self, stream: int) -> int:
-        """Return how many bytes of this command's `stream` have been accepted."""
+        """Return how many bytes of the command's stdout or stderr (`stream`) the sink has received so far."""
 
     async def note_gap(self, stream: int, offset: int) -> None:
         """Record that output may be missing from `stream` after `offset` bytes, because the container engine was
@@ -229,7 +231,10 @@ class ShellPipes(Protocol):
         """Send bytes to the helper process that serves the debug shell. Does nothing if that process has exited."""
 
     async def read(self) -> bytes:
-        """Return the next output from either stream, or b"" once the supervisor has exited or is unreachable."""
+        """Return the next bytes from the stdout or stderr of the helper process that serves a debug shell.
+
+        Return b"" once the helper has exited or is unreachable.
+        """
 
     async def close(self) -> None:
         """Close the connection in both directions, which ends the debug shell and all of its processes."""
@@ -347,16 +352,19 @@ class Executor(Protocol):
         """
 
     async def files_of(self, step: Step) -> FileTree:
-        """Return access to the whole file system that `step` sees, rooted at `/`.
+        """Return a `FileTree` for reading and writing any file that `step` can see, rooted at `/`.
 
-        Call this before `retire` removes the step's container.
+        The step's container must still exist, so call this before `retire`.
         """
 
     async def forget_secrets(self, context: Context, command: StepCommand) -> None:
         """Remove the `secret_files` of a command that has exited. Raises ExecutionError on failure."""
 
     async def complaints(self) -> Sequence[str]:
-        """Return messages for failures outside the steps, such as of a service. Call this before removing anything."""
+        """Return a message for each failure that did not occur in a step, such as a crashed service.
+
+        Call this before removing any of the attempt's resources.
+        """
 
     def retire(self, context: Context) -> None:
         """Remove a container (`context`) that the task no longer needs, in the background.

@@ -25,9 +25,9 @@ _RESOLVE_S: Final = 4.0  # below the leader's timeout; an engine that takes long
 
 
 class ImageQueryResponder:
-    """Responds when the leader asks which exact images some image names would resolve to on this agent.
+    """Answers the leader's queries about which exact image a name, such as `alpine:3`, means on this agent.
 
-    `take` queues the queries, and `pump` processes several of them at a time.
+    The method `take` queues a query. The method `pump` answers the queued queries, several at a time.
     """
 
     def __init__(self, runtime: Runtime) -> None:
@@ -81,7 +81,10 @@ async def _add_tag(found: dict[str, ResolvedTag], resolver: TagResolver, asked: 
 
 
 async def fetch_image_ids(runtime: Runtime, names: Iterable[str]) -> dict[str, str] | None:
-    """Return the ids of the images that the runtime has, keyed by name, or None if the runtime is unavailable."""
+    """Return the image id for each image name in `names` that the runtime has locally.
+
+    Missing images are omitted. Return None if the runtime is unavailable.
+    """
     try:
         return {name: found for name in names if (found := await runtime.image_id(name)) is not None}
     except ExecutionError:

@@ -104,8 +104,9 @@ class LinkedTree:
         return path if root is None else _moved(path, root, self._targets[root])
 
     def _followed(self, path: str) -> str | None:
-        """Return the longest prefix of `path` that `follow` found to lead elsewhere through a symbolic link, or
-        None.
+        """Return the longest prefix of `path` that is known to resolve elsewhere through a symlink, or None.
+
+        Only the links that earlier calls to `follow` resolved are known.
         """
         return max((part for part in _way_to(path) if part in self._targets), default=None)
 

@@ -58,8 +58,9 @@ class Packages:
                     del self._locks[key]
 
     async def list_unused(self) -> list[CachedItem]:
-        """Return every cached package installation as a candidate for eviction, whether or not it is currently in
-        use.
+        """List all cached installations of script packages, as candidates for freeing disk space.
+
+        Despite the method's name, installations that are in use are listed too.
         """
         return [
             CachedItem(

@@ -75,7 +75,10 @@ class AttemptPulls:
 
     @asynccontextmanager
     async def waiting_for(self, name: str, progress: PullProgress) -> AsyncIterator[None]:
-        """Report the pull's progress while the block runs. Wrap every operation that may pull the image in this."""
+        """Report the progress of pulling the image `name`, for the duration of the `async with` block.
+
+        Every operation that may pull the image must run inside such a block.
+        """
         began = time.monotonic()
         progress.has_begun &= progress.waiters > 0  # reset a flag left by an earlier pull
         progress.waiters += 1

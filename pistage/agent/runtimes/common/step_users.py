@@ -33,10 +33,10 @@ def kinds_of_steps(task: Task) -> dict[tuple[str | None, str], Step]:
 
 
 async def users_of(task: Task, known_user: KnownUser) -> StepUsers:
-    """Determine whether any step runs as a different user than the first step, whose user owns the workspace.
+    """Determine which users run the task's steps, apart from the user who owns the workspace.
 
-    The result distinguishes root from other such users. A user that cannot be determined counts as different, and so
-    does the same user name in another image.
+    The owner is the user of the first step. The result is one of: no other user, only root, or other non-root users. An
+    unknown user counts as another user, and so does the same user name in a different image.
     """
     if len(kinds := kinds_of_steps(task)) <= 1:
         return StepUsers.NOBODY

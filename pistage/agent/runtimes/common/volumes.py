@@ -50,10 +50,10 @@ def own_volumes(assign: Assign, context: Context | Service) -> tuple[str, ...]:
 
 
 def declared_name(names: Mapping[str, str], name: str, kind: str) -> str:
-    """Translate the name of a volume or network in the pipeline into its actual name on this machine, using `names`.
+    """Return the actual name on this machine of the volume or network that the pipeline calls `name`.
 
-    Raises ExecutionError if the pipeline does not declare the name, because an object with that name may belong to
-    someone else.
+    `names` maps each declared name to the actual name. Raises ExecutionError for an undeclared name, which could
+    otherwise refer to another user's volume or network.
     """
     if name not in names:
         raise ExecutionError(FailureClass.REFUSED, f"the plan declares no {kind} {name!r}")

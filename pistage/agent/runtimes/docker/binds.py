@@ -76,11 +76,10 @@ class BindPolicy:
             raise refused(f"{source} cannot be mounted: {cause}") from None
 
     def _home(self) -> tuple[int, int] | None:
-        """Return the device and inode of the directory under which the agent re-mounts checked host paths, or None if
-        it is inaccessible.
+        """Return the device and inode of the agent's staging directory for bind mounts.
 
-        Comparing the results from two mount namespaces shows whether the agent and the container engine see the same
-        directory.
+        Return None if the directory is inaccessible. Comparing the results from two mount namespaces shows whether the
+        agent and the container engine see the same directory.
         """
         try:
             known = self._pins.parent.stat()

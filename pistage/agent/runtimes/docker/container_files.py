@@ -108,10 +108,10 @@ class ContainerTree(ListedTree):
 
     @asynccontextmanager
     async def _helper(self, container: str, *words: str, user: str = "0") -> AsyncIterator[Stream]:
-        """Run one of the step supervisor's subcommands, such as `list`, in the container, and yield its input and
-        output stream.
+        """Run a subcommand of the step supervisor, such as `list`, and yield a stream for its I/O.
 
-        `words` is the subcommand with its arguments. If it is still running when the `with` block exits, it is ended.
+        `words` is the subcommand with its arguments, which runs in `container`. A subcommand that is still running when
+        the `with` block exits is ended.
         """
         body = {"Cmd": [supervisor.PATH, *words], "User": user, "AttachStdin": True, "AttachStdout": True}
         exec_id = await self._engine.create_exec(container, body | {"AttachStderr": True})

@@ -187,11 +187,11 @@ class DockerExecutor:
 
     @property
     def _has_volume(self) -> bool:
-        """Return whether the attempt needs a volume.
+        """Return whether the attempt needs its own Docker volume, which serves two purposes.
 
-        The volume holds the workspace that the task's containers share. It also has a label that lists the task's
-        images. That label stops other agents from removing the images after one container is removed and before the
-        next is created.
+        First, the volume holds the workspace that the task's containers share. Second, a label on the volume lists the
+        task's images. That label stops other agents from removing the images between the removal of one container and
+        the creation of the next.
         """
         return self._assign.task.shares_workspace or len(self._assign.task.contexts) > 1
 

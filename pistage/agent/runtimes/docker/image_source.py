@@ -95,11 +95,11 @@ class EngineSource:
             return with_digest(name, await self._images.engine.fetch_digest(name, auth))
 
     async def _trace(self, name: str, auth: RegistryAuth | None, digest: str, on_answer: Callable[[], None]) -> bool:
-        """Return whether a local image came from its registry, as opposed to being built here, by trying to pull its
-        digest.
+        """Return whether the local copy of an image came from the registry, and was not built locally.
 
-        The first time that the registry lacks the digest, RegistryError is raised. The outcome is stored, so that the
-        check runs only once per image and registry user.
+        The test is to pull the copy's `digest`. The outcome is stored, so the test runs only once per image and
+        registry user. If the registry lacks the digest, the first call raises RegistryError, and later calls return
+        False.
         """
         refused = f"{name} refused to {auth.username if auth else ''}"
         if self._known.get(refused) == digest:

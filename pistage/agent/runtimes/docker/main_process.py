@@ -150,10 +150,11 @@ class MainProcess:
             heard.add(message.data)
 
     async def _note_what_was_forgotten(self, sink: Sink, safe_ns: int) -> None:
-        """Mark a gap in the step's log if the agent read so slowly that the container engine may have discarded output.
+        """Mark a gap in the step's log if the container engine may have discarded the last output.
 
-        That is the case if `safe_ns`, the time when the agent stopped blocking the engine, is too long after the
-        container's exit.
+        The engine discards output that is still unread shortly after the container's exit. `safe_ns` is the time at
+        which the agent's slow reading stopped blocking the engine. The gap is marked if that time is too long after the
+        exit.
         """
         known = await self._engine.inspect(self.container) or {}
         try:

@@ -16,10 +16,10 @@ _NOT_FOUND = 404
 
 
 class NetworksAndVolumes:
-    """Creates and removes Docker networks and volumes. Removal is always restricted by labels that the caller passes.
+    """Creates Docker networks and volumes, and removes those that carry given labels.
 
-    Each creation is wrapped in the callback `whole`, which lets the engine call finish even if the caller is cancelled.
-    The created object can then still be cleaned up.
+    The callback `whole` wraps each creation request, and lets the request finish even if the caller is cancelled. The
+    new network or volume can then still be cleaned up.
     """
 
     def __init__(self, engine: Engine, whole: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]) -> None:

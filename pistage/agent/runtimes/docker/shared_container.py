@@ -165,10 +165,10 @@ class SharedContainer:
         await retry_during_shortage(lambda: self._engine.start(container))
 
     async def _inherited(self, fresh: str | None) -> str:
-        """Take over the container that was in use before the agent restarted, and return its id.
+        """Reattach to the container that the attempt used before the agent restarted, and return the id.
 
-        If that container was gone and a replacement has just been created, `fresh` is the replacement's id. It is
-        accepted only if no command had run in the original. Otherwise `ExecutionError` (`lost`) is raised.
+        If the original container was gone, `fresh` is the id of a replacement that has just been created. The
+        replacement is used only if no command had run in the original. Otherwise `ExecutionError` (`lost`) is raised.
         """
         known = await self._engine.inspect(fresh or self._name)
         begun = (note.removeprefix("exec:").partition("-")[0] for note, _ in self._notebook.notes("exec:"))
@@ -218,7 +218,7 @@ def is_supervised_container(known: Mapping[str, Any]) -> bool:
 
 
 class ExecProcess:
-    """A command that runs as an exec in a shared container."""
+    """Follows a command that runs through `docker exec`, in a container that several commands share."""
 
     def __init__(
         self,
@@ -283,10 +283,10 @@ class ExecProcess:
         raise ExecutionError(FailureClass.LOST, "its container stopped while the command was running")
 
     async def _listen(self, sink: Sink) -> Exit | None:
-        """Copy the command's live output from `docker exec` to `sink`, and return its exit status.
+        """Copy the command's live output from `docker exec` to `sink`, and return the exit status.
 
-        The status arrives in a final marker on both stdout and stderr. Return None if the connection ends before both
-        have arrived.
+        The step supervisor reports the status in a marker at the end of both stdout and stderr. Return None if the
+        connection ends before both markers have arrived.
         """
         stream, self._stream = self._stream, None
         assert stream is not None
@@ -301,9 +301,10 @@ class ExecProcess:
         return reader.exit
 
     async def _read_spool(self, sink: Sink) -> Exit:
-        """Copy the command's output from its files in the container to `sink`, and return its exit status.
+        """Copy a command's saved output from files in the container to `sink`, and return the exit status.
 
-        The files are polled until both end with the marker that carries that status.
+        The stdout and stderr files are polled until both end with the exit status marker that the step supervisor
+        appends.
         """
         while True:
             if not self._is_drained:

@@ -27,9 +27,11 @@ _LARGE_SIZE = re.compile(rb"^\d+ size=(\d+)$", re.MULTILINE)
 async def read_stopped(engine: Engine, container: str, key: str, nonce: str, sink: Sink) -> dict[int, TrailerScanner]:
     """Copy the saved stdout and stderr of the command `key` from a stopped container to `sink`.
 
-    Return a scanner for each stream, which has the exit status if the stream contained one. Do not use this on a
-    running container: the engine cannot kill a container during the transfer, and `sink` may stall the transfer while
-    it waits for a master. Raise `EngineError` if the container or an output file is gone.
+    Return a `TrailerScanner` for each stream. The scanner holds the command's exit status, if the stream recorded a
+    status. Raise `EngineError` if the container or an output file is gone.
+
+    Do not use this on a running container. The engine cannot kill a container during the transfer, and the transfer may
+    stall while `sink` waits for a master.
     """
     reader = TrailerReader(nonce, sink, is_from_start=True)  # the sink skips what it already has
     for number, name in _FILES.items():

@@ -1,6 +1,7 @@
-"""Adapts pods to Kubernetes admission control: LimitRanges, assigned user ids and added image pull secrets.
+"""Adapts pods to Kubernetes admission control: LimitRanges, assigned user ids and image pull secrets.
 
-Admission only fills in fields that a pod omits. A dry run of a pod without those fields shows what it would fill in.
+Admission control only fills in fields that a pod omits. The agent learns those values from a dry run of a pod that
+omits the fields.
 """
 
 from __future__ import annotations

@@ -16,7 +16,10 @@ _UNITS: Final = {"cpu": (1000, "m"), "memory": (1, "")}
 
 
 class ResourceRange(Frozen):
-    """The combined LimitRange constraints for one resource. 0 means that no range sets that bound or default."""
+    """The bounds and defaults that a Kubernetes namespace's LimitRanges set for CPU or for memory.
+
+    A field is 0 if no LimitRange sets that bound or default.
+    """
 
     name: str
     least: int

@@ -37,11 +37,10 @@ class OwnerJob:
         self.owner: specs.ObjectOwner | None = None
 
     async def renew(self) -> None:
-        """Postpone the expiry of the Job that owns the agent's Kubernetes objects, so that Kubernetes does not delete
-        them.
+        """Extend the deadline of the Kubernetes Job that owns all of the agent's objects.
 
-        If they are missing, also create that Job and the ConfigMap that supplies pods with the step supervisor's
-        binaries.
+        If the deadline passed, Kubernetes would delete those objects. A missing Job is created, along with the
+        ConfigMap that supplies pods with the step supervisor's binaries.
         """
         job = await self._api.fetch("jobs", self.name)
         if job is not None and _is_over(job):

@@ -261,11 +261,10 @@ class AttemptPod:
             await asyncio.sleep(_RETRY_MAX_S)
 
     async def lose(self, reason: str, *, is_cut_off: bool = False) -> ExecutionError:
-        """Abandon the pod after a failure: stop it, wait until none of its processes run, and return the error for the
-        caller to raise.
+        """Stop the pod after a failure, and return the error for the caller to raise.
 
-        The error's message is `reason`, unless the pod was already stopping for another reason, which then takes
-        precedence.
+        The call waits until none of the pod's processes run. The error's message is `reason`. If the pod was already
+        stopping for an earlier reason, the earlier reason is used instead.
         """
         self._is_to_kill |= not self._trouble
         self._end(reason)

@@ -43,11 +43,11 @@ class PodLease:
         return max(_RENEW_MIN_S, min(_RENEW_MAX_S, self._grant_s() / _RENEWALS))
 
     def renew(self, clock: int, *, asked_at: float) -> int | None:
-        """Extend the time for which the pod's commands may run, and return the new expiry time for the caller to send
-        to the pod.
+        """Renew the pod's lease, and return the new expiry time for the caller to send to the pod.
 
-        `clock` is the current time as the pod reported it. Both it and the result are in tenths of a second on the
-        pod's clock. Return None if the agent has stopped renewing the lease.
+        The pod's commands may run until that time. `clock` is the current time as the pod reported it. `clock` and the
+        result are both in tenths of a second on the pod's clock. Return None if the agent has stopped renewing the
+        lease.
         """
         self.heard_at = self._now()
         if self.is_withheld:
@@ -75,8 +75,9 @@ class PodLease:
 
     @property
     def is_given_up(self) -> bool:
-        """Return whether the agent has abandoned the pod with `give_up`, so that waits for its responses fail at
-        once.
+        """Return whether the agent has declared the pod unreachable, by calling `give_up`.
+
+        Any wait for a response from the pod then fails at once.
         """
         return self._is_given_up
 

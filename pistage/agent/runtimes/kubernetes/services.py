@@ -66,7 +66,10 @@ class PodService(SupervisedService):
 
     @property
     def _imposed_user(self) -> int | None:
-        """Return the uid forced on the service, or None if the pipeline or the image chose its user."""
+        """Return the uid that the pod's security settings force the service to run as.
+
+        Return None if the service's user comes from the pipeline file or from the image.
+        """
         return None if self._service.user else self._pod.container(self._container.name).user or None
 
     async def start(self, command: StepCommand | None = None, follow: FollowService | None = None) -> None:

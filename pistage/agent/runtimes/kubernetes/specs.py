@@ -94,10 +94,11 @@ class ObjectOwner(Frozen):
 
 
 class PodContainer(Frozen):
-    """Describes one container in an attempt's pod. It runs either steps (`context` is set) or a `service`.
+    """Describes one container in an attempt's pod.
 
-    If `switches` is true, the container runs as root, and each step's command is switched to that step's user.
-    Otherwise all commands run as `user`, or as the image's user.
+    A container for steps has `context` set, and a service container has `service` set. If `switches` is true, the
+    container runs as root, and each command switches to its step's user. Otherwise all commands run as `user`, or as
+    the image's user.
     """
 
     name: str
@@ -314,9 +315,10 @@ def _default_ids(settings: AgentConfig, assigned: Mapping[str, int]) -> dict[str
 
 
 def _for_own_claims(assign: Assign, settings: AgentConfig, ids: Mapping[str, int]) -> Manifest:
-    """Return the pod settings needed for a run's own volumes.
+    """Return the extra pod settings for a task that mounts volumes that were created for its run.
 
-    They make a new volume writable by every user, and put pods that share a ReadWriteOnce volume on the same node.
+    The settings make a new volume writable by every user. They also schedule pods that share a ReadWriteOnce volume on
+    the same node.
     """
     group = {"fsGroup": ids["fsGroup"]} if "fsGroup" in ids else {}
     spec: Manifest = {"securityContext": {**group, "fsGroupChangePolicy": "OnRootMismatch"}}

@@ -33,7 +33,10 @@ def best_effort_notes(assign: Assign, machine: OciMachine) -> tuple[str, ...]:
 
 
 def possible_resources(wanted: Resources, machine: OciMachine) -> Resources:
-    """Return a container's resource limits. Best-effort mode omits CPU and memory limits that cannot be enforced."""
+    """Return the resource limits to apply to a container, given the requested limits `wanted`.
+
+    The CPU and memory limits are dropped if this machine cannot enforce them and the `oci_best_effort` setting is on.
+    """
     return Resources(gpus=wanted.gpus) if machine.settings.oci_best_effort and not machine.host.can_limit else wanted
 
 

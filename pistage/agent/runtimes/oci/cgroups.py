@@ -107,11 +107,11 @@ def _in_the_way(group: Path) -> list[str]:
 
 
 def _vacate(top: Path) -> None:
-    """Move all processes out of the cgroup `top` into a child of it, so that step containers can have memory limits.
+    """Move all processes from the cgroup `top` to a child cgroup, to allow memory limits for steps.
 
-    This is for an agent that itself runs in a container, whose root cgroup is `top`. The same limits still apply to the
-    moved processes. If they stayed, runc would switch the whole tree to threaded mode, in which memory cannot be
-    limited.
+    This is needed when the agent itself runs in a container, whose root cgroup is `top`. If processes remained in
+    `top`, runc would switch the whole cgroup tree to threaded mode, in which memory cannot be limited. The moved
+    processes remain subject to the same limits as before.
     """
     for _ in range(_MOVES_MAX):
         for process in _in_the_way(top):

@@ -39,10 +39,10 @@ async def try_runtime(settings: AgentConfig) -> tuple[str, tuple[str, ...]]:
 
 @contextlib.asynccontextmanager
 async def image_store(settings: AgentConfig) -> AsyncIterator[tuple[ImageStore, str]]:
-    """Open the image store for temporary use outside any attempt, and yield it with a new id to use in place of an
-    attempt id.
+    """Open the image store for temporary use outside any attempt, and yield the store and a new id.
 
-    Images requested under that id are protected from eviction until the block exits.
+    Pass that id to the store wherever an attempt id is expected. Images requested with the id are protected from
+    eviction until the `with` block exits.
     """
     async with unopened_store(settings) as store:
         await store.open()

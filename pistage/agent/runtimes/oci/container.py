@@ -116,9 +116,10 @@ class OciContainer:
         return True
 
     def become(self, user: str) -> bytes:
-        """Return the supervisor request that makes later requests on a connection run as one of the image's users.
+        """Return the step supervisor request that switches to `user`, a user in the container's image.
 
-        Raise `ExecutionError` (`refused`) for a non-root user if this agent's containers can only run as root.
+        Subsequent requests on the same connection then run as that user. Raise `ExecutionError` (`refused`) for a
+        non-root user if this agent's containers can only run as root.
         """
         privileges = self._machine.privileges
         if not privileges.has_only_root:

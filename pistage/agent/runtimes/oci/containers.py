@@ -31,8 +31,9 @@ _USED: Final = "oci:used:"  # journal key prefix that marks a container in which
 class AttemptContainers:
     """Creates and tracks the OCI containers of one attempt, by name.
 
-    Containers for steps are named `c1`, `c2` and so on, as in the plan, and those for services `sN`. The container
-    `files` is used to access the workspace. Each package installation also gets its own container.
+    Step containers are named `c1`, `c2` and so on, as in the plan. Service containers are named `s` plus a number. A
+    container named `files` gives the agent access to the workspace. Each installation of script packages also gets a
+    separate container.
     """
 
     def __init__(self, machine: OciMachine, attempt_id: str, notebook: AttemptNotes) -> None:

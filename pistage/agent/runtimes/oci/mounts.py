@@ -47,9 +47,10 @@ def mounts_of(machine: OciMachine, assign: Assign, context: Context | Service) -
 
 
 def empty_volumes(machine: OciMachine, assign: Assign, context: Context | Service) -> list[str]:
-    """Return the mount points of a container's writable volumes that are still empty, and so need an owner.
+    """Return the mount points of a container's writable volumes that are still empty.
 
-    An empty volume is given to the user of the first command that runs with it. This also applies to external volumes.
+    The result is used to set ownership: the user of the first command that runs with an empty volume becomes the
+    volume's owner. External volumes are included.
     """
     names = volume_names(assign)
     mounts = (mount for mount in context.mounts if mount.kind == "volume" and not mount.is_read_only)

@@ -32,7 +32,11 @@ def variables_of(owner: WorkOwner) -> dict[str, str]:
 
 
 def find_owners() -> dict[int, WorkOwner]:
-    """Return the owner of each container that this user may kill, keyed by runc's pid. This call blocks."""
+    """Find the running OCI containers, and return the agent and attempt that each belongs to.
+
+    The result is keyed by the pid of the container's runc process, and covers only containers that the current user may
+    kill. This call blocks.
+    """
     owners = {}
     for process in Path("/proc").iterdir():
         with suppress(OSError):

@@ -121,7 +121,10 @@ class Privileges(Frozen):
         await call_tool(argv, timeout_s=600)
 
     async def release(self) -> None:
-        """Destroy the namespace and its mounts. Call this only when the agent stops and has no containers."""
+        """Destroy the user namespace for rootless containers, along with the mounts made there.
+
+        Call this only when the agent is stopping and has no containers.
+        """
         if self.holder is not None:
             await run_in_thread(self.holder.stop)
 

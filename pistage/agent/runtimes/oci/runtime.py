@@ -181,7 +181,10 @@ class OciRuntime:
         return ()
 
     def installs(self) -> tuple[str, ...]:
-        """Return no package installers, because they come from the images."""
+        """Return the script languages for which this runtime can install packages without an image: none.
+
+        The package managers come from the steps' images.
+        """
         return ()
 
     def tag_resolver(self) -> TagResolver:

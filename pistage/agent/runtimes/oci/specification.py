@@ -73,9 +73,9 @@ class OciContainerOptions(Frozen):
 
 
 class ContainerHost(Frozen):
-    """The properties of the machine that a container's specification depends on.
+    """The properties of the machine that are needed to build a container's OCI configuration.
 
-    `gids` is the number of available group ids.
+    `gids` is the number of group ids that containers can use.
     """
 
     architecture: str

@@ -151,7 +151,10 @@ class ContentWriter(_OpenFile):
                 self._end_file(entry)
 
     def _open_next(self) -> None:
-        """Create entries up to and including the next non-empty file, which is left open."""
+        """Advance to the next non-empty file in the list of entries, and open that file for writing.
+
+        Directories, links and empty files that precede that file are created along the way.
+        """
         self._file = None
         for entry in self._entries:
             with self._writing(entry) as (above, name):
@@ -205,9 +208,11 @@ def _link(target: str, name: str, above: int, *, replaces: bool) -> None:
 
 
 def _made(name: str, above: int, *, replaces: bool) -> int:
-    """Create and open a new file, leaving existing open handles and hard links to that name unaffected.
+    """Create the file `name` in the open directory `above`, and return a descriptor for writing.
 
-    If the name exists and `replaces` is False, /dev/null is opened instead, so that the content is discarded.
+    If the file exists and `replaces` is True, the old file is unlinked instead of overwritten, so its open handles and
+    hard links are unaffected. If the file exists and `replaces` is False, /dev/null is opened instead, so that the new
+    content is discarded.
     """
     try:
         return os.open(name, _NEW, 0o600, dir_fd=above)
@@ -219,7 +224,7 @@ def _made(name: str, above: int, *, replaces: bool) -> int:
 
 
 def _replace(name: str, above: int) -> None:
-    """Unlink `name`, so that a new entry can replace it."""
+    """Delete the file `name` from the open directory `above`, if present, to make way for a new file."""
     with suppress(FileNotFoundError):
         os.unlink(name, dir_fd=above)
 

@@ -22,10 +22,10 @@ _DEPTH_MAX: Final = 500  # each level uses a file descriptor
 
 
 class MappedDirectory(Frozen):
-    """Maps a directory on the agent's machine to the `path` at which a step sees it ("" for the root).
+    """Maps a `directory` on the agent's machine to a `path` in a step's view of the file system.
 
-    `is_shared` means that other users of the machine use the directory too. In that case only missing files are
-    written, existing files are never changed, and symbolic links are followed.
+    An empty `path` means the root. `is_shared` means that other users of the machine use the directory too. In a shared
+    directory, the agent writes only missing files, never changes existing files, and follows symbolic links.
     """
 
     path: str = ""

@@ -56,11 +56,11 @@ class SupervisorLink(Protocol):
 
 
 class SupervisorFileTree(ListedTree):
-    """Lists, reads and writes the files below `top` in a container, by sending requests to the step supervisor inside
-    it.
+    """Lists, reads and writes a container's files, by sending requests to the step supervisor.
 
-    `become` is the encoded request that switches to the user who should own new files. `spools` is the supervisor's own
-    directory in the container, which is used for temporary files.
+    `top` is the tree's root directory in the container. `become` is an encoded request that switches to the user who
+    should own new files. `spools` is the supervisor's own directory in the container, which is used for temporary
+    files.
     """
 
     def __init__(self, top: str, *, spools: str, become: bytes = b"") -> None:

@@ -11,9 +11,10 @@ from pistage.core.plans.plan import FailureClass, ServicePort
 
 
 def forward_argv(program: str, routes: Iterable[tuple[ServicePort, str]]) -> tuple[str, ...]:
-    """Return the argv that forwards each port to its service's address, or () if there is nothing to forward.
+    """Return the command line that forwards ports on localhost in a container to the task's services.
 
-    A service that has exited has no address, and is skipped.
+    `program` is the path of the step supervisor. `routes` pairs each port with the service's IP address. A service that
+    has exited has no address, and is skipped. Return () if there is nothing to forward.
     """
     numbers = [one for port, at in routes if at for one in (port.local, int(IPv4Address(at)), port.target)]
     return (program, "forward", *map(str, numbers)) if numbers else ()

@@ -30,10 +30,10 @@ def start_arguments(
 def directory_orders(
     task: Task, context: Context, owner: str, own: Sequence[str], workdirs: Sequence[str] = ()
 ) -> list[bytes]:
-    """Return the step supervisor requests that create the directories that a container's steps need.
+    """Return the step supervisor requests that create the directories for a container's steps.
 
-    The user `owner` gets access to the steps' working directories and to the additional directories in `own`. If
-    `workdirs` is given, it replaces the list of working directories.
+    The user `owner` gets access to the steps' working directories, and to the extra directories listed in `own`. The
+    working directories come from `workdirs` if given, and otherwise from the task.
     """
     workdirs = [*dict.fromkeys(workdirs or (step.workdir for step in task.steps_in(context)))]
     return [

@@ -77,11 +77,11 @@ class TrailerReader:
 
 
 class TrailerScanner:
-    r"""Separates a command's output on one stream from the trailer, the final marker that carries its exit code.
+    """Scans a command's stdout or stderr for the trailer, the final marker with the exit code.
 
-    The trailer is `\\x01<nonce>:<code>\\n`. The code may be followed by `:oom`, if the kernel OOM-killed a process
-    during the command, and by the resource usage. A trailer can span two chunks, so bytes that may be its start are
-    withheld.
+    The trailer is the byte 0x01, then `<nonce>:<code>`, then a newline. The code is followed by `:oom` if the kernel
+    OOM-killed a process during the command. The resource usage may follow too. A trailer can span two chunks, so the
+    scanner withholds bytes that could be the start of a trailer.
     """
 
     def __init__(self, nonce: str) -> None:

@@ -68,10 +68,11 @@ class RegistryClient:
     async def configuration(
         self, image: str, platform: ImagePlatform, auth: RegistryAuth | None = None
     ) -> ImageConfiguration:
-        """Return an image's configuration. Raises ExecutionError `pull` on failure.
+        """Fetch an image's configuration, such as the entrypoint and user, from the registry.
 
-        Results are cached per login, and never shared between different credentials. `platform` selects from a manifest
-        list. An image with a single manifest is accepted for any platform, since the machine may emulate its CPU.
+        Raises ExecutionError `pull` on failure. Results are cached separately for each set of credentials. `platform`
+        selects the variant of a multi-platform image. A single-platform image is accepted for any `platform`, since the
+        machine may emulate the image's CPU architecture.
         """
         reference = parse_reference(image)
         login = hashlib.sha256(repr(auth and (auth.username, auth.password)).encode()).digest()
@@ -187,7 +188,11 @@ def registry_url(registry: str, mirrors: Mapping[str, str]) -> URL:
 async def _fetch_documents(
     repository: ImageRepository, reference: ImageReference, platform: ImagePlatform
 ) -> tuple[str, ImageManifest, bytes]:
-    """Return the digest that the name resolves to, the manifest for `platform`, and the image's configuration."""
+    """Download an image's metadata from a registry, and return the digest, manifest and configuration.
+
+    The digest is the one that `reference` resolves to. The manifest and the raw configuration are those of the variant
+    for `platform`.
+    """
     content = await repository.fetch_manifest(reference.digest or reference.tag)
     manifest = await resolve_manifest(content, platform, repository.fetch_manifest, repository.fetch_small_blob)
     configuration = await repository.fetch_small_blob(manifest.configuration().digest)

@@ -76,7 +76,10 @@ class ImageHealthCheck(Frozen):
 
 
 class ImageConfiguration(Frozen):
-    """The runtime settings of an image. `digest` is the manifest or manifest list that its name resolved to."""
+    """The settings that an image defines for its containers, such as the entrypoint, user and variables.
+
+    `digest` is the digest of the manifest or manifest list that the image's name resolved to.
+    """
 
     digest: str
     entrypoint: tuple[str, ...] = ()
@@ -204,11 +207,12 @@ def read_contents(configuration: bytes, digest: str, blobs: Sequence[tuple[str, 
 async def resolve_manifest(
     content: bytes, platform: ImagePlatform, fetch: FetchBlob, fetch_blob: FetchBlob | None = None
 ) -> ImageManifest:
-    """Return the manifest of the image to run on `platform`, starting from the downloaded manifest `content`.
+    """Return the manifest of the image variant to run on `platform`.
 
-    If `content` is a multi-platform index, possibly nested, the best matching entry is fetched. As in containerd, an
-    entry that declares no platform is judged by the platform in its image configuration. The callback `fetch` downloads
-    manifests, and also configurations unless `fetch_blob` is given.
+    `content` is the downloaded top-level manifest. If that is a multi-platform index, possibly nested, the best
+    matching entry is fetched. As in containerd, an entry that declares no platform is matched by the platform in the
+    image's configuration. The callback `fetch` downloads manifests. The callback `fetch_blob` downloads configurations,
+    and defaults to `fetch`.
     """
     manifest, is_unsaid = read_document(ImageManifest, "its manifest", content), False
     waiting: list[BlobDescriptor] = []

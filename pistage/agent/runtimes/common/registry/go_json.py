@@ -25,9 +25,9 @@ _ZERO: Final[dict[object, object]] = {str: "", int: 0}
 
 
 def decode_for(kind: object, content: bytes) -> object:
-    """Decode JSON into plain values with the keys of `kind`. Raises InvalidValueError for invalid JSON.
+    """Decode JSON as Go would, into plain values whose keys match the fields of the class `kind`.
 
-    Pass the result to `validated`, which checks the types.
+    Types are not checked here, so pass the result to `validated`. Raises InvalidValueError for invalid JSON.
     """
     try:
         return _shaped(kind, [json.loads(content.decode(errors="replace"), object_pairs_hook=tuple)])

@@ -269,7 +269,10 @@ def _challenges_in(headers: Iterable[str]) -> dict[str, dict[str, str]]:
 
 
 def _silence(url: URL, error: Exception) -> RegistryError:
-    """Convert a connection error to a RegistryError. aiohttp's own message may name a proxy or quote the response."""
+    """Build a RegistryError for a failed connection to `url`, without the original error's text.
+
+    aiohttp's own message is omitted, because that message may name a proxy or quote the response.
+    """
     where = url.host_port_subcomponent
     match error:
         case aiohttp.ClientConnectorCertificateError():

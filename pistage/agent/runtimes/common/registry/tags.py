@@ -87,9 +87,9 @@ class TagResolver:
     async def resolve(
         self, name: str, policy: PullPolicy | None, find_auth: FindAuth, *, looks_up_missing: bool
     ) -> ResolvedTag:
-        """Find the image that a task gets for `name`.
+        """Decide which exact image a task gets for the image `name`, according to the pull `policy`.
 
-        Raises ExecutionError if the registry fails under `pull: always`.
+        Raises ExecutionError if the policy is `always` and the registry lookup fails.
         """
         if policy in {PullPolicy.MISSING, PullPolicy.NEVER}:
             return ResolvedTag(pin="" if self.source.is_remote else await self.source.find_local(name))

@@ -103,9 +103,11 @@ class AttachedOutput:
         return self._held.popleft()
 
     async def look(self) -> None:
-        """Check several times a second that reading keeps up with the output, and disconnect if it does not.
+        """Monitor how fast the container's output is read, and disconnect if reading is too slow.
 
-        This runs until it is cancelled.
+        A slow reader could make the container engine lose the last output when the container exits. The agent
+        disconnects only if that exit cannot be detected. The check repeats several times a second, until the
+        disconnection or cancellation.
         """
         while True:
             if self._is_calm():

@@ -60,7 +60,10 @@ class PodWatch:
         self.trouble = ""
 
     def follow(self, name: str) -> WatchedPod:
-        """Return the `WatchedPod` for a pod that need not exist yet. It is updated until `forget` is called."""
+        """Start tracking the status of the pod `name`, and return the object that receives the updates.
+
+        The pod need not exist yet. Updates continue until `forget` is called.
+        """
         return self._watched.setdefault(name, WatchedPod(self.pods.get(name)))
 
     def forget(self, name: str) -> None:

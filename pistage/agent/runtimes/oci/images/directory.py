@@ -149,9 +149,10 @@ class ImageDirectory:
             os.close(fd)
 
     def hold(self, holder: str, name: str, contents: ImageContents, *, is_given: bool) -> None:
-        """Protect an image's layers from eviction, including those not yet pulled, and mark them as used.
+        """Protect an image's layers from eviction while the attempt with the id `holder` needs them.
 
-        The store must be `locked`.
+        Layers that have not been pulled yet are protected too. The time of last use is updated for each cached layer.
+        The caller must hold the lock from `locked`.
         """
         # Start with a newline, since a full disk may have truncated the last line.
         with (self._holds / holder).open("a", encoding="utf-8") as file:

@@ -74,11 +74,11 @@ _SYNC_AFTER_S: Final = 60.0
 
 
 class StoredImage(Frozen):
-    """An unpacked image that is ready to mount with overlayfs. `id` is the digest of its configuration.
+    """An unpacked image that is ready to mount with overlayfs.
 
-    `layers` lists the subdirectories of `directory` that contain its layers, topmost first and without duplicates. They
-    form the mount's `lowerdir` option, so mount with `directory` as the working directory. A rootless mount also needs
-    `userxattr`.
+    `id` is the digest of the image's configuration. Each layer is a subdirectory of `directory`. `layers` lists those
+    subdirectories, topmost first and without duplicates, for the mount's `lowerdir` option. The paths are relative, so
+    mount with `directory` as the working directory. A rootless mount also needs the option `userxattr`.
     """
 
     id: str
@@ -90,7 +90,8 @@ class StoredImage(Frozen):
 class ImageStore:
     """Pulls, unpacks and caches the container images of one agent in the `oci` runtime.
 
-    If the agent has to recreate its user namespace, the caller must set the attribute `privileges` to the new one.
+    The store uses `privileges` to unpack images as root. If the agent recreates its user namespace, the caller must
+    assign the new `Privileges` object to that attribute.
     """
 
     is_remote = False
@@ -219,9 +220,10 @@ class ImageStore:
         return record if record is not None and record.contents.configuration.digest == reference.digest else None
 
     async def _move_tag(self, reference: ImageReference) -> None:
-        """Point a tag's local record at an image that was pulled by digest.
+        """Update the local record of a tag, after the tag's image was pulled by digest.
 
-        This happens only if the registry most recently resolved the tag to that digest.
+        `reference` names the pulled image. The record is updated only if the latest registry lookup of the tag returned
+        the same digest.
         """
         tag = _tag_of(reference)
         if not reference.digest or self._latest.get(str(tag)) != reference.digest:
@@ -246,9 +248,9 @@ class ImageStore:
                         self._directory.hold(holder, name, contents, is_given=False)
 
     async def is_there(self, holder: str, name: str) -> bool:
-        """Return whether an image can be used without contacting a registry.
+        """Return whether the image `name` can be used without contacting a registry.
 
-        If it can, it is also protected from eviction on behalf of the attempt whose id is `holder`. Raise
+        As a side effect, such an image is protected from eviction for the attempt with the id `holder`. Raise
         `RegistryError` if an image archive is unreadable.
         """
         return await self._without_registry(holder, parse_reference(name)) is not None
@@ -282,10 +284,10 @@ class ImageStore:
         await self._registries.contents(parse_reference(name), self._platform, None)
 
     async def tidy(self, *, bytes_max: int | None = None, now: float | None = None) -> None:
-        """Clean up the image cache: remove layers that are long unused or were left by a crash, and shrink it to
-        `bytes_max`.
+        """Free disk space in the image cache, so that the cache takes at most `bytes_max` bytes.
 
-        The remaining layers are flushed to disk. Failures are logged, not raised.
+        Layers that have long been unused, and leftovers from a crash, are removed too. The remaining layers are flushed
+        to disk. Failures are logged, not raised.
         """
         directory, now = self._directory, now or time.time()
         bytes_max = self._settings.images_max if bytes_max is None else bytes_max

@@ -38,9 +38,10 @@ _DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 
 
 class UnpackOrder(NamedTuple):
-    """A request to unpack a layer into the empty `directory`, with size limits.
+    """The parameters for unpacking one image layer into the empty `directory`, including size limits.
 
-    `digest` is the expected digest of the input ("" if unknown), and `diff_id` that of the uncompressed tar.
+    `digest` is the expected digest of the downloaded data, or "" if unknown. `diff_id` is the expected digest of the
+    uncompressed tar archive.
     """
 
     directory: str
@@ -459,9 +460,10 @@ def _describe(fd: int, member: tarfile.TarInfo) -> None:
 
 
 def _give(file: int | str, member: tarfile.TarInfo, parent: int | None = None) -> int:
-    """Set a file's owner and group. If the user namespace lacks one of the ids, that id stays root.
+    """Set an unpacked file's owner and group to those in its tar header, `member`.
 
-    Return the setuid and setgid bits that must be dropped as a result.
+    If the user namespace does not map the uid or the gid, the file's owner or group remains root. Return the setuid and
+    setgid mode bits that the caller must clear for that reason.
     """
     lost = 0
     for uid, gid, bit in ((member.uid, -1, stat.S_ISUID), (-1, member.gid, stat.S_ISGID)):

@@ -85,10 +85,10 @@ class NetworkMembers:
         return table
 
     def load(self, addresses: Mapping[int, str]) -> None:
-        """Load the saved network settings of containers, for example after an agent restart, and delete the stale ones.
+        """Load the containers' saved network settings from disk, for example after an agent restart.
 
-        `addresses` maps the number of each container that is still connected to its IP address. Settings that do not
-        match it are stale.
+        `addresses` has the IP address of each container that is still connected, keyed by the container's offset in the
+        subnet. Saved settings that do not match `addresses` are stale, and are deleted.
         """
         self._members.clear()
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -105,11 +105,10 @@ class NetworkMembers:
                     name_resolution.remove_host(self._home(member) / "hosts", address)
 
     def add(self, member: NetworkMember, resolver_settings: str) -> None:
-        """Register a container: write its hosts, resolv.conf and hostname files, and make its names known on its
-        networks.
+        """Set up name resolution for a container that joins its networks.
 
-        Its names are added to /etc/hosts of every container that shares a network with it. Raise `OSError` on a full
-        disk.
+        The container's hosts, resolv.conf and hostname files are written. The container's host names are also added to
+        /etc/hosts of every other container on the same networks. Raise `OSError` if the disk is full.
         """
         neighbours = self._neighbours_of(member)
         self._members[member.container] = member

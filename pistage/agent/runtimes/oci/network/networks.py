@@ -137,7 +137,10 @@ class Networks:
                 self.detach(member.container)
 
     def sweep(self, attempts: Collection[str]) -> None:
-        """Detach all containers except those of `attempts`."""
+        """Disconnect leftover containers from their networks.
+
+        `attempts` contains the ids of the attempts whose containers must stay connected.
+        """
         for member in self._members:
             if member.attempt_id not in attempts:
                 self.detach(member.container)
@@ -247,10 +250,10 @@ class Networks:
         return router.is_alive and (router.has_way_out or bool(self.lacks) or not self._settings.oci_outbound)
 
     async def _mended(self) -> Router:
-        """Repair container networking if needed, and return the router, the network namespace that routes containers'
-        traffic.
+        """Restart any stopped part of container networking, and return the working `Router`.
 
-        The router and slirp4netns, which provides outbound access, are each restarted if they were killed.
+        The parts are the router, a network namespace that routes the containers' traffic, and slirp4netns, which
+        provides outbound access.
         """
         if self._router is None or not self._router.is_alive:
             if self._router is not None:

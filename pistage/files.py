@@ -50,7 +50,10 @@ def read_bytes(file: str | Path, *, what: str = "", code: Code = Code.NOT_FOUND,
 
 
 def decoded(data: bytes, file: str | Path, *, what: str = "", is_code: bool = False) -> str:
-    """Decode the content of a file. If `is_code` is set, the file is a script and may declare its own encoding."""
+    """Convert the bytes `data` that were read from `file` to text, or raise `PistageError` (`invalid`).
+
+    If `is_code` is set, the file is a script, and an encoding that the script declares is honored.
+    """
     try:
         return decode_source(data) if is_code else decode_text(data)
     except NoTextError as error:

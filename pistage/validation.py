@@ -53,7 +53,7 @@ class InvalidValueError(ValueError):
 
     @property
     def where(self) -> str:
-        """Return the path as a string, such as `runs[3].with`."""
+        """Return the location of the invalid value within the input, as a string such as `runs[3].with`."""
         return "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in self.path).removeprefix(".")
 
     def __str__(self) -> str:

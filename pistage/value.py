@@ -64,11 +64,11 @@ def _comparisons(key: Callable[[Any], Any], *, is_ordered: bool) -> dict[str, An
 
 
 class KeywordOnly(StructMeta):
-    """Metaclass of the value classes, which makes their fields keyword-only by default.
+    """Metaclass for msgspec-based value classes that makes their fields keyword-only by default.
 
-    A base class cannot do this, because msgspec does not inherit `kw_only`.
+    A metaclass is needed because msgspec does not inherit the option `kw_only` from a base class.
 
-    It also adds the class option `not_compared`, which excludes the named fields from comparisons.
+    The metaclass also adds the class option `not_compared`, which excludes the named fields from comparisons.
     """
 
     def __new__(mcs, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **options: Any) -> KeywordOnly:
@@ -162,7 +162,7 @@ def default_of(kind: type[Struct], name: str) -> Any:
 
 @cache
 def shown_fields(kind: Any) -> tuple[str, ...]:
-    """Return the names of the fields that are not marked `Hidden`."""
+    """Return the field names of the class `kind` that `repr` may show: all except secrets marked `Hidden`."""
     hints = {name: hint for base in reversed(kind.__mro__) for name, hint in get_annotations(base).items()}
     return tuple(name for name in kind.__struct_fields__ if not _is_hidden(hints[name]))
 

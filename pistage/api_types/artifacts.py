@@ -39,10 +39,10 @@ class ArtifactEntries(Artifact, total=False):
 
 
 class StoredCache(TypedDict, total=False):
-    """A stored cache.
+    """A set of files that a task has cached for later runs, with its key, size and scope.
 
-    If `stranger` names an external contributor, only that contributor's untrusted runs use the cache. If `is_of_action`
-    is true, only the action that stored the cache uses it.
+    `stranger`, if set, names an external contributor, and only that contributor's untrusted runs use the cache. If
+    `is_of_action` is true, the cache is private to the action (reusable pipeline) that stored it.
     """
 
     pipeline: str

@@ -185,7 +185,7 @@ class DeliveryTaken(TypedDict, total=False):
 
 
 class AfterRun(TypedDict, total=False):
-    """The condition of an `after` rule: an upstream pipeline and the final state that its runs must reach."""
+    """The condition under which a pipeline starts after another: a run of `pipeline` must finish in `state`."""
 
     pipeline: str
     state: str

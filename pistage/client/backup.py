@@ -72,9 +72,10 @@ class BackupCalls:
 
 
 async def save_snapshot(transport: Transport, request: Request, path: Path) -> int:
-    """Save the snapshot that `request` returns to `path`, replacing the file. Return its size in bytes.
+    """Download a snapshot of the cluster's state to the file `path`, and return the size in bytes.
 
-    Raises PistageError `storage` if it cannot be written or its checksum is wrong.
+    `request` is the API request for the snapshot. An existing file is replaced. Raise PistageError `storage` if the
+    file cannot be written or the snapshot's checksum is wrong.
     """
     return await _unbroken(transport, lambda: _save_once(transport, request, path), "the snapshot")
 
@@ -114,9 +115,10 @@ async def _save_once(transport: Transport, request: Request, path: Path) -> int:
 
 
 class _File:
-    """Writes a state snapshot to disk during its download, and verifies the checksum at its end.
+    """Writes a snapshot of the cluster's state to a file as it is downloaded, and verifies its checksum.
 
-    Hashing lags a few bytes behind the download, because the last bytes are the checksum itself.
+    The checksum forms the last bytes of the snapshot and must not be hashed itself. Hashing therefore lags a few bytes
+    behind the download.
     """
 
     def __init__(self, path: Path) -> None:

@@ -124,10 +124,10 @@ class Calls:
         await self._transport.fetch_text(Request(method="DELETE", path=API + path, parameters=parameters or {}))
 
     async def _delete_used(self, path: str, *, is_forced: bool) -> list[dict[str, Any]]:
-        """Delete the object at the API path `path`, such as an action, and return the resources that referred to it,
-        such as schedules.
+        """Delete an object that other resources may refer to, such as an action that a schedule runs.
 
-        If there are any, the deletion is rejected unless `is_forced` is true.
+        `path` is the object's API path. Return the resources that referred to the object. Unless `is_forced` is true,
+        the deletion is rejected if any such resource exists.
         """
         parameters = {} if is_forced else {"unused": "1"}
         answer = await self._transport.fetch_json(Request(method="DELETE", path=API + path, parameters=parameters))

@@ -107,10 +107,10 @@ class Client(
         at: str | None = None,
         parameters: Mapping[str, Any] | str | None = None,
     ) -> Run:
-        """Start a run of a schedule now, and return the run.
+        """Run a schedule's pipeline now instead of waiting for the next scheduled time, and return the run.
 
-        `at` is a past scheduled time or its date. `parameters` apply only to this run. For `request_key`, see
-        `submit_run`.
+        `at` selects a past scheduled time that the run is for, given as that time or as its date. `parameters` override
+        the schedule's parameters for this run only. `request_key` is an idempotency key, as in `submit_run`.
         """
         body = {key: value for key, value in (("at", at), ("with", parameters)) if value is not None}
         headers = {"Idempotency-Key": request_key or new_idempotency_key()}
@@ -147,8 +147,9 @@ class Client(
     ) -> Page:
         """Fetch one page of runs, newest first.
 
-        `git` filters by repository, branch, tag, commit, pull_request or event. `since` is the earliest creation time,
-        in RFC 3339. `awaits_person` selects runs that await approval or are paused.
+        `git` is a mapping of filters, with the keys repository, branch, tag, commit, pull_request and event. `since` is
+        the earliest creation time, in RFC 3339 format. With `awaits_person`, only runs that await approval or are
+        paused for debugging are returned.
         """
         asked = {"since": since, "state": state, "name": name, "queue": queue, "limit": limit, "cursor": cursor}
         page = await self._page("/runs", {**(git or {}), **asked, "waiting": awaits_person or None})
@@ -190,9 +191,12 @@ class Client(
     async def resume_task(
         self, run: str, task: str, *, step: str | None = None, is_failed: bool = False, request_key: str | None = None
     ) -> Run:
-        """Rerun the paused steps of a task, or only the step with the id `step`. With `is_failed`, fail them instead.
+        """Resume a task whose failed steps were paused for debugging, by running those steps again.
 
-        Raises PistageError `conflict` if no step is paused. For `request_key`, see `submit_run`.
+        With `is_failed`, the steps fail instead of running again. `step` restricts the request to the step with that
+        id. `request_key` is an idempotency key, as in `submit_run`.
+
+        Raise PistageError `conflict` if no step is paused.
         """
         body = {"task": task, "step": step, "fail": is_failed}
         headers = {"Idempotency-Key": request_key or new_idempotency_key()}
@@ -382,9 +386,10 @@ class Client(
         await self._send("POST", f"/actions/{quoted(name)}/accept", {"sha256": sha256})
 
     async def delete_action(self, name: str, *, is_forced: bool = True) -> list[dict[str, Any]]:
-        """Delete all versions of an action, and return the objects that used it, as {kind, name}.
+        """Delete all versions of a registered action (a reusable pipeline). Existing runs are not affected.
 
-        Existing runs keep their plans. Raises PistageError `conflict` if the action is in use and not `is_forced`.
+        Return the `kind` and `name` of each resource that used the action, such as a schedule. If there are such
+        resources and `is_forced` is false, raise PistageError `conflict` instead of deleting.
         """
         return await self._delete_used(f"/actions/{quoted(name)}", is_forced=is_forced)
 
@@ -509,7 +514,11 @@ class Client(
         return list((await self._transport.fetch_json(request))["items"])
 
     async def revoke_invitation(self, invitation_id: str, *, with_agents: bool = False) -> dict[str, Any]:
-        """Revoke a join token. `with_agents` also revokes the agents that joined with it; `revoked` has their ids."""
+        """Revoke a join token, so that no more agents can join the cluster with that token.
+
+        With `with_agents`, the agents that have already joined with the token lose their access too. The result lists
+        their ids under the key `revoked`.
+        """
         parameters = {"agents": "1"} if with_agents else {}
         path = f"{API}/agents/invitations/{quoted(invitation_id)}"
         return dict(await self._transport.fetch_json(Request(method="DELETE", path=path, parameters=parameters)))

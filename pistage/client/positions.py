@@ -107,10 +107,10 @@ class LinePosition:
         self._opened.clear()
 
     def fresh(self, line: Mapping[str, Any]) -> dict[str, Any] | None:
-        """Remove what the client has already received from a log line or a marker for missing output, since a reconnect
-        can repeat data.
+        """Return the part of a log line that the client has not received before, or None if nothing is new.
 
-        Return the rest, or None if nothing is new.
+        The master can repeat data after a reconnect. `line` may also be a marker for missing output, and repeated
+        markers are dropped as well.
         """
         origin = _origin(line)
         if line.get("kind") == "gap":

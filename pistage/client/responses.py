@@ -94,11 +94,11 @@ class _BorrowedStream:
         return line
 
     def read(self, count: int) -> bytes:
-        """Read the CRLF that ends a chunk of a chunked HTTP response, and raise BrokenError if other bytes are there.
+        """Read and verify the CRLF that must follow each chunk of a chunked HTTP response.
 
-        `http.client` would discard them unchecked.
+        Raise BrokenError if the bytes are not CRLF. Without this check, `http.client` would silently discard them.
 
-        `http.client` calls this method for nothing else, because bodies are read with `read1`.
+        `http.client` calls this method for no other purpose, because it reads response bodies with `read1`.
         """
         end = self._stream.read(count)
         if not b"\r\n".startswith(end):

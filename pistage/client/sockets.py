@@ -32,15 +32,16 @@ _SENT_AT_ONCE: Final = 256 * 1024
 
 
 class SocketNetwork:
-    """The HTTP implementation for programs without an event loop.
+    """Sends HTTP requests over reusable blocking sockets, for programs without an event loop.
 
-    It sends requests over blocking sockets and reuses connections.
+    Use an instance from only one thread. The exception is the method `cut`, which any thread may call to abort the
+    requests.
 
-    Use it from one thread. The exception is `cut`, which any thread may call to abort its requests.
+    The attribute `meanwhile` can be set to a function that does other work while a response is awaited. The function is
+    called once, right after the next request has been sent.
 
-    `meanwhile` can be set to a function that is called once after the next request has been sent, so that its work
-    overlaps with the wait for the response. `authorities` has the CA certificates to trust (see
-    `tls.cluster_tls_context`). If it is empty, the system's CAs are trusted.
+    `authorities` has the CA certificates to trust (see `tls.cluster_tls_context`). If `authorities` is empty, the
+    system's CAs are trusted.
     """
 
     def __init__(self, authorities: str = "") -> None:
@@ -249,9 +250,10 @@ class _Connection:
 
 
 def _dial(host: str, port: int, is_cut: Callable[[], bool]) -> socket.socket:
-    """Connect to the first of the host's addresses that accepts, starting the attempts a moment apart.
+    """Open a TCP connection to `host`, trying all of its IP addresses and using the first that accepts.
 
-    Gives up soon after `is_cut` returns True.
+    The connection attempts start a moment apart and may overlap. The callback `is_cut` reports whether the request was
+    aborted, and the attempts stop soon after it returns True.
     """
     # Passing the name as bytes avoids the IDNA codec, which is slow to import.
     name = host.encode("ascii") if host.isascii() else host

@@ -112,9 +112,10 @@ class Transport:
 
     @property
     def network(self) -> HttpNetwork:
-        """Return the object that sends this client's HTTP requests.
+        """Return the `HttpNetwork` object that sends this client's HTTP requests.
 
-        Unless one was supplied, it exists only inside the client's `async with` block.
+        If the caller passed no such object to the constructor, this property is only available inside the client's
+        `async with` block.
         """
         assert self._network is not None, "the client is used outside its `async with`"
         return self._network
@@ -265,7 +266,10 @@ class Transport:
         self._servers.append(self._servers.pop(0))
 
     def _prefer(self, server: object) -> bool:
-        """Try `server` first from now on. Return False if it is not a URL or is already first."""
+        """Move the URL `server` to the front of the list of masters, so that future requests try it first.
+
+        Return False if `server` is not an HTTP or HTTPS URL, or was already first.
+        """
         if not isinstance(server, str) or urlsplit(server).scheme not in {"http", "https"}:
             return False
         hinted = server.rstrip("/")

@@ -10,7 +10,10 @@ class _FieldNames:
 
 
 class ClientValue:
-    """Base class for the client's frozen dataclasses. It adds `but` for copying and `record_fields` for field names."""
+    """Base class for the immutable dataclasses that the API client returns and accepts.
+
+    The method `but` returns a copy with some fields changed, and the attribute `record_fields` lists the field names.
+    """
 
     record_fields = _FieldNames()
 

@@ -67,7 +67,11 @@ class Chunk(Source):
 
 @dataclass(frozen=True)
 class Gap(Source):
-    """A gap in a log. `missing` is its size in bytes (None if unknown); `reason` is a code and `text` explains it."""
+    """A marker for a place in a step's log where output is missing.
+
+    `missing` is the number of missing bytes, or None if unknown. `reason` is a machine-readable code for the cause, and
+    `text` is an explanation for the user.
+    """
 
     number: int
     missing: int | None

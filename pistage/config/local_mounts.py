@@ -26,7 +26,10 @@ def opened_paths(data_dir: Path) -> tuple[str, ...]:
 
 
 def open_paths(data_dir: Path, paths: Sequence[str]) -> None:
-    """Allow the agent in `data_dir` to mount `paths`, until `close_paths` is called."""
+    """Allow the local agent to mount the host directories `paths` for steps, until `close_paths` is called.
+
+    `data_dir` is the agent's data directory, where the permission is stored.
+    """
     _add(data_dir / _FILE, paths)
 
 

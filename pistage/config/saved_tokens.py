@@ -60,7 +60,11 @@ def origin_of_login(file: Path) -> str:
 
 
 def login_for(servers: Sequence[str], logins: Sequence[SavedLogin]) -> SavedLogin | None:
-    """Return the newest saved login that covers all of `servers`, or None."""
+    """Select the saved login whose token may be sent to the masters at the URLs `servers`.
+
+    Return the first of `logins`, which are ordered newest first, that lists all of those URLs. Return None if no login
+    does.
+    """
     asked = {server.rstrip("/") for server in servers}
     return next((one for one in logins if asked <= set(one.servers)), None)
 

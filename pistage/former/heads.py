@@ -21,9 +21,10 @@ async def newest_runs(snapshot: Snapshot, repository: Row, head: Row) -> dict[st
 
 
 async def states_of(snapshot: Snapshot, run_ids: list[str]) -> list[Row]:
-    """Return the state of each run in `run_ids`, and its record of debug shells (`debugged`).
+    """Return one database row for each run in `run_ids`, with the run's `state` and `debugged` columns.
 
-    This function exists for code written for earlier releases.
+    `debugged` records whether debug shells affected the run. This is a compatibility shim for code written against
+    earlier releases.
     """
     sql = "SELECT state, debugged FROM run WHERE id IN (SELECT value FROM json_each(?))"
     return await snapshot.rows(sql, (json.dumps(run_ids),))

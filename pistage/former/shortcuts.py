@@ -27,9 +27,9 @@ def unchanged() -> AbstractContextManager[None]:
 
 
 def first_init(cls: type, *, is_keyword_only: bool, real: Callable[[], Callable[..., None]]) -> Callable[..., None]:
-    """Build a class's `__init__` method by calling the factory `real`.
+    """Call the factory function `real`, and return the `__init__` method that it builds.
 
-    This function exists for code written for earlier releases, and ignores its other arguments.
+    This is a compatibility shim for code written against earlier releases. The other arguments are ignored.
     """
     return real()
 
@@ -60,8 +60,9 @@ def one_script(first: str, modules: Mapping[str, bytes]) -> bytes:
 
 
 def two_scripts(first: str, soon: str, rest: str, modules: Mapping[str, bytes]) -> tuple[bytes, bytes]:
-    """Return the source of the web console's JavaScript module `first`, and an empty second script.
+    """Return the unchanged source of one JavaScript module of the web console, paired with an empty script.
 
-    Nothing is bundled. This function exists only for code written for earlier releases.
+    This is a compatibility shim for code that was written against earlier releases and expects two scripts. `modules`
+    maps module names to source code, and `first` is the name of the module to return. Nothing is bundled.
     """
     return modules[first], b""

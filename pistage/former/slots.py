@@ -19,9 +19,10 @@ SELECT nominal, run_id, state FROM time_result WHERE schedule_id = ? AND nominal
 
 
 async def results_of(snapshot: Snapshot, schedule_id: str, slots: Sequence[Slot]) -> list[tuple[TimeState, str]]:
-    """Return a schedule's result in each of the consecutive time ranges `slots`.
+    """Return the outcome of a schedule's runs for each of the consecutive time ranges in `slots`.
 
-    Each item is a state and the id of the run that determines that state. The id is "" if the range has no run.
+    Each outcome is a pair of a state and the id of the run that had that state. If a range has several runs, an
+    unfinished run is preferred, and otherwise the newest. The id is "" if the range has no run.
     """
     if not slots:
         return []

@@ -45,10 +45,10 @@ option, argument = partial(_declare, click.option), partial(_declare, click.argu
 
 
 def made(declared: click.Command) -> click.Command:
-    """Return the CLI command `declared` unchanged.
+    """Return the given click command unchanged, as a compatibility shim.
 
-    This function exists for code written for earlier releases, in which a declared command still had to be converted to
-    a click command.
+    Code written against earlier releases calls this function, because a CLI command's declaration then had to be
+    converted to a click command.
     """
     return declared
 

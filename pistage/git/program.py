@@ -151,7 +151,11 @@ async def _start(
 
 
 async def _communicate(process: asyncio.subprocess.Process, stdin: bytes, bytes_max: int) -> tuple[bytes, bytes]:
-    """Return the process's standard output, cut off soon after `bytes_max`, and the tail of its standard error."""
+    """Send `stdin` to a git process, wait for it to exit, and return its stdout and the end of its stderr.
+
+    If stdout keeps growing beyond `bytes_max` bytes, the process is killed. The returned output can be somewhat longer
+    than that limit.
+    """
     assert process.stdin is not None and process.stdout is not None and process.stderr is not None
     process.stdin.write(stdin)
     process.stdin.close()

@@ -106,11 +106,13 @@ class Reply(Frozen):
 
 
 class InstallSnap(Frozen):
-    """A Raft node's request to download a snapshot from the node `source`.
+    """A Raft node's request to the code that drives it to download a snapshot from the node `source`.
 
-    The snapshot must cover the log at least up to `index`. The caller then reports `SnapInstalled` or `SnapFailed`.
+    The snapshot must cover the log at least up to `index`. The driving code reports the outcome with the event
+    `SnapInstalled` or `SnapFailed`.
 
-    If the leader changes, a new request can arrive before the previous one has finished, and replaces it.
+    If the leader changes, a new request can arrive during a download. The new request then replaces the earlier
+    request.
     """
 
     source: str

@@ -49,11 +49,17 @@ class Digests:
         self.differs_at = None
 
     def at(self, index: int) -> bytes:
-        """Return the digest of this node's state at `index`, or b"" if it is unknown or was discarded."""
+        """Return the hash that this node's state had at the log index `index`, for comparison with other nodes.
+
+        Return b"" if no hash was recorded for that index, or if the hash has been discarded.
+        """
         return self._ours.get(index, b"")
 
     def applied(self, index: int, digests: Sequence[bytes], tick: int) -> None:
-        """Record the state's digest after each newly applied entry, the last of which is at `index`."""
+        """Record the hashes of this node's state after applying log entries, for comparison with the leader's.
+
+        `digests` has one hash per newly applied entry, and the last hash belongs to the entry at `index`.
+        """
         first = index + 1 - len(digests)
         self._ours.update(zip(range(first, index + 1), digests, strict=True))
         self._compare(tick)

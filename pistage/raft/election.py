@@ -12,7 +12,10 @@ from pistage.raft.state import NodeState, restart_timer
 
 
 def tick(node: NodeState) -> None:
-    """Start a PreVote round if the election timeout has expired."""
+    """Check the election timer on each clock tick, and try to become leader once the timer has expired.
+
+    The node starts by asking the other nodes whether they would vote for it (PreVote).
+    """
     if node.now >= node.election_tick:
         restart_timer(node)
         if may_campaign(node):
@@ -20,12 +23,12 @@ def tick(node: NodeState) -> None:
 
 
 def may_campaign(node: NodeState) -> bool:
-    """Return whether this node may start an election.
+    """Return whether this node may start an election: it must be a voter, and its disk must be working.
 
-    It must be a voter, and its disk must be working so that it can store its vote.
+    The node needs the disk to store its own vote.
 
-    A node that is being removed from the cluster also qualifies until its removal is committed, because it may be the
-    only one whose log is up to date enough to win (§4.2.2). Such a node does not count its own vote.
+    A voter that is being removed from the cluster still qualifies until the removal is committed. That node may be the
+    only node whose log is up to date enough to win (§4.2.2). Its own vote does not count toward the majority.
     """
     log = node.log
     is_voter = node.is_voter or (log.config_index > node.commit and node.id in log.config_before.voters)

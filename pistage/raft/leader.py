@@ -27,7 +27,10 @@ def begin(node: NodeState) -> None:
 
 
 def tick(node: NodeState, leadership: Leadership) -> None:
-    """Send heartbeats when they are due, and step down if the leader's disk or quorum is lost."""
+    """Do the leader's periodic work on each clock tick: send heartbeats when due, or step down if necessary.
+
+    The leader steps down if its disk is full or stalled, or if a majority of the voters has stopped responding.
+    """
     if _must_resign(node):
         # Heartbeats bypass the disk, so a leader with a hung disk would otherwise lead forever without making progress.
         node.become_follower(node.term, None)
@@ -94,10 +97,10 @@ def _on_heartbeat_resp(
 
 
 def _on_difference(node: NodeState, leadership: Leadership) -> None:
-    """Stop the leader if its state may be corrupt, after a follower has reported a different state digest.
+    """Halt the leader if too many followers report a state hash that differs from the leader's.
 
-    The leader continues only if a majority of the nodes may still have the same state as it does. In that case, the
-    follower is the one that halts.
+    A different hash means that one of the two states is corrupt. The leader continues only while a majority of the
+    voters may still share its state. In that case, the differing follower halts instead.
     """
     others = {peer for peer, other in leadership.followers.items() if other.differs}
     rest = {node.id, *leadership.followers} - others

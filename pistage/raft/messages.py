@@ -36,7 +36,10 @@ class Entry(Frozen):
 
 
 def weight_of(payloads: Iterable[bytes]) -> int:
-    """Estimate the memory, in bytes, of entries with these payloads, including a fixed overhead per entry."""
+    """Estimate how many bytes of memory the Raft log entries with the given `payloads` would take.
+
+    The estimate includes a fixed overhead per entry.
+    """
     return sum(len(payload) + _ENTRY_BYTES for payload in payloads)
 
 
@@ -57,9 +60,9 @@ class PreVote(_Message):
 
 
 class PreVoteResp(_Message):
-    """A node's answer to `PreVote`: whether it would vote for the sender.
+    """A Raft node's response to a would-be candidate that asked whether it could get the node's vote (`PreVote`).
 
-    `for_term` is the term that the sender asked about, so that it can recognize an outdated answer.
+    `for_term` is the term that the candidate asked about. It lets the candidate recognize an outdated response.
     """
 
     for_term: int
@@ -123,9 +126,10 @@ class AppendReject(_Message):
 
 
 class Heartbeat(_Message):
-    """The leader's periodic liveness message.
+    """The message that the Raft leader sends periodically to show its followers that it is alive.
 
-    `round` is the latest ReadIndex round, and `digest` is the digest of the leader's state at index `applied`.
+    `round` numbers the heartbeats with which the leader confirms its leadership before serving reads (ReadIndex).
+    `digest` is the hash of the leader's state at the log index `applied`, which followers use to detect corruption.
     """
 
     commit: int  # never beyond what the receiver has acknowledged

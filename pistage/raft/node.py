@@ -114,7 +114,11 @@ class Node(NodeState):
                 self._receive_in_term(message)
 
     def _answer_deposed(self, message: m.Message) -> None:
-        """Inform a leader from an older term of the current term. Other stale messages are ignored."""
+        """Respond to a message from a deposed leader with the current term, so that the old leader steps down.
+
+        Messages from an older term that only a leader would send get this response. All other outdated messages are
+        ignored.
+        """
         if isinstance(message, m.Append | m.Heartbeat | m.SnapOffer | m.TimeoutNow):
             self.send(m.AppendReject(src=self.id, dst=message.src, term=self.term, prev_index=0, **replication.NO_HINT))
 

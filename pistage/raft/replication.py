@@ -25,7 +25,11 @@ NO_HINT: Final[_Hint] = {"hint_index": 0, "hint_term": 0}
 
 
 def propose(node: NodeState, event: e.Propose) -> None:
-    """Append proposed payloads to the log, or reject them. A batch costs one write and one message per follower."""
+    """Handle a client's request to add entries to the Raft log: append and replicate them, or reject them.
+
+    The request is rejected if this node is not the leader, is transferring leadership, or has too much uncommitted
+    data. All entries of one request share one disk write and one message per follower.
+    """
     if not event.payloads:
         raise ValueError("a proposal needs at least one payload")
     leadership = node.leadership
@@ -120,9 +124,10 @@ def on_append_reject(node: NodeState, progress: FollowerProgress, message: m.App
 
 
 def advance_commit(node: NodeState, leadership: Leadership) -> bool:
-    """Advance the commit index to what a majority stores durably, and return whether it moved.
+    """Advance the leader's commit index to the last entry that a majority of the voters has on disk.
 
-    Only an entry from the current term is committed this way (§5.3, §5.4.2).
+    Return whether the commit index changed. The index advances only if that entry is from the current term (§5.3,
+    §5.4.2).
     """
     match = {peer: progress.match for peer, progress in leadership.followers.items()}
     match[node.id] = node.writes.stable_index  # like a follower, the leader counts only its durable entries
@@ -140,9 +145,10 @@ def advance_commit(node: NodeState, leadership: Leadership) -> bool:
 
 
 def follow(node: NodeState, leadership: Leadership) -> None:
-    """Update the leader's set of followers to match the current membership.
+    """Update which followers the leader replicates its log to, so that they match the current membership.
 
-    Replication to a new follower starts with a probe at the last log entry.
+    For a new follower, the leader starts at its last log entry and searches backward for the point where the two logs
+    match.
     """
     known = leadership.followers
     next_index = max(node.log.last_index, node.log.base.index + 1)

@@ -38,12 +38,11 @@ def offer_again(node: NodeState, progress: FollowerProgress, peer: str) -> None:
 
 
 def on_offer(node: NodeState, message: m.SnapOffer) -> None:
-    """Handle the leader's request to fetch a snapshot.
+    """Start downloading a snapshot on a follower, after the leader has asked the follower to do so.
 
-    Start the fetch, unless this follower is already up to date or is fetching one.
-
-    A request for a newer snapshot does not restart a fetch in progress, because under load it would then never finish.
-    If the fetched snapshot turns out to be too old, the leader sends another request.
+    No download starts if the follower is already up to date, or if a download is in progress. Restarting the download
+    for every newer snapshot could keep it from ever finishing under load. If the downloaded snapshot turns out to be
+    too old, the leader sends another request.
     """
     if node.commit >= message.index:
         node.promise(m.AppendResp(src=node.id, dst=message.src, term=node.term, match_index=node.commit))
@@ -53,14 +52,15 @@ def on_offer(node: NodeState, message: m.SnapOffer) -> None:
 
 
 def installed(node: NodeState, event: e.SnapInstalled) -> None:
-    """Handle a completed snapshot download.
+    """Bring a follower up to date with a snapshot that it has finished downloading.
 
-    If the snapshot is ahead of this node's commit index, replace the log and the state with it in one disk write.
+    The snapshot replaces the follower's log and state in one disk write. If the log already has the snapshot's last
+    entry, the entries up to there are committed instead. The follower then acknowledges to the leader that its log
+    matches up to the snapshot.
 
-    This node then acknowledges to the leader that its log matches up to the snapshot.
-
-    The snapshot is ignored if the node that offered it is no longer the leader. The acknowledgment could otherwise be
-    false, because another node's snapshot may include entries that were committed only in a later term.
+    A snapshot that is not ahead of the commit index is ignored. So is a snapshot offered by a node that is no longer
+    the leader. The acknowledgment could otherwise be false, because that node's snapshot may include entries that were
+    committed only in a later term.
     """
     if node.fetching is None:
         return

@@ -97,9 +97,9 @@ class NodeState:
         self._out.append(a.Send(message=message))
 
     def promise(self, message: m.Message) -> None:
-        """Queue a message that must not be sent before this node's state is on disk, such as a vote.
+        """Queue a Raft message, such as a vote, to be sent only after this node's state is safely on disk.
 
-        It waits for all writes so far, including those caused by the current event.
+        The message waits for all disk writes so far, including the writes caused by the current event.
         """
         self._promises.append(message)
 

@@ -38,9 +38,9 @@ class Writes:
         return self._in_flight[-1].seq if self._in_flight else None
 
     def issue(self, last_index: int, tick: int) -> int:
-        """Record that a disk write was requested, and return its sequence number.
+        """Record that the Raft node has requested a disk write, and return the write's sequence number.
 
-        Once it completes, the Raft log is durable up to `last_index`.
+        `last_index` is the log index up to which the log will be on disk once the write completes.
         """
         self.last_seq += 1
         self._in_flight.append(_Write(self.last_seq, last_index, tick))

@@ -61,7 +61,7 @@ class BundleEntry(Frozen, not_compared="inode"):
 
 
 class FileBlock(Frozen, kw_only=False):
-    """A reference to a stored block: its SHA-256 digest and its length in bytes."""
+    """Identifies one stored block of an artifact's or cache's data, by its SHA-256 digest and length in bytes."""
 
     digest: bytes
     length: int
@@ -73,12 +73,13 @@ class FileBlock(Frozen, kw_only=False):
 
 
 class BundleRoot(Frozen):
-    """The top-level index of a stored artifact or cache (a bundle).
+    """The top-level index of a stored artifact or cache, which identifiers call a bundle.
 
-    It lists the blocks that hold the file contents, and the blocks that hold the file list.
+    The data is stored in content-addressed blocks. `contents` lists the blocks with the file contents, and `entries`
+    lists the blocks with the file list.
 
-    `size` is the total size of all files. `top` is the workspace subdirectory that contained all of them, and their
-    paths are relative to it.
+    `size` is the total size of all files. File paths are relative to `top`, the workspace subdirectory that contained
+    all the files.
     """
 
     contents: tuple[FileBlock, ...]

@@ -55,6 +55,9 @@ def pack_accepted(accepted: AcceptedDelivery) -> bytes:
 
 
 def unpack_accepted(raw: bytes) -> AcceptedDelivery:
-    """Deserialize a delivery from JSON. Raise `PistageError` (`internal`) if it is malformed."""
+    """Deserialize a verified webhook request from the JSON in which it was stored or forwarded to the leader.
+
+    Raise `PistageError` (`internal`) if the JSON is malformed.
+    """
     accepted: AcceptedDelivery = codec.from_json(AcceptedDelivery, raw)
     return accepted

@@ -42,12 +42,12 @@ def digest_of(secret: str) -> str:
 
 
 def proof_of(digest: str, invitation: str) -> str:
-    """Return an HMAC with which a joining agent proves that it has its own secret, without revealing it.
+    """Return an HMAC that lets a joining agent prove that it knows its own secret, without sending the secret.
 
-    `digest` is the digest of that secret, and is needed to verify the proof.
+    `digest` is the hash of the agent's secret, and serves as the HMAC key.
 
-    `invitation` is the secret of the join token being used. The proof is valid only with that token, because the token
-    may come from another cluster, which must not be able to reuse the proof.
+    `invitation` is the secret of the join token that the agent uses, and the proof is valid only with that token. If
+    the token came from a different cluster, that cluster therefore cannot reuse the proof elsewhere.
     """
     return hmac.new(digest.encode(), b"pistage agent joins " + invitation.encode(), hashlib.sha256).hexdigest()
 

@@ -38,14 +38,13 @@ class Extent(Frozen, kw_only=False):
 
 
 class RecordBatch(Frozen, kw_only=False):
-    """A part of a run's step logs that one master sends to another.
+    """A part of a run's step logs that one master sends to another for replication.
 
-    `records` holds entries of the log's index, from number `start` on, and `data` holds the output that they describe.
+    `data` is the log output, and `records` holds the index records that describe that output, from record number
+    `start` on. `before` is the preceding index record, or b"" if there is none.
 
-    `before` is the index record that precedes them, or b"" if there is none.
-
-    If an attempt's logs exist only in the archive, a small pointer to the archive is sent instead of its data. `stubs`
-    has these pointers, each paired with its attempt id.
+    The logs of some attempts may exist only in the archive, an object store for old runs. Their output is not sent.
+    Instead, `stubs` pairs each such attempt's id with a small pointer into the archive.
     """
 
     run_id: str

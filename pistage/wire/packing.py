@@ -46,10 +46,10 @@ def pack_value(value: Any) -> bytes:
 
 
 def pack_with_bytes(values: Sequence[Any], data: bytes) -> bytes:
-    """Serialize up to 14 `values` followed by a large byte string as one msgpack list, with less copying than msgpack
-    needs.
+    """Serialize `values` and the large byte string `data` as one msgpack list, without needless copying.
 
-    The result is equivalent to `pack_value([*values, data])`, but `data` is copied once instead of four times.
+    The result is equivalent to `pack_value([*values, data])`, but `data` is copied once instead of four times. `values`
+    may have at most 14 items.
     """
     head = pack_value(list(values))
     count = bytes([head[0] + 1])  # an array of up to 15 items starts with 0x90 plus its length

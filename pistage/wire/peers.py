@@ -23,13 +23,15 @@ PEER_PROTOCOL: Final = 1
 
 
 class PeerHello(Frozen):
-    """The handshake message with which a master introduces itself to another.
+    """The handshake message with which a master introduces itself to another master.
 
-    `group_id` identifies the sender's cluster, and is "" until it belongs to one.
+    `group_id` identifies the sender's cluster, and is "" until the sender belongs to a cluster.
 
-    `founders` has the node ids and URLs of the masters that created the cluster, in case one of them missed the
-    creation. `members` has the ids of the current masters, so that a removed master learns of its removal. `members` is
-    empty while there is no leader.
+    `founders` has the node ids and URLs of the masters that created the cluster, so that a founder that missed the
+    creation can learn of it.
+
+    `members` has the ids of the current masters, so that a removed master learns of its removal. `members` is empty
+    while the cluster has no leader.
     """
 
     protocol: int = PEER_PROTOCOL
@@ -80,10 +82,10 @@ def pack_clock_answer(question: bytes, heard_ms: int, answered_ms: int) -> bytes
 
 
 def unpack_clock_answer(raw: bytes) -> tuple[int, int, int] | None:
-    """Parse another master's response to a query for its clock, or return None if `raw` is another kind of message.
+    """Parse another master's response to a request for its current time, which is used to compare clocks.
 
-    The result is three times in milliseconds: when the query was sent, and, by the other master's clock, when it was
-    received and answered.
+    Return three times in milliseconds: when the request was sent, when it arrived, and when the response was sent. The
+    last two are by the other master's clock. Return None if `raw` is a different kind of message.
     """
     if not _is_clock_message(raw):
         return None

@@ -149,7 +149,11 @@ class HeldVerdict(Frozen):
 
 
 class Welcome(Tagged, tag="welcome"):
-    """The master's response to `Hello`. `live_runs` are the runs whose networks and volumes the agent must keep."""
+    """A master's response to the first message (`Hello`) of an agent that has connected.
+
+    The response sets the session's parameters, such as the heartbeat interval. `live_runs` lists the runs whose
+    container networks and volumes the agent must not remove.
+    """
 
     protocol: int = PROTOCOL
     cluster_id: str
@@ -167,9 +171,9 @@ class Welcome(Tagged, tag="welcome"):
 
 
 class HeartbeatAck(Tagged, tag="heartbeat_ack"):
-    """The response to an agent's heartbeat `number`.
+    """The leader's acknowledgment of an agent's heartbeat, which `number` identifies.
 
-    It is sent only while a quorum recognizes this master as the leader.
+    A master sends this message only while a majority of the masters recognizes it as the leader.
     """
 
     number: int

@@ -45,10 +45,10 @@ class CacheRequest(Frozen):
 
 
 class FoundCache(Frozen):
-    """The stored cache that best matches an agent's `CacheRequest`.
+    """A master's response to an agent's cache lookup (`CacheRequest`): the stored cache that matches best.
 
-    If `is_exact` is false, it is a fallback that was saved when the files that determine the cache key had different
-    contents.
+    A cache can depend on files such as a lock file. If `is_exact` is false, the cache is a fallback that was saved when
+    those files had different contents.
     """
 
     bundle: str  # the digest of its root, in hex

@@ -33,9 +33,10 @@ class RunSource(Body):
 
 
 def parameters_in(value: object) -> object:
-    """Parse a run's parameters if the client sent them as one YAML or JSON string. Return any other value unchanged.
+    """Parse a run's parameters if the client sent them as one YAML or JSON string, instead of as an object.
 
-    A client sends a string to preserve the exact spelling of values that would be altered as JSON.
+    A client sends a string so that each value keeps the exact spelling that the user typed, which a conversion to JSON
+    could change. A `value` that is not a string is returned unchanged.
     """
     if not isinstance(value, str):
         return value

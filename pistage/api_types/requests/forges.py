@@ -32,10 +32,12 @@ class ForgeBody(Body):
 
 
 class RepositoryBody(Body):
-    """A repository to add or update.
+    """A request to add a Git repository to a project, or to update the repository's settings.
 
-    Give either a Git provider (`forge`) and the repository's `path` there, or a `url` with its login and CA certificate
-    (`authority`). `forks`, `untrusted_branches` and `untrusted_authors` keep their current values if omitted.
+    For a repository at a registered Git provider, give the provider in `forge` and the repository's `path` there.
+    Otherwise give a `url`, with `username`, `password` and a CA certificate (`authority`) as needed.
+
+    The trust settings `forks`, `untrusted_branches` and `untrusted_authors` keep their current values if omitted.
     """
 
     forge: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] = ""

@@ -120,9 +120,10 @@ class BatchBody(RunSource):
 
 
 class ScriptBody(Body):
-    """A script to run, with the same keys as a pipeline file that has only a `script`.
+    """A request to run a single script without a pipeline file.
 
-    The values are validated during planning.
+    The request has the same keys as a pipeline file that consists of one `script`. Their values are validated later,
+    when the run's plan is built.
     """
 
     script: Annotated[str, Meta(max_length=limits.SCRIPT_BYTES_MAX)]

@@ -42,7 +42,7 @@ class Admission:
     def finishes_gangs(self) -> bool:
         """Return whether the agent accepts further tasks of runs that already have volumes on this machine.
 
-        It does so unless it rejects tasks for a reason other than low disk space.
+        Such tasks are accepted even when disk space is low. Any other reason for rejecting tasks applies to them too.
         """
         return self._refusals.keys() <= {"disk"}
 

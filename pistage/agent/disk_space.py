@@ -90,9 +90,9 @@ class Housekeeper:
         self._evictions: deque[tuple[int, int]] = deque(maxlen=_EVICTIONS_KEPT)  # (last use, eviction) timestamps
 
     async def free_at_start(self, caches: Sequence[DiskCache]) -> None:
-        """Free space at startup, using only the caches that work without the runtime.
+        """Free disk space at agent startup, because the runtime cannot be initialized on a full disk.
 
-        This runs first because the runtime cannot be opened on a full disk.
+        Items are evicted only from `caches`, which must not need the runtime.
         """
         self._caches = caches
         await self._evict(was_full=False)
@@ -203,10 +203,10 @@ class Housekeeper:
         return min(_MINIMUM_BYTES, disk.size // 10) if self._free_min is None else self._free_min
 
     def _goal_of(self, disk: DiskSpace) -> float:
-        """Return how many bytes should be free on `disk` after cached items are evicted: the required minimum plus some
-        headroom.
+        """Return how many bytes cache eviction should leave free on `disk`.
 
-        An idle agent may use less headroom, since the next task may need the cached items.
+        The goal is the required minimum plus some headroom. An idle agent may aim for less headroom and so evict less,
+        because the next task may need the cached items.
         """
         minimum = self._minimum_of(disk)
         return minimum + min(_HEADROOM_BYTES, disk.size // 2, math.inf if self._is_busy() else minimum // 2)

@@ -1,4 +1,7 @@
-"""GPU detection and allocation. A GPU is allocated to one container (or one context of host processes) at a time."""
+"""Detects this machine's GPUs and allocates them to tasks.
+
+Each GPU is allocated to only one container, or one group of host processes, at a time.
+"""
 
 from __future__ import annotations
 
@@ -88,9 +91,10 @@ def _cdi_names(gpu: Gpu) -> tuple[str, str]:
 
 
 def gpus_to_offer(found: Sequence[Gpu], wanted: int | None) -> tuple[Gpu, ...]:
-    """Return the first `wanted` detected GPUs, or all if it is None.
+    """Return the GPUs that the agent offers to tasks, given the detected GPUs in `found`.
 
-    If fewer were detected, the missing GPUs are assumed to be NVIDIA devices.
+    `wanted` is the configured number of GPUs, or None to offer all detected GPUs. If `wanted` exceeds the number
+    detected, the additional GPUs are assumed to be NVIDIA devices.
     """
     if wanted is None:
         return tuple(found)
@@ -103,10 +107,10 @@ def gpus_to_offer(found: Sequence[Gpu], wanted: int | None) -> tuple[Gpu, ...]:
 
 
 def environment_of(gpus: Sequence[Gpu], has_any: Vendor | None) -> Mapping[str, str]:
-    """Return the environment variables, such as CUDA_VISIBLE_DEVICES, that limit a step running directly on the host to
-    the given `gpus`.
+    """Return the environment variables that restrict a host process to `gpus`, such as CUDA_VISIBLE_DEVICES.
 
-    `has_any` is the vendor of the machine's GPUs, or None if it has none.
+    They are for steps that run without a container. `has_any` is the vendor of the machine's GPUs, or None if the
+    machine has no GPUs.
     """
     match has_any:
         case "nvidia":

@@ -1,7 +1,7 @@
-"""Idle detection for the `exit_when_idle` setting.
+"""Detects that the agent has no work, for the `exit_when_idle` setting.
 
-The agent reports that it is idle, and the masters decide whether to retire it. Only they know whether its volumes are
-still needed.
+The agent reports that it is idle, and the masters decide whether the agent may exit. Only the masters know whether runs
+still need the volumes on the agent.
 """
 
 from __future__ import annotations

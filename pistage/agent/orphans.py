@@ -59,9 +59,10 @@ class OrphanSweeper:
             await self._sweep()
 
     async def sweep_before_retry(self) -> None:
-        """Remove orphans before a task is retried, since its lost attempt may still be running here.
+        """Remove the containers and other resources of vanished agents before a task is retried.
 
-        The wait is bounded.
+        The task's previous attempt may still be running in such a container on this machine. The cleanup is abandoned
+        after a timeout.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(_BEFORE_RETRY_S):

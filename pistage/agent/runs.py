@@ -17,11 +17,11 @@ _ASK_AGAIN_S: Final = 60.0
 
 
 class LocalRuns:
-    """Tracks the runs that have attempts, networks or volumes on this machine, and removes their resources when they
-    finish.
+    """Tracks the runs that use this machine, and removes a run's networks and volumes when the run ends.
 
-    Only the cluster that the resources belong to can cause their removal. If that cluster was restored from a backup,
-    the restore must be confirmed first, which is checked by asking the masters through `calls`.
+    Resources are removed only on the word of the cluster that they belong to. If that cluster was restored from a
+    backup, removal waits until the restore is confirmed. `calls` is the HTTP client for asking the masters about that
+    confirmation.
 
     The callback `held` returns the assignments of the attempts that are still on this agent.
     """
@@ -74,9 +74,9 @@ class LocalRuns:
         self._live |= known
 
     def refuse_other_cluster(self, cluster_id: str) -> None:
-        """Raise PistageError `conflict` if the agent holds attempts of a different cluster.
+        """Raise PistageError `conflict` if the agent still has attempts from a cluster other than `cluster_id`.
 
-        Registering with the new cluster would discard those attempts.
+        This protects those attempts, which registering with the new cluster would discard.
         """
         if other := next((one.cluster_id for one in self._held() if one.cluster_id != cluster_id), None):
             raise PistageError(
@@ -148,11 +148,11 @@ class LocalRuns:
             self._run_in_background(self._release(run_id))
 
     async def sweep(self, cluster_id: str, attempts: Collection[str]) -> None:
-        """Remove the containers, networks and volumes that earlier agent processes left, unless they belong to a
-        current attempt or run.
+        """Remove leftover containers, networks and volumes that earlier agent processes created.
 
-        `attempts` has the ids of the current attempts. It must be a live view, not a copy, or an attempt that arrives
-        meanwhile would be mistaken for a leftover.
+        Resources of current attempts and runs are not removed. `attempts` has the ids of the current attempts, and must
+        stay up to date during the call. With a copy, an attempt that arrives meanwhile would be mistaken for a
+        leftover.
         """
         runs = self._runs  # keep using this cluster's set if the agent connects to another one meanwhile
         await retry_until_done(lambda: self._runtime.sweep(cluster_id, attempts, runs), "sweep")

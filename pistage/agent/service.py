@@ -77,13 +77,13 @@ _LAST_WORDS_S = 5.0  # time for the last results to reach a master after the ste
 
 
 class AgentService:
-    """The agent: runs the tasks that the masters assign, until it is cancelled, drained or stopped.
+    """The agent's main service, which runs the tasks that the masters assign.
 
-    Stopping terminates sandboxed and host processes. Containers keep running, and the next agent process resumes them.
-    Leaving (draining) means accepting no new tasks, and stopping once the current tasks have finished or
-    `drain_timeout` has passed.
+    There are two ways to shut the agent down, besides cancelling `run`. `request_stop` terminates sandboxed and host
+    processes, but containers keep running for the next agent process to resume. `request_leave` drains the agent: it
+    accepts no new tasks, and stops once the current tasks have finished or `drain_timeout` has passed.
 
-    The constructor raises PistageError `usage` if the configured log codec is not installed.
+    The constructor raises PistageError `usage` if the configured log compression codec is not installed.
     """
 
     def __init__(self, settings: AgentConfig, *, token: str | None) -> None:
@@ -265,10 +265,11 @@ class AgentService:
     async def _open_runtime(self, group: asyncio.TaskGroup) -> asyncio.Task[None] | None:
         """Initialize the runtime that runs steps, such as Docker.
 
-        If that is slow, connect to the masters meanwhile, so that they learn why the agent accepts no tasks.
+        If initialization is slow, connect to the masters meanwhile, so that they learn why the agent accepts no tasks.
+        Return the asyncio task that maintains this early connection, or None.
 
-        Return the asyncio task that maintains this early connection, or None. There is no early connection if an
-        earlier agent process left attempts, because it would extend their lease before the agent can monitor them.
+        Never connect early if an earlier agent process left unfinished attempts. Connecting would give those attempts
+        more time to run before the agent can monitor them.
         """
         opening = group.create_task(self._runtime.open(group))
         session = None
@@ -367,9 +368,9 @@ class AgentService:
         self._orphans.cluster_id = welcome.cluster_id
 
     def id_taken(self, reason: str) -> None:
-        """Switch to a new agent id, because another agent with a copy of this data directory uses the current one.
+        """Switch to a new agent id, because an agent with a copy of this data directory has the same id.
 
-        Attempts started by this process are abandoned, since the masters reassign them.
+        The attempts that this process started are abandoned, since the masters will reassign them.
         """
         for attempt_id, entry in list(self._entries.items()):
             if attempt_id in self._runners:
@@ -381,10 +382,10 @@ class AgentService:
         log.warning("agent=%s has the new id %s: %s", old, self._id, reason)
 
     def answered(self, sent_s: float) -> None:
-        """Handle the master's response to the heartbeat sent at `sent_s`, by extending the time for which tasks may
-        keep running (the lease).
+        """Handle the master's response to a heartbeat: extend the time for which tasks may keep running.
 
-        Also stop or resume accepting tasks, depending on whether the runtime currently reports a problem.
+        `sent_s` is when the heartbeat was sent. This also stops or resumes accepting tasks, depending on whether the
+        runtime currently reports a problem.
         """
         assert self._lease is not None, "the lease is created before any session"
         self._lease.renew(sent_s)
@@ -470,7 +471,10 @@ class AgentService:
         self._pending.settle(assign.attempt_id)
 
     async def _begin(self, pending: PendingAssignment) -> None:
-        """Write an assignment to the journal, start it, and apply any stop request that arrived meanwhile."""
+        """Save a newly assigned attempt in the write-ahead log, and start the attempt.
+
+        If a request to cancel or evict the attempt arrived during the write, apply that request after the start.
+        """
         assert self._journal is not None, "the journal is opened before any session"
         attempt_id = pending.assign.attempt_id
         if pending.assign.number > 1:

@@ -80,7 +80,10 @@ def complete_definition(context: Context, parameter: Parameter, begun: str) -> l
 
 
 def _fetch_items(fetch: Fetch) -> list[dict[str, Any]]:
-    """Fetch items from a running cluster without retrying. Return an empty list if there is no cluster or on error."""
+    """Fetch the candidates for shell completion, such as runs, from a running cluster without retrying.
+
+    Return an empty list if no cluster is running or the request fails.
+    """
     from pistage.cli.connection import find  # Imported here so that commands that need no cluster start faster.
     from pistage.client import Client
     from pistage.client.sockets import SocketNetwork

@@ -129,12 +129,12 @@ async def connect(
 ) -> AsyncIterator[Connection]:
     """Connect a CLI command to a cluster, and yield the connection.
 
-    The configured server is used if there is one. Otherwise the command uses the local cluster that another `pistage`
-    process runs in the data directory, or starts one in this process.
+    Use the configured server, if any. Otherwise use the local cluster that another `pistage` process runs in the data
+    directory. If there is none, start a cluster in this process.
 
-    Set `needs_agent` if the command starts runs or waits for unfinished ones, so that a local cluster has an agent.
-    `may_found` allows creating a new cluster in a data directory that has never been used. `open_paths` are the
-    directories that steps of a local cluster may mount.
+    The following arguments apply to a local cluster. Set `needs_agent` if the command starts runs or waits for
+    unfinished runs. Set `may_found` to allow creating a new cluster in an unused data directory. `open_paths` are the
+    directories that steps may mount.
     """
     settings = config.settings
     if settings.server:

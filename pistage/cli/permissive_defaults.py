@@ -32,9 +32,10 @@ async def fetch_risks(client: Client, project: str | None = None) -> list[str]:
 
 
 def lines_of(items: Sequence[OpenDefault], aspect: Literal["risk", "effect"]) -> list[str]:
-    """Format a project's permissive default settings (`items`) as lines of the form `KIND NAMES: TEXT`.
+    """Format warnings about a project's permissive default settings, as lines like `KIND NAMES: TEXT`.
 
-    `aspect` selects each item's `risk` or `effect` field as the text. Items with the same kind and text share a line.
+    Each of `items` describes one object that such a default affects. `aspect` names the item field to use as TEXT,
+    either `risk` or `effect`. Items with the same kind and text share a line.
     """
     names: dict[tuple[str, str], list[str]] = {}
     for item in items:

@@ -207,7 +207,10 @@ def _documents_below(directory: Path) -> Iterator[Path]:
 
 
 def _name_in(text: str) -> tuple[str | None, str]:
-    """Return the name of the pipeline in `text` (None if it is not a pipeline), and the parse error, if any."""
+    """Parse `text` as a pipeline file, and return the pair (pipeline name, parse error).
+
+    The name is None if the text is not a pipeline. The error is "" unless the text could not be parsed.
+    """
     from pistage.core.definition import lint
 
     found = lint(text, actions=None, is_stored=True)

@@ -21,11 +21,13 @@ _LAST_NUMBER = re.compile(r"#\d+$")
 
 
 async def with_run(call: Callable[[str], Awaitable[T]], reference: str, *, is_reading: bool = False) -> T:
-    """Call `call` with a run reference that the user typed, resolving an abbreviated reference if necessary.
+    """Call `call` with the run `reference` that the user typed, resolving an abbreviation if necessary.
 
-    If the call fails and exactly one run is a close match, it is repeated with that run's id. For example, `CI#4` can
-    match `shop/prices/CI#4`. Unless the command is read-only (`is_reading`), the user must confirm the match at a
-    terminal. A bare pipeline name means its newest run, but only for read-only commands.
+    If the call fails and exactly one run is a close match, the call is repeated with that run's id. For example, `CI#4`
+    can match `shop/prices/CI#4`.
+
+    `is_reading` means that the command is read-only. For other commands, the user must confirm the match at a terminal.
+    Only read-only commands accept a bare pipeline name, which means the pipeline's newest run.
     """
     try:
         return await call(reference)
@@ -34,10 +36,11 @@ async def with_run(call: Callable[[str], Awaitable[T]], reference: str, *, is_re
 
 
 async def find_run(client: Client, what: str, *, is_reading: bool = False) -> tuple[Run, str]:
-    """Resolve a reference of the form RUN[/TASK[/STEP]]. Return the fetched run and the part after it ("" if none).
+    """Fetch the run that `what`, a command-line argument of the form RUN[/TASK[/STEP]], refers to.
 
-    A run's name may contain slashes, so each prefix of `what` is tried as the run. An exact match wins. Otherwise the
-    longest prefix that abbreviates a run's name is used, as in `with_run`.
+    Return the run and the TASK/STEP part ("" if there is none). A run's name may contain slashes, so each prefix of
+    `what` is tried as the run. An exact match wins. Otherwise the longest prefix that is an abbreviation of a run's
+    name is used, such as `CI#4` for `shop/prices/CI#4`.
     """
     parts = what.split("/")
     misses = []
@@ -56,10 +59,11 @@ async def find_run(client: Client, what: str, *, is_reading: bool = False) -> tu
 
 
 def _only_candidate(error: PistageError, reference: str, *, is_reading: bool) -> str:
-    """Return the id of the single close match that a "run not found" error suggests. Otherwise raise `error`.
+    """Return the id of the run that the user probably meant, given a "run not found" `error`.
 
-    A command that changes the run asks for confirmation first, because the match may be the wrong run. For example, the
-    intended run may have been deleted, or may exist only on the local cluster.
+    Raise `error` unless it suggests exactly one close match. A command that changes the run asks for confirmation
+    first, because the match may be the wrong run. For example, the intended run may have been deleted, or may exist
+    only on the local cluster.
     """
     candidates = cast("list[dict[str, str]]", error.details.get("candidates") or [])
     if len(candidates) != 1:

@@ -126,14 +126,15 @@ async def wait_until_finished(
     timeout_s: float | None = None,
     server_hint: str = "",
 ) -> Run:
-    """Wait until the run finishes, reporting only approval requests and paused steps. Return the finished run.
+    """Wait until the run finishes without showing its logs, and return the finished run.
 
-    Raises TimeoutError after `timeout_s`. By default, raises PistageError `unplaceable` as soon as a task is waiting
-    that no existing agent can ever run.
+    Approval requests and paused steps are still reported. Raises TimeoutError after `timeout_s`. By default, raises
+    PistageError `unplaceable` as soon as a task is waiting that no existing agent can ever run.
 
-    - `is_alone`: the only agent runs in this process. It is given slightly more time to register.
-    - `waits_for_agents`: print why a task is waiting, and keep waiting for a suitable agent. `unplaceable` is then
-      raised only with `is_alone`.
+    Set `is_alone` if the cluster's only agent runs in this process. That agent is given slightly more time to register.
+
+    Set `waits_for_agents` to print why a task is waiting and to wait for a suitable agent to join. `unplaceable` is
+    then raised only if `is_alone` is also set.
     """
     events = workers.start(lambda client, tell: _tell_events(client, run["id"], tell))
     if waits_for_agents:

@@ -31,11 +31,11 @@ class TreeFiles:
 def chosen_files(top: Path, named: str | None, config: Config[ClientConfig], *, has_options: bool) -> TreeFiles:
     """Select which pipeline files of a local working tree to run.
 
-    Print the commit that will run and the files that are skipped.
+    `named` is the file that the user specified, if any. Without `named`, select the files that a push or a pull request
+    of the current branch would trigger. Print the commit that will run and the skipped files.
 
-    `named` is the file that the user named, if any. Otherwise the files that a push of this branch or its pull request
-    would start are selected. Raises PistageError `usage` if none is selected, or if several are and `has_options` is
-    set, which means that a single-file option such as `--with` was given.
+    Raises PistageError `usage` if no file is selected. `has_options` means that the user gave an option that applies to
+    a single file, such as `--with`. Selecting several files is then an error too.
     """
     here = _of_this_machine(config)
     tree = with_name(read_tree(top, named), LocalDataDir(here.settings.data_dir).agent_dir)

@@ -37,11 +37,10 @@ _PATHS_DIGEST_CHARS: Final = 16
 
 
 class _Before(Frozen, kw_only=False):
-    """What was restored from a step's cache before the step ran, used afterwards to decide whether the cache must be
-    saved again.
+    """Records what was restored from a step's cache, to decide after the step whether to save it again.
 
     `files_hash` is the hash of the files listed in the cache's `files` key. `stored` is the restored cache entry, or
-    None on a miss.
+    None on a cache miss.
     """
 
     files_hash: str
@@ -203,7 +202,10 @@ class _Places(LinkedTree):
         await super().write(entries, contents)
 
     def named(self, path: str) -> str:
-        """Convert a local path to its stored form, which starts with `~/` for paths in the home directory."""
+        """Return the path under which a local file is stored in a step's cache.
+
+        For a file in the home directory, the stored path starts with `~/`.
+        """
         is_at_home = self._home and self._at_home.takes(path)
         return f"{_HOME}/{path[len(self._home) + 1 :]}" if is_at_home else path
 

@@ -56,11 +56,10 @@ class StopConditions(NamedTuple):
 
 
 class StoppedError(Exception):
-    """Raised when part of an attempt's work is interrupted, because the attempt must end early or that work has timed
-    out.
+    """Raised when an attempt's work is interrupted by a cancellation, a timeout or a similar event.
 
-    `stop` is the request to end the attempt, such as a user's cancellation. It is None if only the deadline passed to
-    `StopController.scope` was reached.
+    `stop` is the request to end the whole attempt early. `stop` is None if only one operation timed out, by reaching
+    the deadline that was passed to `StopController.scope`.
     """
 
     def __init__(self, stop: Stop | None) -> None:

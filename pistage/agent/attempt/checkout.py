@@ -51,10 +51,10 @@ def users_in(entry: JournalEntry) -> StepUsers:
 
 
 def inputs_digest_in(entry: JournalEntry) -> str:
-    """Return the digest of the files that were checked out from a local working tree, as recorded in the attempt's
-    journal entry.
+    """Return the digest of the files that an attempt checked out from a local working tree.
 
-    It is recorded only for a task whose result later runs may reuse (`reuse`). For other tasks, return "".
+    The digest is read from the attempt's write-ahead log `entry`. It helps to decide whether a later run can reuse the
+    task's result. Return "" for a task without `reuse`, for which no digest is recorded.
     """
     return str(entry.read(_INPUTS) or "")
 

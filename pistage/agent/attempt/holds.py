@@ -23,10 +23,10 @@ _NOTE = "hold:"  # journal key prefix, plus the hold number: the step's try coun
 
 
 class StepHold(Frozen):
-    """One pause of a failed step for debugging.
+    """The record of one debugging pause of a failed step.
 
-    It records the step's number of tries and its log position. A restarted agent continues from there, without going
-    through the earlier tries again.
+    `tries` is how often the step has run, and `output` is the position that its log has reached. With these values, a
+    restarted agent continues from the pause instead of replaying the earlier tries.
     """
 
     event: StepHeld
@@ -74,8 +74,9 @@ class AttemptHolds:
 
     @property
     def is_pausing(self) -> bool:
-        """Return whether new steps must wait, because a step of this attempt was paused for debugging and has neither
-        been resumed nor finished.
+        """Return whether new steps must wait because another step of this attempt is paused for debugging.
+
+        The wait lasts until the paused step has been resumed or has finished.
         """
         return bool(self._pausing)
 

@@ -19,18 +19,20 @@ _ANSWER_S: Final = 300.0  # the report is resent to each new leader, and lease e
 
 
 class ImageReports:
-    """Reports resolved image digests to the masters. Disabled while any master is too old to record digests."""
+    """Reports to the masters which exact version (digest) of each container image an attempt uses.
+
+    Reporting is disabled while any master is too old to record digests.
+    """
 
     def __init__(self, assign: Assign, report: Callable[[AttemptEvent], Awaitable[None]]) -> None:
         self._assign, self._report = assign, report
         self._answers: dict[str, asyncio.Future[str]] = {}
 
     async def record(self, name: str, digest: str, is_shared: bool) -> str:
-        """Report to the masters which digest the image `name` resolved to on this agent, and return the digest that the
-        attempt must use.
+        """Report the `digest` that the image `name` resolved to, and return the digest that the attempt must use.
 
-        With `is_shared`, all jobs of a matrix must use the same image, so wait for the digest that the masters choose.
-        Raises ExecutionError if no master responds.
+        `is_shared` means that the task is a matrix job, and all jobs of a matrix must use the same digest. In that
+        case, wait for the masters to choose the digest, and raise ExecutionError if no master responds.
         """
         assign = self._assign
         if not assign.records_images:
@@ -46,9 +48,9 @@ class ImageReports:
             raise ExecutionError(FailureClass.LOST, f"no master confirmed the digest of image {name}") from None
 
     def take_answer(self, name: str, digest: str) -> None:
-        """Handle the masters' reply to the report of which digest the image `name` resolved to.
+        """Handle the masters' reply that states which `digest` they recorded for the container image `name`.
 
-        `digest` is the one that they recorded. It is passed to the `record` call that waits for it, if any.
+        If a call of `record` is waiting for this reply, that call receives the digest.
         """
         if (answer := self._answers.get(name)) is not None and not answer.done():
             answer.set_result(digest)

@@ -36,10 +36,10 @@ class InputObserver:
         self._entry, self._runtime, self._task = entry, runtime, entry.assign.task
 
     async def begin(self) -> None:
-        """Record that the attempt's images are pinned to exact versions, which is required for later runs to reuse its
-        result.
+        """Record that the attempt's images are pinned to exact versions.
 
-        Call this before the first step. Does nothing for a task without `reuse`.
+        Later runs can reuse the attempt's result only if this is recorded. Call this before the first step. Does
+        nothing for a task without `reuse`.
         """
         if self._task.reuse is not None:
             self._entry.write(_IS_PINNED, True)

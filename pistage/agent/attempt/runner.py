@@ -165,8 +165,9 @@ class Runner:
             await self._report(ShellOpened(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, step=step, by=by))
 
     def repeat_holds(self) -> None:
-        """Report again every start and end of a debugging pause in this attempt, in case the masters have lost them by
-        reverting to an older state.
+        """Resend this attempt's events about the start and end of debugging pauses to the masters.
+
+        The masters may have lost those events if the cluster reverted to an older state.
         """
         if self._assign.task.hold_s and not self.is_abandoned:
             for event in self._entry.events:
@@ -182,8 +183,9 @@ class Runner:
         self._brake.request(Stop(state=State.LOST, failure=FailureClass.LOST, reason=reason, is_ordered=True))
 
     def recall(self) -> None:
-        """Give up the attempt so that the masters can schedule it elsewhere, but only if it is still waiting for the
-        runtime to have capacity for it.
+        """Hand the attempt back to the masters for rescheduling, if it has not started yet.
+
+        This only affects an attempt that is still waiting for the runtime to have free capacity.
         """
         if self._is_unplaced:
             self.evict(f"rescheduled before it started: {self._waits_for()}"[: limits.REASON_CHARS_MAX])

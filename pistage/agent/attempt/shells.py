@@ -35,9 +35,9 @@ class _Open(Mutable, kw_only=False, eq=False):
 class AttemptShells:
     """Runs the debug shells that users open in the running or paused steps of one attempt.
 
-    The callback `command_of` is given a step id and a unique key for the shell's command. It returns the step's
-    container (or its equivalent on the host) and the command to start there, or None unless the step is running or
-    paused.
+    The callback `command_of(step_id, key)` returns the shell's command and where to start it: the step's container, or
+    the equivalent on the host. `key` uniquely identifies the command. The callback returns None unless the step is
+    running or paused.
     """
 
     def __init__(

@@ -1,7 +1,8 @@
-"""The log of one step: masks, counts and hashes stdout and stderr before they enter the outbox.
+"""Captures one step's stdout and stderr: masks secrets, counts and hashes the bytes, and sends them.
 
-Engine offsets count the bytes that one command printed. Stream offsets count the bytes that are sent, which are the
-masked output of all the step's commands, concatenated. This module translates engine offsets into stream offsets.
+The runtime reports positions within the raw output of a single command ("engine offsets"). The masters expect positions
+within the masked output of all the step's commands, concatenated ("stream offsets"). This module translates engine
+offsets into stream offsets, and passes the data to the send buffer (the outbox).
 """
 
 from __future__ import annotations
@@ -23,10 +24,10 @@ _TAIL_BYTES = 1_000  # the end of the log that is searched for failure hints
 
 
 class StepLogPosition(Frozen):
-    """How much of a step's log the master had stored after the step had run a number of commands (`commands`), counting
-    retries and hooks.
+    """A position in a step's log, from which a restarted agent can continue writing the log.
 
-    `kept` and `last_bytes` each have one element for stdout and one for stderr.
+    `commands` is the number of commands that the step had run, including retries and hooks. `kept` is how much of the
+    log the master had stored by then. `kept` and `last_bytes` each have one element for stdout and one for stderr.
     """
 
     commands: int
@@ -131,10 +132,10 @@ class StepOutput:
             await self._send(target, target.masker.feed(fresh) if target.masker is not None else fresh)
 
     async def note_gap(self, stream: int, offset: int) -> None:
-        """Mark in the log that output may be missing, because the container engine became unreachable after the command
-        had printed `offset` bytes.
+        """Mark in the step's log that output may be missing because the container engine was unreachable.
 
-        A second call for the same offset is ignored.
+        `offset` is the number of bytes that the command had printed by then. A second call for the same offset is
+        ignored.
         """
         target = self._streams[stream]
         async with target.lock:

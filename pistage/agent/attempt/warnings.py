@@ -22,7 +22,10 @@ class AttemptWarnings:
         self.masks = Masks(())  # set when the attempt starts; the journal must not contain secrets
 
     def add(self, text: str) -> None:
-        """Mask and add a warning, unless it is a duplicate or the limit is reached."""
+        """Add a warning about the attempt, with secrets masked.
+
+        The warning is ignored if it is a duplicate, or if the attempt already has the maximum number of warnings.
+        """
         known = self.all()
         text = self.masks.in_text(text)[: limits.REASON_CHARS_MAX]
         if text not in known and len(known) < _COUNT_MAX:

@@ -61,7 +61,10 @@ class CheckoutFiles:
         return path in self._entries and self._entries[path].kind is FileKind.DIRECTORY
 
     def refuse_unless_room(self, count: int, size: int) -> None:
-        """Raise ExecutionError if adding `count` entries with `size` bytes would exceed a limit."""
+        """Raise ExecutionError if the checkout would exceed its limit on the number of files or on total size.
+
+        `count` is the number of entries about to be added, and `size` is their total size in bytes.
+        """
         if len(self._entries) + count > limits.BUNDLE_FILES_MAX:
             raise refusal(f"it has more than {limits.BUNDLE_FILES_MAX:,} files")
         if self.size + size > self._bytes_max:

@@ -44,10 +44,10 @@ _LFS: Final = {"filter.lfs.clean": _LFS_CLEAN, "filter.lfs.smudge": _LFS_SMUDGE,
 
 
 def git_environment(own: Mapping[str, str], *, has_lfs: bool, has_several_users: bool) -> dict[str, str]:
-    """Return the environment variables that make Git work on the checkout in a step, by setting `safe.directory` and,
-    with `has_lfs`, the LFS filters.
+    """Return the environment variables that let a step run Git commands in the checkout.
 
-    `own` is the step's own environment. Git settings in it are extended, not replaced.
+    The variables set `safe.directory` and, with `has_lfs`, the Git LFS filters. `own` is the step's own environment,
+    whose Git settings are extended, not replaced.
     """
     variables = as_variables({"safe.directory": "*"} | (_LFS if has_lfs else {}), own)
     if has_several_users and "GIT_CONFIG_SYSTEM" not in own:

@@ -93,8 +93,8 @@ async def history_of(git: RunGit, commit: str, depth: int, cut: frozenset[str], 
 async def _generations(git: RunGit, commit: str, depth: int, cut: frozenset[str]) -> History:
     """Return the history that a shallow clone of `commit` with this `depth` would have.
 
-    `git rev-list` orders commits by date, not by distance, so ever longer listings are requested until one covers the
-    whole depth.
+    `git rev-list` orders commits by date, not by distance from `commit`. The command is therefore repeated with a
+    growing limit until its output covers the whole depth.
     """
     count = depth
     while True:

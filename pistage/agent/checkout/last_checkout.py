@@ -1,4 +1,4 @@
-"""Caches the most recent checkout of each Git mirror, so that the next one only has to write the files that differ."""
+"""Caches each repository's most recent checkout, so that the next checkout writes only changed files."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ _STAMP: Final = "stamp"
 
 
 class LastCheckout:
-    """A copy of a repository's most recent checkout, cached on the agent so that the next checkout only has to write
-    what changed.
+    """A cached copy of a repository's last checkout, so that the next checkout writes only what changed.
 
-    The directory `tree` contains the files, and `history` the data for `.git`. Each has a stamp file that identifies
-    what it was built from. The stamp is removed during an update, and is valid only until the next reboot.
+    The directory `tree` contains the files, and the directory `history` contains the data for `.git`. Each directory
+    has a stamp file that identifies the inputs from which the directory was built. A stamp is removed during an update,
+    and is valid only until the next reboot.
     """
 
     def __init__(self, mirror: Mirror) -> None:

@@ -198,10 +198,10 @@ class Mirror:
     async def _refuse_unless_reachable(self, remote: GitRemote) -> None:
         """Check that the Git server responds for this repository.
 
-        Raise RedirectError if it redirects, and UnreachableError on other failures.
+        Raise RedirectError if the server redirects, and UnreachableError on other failures.
 
-        A redirect is recognized only for a remote without a password. Git reveals the target only in its HTTP trace,
-        which is turned off whenever it could contain credentials.
+        Redirects are detected only if `remote` has no password. Git reveals a redirect's target only in its HTTP trace,
+        and tracing is turned off whenever the trace could contain credentials.
         """
         trace = self.repository / "trace"
         variables = {} if remote.password else {"GIT_TRACE_CURL": str(trace), "GIT_TRACE_CURL_NO_DATA": "1"}
@@ -321,11 +321,10 @@ def size_of(directory: Path) -> int:
 
 
 def _refs_of(pull_request: int | None) -> list[str]:
-    """Return the refspecs that fetch a pull request's latest commit, under both `refs/pull/` and
-    `refs/merge-requests/`.
+    """Return the refspecs that fetch a pull request's latest commit from any Git provider.
 
-    A Git provider has only one of the two. They are written as wildcard patterns because Git accepts a pattern that
-    matches nothing, but fails on a missing exact ref.
+    Providers use either `refs/pull/` or `refs/merge-requests/`, so there is a refspec for each. The refspecs use
+    wildcards, because Git accepts a pattern that matches nothing but fails on a missing exact ref.
     """
     places = () if pull_request is None else (f"refs/pull/{pull_request}", f"refs/merge-requests/{pull_request}")
     return [f"+{place}/hea*:{place}/hea*" for place in places]

@@ -61,9 +61,10 @@ class _Part(Frozen):
 
 
 class _Collection(Mutable, kw_only=False):
-    """The working state of a checkout while its repository and submodules are fetched from Git servers.
+    """Tracks the repositories and files of one checkout while they are being fetched from Git servers.
 
-    In an untrusted run, such as one for a fork's pull request, submodules may only come from the servers in `allowed`.
+    In an untrusted run, such as the run for a fork's pull request, submodules may only come from the servers in
+    `allowed`.
     """
 
     checkout: Checkout
@@ -81,7 +82,10 @@ class ServerSource:
         self._fetch_access = fetch_access
 
     async def collect(self, assign: Assign, git: GitFacts, checkout: Checkout, files: CheckoutFiles) -> None:
-        """Add the repository and its submodules to `files`, locking only one mirror at a time."""
+        """Fetch the run's repository and its submodules from their Git servers, and add them to `files`.
+
+        Only one of the agent's cached repositories is locked at a time.
+        """
         if not is_commit_name(git.commit):
             raise refusal("the commit id is not valid")
         number = None if git.pull_request is None else git.pull_request.number
@@ -112,10 +116,10 @@ class ServerSource:
 
 
 def _redirected(work: _Collection, part: _Part, access: CheckoutAccess, redirect: RedirectError) -> _Part:
-    """Return the submodule `part` updated to be fetched from the URL that its Git server redirected to.
+    """Follow an HTTP redirect from a submodule's Git server: return `part` updated with the new URL.
 
-    Raises an error if that URL would not have been allowed in `.gitmodules`, if there are too many redirects, or if
-    `part` is the main repository.
+    `part` describes the repository being fetched. Raises an error if the new URL would not be allowed in `.gitmodules`,
+    or if there are too many redirects. A redirect of the main repository is always an error.
     """
     if not part.url or len(part.redirects) == _REDIRECTS_MAX:
         raise redirect
@@ -184,10 +188,10 @@ async def _fetch_history(work: _Collection, part: _Part, mirror: Mirror, remote:
 
 
 async def _fetch_refs(work: _Collection, part: _Part, mirror: Mirror, remote: GitRemote) -> NamedRefs:
-    """Fetch the list of the server's tags.
+    """Fetch the list of tags from the Git server, for a checkout.
 
-    If the server is unreachable, use the list that it sent last time. Raise UnreachableError if the run is for a tag
-    that is not in that list.
+    If the server is unreachable, return the list that was cached by the previous fetch. Raise UnreachableError instead
+    if the run is for a tag that the cached list lacks.
     """
     try:
         return await mirror.fetch_refs(remote, with_default_branch=bool(part.url))

@@ -31,7 +31,11 @@ _DRAFT: Final = ".new"
 
 
 class LocalBlockCache:
-    """An LRU cache of blocks in `directory`, limited to `bytes_max`. Its methods are blocking and thread-safe."""
+    """The agent's disk cache of downloaded and uploaded file data, stored as blocks named by their digests.
+
+    The blocks in `directory` are limited to `bytes_max` bytes, and the least recently used are evicted first. The
+    methods are blocking and thread-safe.
+    """
 
     def __init__(self, directory: Path, *, bytes_max: int) -> None:
         self._directory = directory

@@ -1,4 +1,7 @@
-"""Splits the concatenated contents of files into blocks. See `pistage.wire.bundles` for the format."""
+"""Splits the file contents of an artifact or a cache into blocks, the units of upload and storage.
+
+See `pistage.wire.bundles` for the format.
+"""
 
 from __future__ import annotations
 

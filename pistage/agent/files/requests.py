@@ -85,7 +85,7 @@ class FileRequests:
         return None if answer is None else unpack_fields(FoundCache, answer)
 
     async def _find(self, method: str, path: str, body: bytes | None = None) -> bytes | None:
-        """Send a request and return the response body, or None for "not found"."""
+        """Request artifact or cache data from the masters. Return the response body, or None if not found."""
         try:
             return await self._ask(method, path, body)
         except RefusedFilesError as refusal:

@@ -96,12 +96,11 @@ class FileTransfers:
         named: PathMapper | None = None,
         is_kept: bool = False,
     ) -> StoredBundle:
-        """Upload the files `entries` from `tree` as one set, such as an artifact or a cache.
+        """Upload the files `entries` from the file system `tree` as one artifact or cache.
 
-        On return, the masters have stored it durably.
-
-        If `top` is given, all entries must be under that directory, and their paths are stored relative to it.
-        Otherwise the optional function `named` maps each local path to the path to store.
+        On return, the masters have stored the files durably. If `top` is given, all entries must be under that
+        directory, and the stored paths are relative to `top`. Otherwise the optional function `named` maps each local
+        path to the path to store.
         """
         if top:
             named = lambda path: path[len(top) + 1 :]  # noqa: E731
@@ -179,9 +178,9 @@ class FileTransfers:
     # --- downloads ------------------------------------------------------------------------------------------
 
     async def _read(self, bundle: str, is_kept: bool) -> tuple[BundleRoot, list[BundleEntry]]:
-        """Download the metadata of a stored artifact or cache, identified by the digest `bundle`.
+        """Download the metadata of the stored artifact or cache whose digest is `bundle`.
 
-        Return its root record, which lists the data blocks, and its list of files.
+        Return a pair: the top-level record, which lists the blocks of file data, and the list of files.
         """
         if _NAME.fullmatch(bundle) is None:  # the name comes from another agent and is used in local paths
             raise _damaged()
@@ -241,10 +240,9 @@ class FileTransfers:
             await tree.write(entries, _arriving(pieces))
 
     async def _has_fetched(self, blocks: Sequence[FileBlock]) -> bool:
-        """Download those of the file data `blocks` that the agent's disk cache lacks, and return whether the cache then
-        has them all.
+        """Download any of the file data `blocks` that are missing from the agent's disk cache.
 
-        It may not if disk space is low.
+        Return whether all the blocks are in the cache afterwards. The result can be False if disk space is low.
         """
         names = [block.name for block in blocks]
         here = await run_in_thread(self._kept.find_all, names)

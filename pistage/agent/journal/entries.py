@@ -266,7 +266,7 @@ class Journal:
                 self._segment.append([entry.attempt_id, "dropped"])
 
     def close(self) -> None:
-        """Close the segment files, leaving them for the next agent process."""
+        """Close the files of the write-ahead log without deleting them, so that a restarted agent can read them."""
         for segment in (*self._old, self._segment):
             segment.close()
 

@@ -45,9 +45,9 @@ class Segment:
 
     @property
     def failure(self) -> OSError | None:
-        """Return the error that disabled the segment, or None.
+        """Return the I/O error that made this write-ahead log file unusable, or None.
 
-        After a failed fsync the file's state is unknown, so the segment accepts no more records.
+        After a failed fsync the file's state is unknown, so no more records can be appended.
         """
         return self._failure
 

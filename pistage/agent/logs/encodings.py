@@ -54,11 +54,11 @@ def _encodings(value: str) -> Iterator[str]:
 
 
 def _in_base64(raw: bytes) -> Iterator[str]:
-    """Yield the strings that can represent the secret `raw` inside base64-encoded data, so that they can be masked.
+    """Yield the strings that can represent the secret `raw` inside base64 data, for masking in logs.
 
-    Base64 encodes three bytes at a time, so there is one form for each of the three alignments. Characters that also
-    depend on neighboring data are left out. Further forms include the final characters and padding, for data that ends
-    with the secret.
+    Base64 encodes three bytes at a time, so the secret has a different form for each of three alignments. The
+    characters at the edges also depend on the neighboring bytes, and are left out. Additional forms cover data that
+    ends with the secret, and include the final characters and the padding.
     """
     for before, foreign in enumerate(_FOREIGN_CHARS):
         padded = base64.b64encode(bytes(before) + raw).decode()[foreign:]
@@ -111,7 +111,10 @@ def _in_markup(value: str) -> Iterator[str]:
 
 
 def _in_shells(value: str) -> Iterator[str]:
-    """Yield the forms produced by shell quoting, as in a shell trace or `printf %q`."""
+    """Yield the ways in which a shell may quote the secret `value`, for masking in logs.
+
+    Such forms appear in the output of `set -x` or `printf %q`, for example.
+    """
     yield value.replace("'", "'\\''")
     yield value.replace("'", "'\"'\"'")
     yield _DOUBLE_QUOTED_SPECIAL.sub(r"\\\1", value)

@@ -139,10 +139,10 @@ class Masks:
         return _replaced(data[:end], sorted([*spans, *self._beside_cuts(data[:end])])).decode(errors="replace")
 
     def _beside_cuts(self, text: bytes) -> Iterator[_Span]:
-        """Find partial secrets that remain where `text` was truncated with `…`, and yield their (start, end) offsets
-        for masking.
+        """Yield the (start, end) offsets of partial secrets next to a `…` that marks a truncation in `text`.
 
-        They are the start of a secret just before the `…`, or the end of one just after it.
+        A partial secret is the start of a secret just before the `…`, or the end of a secret just after the `…`. The
+        caller masks these ranges.
         """
         borders = [0, *(border for cut in _CUT.finditer(text) for border in cut.span()), len(text)]
         for start, stop in zip(borders[::2], borders[1::2], strict=True):

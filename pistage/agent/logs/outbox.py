@@ -101,7 +101,7 @@ class Outbox:
             stream.is_ended = False
 
     def drop(self, keys: Iterable[StreamKey]) -> None:
-        """Discard these streams and all their buffered data."""
+        """Stop sending the step logs identified by `keys`, and discard their buffered data."""
         for key in keys:
             if stream := self._streams.pop(key, None):
                 self._held -= stream.held

@@ -39,7 +39,7 @@ class StreamSendState(StrEnum):
 
 
 class StreamKey(NamedTuple):
-    """Identifies a stream; `stream` is 1 for stdout, 2 for stderr."""
+    """Identifies one log stream by attempt, step and `stream`, which is 1 for stdout and 2 for stderr."""
 
     attempt_id: str
     step: str
@@ -402,7 +402,8 @@ class OutputStream:
     def _forget(self, ack: OutputAck) -> None:
         """Remove from the send queues the log output that the master has acknowledged in `ack`.
 
-        A marker for an unknown amount of missing output is removed once the data after it is acknowledged.
+        A queued marker for missing output may have an unknown length. Such a marker is removed once the data that
+        follows the marker is acknowledged.
         """
         self.acked, self.missing = ack.length, ack.missing
         for queue in (self._under_way, self._waiting):

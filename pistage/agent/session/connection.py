@@ -92,10 +92,9 @@ class SessionOwner(Protocol):
         """Handle a message from the master. This must not block, since a heartbeat response may be next."""
 
     def pumps(self, send: Send) -> Sequence[Awaitable[None]]:
-        """Return the loops that send the agent's messages to the leader through `send`, as coroutines that run while it
-        is connected.
+        """Return the coroutines that send the agent's messages to the leader through `send`.
 
-        The connection ends when any of them returns.
+        The coroutines run for as long as the agent is connected. The connection is closed when any of them returns.
         """
 
 
@@ -182,7 +181,10 @@ class MasterSession:
         self._last_warning = text
 
     async def _connect(self, http: aiohttp.ClientSession, master: URL) -> URL | None:
-        """Connect to `master` and run one session. Return the master to try next, if this one named any."""
+        """Connect to `master`, and exchange messages until the connection ends.
+
+        If the master redirected the agent, return the URL of the master to try next. Otherwise return None.
+        """
         try:
             async with asyncio.timeout(_DIAL_TIMEOUT_S):
                 socket = await http.ws_connect(url_at(master, _PATH), max_msg_size=limits.SESSION_MESSAGE_BYTES_MAX)

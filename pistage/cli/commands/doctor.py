@@ -226,10 +226,10 @@ async def _server(config: Config[ClientConfig]) -> list[Check]:
 
 
 async def _caller(client: Client, chosen: str | None) -> list[Check]:
-    """Run the `doctor` checks of the current user: whether they can access the configured project, and which security
-    risks it has if it is not in strict mode.
+    """Check for `pistage doctor` that the current user can access the configured project.
 
-    Return an empty list if the masters are too old to have user accounts.
+    Also report the project's security risks if the project is not in strict mode. Return an empty list if the masters
+    are too old to have user accounts.
     """
     from pistage.cli.commands.access.whoami import roles_of
 

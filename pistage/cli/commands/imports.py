@@ -96,7 +96,10 @@ def _text_of(name: str) -> str:
 
 
 def _file_in(top: Path, path: str) -> str | None:
-    """Read a file that the imported file refers to. Return None if it is unreadable or outside the working tree."""
+    """Read a file that another CI system's configuration refers to, for `pistage import`.
+
+    Return None if `path` is unreadable or outside the working tree at `top`.
+    """
     with suppress(PistageError, OSError, ValueError, RuntimeError):
         file = (top / path).resolve()
         if file.is_relative_to(top) and file.is_file():

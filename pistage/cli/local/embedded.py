@@ -161,7 +161,11 @@ def _oci_settings(home: LocalDataDir, choice: RuntimeChoice) -> dict[str, Any]:
 
 @asynccontextmanager
 async def _agent(home: LocalDataDir, url: str, token: str, choice: RuntimeChoice | None) -> AsyncIterator[None]:
-    """Run an agent during the block. An error in the agent or the block stops both, and is raised unwrapped."""
+    """Run an agent in this process for the duration of an `async with` statement.
+
+    An error in either the agent or the statement's body stops both. The error is raised directly, not inside an
+    ExceptionGroup.
+    """
     if choice is None:
         yield
         return
@@ -196,13 +200,14 @@ async def _agent(home: LocalDataDir, url: str, token: str, choice: RuntimeChoice
 async def choose_runtime(
     asked: str | None, *, may_wait: bool = False, open_paths: Sequence[str] = (), home: LocalDataDir | None = None
 ) -> RuntimeChoice:
-    """Choose the runtime for an embedded agent: `asked` if set, else the first of docker, oci and sandbox that works.
+    """Choose the runtime for the agent that runs inside this CLI process.
 
-    Steps may mount anything under `open_paths` and PISTAGE_BIND_PATHS. oci is chosen only if it can mount those paths
-    and store the default image in the data directory `home`. The caller must hold the lock of `home`.
+    Use `asked` if it is set, otherwise the first of docker, oci and sandbox that works. Steps may mount anything under
+    `open_paths` and PISTAGE_BIND_PATHS. The oci runtime is chosen only if it can mount those paths and store the
+    default image in the data directory `home`. The caller must have locked `home`.
 
     Raises PistageError `unavailable` if no runtime works, or if docker was requested and no container engine responds.
-    With `may_wait`, a missing engine is accepted, because the cluster can wait for it.
+    With `may_wait`, a missing engine is not an error, because the cluster can wait for the engine.
     """
     known = load(AgentConfig, environ={key: os.environ[key] for key in ("PISTAGE_BIND_PATHS",) if key in os.environ})
     opened = (*known.settings.bind_paths, *open_paths)

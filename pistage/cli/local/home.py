@@ -64,10 +64,10 @@ class LocalDataDir:
         return self._locked("lock", fcntl.LOCK_EX)
 
     def guest_lock(self) -> AbstractContextManager[bool]:
-        """Take a shared file lock that stops another process from shutting down its local cluster while this process
-        uses it.
+        """Take a shared file lock that prevents the local cluster from shutting down while it is being used.
 
-        The context manager yields False if that process is already about to exit.
+        Use this when another `pistage` process runs the cluster. The context manager yields False if the other process
+        is already about to exit.
         """
         return self._locked("guests", fcntl.LOCK_SH)
 

@@ -18,9 +18,10 @@ from pistage.core import limits
 
 @dataclass(frozen=True, slots=True)
 class StarterTask:
-    """A starter task for one kind of project.
+    """A template for the task that `pistage init` generates for one kind of project.
 
-    It applies if the project has the file `marker`, and a line of that file starts with the regular expression `has`.
+    The template applies if the project contains the file `marker`, and a line of that file starts with a match of the
+    regular expression `has`.
     """
 
     task: str

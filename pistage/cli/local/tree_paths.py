@@ -28,12 +28,13 @@ def require_tree_root() -> Path:
 
 
 def tree_of(target: str | None) -> tuple[Path, str | None] | None:
-    """Locate a pipeline file in the .pistage/ directory of a Git working tree.
+    """Return the root of the Git working tree that has the pipeline file `target`, and the file's path in it.
 
-    Return the tree's root and the file's relative path.
+    Return None unless `target` is a file in a working tree's .pistage/ directory. For example, an action name gives
+    None.
 
-    Return None if `target` is any other file, or an action name. If `target` is None, return the root of the current
-    working tree and None, or raise PistageError `usage` if there is no such tree.
+    If `target` is None, return the root of the current working tree, with None as the path. Raise PistageError `usage`
+    if there is no current working tree.
     """
     if target is None:
         return require_tree_root(), None

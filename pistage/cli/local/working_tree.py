@@ -92,11 +92,10 @@ def body_of(commit: Commit) -> dict[str, Any]:
 
 
 async def _ask_git(top: Path) -> tuple[GitFacts, dict[str, str]]:
-    """Query Git about the working tree at `top`, and return its details (branch, commit, author and so on) and its
-    possible pipeline files.
+    """Query Git for the state of the working tree at `top` and for its possible pipeline files.
 
-    The files are those under `.pistage/` that are tracked or not ignored, as a map from path to status tag in `git
-    ls-files -t`.
+    Return a pair. The first element has details such as the branch, commit and author. The second maps each tracked or
+    non-ignored file under `.pistage/` to its status letter in `git ls-files -t`.
     """
 
     async def git(*words: str) -> str:

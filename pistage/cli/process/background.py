@@ -18,10 +18,10 @@ T = TypeVar("T")
 def run_service_in_thread(
     service: AbstractAsyncContextManager[T], *, when_failed: Callable[[BaseException], object]
 ) -> Iterator[T]:
-    """Run the async context manager `service` in a thread during the block, and yield its value.
+    """Run the async context manager `service` in a thread for the duration of a `with` statement.
 
-    An exception in the block also stops the service. If the service fails first, `when_failed` is called at once, and
-    the service's exception is raised when the block exits.
+    Yield the value that the service yields. An exception in the statement's body stops the service. If the service
+    fails first, `when_failed` is called at once, and the service's exception is raised when the `with` statement exits.
     """
     running = _ServiceThread(service, when_failed)
     running.thread.start()

@@ -287,6 +287,6 @@ def _style(state: str) -> str:
 def _has_reason_to_show(task: TaskProgress) -> bool:
     """Return whether the live view should show the text that explains a task's state.
 
-    For a running task, it does so only if the text explains why the attempt is still waiting to start.
+    For a running task, the text is shown only if it describes what the attempt is waiting for before starting.
     """
     return bool(task.reason) and (task.state != "running" or task.reason.startswith("waits"))

@@ -48,10 +48,10 @@ class Printer:
         self._streams: dict[tuple[str, int, str, str], tuple[terminal.TerminalLines, Source]] = {}
 
     def lines(self, item: Chunk | Gap | Line) -> Iterator[str]:
-        """Process the next `item` of a run's logs, and return the lines that are now complete, formatted for printing.
+        """Process the next `item` of a run's logs, and return the completed lines, formatted for printing.
 
-        The item is a chunk of bytes, a line, or a marker for missing output. If timestamps are shown, all returned
-        lines get that of `item`.
+        The item is a chunk of bytes, a line, or a marker for missing output. If timestamps are shown, every returned
+        line gets the item's timestamp.
         """
         lines = self._streams[item.origin][0] if item.origin in self._streams else terminal.TerminalLines(self._shown)
         self._streams[item.origin] = (lines, item)

@@ -143,8 +143,9 @@ class PlainScreen:
                 return ""
 
     def _untold(self, reason: str) -> str:
-        """Return the text that explains a task's result, or "" if it only repeats the explanation already printed for
-        one of its steps.
+        """Return `reason`, the explanation of a task's result, or "" if printing it would be redundant.
+
+        The explanation is redundant if it only repeats what was already printed for one of the task's steps.
         """
         return "" if self._told and reason.endswith(self._told) else reason
 

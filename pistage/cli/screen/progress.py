@@ -280,9 +280,10 @@ def format_state(state: str, elapsed: str, reason: str) -> str:
 
 
 def is_retried_by_default(retry_limits: Mapping[str, int] | None, failure: Any) -> bool:
-    """Return whether the task's retry limit for this kind of `failure` has the default value.
+    """Return whether a task uses the default number of retries for this kind of `failure`.
 
-    Only ordinary failures and out-of-memory kills are considered. For any other kind the result is False.
+    `retry_limits` maps each kind of failure to the task's retry limit. Always return False unless `failure` is an
+    ordinary failure or an out-of-memory kill.
     """
     return failure in {"failure", "oom"} and (retry_limits or {}).get(failure) == limits.RETRY_FAILURE_DEFAULT
 
@@ -351,10 +352,9 @@ def _task(plan: Mapping[str, Any]) -> TaskProgress:
 
 
 def _keep(task: TaskProgress, kept: Task) -> None:
-    """Show the earlier step results of a task that is not run again when its run is retried, by copying them from
-    `kept` into `task`.
+    """Fill in the displayed step results of a task that a retried run does not run again.
 
-    The new run has no events for these steps.
+    The new run has no events for those steps, so their results are copied from the API record `kept` into `task`.
     """
     last = (kept.get("attempts") or [{}])[-1]
     for step in last.get("steps") or []:

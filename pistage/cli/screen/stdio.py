@@ -178,7 +178,7 @@ def print_message(message: str, **style: Any) -> None:
 
 
 def print_removed(name: str, users: Sequence[Mapping[str, Any]]) -> None:
-    """Print that the object `name` was removed, and list the objects that used it."""
+    """Print that `name`, such as a secret, was removed, and warn about each object in `users` that used it."""
     print_message(f"{name}: removed")
     for user in users:
         print_message(f"it was used by {user['kind']} {user['name']}", fg="yellow")

@@ -29,11 +29,12 @@ from pistage.value import replace
 def restore_backup(
     path: Path, settings: MasterConfig, choices: recovery.RestoreChoices, *, authorities: str, is_key_lost: bool
 ) -> None:
-    """Restore a master's data directory from the backup at `path`, and print the outcome and the next steps.
+    """Restore a master's data directory from the backup at `path`, and print the result and next steps.
 
-    If the cluster that made the backup is still running, the result is only a test restore (a copy for inspection), or
-    an error if the user asked to replace that cluster. Raises PistageError `storage` if a test restore that the user
-    requested could not read all data.
+    If the backup's cluster is still running, only a test restore (a copy for inspection) is made. An error is raised
+    instead if the user asked to replace that running cluster.
+
+    Raises PistageError `storage` if the user requested a test restore and some data could not be read.
     """
     own, source = advertised_url(settings), find_backup(path)
     if not recovery.has_checksum(source.snapshot):

@@ -209,10 +209,11 @@ def _columns_of(runs: Sequence[Any], *, is_wide: bool) -> dict[str, stdio.Cell]:
 
 
 def _owner_of(run: Any) -> str:
-    """Return the name for the OWNER column of a run.
+    """Return the name to show in the OWNER column for a run.
 
-    A run that a repository triggered is owned by the user who added the repository, but that user did not start it. For
-    such a run, return the login of the pusher or the pull request's author instead.
+    Normally this is the run's owner. For a run that a repository event triggered, return the login of the pusher or of
+    the pull request's author instead. The owner of such a run is the user who added the repository, who did not start
+    the run.
     """
     git = run.get("git") if (run.get("started_by") or {}).get("kind") == "repository" else None
     login = git and (git["sender"] or (git["pull_request"] or {}).get("author"))

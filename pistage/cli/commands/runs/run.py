@@ -189,13 +189,12 @@ async def _run(
 
 
 async def _start_instead(client: Client, body: dict[str, Any], refusal: PistageError) -> Run:
-    """Try the name REPOSITORY/PIPELINE as a repository's pipeline, after the masters found no registered action with
-    that name.
+    """Start a repository's pipeline as a fallback when no registered action has the requested name.
 
-    Return the new run.
+    The name must have the form REPOSITORY/PIPELINE. Return the new run.
 
-    `refusal` is the error from the first try. It is raised again if it is not "not found", or if the name does not
-    refer to a repository.
+    `refusal` is the error from the failed request to run the action. That error is raised again unless it is "not
+    found" and the name refers to a repository.
     """
     if refusal.code is Code.NOT_FOUND and "/" in body.get("action", ""):
         from pistage.cli.commands.repositories.manual_runs import start_repository_pipeline

@@ -176,10 +176,10 @@ def _code(file: str) -> tuple[str, str]:
 
 
 def _standard_input(has_stdin: bool | None) -> bytes:
-    """Read the data to pass to the script as its stdin.
+    """Read this process's stdin, to pass the data to the script that `pistage script` runs.
 
-    If `has_stdin` is None, this process's stdin is read only if it is a file or a pipe, because other kinds may never
-    reach EOF.
+    `has_stdin` turns the reading on or off. If `has_stdin` is None, stdin is read only if it is a file or a pipe,
+    because other inputs, such as a terminal, may never reach EOF.
     """
     if has_stdin is None:
         try:

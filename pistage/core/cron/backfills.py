@@ -39,13 +39,14 @@ _CHOSEN: Final = {
 
 
 class Backfill(Frozen):
-    """The state of a backfill, which runs a schedule for a range of past dates.
+    """The progress of a backfill, which runs a schedule for a range of past dates.
 
-    `first_day` and `last_day` are the dates that the user `owner` requested. The scheduled times that remain are in
-    (`cursor`, `until`], in milliseconds UTC. `only` restricts the backfill to missing or failed times.
+    The user `owner` requested the dates from `first_day` to `last_day`. The scheduled times still to be processed are
+    in (`cursor`, `until`], in milliseconds UTC. `only` restricts the backfill to times that have no run, or to times
+    whose run failed.
 
-    `total` is the number of times selected at the start. With `only`, the actual number may differ, because other runs
-    can change a time's result in the meantime.
+    `total` is how many scheduled times were selected at the start. With `only`, the final number of runs may differ,
+    because other runs can change a time's result in the meantime.
     """
 
     id: str

@@ -25,11 +25,12 @@ _DAY_S: Final = 86_400
 
 
 class Slot(Frozen, kw_only=False):
-    """A time at which a schedule fires (`nominal`), with the part of that day that is attributed to it, [`since`,
-    `until`).
+    """One time at which a schedule fires, together with the part of the day that its run covers.
 
-    The slots of a day together cover the whole day. So after the cron expression changes, each run of the old
-    expression can still be matched to a slot of its day.
+    `nominal` is the scheduled time, and [`since`, `until`) is the covered part.
+
+    The slots of a day together cover the whole day. A run that was started under an earlier cron expression can
+    therefore still be matched to one slot of its day.
     """
 
     nominal: int
@@ -120,9 +121,9 @@ def logical_time(schedule: Schedule | None, at: int) -> ScheduledTime:
 
 
 def time_of(schedule: Schedule, schedule_id: str, nominal: int, *, is_backfill: bool = False) -> ScheduledTime:
-    """Return the logical date (the date that a run is for) of the run that a schedule starts for the time `nominal`.
+    """Build the `ScheduledTime` (the date that a run is for) of the run that is due at the instant `nominal`.
 
-    The result also holds the schedule's id, so that the run's outcome can be recorded in that schedule's history.
+    The result includes `schedule_id`, so that the run's outcome can be recorded in the schedule's history.
     """
     return replace(logical_time(schedule, nominal), schedule_id=schedule_id, nominal=nominal, is_backfill=is_backfill)
 

@@ -81,10 +81,10 @@ def last_between(cron: Cron, zone: ZoneInfo, after_ms: int, until_ms: int) -> in
 
 
 def _next_fixed(cron: Cron, zone: ZoneInfo, after_s: int) -> int | None:
-    """Return the next time at which a cron expression fires, for expressions with fixed times of day such as `30 2 * *
-    *`.
+    """Return the next time at which a cron expression with fixed times of day fires, or None.
 
-    A time that daylight saving skips fires at the clock change. A time that it repeats fires only the first time.
+    An example is `30 2 * * *`. If daylight saving skips the time, the expression fires at the clock change. If the time
+    occurs twice, the expression fires only at the first occurrence.
     """
     local = at_or_after(cron, latest_local_time(zone, after_s) + 1)
     return None if local is None else first_instant_at(zone, local)

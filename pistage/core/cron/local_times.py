@@ -16,9 +16,10 @@ _EVERY_WEEK = 1 | 1 << 7 | 1 << 14 | 1 << 21 | 1 << 28
 
 
 def at_or_after(cron: Cron, local_s: int) -> int | None:
-    """Return the first matching local time at or after `local_s`, or None.
+    """Return the first local time at or after `local_s` that matches the cron expression, or None.
 
-    Each matching month is examined at most once.
+    Local times are in seconds since 1970-01-01 00:00:00 on the local clock. The search examines each month at most
+    once.
     """
     day, second = divmod(local_s, _DAY_S)
     first = _day_at_or_after(cron, day)
@@ -58,7 +59,10 @@ def month_length(year: int, month: int) -> int:
 
 
 def _day_at_or_after(cron: Cron, day: int) -> int | None:
-    """Return the first matching day at or after `day`. Days are counted from 1970-01-01."""
+    """Return the first day at or after `day` that matches the cron expression's date fields, or None.
+
+    Days are counted from 1970-01-01.
+    """
     start = date.fromordinal(day + _EPOCH_DAY)
     year, month, least = start.year, start.month, start.day
     while year <= YEAR_LAST:

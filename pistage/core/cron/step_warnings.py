@@ -31,9 +31,10 @@ class CronStepWarning(Frozen, kw_only=False):
 
 
 def cron_step_warnings(cron: Cron) -> tuple[CronStepWarning, ...]:
-    """Return a warning for each field whose step exceeds half its range.
+    """Return a warning for each cron field whose step is misleading, such as `*/45` in the minute field.
 
-    Such a field fires once or twice per cycle, not at the interval of the step.
+    That field fires at minutes 0 and 45, not every 45 minutes. A step is reported if it exceeds half of the field's
+    range, unless it equals the whole range.
     """
     parts = cron.text.upper().split()
     if len(parts) == 5:
@@ -62,10 +63,11 @@ def cron_step_warnings(cron: Cron) -> tuple[CronStepWarning, ...]:
 
 
 def interval_hint(parts: Sequence[str], place: int, step: int, dialect: Dialect = Dialect.QUARTZ) -> str | None:
-    """Return a hint that suggests cron expressions for a true interval of `step` seconds or minutes.
+    """Return a hint with cron expressions that really fire every `step` seconds or minutes.
 
-    One interval may need several expressions. Return None if it needs more than a few. `parts` holds the original
-    fields, starting with the seconds, and `place` is the index of the field that has the step.
+    For example, `*/90` in the minute field does not fire every 90 minutes, but two expressions together can. Return
+    None if more than a few expressions would be needed. `parts` holds the fields of the original expression, starting
+    with the seconds. `place` is the index of the field that has the step.
     """
     if place > 1 or parts[place + 1] != "*":
         return None

@@ -161,10 +161,10 @@ class Timeline:
             yield from (one for one in found if first <= one.day <= last and after < one.nominal <= until)
 
     def regular_period(self, time: int) -> Period | None:
-        """Return the time interval and date that the run due at `time` should cover, when the schedule itself starts it
-        rather than a backfill.
+        """Return the time interval and date that the schedule's run at `time` should cover.
 
-        Return None if other runs already cover that date or interval.
+        This is for runs that the schedule starts on its own, not for backfills of past dates. Return None if other runs
+        already cover that date or interval.
         """
         day = self.recurrence.date_of(time)
         period = next(self.periods(day, day, after=time - 1, until=time), None)
@@ -180,8 +180,9 @@ class Timeline:
         return replace(period, since=left.nominal) if is_seamless else period
 
     def add(self, period: Period) -> None:
-        """Record that a run is about to be created for `period`, so that later computations treat this interval as
-        already in the schedule's history.
+        """Add `period`, the time interval of a run that is about to be created, to the schedule's history.
+
+        Later computations then treat the interval as already covered by a run.
         """
         index = bisect_left(self.stored, period.nominal, key=lambda one: one.nominal)
         if self.stored[index : index + 1] != [period]:
@@ -219,13 +220,12 @@ class Timeline:
         return self.stored[index - 1] if index else None, self.stored[index] if index < len(self.stored) else None
 
     def _divide(self, left: Period | None, right: Period | None, after: int, until: int) -> Iterator[Period]:
-        """Yield the occurrences that are missing from a schedule's history between two recorded runs, `left` and
-        `right`.
+        """Yield a `Period` for each scheduled time between the recorded runs `left` and `right` that has no run.
 
-        Each is a `Period`: the interval and date that its run would have covered.
+        Each period is the time interval and the date that the missing run would have covered.
 
-        Only those that end in (`after`, `until`] are computed. The exceptions are the ones adjusted to join up with
-        `left` and `right`, which are always yielded.
+        Only periods that end in (`after`, `until`] are computed. As an exception, the periods next to `left` and
+        `right` are always yielded if they had to be adjusted to avoid an overlap or a hole.
         """
         low, high = left.nominal if left else BEGINNING, right.since if right else END
         if low >= high:
@@ -277,14 +277,14 @@ class Timeline:
     def _end_of_gap(
         self, left: Period | None, right: Period, start: int, head: list[tuple[int, date]]
     ) -> tuple[list[tuple[int, date]], int]:
-        """Compute the last periods of a gap in a schedule's history, so that they join up with `right`, the stored
-        period after the gap.
+        """Compute the last periods before the stored period `right`, so that no date is repeated or lost.
 
-        A period is the interval and date that one run covers. These last ones can deviate from the cron expression in
-        two ways. A daily time is dropped if `right` already covers its date. An earlier date whose time falls within
-        `right` gets a period that ends where the gap ends.
+        A period is the time interval and the date that one run of a schedule covers. The new periods can deviate from
+        the cron expression in two ways. A daily time is dropped if `right` already covers its date. An earlier date
+        whose scheduled time falls within `right` gets a period that ends where `right` starts.
 
-        Return the end and the date of each, and the instant up to which the cron expression applies normally.
+        Return the end and the date of each new period, and the instant up to which the cron expression applies
+        normally.
         """
         stop, shown = right.since, self.recurrence.local_date(right.since)
         tail: list[tuple[int, date]] = []
@@ -311,11 +311,10 @@ class Timeline:
 
 
 def inferred_period(nominal: int, recurrence: Recurrence, earlier: Sequence[Period]) -> Period:
-    """Estimate the time interval that a scheduled run covered, for a history entry that stores only the scheduled time,
-    `nominal`.
+    """Estimate the time interval that a past scheduled run covered, given only its scheduled time `nominal`.
 
-    The interval ends at that time. Its start is estimated from the cron expression and from `earlier`, the preceding
-    intervals.
+    This is for history entries that store no interval. The interval ends at `nominal`. The start is estimated from the
+    cron expression in `recurrence` and from `earlier`, the intervals of the preceding runs.
     """
     low = earlier[-1].nominal if earlier else BEGINNING
     if earlier and recurrence.next_time(low) == nominal:

@@ -61,10 +61,11 @@ class KeySpec(Frozen, kw_only=False):
 
 
 class Level(Frozen):
-    """A kind of mapping in a pipeline file, such as a task or a step, and the keys that are valid in it.
+    """A kind of mapping in a pipeline file, such as a task or a step, with the keys that the mapping accepts.
 
-    `what` is its name in messages. `has_work` is true for the kinds that contain commands: files, tasks and steps.
-    There, an unknown key may be another CI tool's way to control when and where those commands run.
+    `what` names the kind in messages. `has_work` is true for the kinds that contain commands: files, tasks and steps.
+    Unknown keys matter more in those, since they may be another CI tool's way to control when and where the commands
+    run.
     """
 
     what: str

@@ -138,7 +138,11 @@ def measure_field(
     expected: str,
     sample: str,
 ) -> T | None:
-    """Read a scalar with the function `parse`. `sample` is a valid example for the error's hint."""
+    """Read a quantity, such as a memory size, by applying `parse` to a scalar's text.
+
+    If `parse` returns None, report an error and return None. The error describes what was `expected`, and shows
+    `sample` as a valid example.
+    """
     if node is None or _is_unknown(node):
         return None
     value = None

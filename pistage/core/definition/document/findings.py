@@ -181,7 +181,11 @@ class DocumentReport:
         self._add("error", at, code, message, hint)
 
     def warn(self, at: SourcePosition, code: str, message: str, hint: str | None = None) -> None:
-        """Report a problem that does not prevent a run. In a strict project, an ignored key becomes an error."""
+        """Report a warning: a problem in a pipeline file that does not prevent a run.
+
+        As an exception, a warning about an ignored key is reported as an error if the project has strict mode turned
+        on.
+        """
         if code in IGNORED_KEY_CODES and self.lint_report.rejects_unknown_keys and not self.forgives_slips:
             message = f"{message.removesuffix(' and is ignored')}; a strict project allows no ignored keys"
             self._add("error", at, code, message, hint)
@@ -203,10 +207,10 @@ class DocumentReport:
 
     @contextmanager
     def of_former_note(self) -> Iterator[DocumentReport]:
-        """Yield a reporter that downgrades errors to warnings, for checking a key that an earlier Pistage release
-        ignored.
+        """Yield a reporter that turns errors into warnings, for checking a key that older releases ignored.
 
-        Existing files may use such a key for arbitrary notes, and must not start to fail.
+        Existing pipeline files may have used such a key for arbitrary notes, and an upgrade must not make those files
+        invalid.
         """
         own = LintReport()
         yield own.for_document(self.action)

@@ -126,9 +126,10 @@ def _report_nested(
 
 
 def _check_lines(report: DocumentReport, key: str, value: ScalarNode) -> None:
-    """Report keys that were indented too far and became the last lines of a multi-line string (a YAML block scalar).
+    """Report keys that were indented too far and became the last lines of a multi-line YAML string.
 
-    Lines inside a here-document are not mistaken for such keys, because its delimiter comes after them.
+    An example is a `when:` line at the end of a `run` script. Similar lines inside a shell here-document are not
+    reported, because the closing delimiter follows them.
     """
     if report.source is None or ":" not in value.text or not report.source.is_block(value):
         return

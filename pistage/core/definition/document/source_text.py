@@ -39,7 +39,7 @@ class SourceText:
         return self._line_of(node).startswith(("|", ">"), node.column - 1)
 
     def count_uses(self, node: Node) -> int:
-        """Count how often a key or value occurs in the tree: once, and once more for each alias."""
+        """Count how often `node` occurs in the YAML document: once, plus once for each alias that refers to it."""
         return self._uses[type(node), node.line, node.column]
 
     def _line_of(self, node: Node) -> str:

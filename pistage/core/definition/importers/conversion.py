@@ -90,10 +90,10 @@ class Conversion(Mutable, kw_only=False):
             raise ConversionTooLargeError
 
     def todo(self, draft: Draft, at: SourcePosition, message: str) -> None:
-        """Record something that the import could not convert.
+        """Record a part of another tool's file that the import could not convert, for the user to fix.
 
-        It is added to `draft` as a `todo` key, which stops the pipeline from running until it is fixed, and to the
-        remarks shown to the user.
+        `message` is added to the `todo` key of `draft`, the generated pipeline, which cannot run until the key is
+        resolved. The message is also added to the remarks shown to the user.
         """
         self.spend(len(draft.get("todo", ())))
         if message not in draft.setdefault("todo", []):
@@ -126,10 +126,11 @@ class Conversion(Mutable, kw_only=False):
             self.todo(draft, at, f"'{shortened(label)}': {error}")
 
     def apply(self, node: MapNode, rules: Mapping[str, KeyRule], draft: Draft, hints: Mapping[str, str]) -> None:
-        """Convert a mapping of another CI tool key by key, in the order of `rules`.
+        """Convert each key of `node`, a mapping in another CI tool's file, with the key's rule in `rules`.
 
-        A rule is either a function that converts the key's value, or a string with the reason for dropping the key. A
-        key without a rule becomes a `todo` in `draft`, with its message from `hints`.
+        A rule is either a function that converts the key's value, or a string with the reason for dropping the key.
+        Rules are applied in the order of `rules`. A key without a rule becomes a `todo` note in `draft`, the generated
+        pipeline, with a message from `hints`.
         """
         self.spend(len(node.entries))
         for name, rule in rules.items():

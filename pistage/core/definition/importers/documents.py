@@ -178,7 +178,10 @@ _OF_COMPOSE: Final = frozenset({"services", "volumes", "networks", "version", "n
 
 
 def note_resource(root: MapNode, report: DocumentReport) -> bool:
-    """Report an error and return True for a Compose file or a Kubernetes resource, such as an Argo workflow."""
+    """Report an error if the file is a Docker Compose file or a Kubernetes resource instead of a pipeline.
+
+    Return whether the error was reported. An Argo workflow, for example, is a Kubernetes resource.
+    """
     services = root.get("services")
     if isinstance(services, MapNode) and root.entries.keys() <= _OF_COMPOSE:
         hint = "services only run while a task's steps do: add 'run: …' with the commands to run"

@@ -168,11 +168,12 @@ def _take_image(step: ActionStep, language: str, versions: Mapping[int, str]) ->
 
 
 def _set_up(step: ActionStep, language: str, *files: str) -> str:
-    """Convert a GitHub action such as `setup-python` by choosing an image for the language.
+    """Convert a GitHub action such as `setup-python` by choosing a container image for `language`.
 
-    Return an install script if the version has no image, otherwise "".
+    If no image exists for the requested version, return a script that installs the version. Otherwise return "".
 
-    If the step names neither a version nor a version file, the version is read from the first of `files` that exists.
+    `files` lists version files, such as `.nvmrc`. The first that exists supplies the version if the step specifies
+    neither a version nor a version file.
     """
     step.ignore("check-latest allow-prereleases cache-dependency-path token package-manager-cache")
     versions, file = step.scope.texts(step.source(f"{language}-version")), step.text(f"{language}-version-file")

@@ -93,9 +93,9 @@ class VariesError(NotConvertedError):
 
 
 def planned_text(expression: str, variable: str = "") -> PlannedTerm:
-    """Represent a converted GitHub value as the Pistage template expression `expression`, which yields a string.
+    """Wrap the Pistage template expression `expression` as the translation of a GitHub Actions string.
 
-    The value counts as true if the string is not empty.
+    In a condition, the result counts as true if the string is not empty.
     """
     return PlannedTerm(expression, f"{atom(expression)} != ''", is_text=True, variable=variable)
 

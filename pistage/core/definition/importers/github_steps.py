@@ -79,10 +79,11 @@ def _add_step(job: JobDraft, node: Node) -> None:
 
 
 def _steps_for(job: JobDraft, node: MapNode) -> list[Draft]:
-    """Convert one GitHub step to a list of Pistage steps.
+    """Convert one GitHub Actions step to a list of Pistage steps.
 
-    Where possible, `${{ env.NAME }}` in a script becomes a reference to the environment variable. Otherwise the
-    variable's declared value is used, and an extra step checks at run time that the value has not changed.
+    Where possible, `${{ env.NAME }}` in a script becomes a reference to the environment variable. Otherwise the value
+    that the workflow declares for the variable is pasted into the script. An extra step then checks, during the run,
+    that no earlier step has changed the variable.
     """
     pasted = re.findall(r"\benv\.([\w-]+)", as_text(node.get("run")).lower())
     if node.get("run") and all(_PLAIN.fullmatch(job.contexts.env.get(name, ("", ""))[1]) for name in pasted):
@@ -104,7 +105,11 @@ def _check_of(job: JobDraft, name: str) -> Draft:
 
 
 def condition_in(node: Node | None, scope: ExpressionScope) -> tuple[str, Term]:
-    """Split an `if` into a required status (`success`, `failure` or `always`) and the remaining condition."""
+    """Convert a GitHub Actions `if` condition to a `when` keyword and a remaining condition.
+
+    The keyword is `success`, `failure` or `always`, and reflects status functions such as `failure()`. Both the keyword
+    and the remaining condition must hold.
+    """
     source = as_text(node)
     parts = parts_of(source) if "${{" in source else [tree_of(source.strip() or "true")]
     if len(parts) != 1 or isinstance(tree := parts[0], str):

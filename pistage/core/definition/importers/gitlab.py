@@ -140,9 +140,9 @@ def _inherits(job: MapNode, kind: str, name: str) -> bool:
 
 
 def _convert(job: _Job, stages: list[str], *, has_merges: bool) -> None:
-    """Convert one GitLab job into `job.task`.
+    """Convert one GitLab job to a Pistage task, and store the result in `job.task`.
 
-    `has_merges` means that merge requests trigger the pipeline, but run only the jobs that opt in.
+    Set `has_merges` if merge requests trigger the pipeline but run only the jobs that opt in.
     """
     task, node, conversion = job.task, job.node, job.variables.conversion
     if (stage := as_text(node.get("stage")) or "test") not in stages or job.name == "pages":

@@ -72,11 +72,10 @@ class JobVariables(Frozen):
     matrix: frozenset[str] = field(default_factory=frozenset)
 
     def parts(self, text: str, chain: tuple[str, ...] = ()) -> Iterator[tuple[str, str]]:
-        """Expand the GitLab variables in `text` that the file defines, and split the result at the variables that
-        remain.
+        """Expand the variables in `text` that the GitLab file defines, and yield the result in parts.
 
-        Yield pairs of literal text and the name of the remaining variable that follows it. The name is "" if none
-        follows.
+        Each part is a pair: literal text, and the name of the unexpanded variable that follows the text. The name is ""
+        if no such variable follows. `chain` holds the variables that are being expanded, to stop cycles.
         """
         self.conversion.spend(5 * (1 + len(chain)) + len(text) // 100)
         at = 0
@@ -189,10 +188,12 @@ class JobRule(Frozen):
 
 
 def rule_of(node: Node, variables: JobVariables, *, usual: str) -> JobRule:
-    """Convert the `rules` of a GitLab job. `usual` is the `when` of rules that do not set one.
+    """Convert the `rules` list of a GitLab job to one Pistage condition, with the settings that go with it.
 
-    In GitLab, the first matching rule wins. So a rule's converted condition also requires that no earlier `when: never`
-    rule matches.
+    `usual` is the default for a rule that has no `when` key.
+
+    In GitLab, the first matching rule wins. The condition for each rule therefore also requires that no earlier `when:
+    never` rule matches.
     """
     denials: list[str] = []
     ways: list[JobRule] = []

@@ -107,9 +107,10 @@ class _Place(Frozen):
 
 
 def check_texts(root: MapNode, report: DocumentReport, tool: OtherTool | None = None) -> None:
-    """Check every string in a file for the interpolation syntax of other tools.
+    """Report strings in a file that rely on another CI tool's variable expansion, such as `${NAME}`.
 
-    Problems are errors in a file that was written for another `tool`, and warnings in a Pistage pipeline file.
+    If the file was written for the CI tool `tool`, certain problems are errors. If `tool` is None, the file is a
+    Pistage pipeline file, and all problems are warnings.
     """
     place = _Place(tool=tool, has_templates=not root.entries.keys() & {"pipelineTasks", "pipeline"}, matrix=frozenset())
     if tool is not None:
@@ -231,10 +232,11 @@ def _variables(text: str, place: _Place) -> Iterator[tuple[str, str]]:
 
 
 def _references(text: str, place: _Place) -> Iterator[tuple[str, str]]:
-    """Yield a message and a hint for each `$NAME` reference that stays literal because no shell expands the value.
+    """Yield a message and a hint for each `$NAME` in `text` that no shell will ever expand.
 
-    Variables of other CI tools are left to `_variables`. In a Woodpecker file, references without braces are not
-    reported, since Woodpecker does not expand them either.
+    Such a reference stays in the string literally. The predefined variables of other CI tools are skipped, because
+    `_variables` reports them. In a Woodpecker CI file only `${NAME}` is reported, since Woodpecker does not expand
+    `$NAME` either.
     """
     if place.use is not _Use.LITERAL:
         return

@@ -31,9 +31,10 @@ class MatrixRows:
         self.rows = [{name: row.get(name, "") for name in self.names} for row in rows]
 
     def written(self, may_fail: Collection[int] = ()) -> dict[str, Any]:
-        """Return the value for the `matrix` key.
+        """Return the imported matrix as the value to write under the `matrix` key of the generated file.
 
-        It has a list per dimension if the jobs are exactly all combinations, and otherwise one `include` entry per job.
+        If the jobs are exactly all combinations of the variables' values, the result has one list per variable.
+        Otherwise it has one `include` entry per job. `may_fail` holds the indexes of the jobs that are allowed to fail.
         """
         lists = {name: list(dict.fromkeys(row[name] for row in self.rows)) for name in self.names}
         rows = [row | ({"may_fail": True} if job in may_fail else {}) for job, row in enumerate(self.rows)]
@@ -80,10 +81,10 @@ class MatrixRows:
         return f"{{% {branches}else %}}{usual}{{% endif %}}" if others else usual
 
     def _forms(self, text: str, name: str, value: str) -> list[str]:
-        """Return templates that would produce `text` in a matrix job where `.matrix.NAME` equals `value`, best first.
+        """Return candidate templates that render to `text` in a job whose matrix variable `name` is `value`.
 
-        Templates that read the matrix value rank above the literal text, because they still work when a user extends
-        the matrix.
+        The best candidate comes first. Templates that read the matrix variable are preferred to the literal text,
+        because they still work when a user extends the matrix.
         """
         parts = {f".matrix.{name}": value, f".matrix.{name} | replace('.x', '')": value.replace(".x", "")}
         found = ((expression, text.rpartition(part)) for expression, part in parts.items() if part and part in text)

@@ -49,11 +49,11 @@ class CheckedInputs(Frozen, kw_only=False):
 def check_inputs(
     declared: Inputs, given: Mapping[str, object], *, pending: Collection[str] = (), whose: str = ""
 ) -> CheckedInputs:
-    """Validate and convert the values in `given` according to the `declared` inputs.
+    """Validate the input values in `given` against the `declared` inputs, and convert them to the declared types.
 
-    The values come from JSON or a pipeline file, and no value causes an exception. Inputs in `pending` will get a value
-    that is not known yet. `whose` is appended to an input's name in messages. At most limits.FINDINGS_MAX errors are
-    returned.
+    The values come from JSON or a pipeline file. Invalid values never raise an exception: the result lists up to
+    limits.FINDINGS_MAX errors instead. `pending` names the inputs that will get a value later, which do not count as
+    missing. `whose` is a phrase that is appended to an input's name in messages.
     """
     values: dict[str, Value] = {}
     faults: list[InputFault] = []

@@ -136,11 +136,12 @@ def inputs_field(
     what: str = "inputs",
     has_time: bool = False,
 ) -> Inputs | None:
-    """Read the inputs that a pipeline file declares, or return None if there are none.
+    """Read the `inputs` key of a pipeline file, or return None if the key is absent or is not a mapping.
 
-    `with_` is the file's `with` mapping, whose names the inputs must not repeat. `what` is the key being read:
-    `inputs`, or a task's `outputs`, which have the same syntax but their own naming rules. With `has_time`, a default
-    may be a field of `.schedule`, the run's logical date.
+    An input must not have the same name as a parameter in `with_`, the file's `with` mapping. If `has_time` is set, an
+    input's default may read `.schedule`, the date and time that the run is for.
+
+    A task's `outputs` have the same syntax, with their own naming rules. Pass `what="outputs"` to read those.
     """
     mapping = map_field(report, node, what, f"a mapping of {what} by name")
     if mapping is None:

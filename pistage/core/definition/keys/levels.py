@@ -15,9 +15,10 @@ from pistage.value import replace
 
 
 def _keys_at(place: KeyPlacement, but: Iterable[str] = ()) -> list[KeySpec]:
-    """Return the declarations of the keys that are valid in a file, task or step (`place`), except those in `but`.
+    """Return the declarations of the keys that are valid at `place`: in a file, a task or a step.
 
-    Each is spelled as in the file format of `place`, which is YAML or pipeline JSON.
+    The keys named in `but` are left out. `place` also identifies the file format, YAML or pipeline JSON, and the keys
+    get that format's spelling.
     """
     keys = [key for key in KEYS if place in key.places and key.name not in but]
     if place not in JSON:

@@ -160,9 +160,10 @@ _NONE = SharedSettings()
 
 
 def without(variables: Mapping[str, T], nearer: Mapping[str, object]) -> dict[str, T]:
-    """Return `variables` without those that `nearer` overrides, as when a step's `env` overrides its task's.
+    """Return the inherited `variables` without the names that an inner level defines in `nearer`.
 
-    The entries for secrets that are embedded in an overridden variable's value are removed too.
+    For example, a step's `env` overrides its task's. If the value of a removed variable has secrets nested inside, the
+    separate entries for those secrets are removed too.
     """
     return {name: value for name, value in variables.items() if name.partition(INSIDE)[0] not in nearer}
 

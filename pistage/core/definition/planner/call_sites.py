@@ -84,7 +84,10 @@ class CallSite(Frozen):
 
 
 def has_own_images(definition: Definition, actions_with_images: Collection[str]) -> bool:
-    """Return whether every task's first step gets its image from the file itself or from the action that it calls."""
+    """Return whether a pipeline file needs no container image from its caller.
+
+    This is true if the first step of every task gets an image from the file, or calls one of `actions_with_images`.
+    """
     return definition.image is not None or all(_has_image(group, actions_with_images) for group in definition.groups)
 
 

@@ -68,7 +68,11 @@ _ALONE = {"cache": "write it in the steps of the action", "settings": "pass para
 
 
 class StepSurroundings(Frozen, kw_only=False):
-    """The context that a step inherits: settings, images, the previous step's container, and its task's builder."""
+    """What the planner needs to know about a step's task in order to expand the step.
+
+    `base` and `images` are the settings and images that the step inherits. `previous` is the previous step's container,
+    and `task` is the builder to which the step is added.
+    """
 
     base: SharedSettings
     images: InheritedImages
@@ -87,7 +91,10 @@ class ExpandedTask(Frozen, kw_only=False):
 
 
 class Expander(Mutable, kw_only=False):
-    """Expands the tasks of one pipeline file, and collects the plan's volumes, networks and missing images."""
+    """Turns the tasks of a pipeline file into the steps of a plan, inlining the actions that they call.
+
+    Along the way, it collects the declared volumes and networks, and the steps that lack a container image.
+    """
 
     library: Library
     renderer: Renderer
@@ -101,10 +108,10 @@ class Expander(Mutable, kw_only=False):
     declared_in: dict[Storage, tuple[str, ...]] = field(default_factory=dict)
 
     def settled(self, use: CallSite) -> CallSite:
-        """Read the top-level settings of a pipeline file or action, and return its context `use` with those settings
-        filled in.
+        """Read the top-level settings of a pipeline file or action, and return a copy of `use` that includes them.
 
-        This also records the volumes and networks that the file declares.
+        `use` holds the parsed file and what the file gets from its caller. The volumes and networks that the file
+        declares are also recorded for the plan.
         """
         report = use.definition.report
         if not use.definition.settings.entries:
@@ -119,10 +126,9 @@ class Expander(Mutable, kw_only=False):
         return replace(use, own=use.asking(read_settings(node, report, SETTINGS_AT[KeyPlacement.DEFINITION])))
 
     def group(self, use: CallSite, group: TaskSource, task: TaskBuilder) -> ExpandedTask:
-        """Expand one task of a pipeline file or action into the steps of the plan, inlining the actions that it calls.
+        """Expand the task `group` into the steps of the plan, inlining the actions that its steps call.
 
-        `use` holds the parameters and settings that the file receives from its caller. It must be a result of
-        `settled`.
+        `use` holds the parameters and settings of the file that contains the task. Prepare `use` with `settled` first.
         """
         report = use.definition.report
         if task.takes_matrix and len(use.chain) == 1:
@@ -470,10 +476,10 @@ class Expander(Mutable, kw_only=False):
                 self.renderer.refuse_input_text(item, scope, report, f"as '{shortened(key, 40)}' of {action}")
 
     def _check_usage(self, report: DocumentReport, with_: MapNode, used: UsedParameters, action: str = "") -> None:
-        """Report unused parameters in a `with`.
+        """Report the parameters in a step's `with` key that are never used.
 
-        For a step, only probable typos of a used name are reported, because its command may read variables that do not
-        appear in its source.
+        If the step calls the action `action`, every unused parameter is reported. Otherwise only probable typos of a
+        used name are reported, because the step's command may read variables that the pipeline file never mentions.
         """
         for name, near in used.unused(with_.entries):
             if near is not None or action:

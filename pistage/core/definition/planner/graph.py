@@ -73,7 +73,7 @@ def _circle(needs: Needs) -> list[str] | None:
 
 
 def layers_of(needs: Needs) -> list[list[str]]:
-    """Sort the names into layers, so that each depends only on names in earlier layers."""
+    """Group the tasks of a dependency graph into layers, so that each task depends only on earlier layers."""
     level: dict[str, int] = {}
     waiting = dict(needs)
     while waiting:
@@ -103,9 +103,10 @@ def all_upstream_of(names: Iterable[str], needs: Needs) -> frozenset[str]:
 
 
 def with_needs_past_skipped(tasks: Sequence[Task]) -> tuple[Task, ...]:
-    """Make each task that needs a skipped task also need that task's dependencies.
+    """Return the tasks with each one also depending on the dependencies of the skipped tasks that it needs.
 
-    A task that the plan skips does not wait for its dependencies, so the order would otherwise be lost.
+    For example, if C needs B, B needs A, and B is skipped, then C also needs A. A skipped task does not wait for its
+    dependencies, so C could otherwise start before A finishes.
     """
     skipped = {task.name: task.needs for task in tasks if task.skip_reason is not None}
     if not skipped:

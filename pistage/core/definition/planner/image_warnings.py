@@ -40,7 +40,7 @@ def check_image_is_used(group: TaskSource, task: Task, image: str | None, report
 
 
 def check_clone_is_seen(group: TaskSource, task: Task, report: DocumentReport) -> None:
-    """Warn if the step after a clone starts a new container, which lacks the cloned files."""
+    """Warn if the step after a Git clone step runs in a new container, where the cloned files are missing."""
     if task.shares_workspace or len(group.steps) != len(task.body.children):
         return
     contexts = {context.id: context for context in task.contexts}

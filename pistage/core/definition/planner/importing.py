@@ -28,9 +28,10 @@ _CRON_LINES_MAX: Final = 1_000
 
 
 class ImportedFile(Frozen):
-    """A pipeline file produced by an import.
+    """A pipeline file that `pistage import` generated from another tool's file.
 
-    `name` is derived from the command of a crontab line. It is empty if the name comes from the original file.
+    For a crontab entry, `name` is the pipeline name derived from the entry's command. Otherwise `name` is empty, and
+    the pipeline is named after the original file.
     """
 
     name: str

@@ -64,11 +64,11 @@ def validate_run_inputs(inputs: Inputs | None, given: Scope, report: DocumentRep
 
 
 def with_text_inputs(inputs: Inputs | None, admitted: Scope, *, is_manual: bool) -> Scope:
-    """Mark the free-text inputs in the root scope of a repository's pipeline file as untrusted.
+    """Return the parameters `admitted` of a repository's pipeline file, with free-text inputs marked as untrusted.
 
-    This covers the inputs that the user who started the run supplied. If the file allows manual runs (`is_manual`), it
-    also covers every free-text input that a user could supply. Unsafe use of an input is then reported on the first
-    push, instead of on the first manual run.
+    Inputs are marked only if the file allows manual runs (`is_manual`). Every free-text input is then marked, whether
+    or not this run supplied a value. Unsafe use of an input is therefore reported on the first push, instead of on the
+    first manual run. The result also records whether this run did supply free text.
     """
     declared = {} if inputs is None else inputs.entries
     names = frozenset(name for name, one in declared.items() if is_manual and one.domain.is_free_text)
@@ -103,9 +103,9 @@ def _given_texts(inputs: Inputs | None, admitted: Scope) -> dict[str, Value]:
 
 
 def _with_times(inputs: Inputs, given: Scope, renderer: Renderer) -> Scope:
-    """Fill in the omitted inputs whose default is a field of the run's logical date, such as `{{ .schedule.date }}`.
+    """Return `given` with defaults added for omitted inputs whose default reads the run's scheduled date.
 
-    They are validated later, like supplied values.
+    An example of such a default is `{{ .schedule.date }}`. The added values are validated later, like supplied values.
     """
     dated = [one for one in inputs.entries.values() if one.of_schedule and one.name not in given.entries]
     return given.with_entries(
@@ -161,7 +161,11 @@ def _refuse_plain_secrets(
     why: str,
     hint: str = f"write {_STORED} for a stored secret, or take it from a secret input",
 ) -> None:
-    """Reject plaintext values for secret inputs, since others could read them."""
+    """Report an error for each secret input whose value was supplied as plain text instead of as a secret.
+
+    Other users could read such a value. Each error is passed to the callback `tell`, with `why` appended to its
+    message.
+    """
     for name, one in inputs.entries.items():
         entry = given.entries.get(name)
         if one.is_secret and entry and not entry.is_unknown and not isinstance(entry.value, SecretText):
@@ -262,10 +266,10 @@ def _valid_values(
     *,
     whose: str = "",
 ) -> Mapping[str, Value]:
-    """Validate the supplied values `known` against the declared inputs, and return the valid ones together with the
-    defaults.
+    """Validate the input values in `known`, and return the valid ones plus the defaults of omitted inputs.
 
-    `coming` names the inputs whose values may arrive later. The callback `tell` receives each error.
+    `coming` names the inputs whose values may arrive later, which do not count as missing. Each error is passed to the
+    callback `tell`.
     """
     if not inputs.is_sound:
         return {}

@@ -42,10 +42,11 @@ class LastResult(Frozen):
 
 
 def fingerprints_of(plan: Plan, paths: Mapping[str, NameFilter]) -> tuple[Fingerprint, ...]:
-    """Compute the fingerprints with which path filters detect that a task's definition has changed since its last run.
+    """Hash the task definitions, so that path filters can detect which tasks changed since their last run.
 
-    `paths` holds the filters, keyed by task name or `WHOLE_FILE`. A task's fingerprint also covers the tasks from which
-    it gets data, directly or indirectly, because its result depends on that data.
+    `paths` holds the filters, keyed by task name, or by `WHOLE_FILE` for the filter of the whole pipeline. A task's
+    hash also covers the tasks that it gets data from, directly or indirectly, because a change in those tasks can
+    change its result.
     """
     if not paths:
         return ()
@@ -67,9 +68,10 @@ def fingerprints_of(plan: Plan, paths: Mapping[str, NameFilter]) -> tuple[Finger
 
 
 def commits_to_compare(plan: Plan, results: Mapping[str, LastResult]) -> list[str]:
-    """Return the commits of the earlier runs whose results path filters might reuse.
+    """Return the earlier commits that must be diffed against the plan's commit to apply the `paths` filters.
 
-    The caller must diff each against the plan's commit, and pass the changes to `with_skips`.
+    These are the commits of the earlier runs whose results might allow a task to be skipped. The caller computes the
+    diffs and passes them to `with_skips`.
     """
     return sorted({last.commit for one in plan.fingerprints if (last := _of_same_definition(one, results))})
 
@@ -114,10 +116,11 @@ def _holding(
     results: Mapping[str, LastResult],
     since: Mapping[str, Commit],
 ) -> dict[str, LastResult]:
-    """Return the earlier task results that path filters may reuse for the plan's commit, by task name.
+    """Return the earlier results that are still valid for the plan's commit, keyed by task name.
 
-    A result qualifies if it is not a failure and nothing relevant has changed since. Relevant are the definition and
-    the files of the task, and of every task from which it gets data.
+    A `paths` filter can skip a task only if the task has such a result. A result is valid if it is not a failure, and
+    if the task's definition and repository files are unchanged. The same must hold for every task from which the task
+    gets data.
     """
     changes = {commit: ChangedFiles(one) for commit, one in since.items()}
 
@@ -260,10 +263,10 @@ def _last_with(volume: str, task: Task, tasks: Mapping[str, Task]) -> Iterator[s
 
 
 def _may_run_without(task: Task, source: Task) -> bool:
-    """Return whether `task` might run although `source`, a task whose files it needs, is skipped.
+    """Return whether `task` might run even though `source`, a task whose files it needs, is skipped.
 
-    This can happen if the outputs of a third task decide whether `source` runs, but not whether `task` runs. When a
-    path filter skips that third task, its outputs fall back to their defaults.
+    This can happen if a third task's outputs decide whether `source` runs, but have no effect on `task`. When a path
+    filter skips the third task, those outputs fall back to their defaults, which may skip `source` alone.
     """
     selectors = _selectors_of(source)
     return bool(selectors) and not selectors <= _selectors_of(task)

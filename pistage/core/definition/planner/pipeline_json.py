@@ -111,10 +111,10 @@ def plan_pipeline(root: MapNode, report: DocumentReport, given: Scope, renderer:
 
 
 def _name(root: MapNode, report: DocumentReport) -> str | None:
-    """Read the pipeline's name.
+    """Read the `name` of a JSON pipeline file, or warn and return a default name if the key is absent.
 
-    The name is optional, because older files from the original Pistage project have none. A pipeline with a trigger
-    needs one, since the trigger is stored under it.
+    The key is optional because older files from the original Pistage project lack it. A pipeline with `crontab` or
+    `after` must have a name, since those triggers are stored by pipeline name.
     """
     if any(root.get(key) is not None for key in ("name", "crontab", "after")):
         return name_field(report, root.get("name"), root)

@@ -244,10 +244,10 @@ def lint(
 
 
 def _holds_for_any_date(error: Finding) -> bool:
-    """Return whether a lint error is independent of the made-up date with which lint renders `.schedule` templates.
+    """Return whether a lint error would occur whatever date the run is scheduled for.
 
-    A type mismatch occurs for any date. A mismatch with an input's pattern or options might occur only for the made-up
-    one.
+    Lint renders `.schedule` templates with a made-up date, which can cause false errors. An invalid template or a type
+    mismatch occurs for any date. A mismatch with an input's pattern or options might occur only for the made-up date.
     """
     return error.code == "bad-template" or (error.code == "wrong-input" and bool(_WRONG_TYPE.search(error.message)))
 
@@ -359,10 +359,9 @@ class _Planner:
             self.lint_report.sort()
 
     def _note_name(self, root: MapNode) -> None:
-        """Record the pipeline's name, which lint reports and which is needed to detect an action that calls this
-        pipeline.
+        """Record the pipeline's name, for the lint result and for detecting actions that call the pipeline back.
 
-        An invalid name is not reported here, because the parser of the file does that later.
+        An invalid name is not reported here, because the file's parser reports it later.
         """
         self.name = name_field(LintReport().for_document(), root.get("name"), root)
         if root.get("name") is None and self.library.commit is not None:
@@ -388,7 +387,10 @@ class _Planner:
             report.error(root, "pipeline-in-repository", message, "write its tasks under 'tasks'")
 
     def _note_time(self, root: MapNode) -> None:
-        """Use the current time as the logical date of a run that is not scheduled."""
+        """Set the value of `.schedule` from the current time, for a run that no schedule started.
+
+        `.schedule` gives templates the date and time that a run is for. In lint, the value stays unknown.
+        """
         if self.renderer.is_strict and self.renderer.time is None:
             found = schedules_field(LintReport().for_document(), root.get("schedule"), "", has_group=False)
             self.renderer.time = logical_time(next(iter(found.values()), None), self.now_ms)
@@ -551,10 +553,10 @@ def _plan_fields(root: MapNode, report: DocumentReport, dialect: str) -> dict[st
 
 
 def _of_commit(plan: Plan, commit: Commit) -> Plan:
-    """Turn a plan into the plan of a repository's commit, by adding the Git context and the run's name.
+    """Return the plan adapted for a run of a repository's commit, with the Git context and the run's name.
 
-    The plan also loses access to secrets that are restricted to a registered action. A repository's file never counts
-    as such an action, even if its source is identical.
+    The returned plan has no access to secrets that are restricted to a registered action. A file in a repository never
+    counts as that action, even if the two have identical text.
     """
     return replace(with_exposed_secrets(plan), name=run_name(commit.git, plan.name), git=commit.git)
 

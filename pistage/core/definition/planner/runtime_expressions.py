@@ -37,7 +37,10 @@ class NeededTask(Frozen):
 
 
 class EndedLeg(Frozen):
-    """A finished matrix job of a dependency: its matrix values, its state and its outputs. Values are JSON."""
+    """The result of one finished matrix job of a task that another task depends on.
+
+    `matrix` holds the job's matrix values and `outputs` holds its outputs, both as JSON.
+    """
 
     matrix: str
     state: State
@@ -137,10 +140,10 @@ def _reads_matrix(one: LateValue) -> bool:
 def _reasons_to_skip(
     late: Iterable[LateValue], known: Mapping[str, str], evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]
 ) -> dict[str, str]:
-    """Evaluate the runtime conditions of a task and its steps, and return the reasons for skipping, keyed by step id.
+    """Evaluate the `when` conditions that had to wait for the run, and return why each step is skipped.
 
-    The key "" represents the task itself. The result includes the reasons that are already `known`. If several
-    conditions are false, the first provides the reason.
+    The result is keyed by step id, and the key "" represents the whole task. The result includes the reasons in
+    `known`. If a step has several false conditions, the first one provides the reason.
     """
     reasons = dict(known)
     for one in late:

@@ -67,7 +67,10 @@ class ArgumentSizeChecker(Mutable, kw_only=False):
 
 
 class PlanBudget(Mutable, kw_only=False):
-    """The remaining size allowance of a plan. Expansion spends it, so that a small file cannot produce a huge plan."""
+    """The number of steps and bytes that may still be added to a plan.
+
+    The planner reduces both as it inlines actions, so that a small file cannot produce a huge plan.
+    """
 
     steps: int = limits.PLAN_STEPS_MAX
     bytes: int = limits.PLAN_BYTES_MAX
@@ -155,12 +158,9 @@ class TaskBuilder(Mutable, kw_only=False):
         return str(self._steps)
 
     def sharing(self, step: Step, around: tuple[Parameter, ...], report: DocumentReport, at: SourcePosition) -> Step:
-        """Move the parameters that a task's steps have in common from `step` to the task, so that the plan stores them
-        only once.
+        """Return `step` without the parameters that all steps of its task share, and store those on the task.
 
-        Return the step without them.
-
-        `around` holds the parameters visible to the step.
+        The plan then holds only one copy of the shared parameters. `around` holds the parameters visible to the step.
         """
         self.budget.arguments.check(step, report, at)
         if not self.budget.may_share:
@@ -263,13 +263,12 @@ class TaskBuilder(Mutable, kw_only=False):
                 self.late += [] if value in self.late else [value]
 
     def settle_constraints(self) -> None:
-        """Add the agent label requirements of conditional steps to the task, so that each applies only if its step will
-        run.
+        """Add to the task the agent label requirements of steps whose `when` is decided during the run.
 
-        Call this once, after all steps are built.
+        Call this method once, after all steps are built. Each requirement normally applies only if its step will run.
 
-        In a task with volumes or networks, the requirements apply unconditionally. Another task that shares those may
-        select the agent before the conditions are known.
+        If the task has volumes or networks, the requirements apply unconditionally. Another task that shares the
+        volumes or networks may select the agent before the conditions are known.
         """
         containers: list[Context | Service] = [*self.contexts, *self.services.values()]
         mounts = (mount for one in containers for mount in one.mounts)

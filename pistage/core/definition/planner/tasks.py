@@ -108,9 +108,10 @@ def _check_effects(definition: Definition, tasks: Sequence[Task], scope: Scope, 
 
 
 def _with_action(group: TaskSource, library: Library, report: DocumentReport) -> TaskSource:
-    """Return the task with a flag for whether it inherits a matrix from an action.
+    """Return the task `group` with `has_matrix_of_action` set: whether the task inherits an action's matrix.
 
-    It does if it has no matrix of its own, and its only step calls an action with a matrix.
+    A task inherits a matrix if it has none of its own, and its only step calls a single-task action that has one. The
+    flag is None if the action cannot be loaded.
     """
     dep = group.steps[0].dep if len(group.steps) == 1 and group.matrix is None else None
     action = None if dep is None else library.definition_of(dep, report, ())
@@ -142,10 +143,10 @@ def _concurrency(definition: Definition, scope: Scope, renderer: Renderer, libra
 
 
 def _in_group(use: CallSite, group: TaskSource, needed: Sequence[TaskSource]) -> CallSite:
-    """Return a copy of the file's context `use` in which templates can also read `.matrix` and `.needs` of the task
-    `group`.
+    """Return a copy of `use` in which templates can also read `.matrix` and `.needs` of the task `group`.
 
-    `needed` holds that task's dependencies.
+    `use` holds the parameters and settings with which the pipeline file is expanded. `needed` holds the task's
+    dependencies, whose outputs appear under `.needs`.
     """
     names = names_of_group(
         {one.name: one.outputs for one in needed},

@@ -110,10 +110,11 @@ def names_of_artifacts(node: Node | None) -> frozenset[str]:
 def workspace_with_files(
     asked: Workspace | None, keys: Mapping[str, Node | None], report: DocumentReport
 ) -> Workspace | None:
-    """Decide whether the containers of a task share one workspace.
+    """Return the task's workspace mode, which is forced to shared if the task transfers files.
 
-    They must if the task sets any of `keys`, such as `artifacts`, and `workspace: own` is then an error. Otherwise the
-    result is `asked`, the mode that the file requests.
+    `keys` holds the task's file transfer keys, such as `artifacts`. If any is set, all containers of the task must
+    share one workspace, and `workspace: own` is reported as an error. Otherwise the result is `asked`, the mode that
+    the file requests.
     """
     present = [key for key, node in keys.items() if node is not None]
     if present and asked is Workspace.OWN:
@@ -333,7 +334,7 @@ def cache_key_problem(text: str) -> str | None:
 
 
 def runtime_patterns(patterns: tuple[str, ...], at: str = "") -> dict[str, LateValue]:
-    """Return the patterns that are runtime expressions, keyed by their templates."""
+    """Return the file patterns whose templates must be evaluated during the run, keyed by template text."""
     return {
         str(one): LateValue(kind=LateKind.PATTERN, at=at, name=str(one), text=one.late)
         for one in patterns

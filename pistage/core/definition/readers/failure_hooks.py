@@ -33,7 +33,10 @@ class FailureHooks(Frozen):
     failed: tuple[str, ...] | None = None
 
     def over(self, far: FailureHooks) -> FailureHooks:
-        """Return these hooks, with absent ones taken from the outer hooks `far`."""
+        """Return a copy of a step's failure hooks in which each unset hook is inherited from `far`.
+
+        `far` holds the hooks of the enclosing level.
+        """
         return FailureHooks(
             retries=far.retries if self.retries is None else self.retries,
             reentry=far.reentry if self.reentry is None else self.reentry,
@@ -42,7 +45,10 @@ class FailureHooks(Frozen):
 
 
 def parse_failure_hooks(node: MapNode, report: DocumentReport) -> FailureHooks:
-    """Read the failure hooks from a rendered `on`."""
+    """Read a step's `on` key: how often to retry the step, and which scripts to run after it fails.
+
+    The templates in `node` must already be rendered.
+    """
     check_keys(report, node, ON)
     return FailureHooks(
         retries=count_field(report, node.get("retry"), "on.retry", limits.STEP_RETRY_MAX),

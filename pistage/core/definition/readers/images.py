@@ -124,7 +124,11 @@ def check_inherits(node: MapNode, report: DocumentReport) -> None:
 
 
 def image_field(report: DocumentReport, rendered: Node) -> str | None:
-    """Read an image name. The result may be a `<…>` placeholder if it is still unknown or its step is skipped."""
+    """Read and validate a container image name from a rendered `image` value.
+
+    A placeholder such as `<…>` is returned if the image's template cannot be rendered yet, or if a skipped step has an
+    invalid image name.
+    """
     if isinstance(rendered, ScalarNode):
         if isinstance(rendered.text, RuntimeString) or rendered.is_unknown:
             return rendered.text

@@ -209,14 +209,21 @@ def _texts_in(nodes: Sequence[Node]) -> frozenset[str]:
 
 
 def is_valid_matrix_list(name: str, items: Sequence[Value]) -> bool:
-    """Return whether the result of a runtime expression is valid as the list `name`, or as `include` or `exclude`."""
+    """Return whether `items`, a list computed during the run, is a valid value for the matrix key `name`.
+
+    For `include` and `exclude`, each item must be a mapping of matrix values. For a matrix variable, each item must be
+    a matrix value.
+    """
     if name in (_INCLUDE, _EXCLUDE):
         return all(isinstance(row, Mapping) and all(map(_is_value, row.values())) for row in items)
     return all(map(_is_value, items))
 
 
 def _is_value(value: object) -> bool:
-    """Return whether `value` is a valid matrix value. The keys of a mapping become parts of variable names."""
+    """Return whether `value` is a valid matrix value: a scalar, or a non-empty mapping of scalars.
+
+    The keys of a mapping must be valid names, because they become parts of environment variable names.
+    """
     if isinstance(value, Mapping):
         return bool(value) and all(NAME.fullmatch(name) and is_single(one) for name, one in value.items())
     return is_single(value)

@@ -29,9 +29,10 @@ PREFIX: Final = "PLUGIN_"
 
 
 class PluginSettings(Frozen, kw_only=False):
-    """Plugin settings as environment variables.
+    """The `settings` of a plugin step, converted to environment variables.
 
-    A runtime expression is a LateString. `secrets` has an entry for each `from_secret` in the settings.
+    In `env`, a template that must be evaluated during the run is a `RuntimeString`. `secrets` has an entry for each
+    `from_secret` in the settings.
     """
 
     env: Mapping[str, str]
@@ -76,8 +77,8 @@ def plugin_settings(
 def _without_secrets(node: Node, place: str, named: dict[str, Node]) -> Node:
     """Replace each `{from_secret: NAME}` in a plugin setting with a placeholder, and return the new node.
 
-    The secret names are collected in `named`. Each key there is the setting's environment variable, followed by the
-    secret's position within the value.
+    Each secret's name is added to the dict `named`. The dict key identifies where the secret belongs: the setting's
+    environment variable, followed by the secret's position within the setting's value.
     """
     match node:
         case MapNode() if FROM_SECRET in node.entries:
@@ -112,7 +113,10 @@ def _packed_value_of(node: Node) -> Value:
 
 
 def _text(value: Value, fuel: Fuel, *, has_secrets: bool) -> str:
-    """Return a setting as a string. If it contains secrets, return JSON, from which the agent builds the string."""
+    """Convert a plugin setting to the string for its environment variable.
+
+    A setting that contains secrets is returned as JSON instead. The agent builds the final string from that JSON.
+    """
     if has_secrets or isinstance(value, SecretText):
         return text_of(value, fuel)
     return as_setting(value) if isinstance(value, RuntimeString) else setting_of(value, fuel)

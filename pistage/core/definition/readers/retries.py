@@ -54,9 +54,10 @@ RETRY: Final = level_of(
 
 
 class RetrySetting(Frozen, kw_only=False):
-    """The parsed `retry` key.
+    """The parsed `retry` key of a task or a step.
 
-    `task` is the policy that applies if the key is on a task, and `limit` is the number of retries if it is on a step.
+    The key is parsed for both uses. `task` is the retry policy to use for a task, and `limit` is the number of retries
+    to use for a step.
     """
 
     task: Retry

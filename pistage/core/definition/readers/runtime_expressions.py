@@ -47,9 +47,10 @@ def as_setting(text: RuntimeString) -> RuntimeString:
 
 
 def as_when(text: RuntimeString) -> RuntimeString:
-    """Mark a runtime expression as the value of a `when`.
+    """Mark a template that is evaluated during the run as a `when` condition.
 
-    It is then an error if it evaluates to `failure` or `always`, because those keywords must be known during planning.
+    The evaluation of a marked template fails if the result is `failure` or `always`. Those `when` keywords must be
+    known before the run starts.
     """
     return _noted(text, _WHEN, True)
 

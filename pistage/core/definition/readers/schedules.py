@@ -226,9 +226,9 @@ def _mapped(report: DocumentReport, node: MapNode, has_group: bool) -> Schedule 
 def _timed(
     report: DocumentReport, cron: Node | None, timezone: Node | None, label: str, made: Callable[[str, str], Schedule]
 ) -> Schedule | None:
-    """Validate a cron expression and a time zone, and return the schedule that the callback `made` builds from them.
+    """Validate a schedule's cron expression and time zone, and return `made(cron, timezone)`.
 
-    Return None if either is invalid.
+    `made` builds the `Schedule` from the two strings. If either is invalid, report an error and return None.
     """
     written = text_field(report, cron, label)
     zone = text_field(report, timezone, "timezone") or "UTC"

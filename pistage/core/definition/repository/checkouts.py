@@ -29,7 +29,11 @@ def checkout_schema() -> Schema:
 
 
 def checkout_field(report: DocumentReport, node: Node | None, far: Checkout | None) -> Checkout | None:
-    """Read `checkout`, taking absent options from the outer setting `far`. Return None for no checkout."""
+    """Read the `checkout` key, which controls how a task fetches the run's commit.
+
+    Options that the key omits are inherited from `far`, the `checkout` of the enclosing level. Return None if the task
+    has no checkout.
+    """
     if node is None:
         return far
     made = far or Checkout()

@@ -109,7 +109,10 @@ def check_events(report: DocumentReport, node: Node | None, events: Events | Non
 
 
 def check_paths(report: DocumentReport, node: Node | None, paths: NameFilter | None) -> NameFilter | None:
-    """Warn about suspicious patterns in a task's `paths`, which were read from `node`, and return `paths`."""
+    """Warn about patterns in a task's `paths` filter that would not match as intended.
+
+    `paths` is the parsed filter, and is returned unchanged. `node` is the filter's YAML, to which the warnings point.
+    """
     if node is not None and paths is not None:
         _check_patterns(report, node, paths, "paths", "paths")
     return paths

@@ -49,9 +49,9 @@ class Catalogue(Frozen, kw_only=False):
 
 
 def suggest_action(actions: Actions | None, name: str) -> str | None:
-    """Return the action name that `name` is probably a misspelling of, or None.
+    """Return the existing action name that is closest to the misspelled `name`, or None.
 
-    The result is always None unless `actions` is a `Catalogue`, which can list its names.
+    A suggestion is possible only if `actions` is a `Catalogue`, since other action lookups cannot list their names.
     """
     return closest_match(name, actions.names()) if isinstance(actions, Catalogue) else None
 
@@ -139,7 +139,8 @@ class Library(Mutable, kw_only=False):
     def is_file(self, dep: str) -> bool:
         """Return whether a step's `dep` key calls another file of the same commit, rather than a registered action.
 
-        Unlike an action, such a file is not pinned by its hash, so it gets no secrets that are restricted to actions.
+        The distinction matters for secrets. A registered action is pinned by its hash, and a file is not, so a file
+        gets no secrets that are restricted to actions.
         """
         return self.is_of_repository and names_a_file(dep)
 

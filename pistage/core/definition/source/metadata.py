@@ -123,7 +123,10 @@ def _read(text: str | bytes) -> tuple[MapNode, Inputs | None]:
 
 
 def _default(node: Node) -> dict[str, object]:
-    """Return the schema's `default` entry for a parameter. It is empty for null, a template or a non-scalar."""
+    """Return the JSON Schema fragment `{"default": value}` for a parameter whose value is `node`.
+
+    Return an empty dict if the value is null, a template, a list or a mapping.
+    """
     if not isinstance(node, ScalarNode) or is_null(node) or is_template(node.text):
         return {}
     value = value_of(node)

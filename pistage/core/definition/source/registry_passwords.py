@@ -109,9 +109,10 @@ def _passwords_in(root: Node) -> list[ScalarNode]:
 
 
 def _end_of(node: ScalarNode, text: str, start: int) -> int:
-    """Return the offset at which the scalar that starts at `start` ends.
+    """Return the offset in the source `text` at which the YAML scalar `node` ends, given its offset `start`.
 
-    The words of an unquoted scalar appear verbatim in the source.
+    A quoted scalar ends at its closing quote. For any other scalar, the end is found by searching the source for each
+    word of the value in turn.
     """
     if quoted := _QUOTED.match(text, start):
         return quoted.end()

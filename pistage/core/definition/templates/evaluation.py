@@ -204,10 +204,11 @@ def _is_list(value: Value) -> bool:
 
 
 def _paired(left: Value, right: Value, fuel: Fuel) -> tuple[Value, Value]:
-    """Convert the operands of a comparison to types that Python can compare.
+    """Convert the two operands of a comparison in a template to types that Python can compare.
 
-    A number or boolean that is compared with a string is normally converted to its original spelling. If it is a
-    literal in the condition, as in `.x == 3`, the string is converted to a number or boolean instead, where possible.
+    When a string is compared with a number or boolean, the number or boolean normally becomes a string, spelled as the
+    user wrote it. The exception is a literal, such as the 3 in `.x == 3`. The string is then converted to the literal's
+    type, where possible.
     """
     if isinstance(left, str) and isinstance(right, str):
         fuel.spend(len(left) + len(right))

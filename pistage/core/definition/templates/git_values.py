@@ -41,7 +41,10 @@ def git_parameter(git: GitFacts | None) -> ScopedParameter:
 
 
 def has_git_context(scope: Scope) -> bool:
-    """Return whether `.git` in this scope is the Git context rather than an ordinary parameter."""
+    """Return whether `.git` in `scope` is the built-in value that describes the run's commit.
+
+    The result is false if the name is undefined, or refers to an ordinary parameter called `git`.
+    """
     return GIT in scope.entries and scope.entries[GIT].origin == _ORIGIN
 
 

@@ -79,9 +79,10 @@ def mistake_in_body(template: str) -> str | None:
 
 
 def body_of(told: NoticeContent, template: str, format: NoticeFormat = "json") -> bytes:
-    """Build the request body, which is the same for every retry.
+    """Build the HTTP request body of the notification `told`. The body is the same for every retry.
 
-    Raise PistageError `invalid` only if the template is invalid or its output is far too large.
+    The body is rendered from `template` if one is given, and is otherwise JSON in the given `format`. Raise
+    PistageError `invalid` only if the template is invalid or its output is far too large.
     """
     plain = told.to_plain()
     if template:

@@ -55,7 +55,11 @@ def _problem_of_parameter(name: str) -> str | None:
 
 
 def given_value(value: object, depth: int = 0) -> Value:
-    """Convert a parameter value from an API client. Raise TemplateError if a pipeline file could not hold it."""
+    """Convert a JSON parameter value from an API client to a value that templates can use.
+
+    Raise TemplateError for a value that a pipeline file could not contain either, such as a string with a NUL
+    character.
+    """
     match value:
         case None | bool() | Boolean():
             return value

@@ -102,9 +102,10 @@ _NOTHING_SPECIAL: Final[Mapping[str, SpecialValues]] = {}
 
 
 class _ParametersOfSteps(Frozen, kw_only=False):
-    """A cache entry for the steps that have the same parameters in scope.
+    """The parameters of one template scope, converted for the plan and cached for all steps in that scope.
 
-    `written` is the form that the plan stores, and `secret` holds the secret values separately.
+    `written` holds the parameters in the form that the plan stores. `secret` holds the secret values, which the plan
+    must not store.
     """
 
     entries: Mapping[str, ScopedParameter]
@@ -216,8 +217,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
     ) -> Node:
         """Render the templates in a script or command, after checking them for script injection.
 
-        Set `are_words` if `node` is a command's argument list rather than a script. `after` then holds the arguments
-        that precede it, such as the entrypoint.
+        Set `are_words` if `node` is a command's argument list rather than a script. In that case, pass in `after` the
+        start of the command line, such as the entrypoint, which the arguments in `node` follow.
         """
         self.refuse_free_text(node, scope, report, are_words=are_words, after=after)
         return self.node(node, scope, report)
@@ -231,13 +232,12 @@ class Renderer(Mutable, kw_only=False, dict=True):
         are_words: bool = False,
         after: Sequence[str] = (),
     ) -> None:
-        """Report an error if a script or command inserts text that the commit's author controls, such as the commit
-        message, since it could run as code.
+        """Report an error if a script or command inserts text from a commit's author, such as the commit message.
 
-        This applies even in a skipped step.
+        Such text could run as code. The check applies even in a skipped step.
 
-        An action can receive any string as a parameter, so it may use such text if it quotes the value or passes it as
-        an argument. Other untrusted values are judged by their content (see `ScriptChecks`).
+        An action may insert such text if the text is shell-quoted or is a command argument, since an action's
+        parameters can hold any string. Other untrusted values are checked for shell syntax by `ScriptChecks`.
         """
         if node is not None:
             check = self.scripts.check if self.is_strict else self.scripts.warn
@@ -290,9 +290,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def value(
         self, node: Node, scope: Scope, report: DocumentReport, may_have: SpecialValues = SpecialValues.NONE
     ) -> tuple[Value, bool]:
-        """Render a node as a parameter value, and return it with whether it is known.
+        """Render the templates in a parameter's YAML value, and return the pair (value, is_known).
 
-        A lone `{{ .x }}` preserves the type of x.
+        `is_known` is false if the value cannot be computed yet. A string that consists of one expression, such as `{{
+        .x }}`, yields that expression's value with its type, for example a list.
         """
         match node:
             case ScalarNode(kind=ScalarKind.TEXT) if is_template(node.text):
@@ -399,9 +400,9 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def defaults(
         self, node: MapNode | None, given: Scope, report: DocumentReport, origin: str, inputs: Node | None = None
     ) -> Scope:
-        """Build a file's scope from the `given` parameters and the defaults in its `with`.
+        """Return the `given` parameters, extended with the default values from a file's `with` mapping, `node`.
 
-        A default can use the given parameters and earlier defaults.
+        The template of a default value can read the given parameters and the defaults that precede it.
         """
         entries = dict(given.entries)
         if self.git is not None:
@@ -417,9 +418,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
         return scope
 
     def with_time(self, root: MapNode, with_: MapNode | None, given: Scope) -> Scope:
-        """Make the run's logical date available to a file's templates as `.schedule`.
+        """Return the scope `given` with `.schedule` added: the date and time that the run is for.
 
-        The scope is returned unchanged if the file never reads `.schedule`, or has its own parameter of that name.
+        The scope is returned unchanged if the file `root` never reads `.schedule`, or has a parameter called
+        `schedule`.
         """
         if id(root) not in self._reads_time:
             self._reads_time[id(root)] = reads_schedule(root)

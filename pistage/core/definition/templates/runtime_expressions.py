@@ -27,11 +27,10 @@ WHERE: Final = "runtime expressions work in 'env', 'when', 'image', 'with', 'age
 
 
 class RuntimeString(str):
-    """A string that marks a template for evaluation during the run, for example because it reads another task's
-    outputs.
+    """A template that must be evaluated during the run, for example because it reads another task's outputs.
 
-    Its characters are only the template's source, and `late` holds what is needed to evaluate it. Callers must use
-    `late`, and never build another string from this one.
+    As a string, its content is only the template's source text. The attribute `late` holds the data needed for
+    evaluation. Callers must use `late`, and must not derive new strings, which would lose that data.
     """
 
     late: LateText
@@ -43,9 +42,10 @@ class RuntimeString(str):
 
 
 class RuntimeNames(Frozen):
-    """The runtime values that a task's templates can read: the outputs of its dependencies, and its own matrix.
+    """The names of the values that a task's templates can read during the run, for validating the templates.
 
-    Outside a task, `needs` is None. `with_legs` lists the dependencies that have a matrix themselves.
+    `needs` maps each dependency of the task to its output names, and is None outside a task. `matrix` holds the task's
+    matrix variables. `with_legs` lists the dependencies that have a matrix.
     """
 
     needs: Mapping[str, frozenset[str]] | None = None
@@ -76,10 +76,10 @@ def names_of_group(
 
 
 def runtime_string(source: str, late: Mapping[str, LateText], given: Mapping[str, Value]) -> RuntimeString:
-    """Build a runtime expression from the template `source`.
+    """Package the template `source` with the parameters that it reads, for evaluation during the run.
 
-    `given` holds the parameters whose values are already known, and `late` those that are runtime expressions
-    themselves.
+    `given` holds the parameters whose values are already known. `late` holds the parameters that must themselves be
+    evaluated during the run.
     """
     return RuntimeString(LateText(template=source, given=dumps(given), late=late))
 
@@ -101,7 +101,10 @@ def problems_of(template: Template, names: RuntimeNames) -> Iterator[tuple[str, 
 
 
 def how_scripts_read(template: Template) -> str:
-    """Return a hint on how a script can read a template's runtime value, which must not be inserted into its code."""
+    """Return a hint on how a script can read a task output or matrix value from an environment variable.
+
+    The hint is for the first such value in `template`. Templates must not insert these values into a script's code.
+    """
     path = next(_paths_in(template.segments), ())
     if len(path) > 1 and path[0] == MATRIX:
         return f"a script reads ${matrix_variable_of(path[1])}"

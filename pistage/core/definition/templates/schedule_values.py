@@ -1,6 +1,6 @@
-"""The logical date of a run in templates (`.schedule`).
+"""The template value `.schedule`, which holds a run's logical date: the date and time that the run is for.
 
-It is defined only in files that read one of its fields, and a parameter named `schedule` shadows it.
+The value is defined only in files that read one of its fields. A parameter named `schedule` hides the value.
 """
 
 from __future__ import annotations

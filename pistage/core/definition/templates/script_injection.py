@@ -31,8 +31,9 @@ class ScriptChecks(Mutable, kw_only=False):
     def foreign_in(
         self, node: Node, scope: Scope, report: DocumentReport, *, is_strict: bool
     ) -> tuple[TaintedText, ...]:
-        """Return the untrusted strings that the templates in `node` would insert into a parameter's value, so that they
-        can be traced if a script uses that parameter.
+        """Return the untrusted strings that the templates in `node` would insert into a parameter's value.
+
+        `node` defines the parameter. The script injection check uses the result if a script later reads that parameter.
         """
         lines = _scalars_in(node)
         if not is_strict:
@@ -86,11 +87,12 @@ class ScriptChecks(Mutable, kw_only=False):
                 self._chosen_images.append((report, node, one.name))
 
     def refuse_chosen_images(self, plan: Plan) -> None:
-        """Report an error for each image whose publisher is chosen by untrusted input: a webhook payload, or a user who
-        may only start runs (the runner role).
+        """Report an error for each container image whose registry or namespace comes from untrusted input.
 
-        Such images are allowed if the plan has no access to anything sensitive that outlasts the run, such as secrets
-        or a deployment.
+        The untrusted sources are webhook payloads, and users who may only start runs (the runner role).
+
+        Nothing is reported if the plan has no access to anything sensitive that outlasts the run, such as secrets or a
+        deployment.
         """
         if not self._chosen_images or not (access := _access_of(plan)):
             return

@@ -46,10 +46,10 @@ class SecretText(str):
 
 
 class SecretStructure(SecretText):
-    """A list or mapping that has secrets among its items, wrapped so that it counts as one secret value.
+    """A list or mapping that contains secrets, wrapped so that the whole structure is treated as one secret.
 
-    `value` is the structure itself. The plan stores only `public`, its JSON with the secrets masked, and the agent
-    fills them in (see `core.nested_secrets`).
+    `value` is the original structure. `public` is the structure's JSON with the secrets masked. The plan stores only
+    `public`, and the agent inserts the real secrets (see `core.nested_secrets`).
     """
 
     value: Value
@@ -77,14 +77,13 @@ def secrets_inside(value: Value) -> dict[str, SecretText]:
 
 
 def packed(structure: list[Value] | dict[str, Value], fuel: Fuel | None = None) -> Value:
-    """Mark a whole list or mapping as secret, or as a runtime expression, if any of its items is one.
+    """Wrap a list or mapping as a whole if any of its items is a secret or a template deferred until the run.
 
-    Callers then never need to search inside a value for these.
+    Callers can then recognize such a value without searching inside it. Any other list or mapping is returned
+    unchanged.
 
-    Any other structure is returned unchanged. Nested structures must already have been passed through this function.
-
-    `fuel` is the rendering budget, which limits the size of a structure filled by templates. Exceeding it raises
-    TemplateError.
+    Nested lists and mappings must already have been passed through this function. If the rendering budget `fuel` is
+    given, the structure's size is charged to the budget, and TemplateError is raised if the budget is exceeded.
     """
     items = structure.values() if isinstance(structure, dict) else structure
     if not any(isinstance(item, SecretText | RuntimeString) for item in items):

@@ -86,7 +86,7 @@ class ShellReader:
         self._skips_code = False  # whether a shell executes the most recently skipped text
 
     def place_at(self, offset: int, length: int) -> QuotingContext:
-        """Return the quoting context of a value that starts at `offset`."""
+        """Return the shell quoting rules that apply to the `length` characters at `offset` in the script."""
         self._read(offset)
         is_skipped, near = self._at > offset, self._open[-3:]
         opener, _, begin = near[-1] if near else ("", "", 0)

@@ -1,8 +1,8 @@
 """Taint tracking, which follows untrusted values through templates in order to detect script injection.
 
 A value is tainted if the script's author did not choose it. If a tainted value would become code, the outcome depends
-on its source. A value from a webhook payload or a user with the runner role is rejected. A value from an editor runs,
-but without the secrets that are bound to the action.
+on who supplied the value. A value from a webhook payload or a user with the runner role is rejected. A value from a
+user with the editor role is allowed, but the run then gets no bound secrets that are restricted to the action.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Restrictions on free-text inputs in manual runs of a repository's pipeline file.
 
-The user who starts such a run may lack push access, so the input must never choose which code runs. It is tracked
-through any parameters derived from it, as `git_values` does for commit messages. Templates may print it only in keys
-that allow `SpecialValues.TEXT`.
+The user who starts such a run may lack push access, so the text that they enter must never choose which code runs.
+Parameters derived from the text are restricted too, as `git_values` does for commit messages. Templates may insert the
+text only into keys that allow `SpecialValues.TEXT`.
 """
 
 from __future__ import annotations

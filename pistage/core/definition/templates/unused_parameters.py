@@ -71,9 +71,10 @@ def used_in(node: MapNode, renderer: Renderer) -> UsedParameters:
 
 
 def _texts_below(root: Node) -> Iterator[tuple[str, str, str]]:
-    """Yield (parent key, key, string) for each string below `root`, with "" for a missing key.
+    """Yield every string in the YAML tree `root`, as (parent key, key, string).
 
-    The keys are tracked during the walk because an aliased node has the path of its anchor, not of the alias.
+    For example, `env: {A: x}` yields ("env", "A", "x"). A missing key is "". The keys are tracked during the walk
+    instead of read from `node.path`, because a node reached through a YAML alias has the path of its anchor.
     """
     pending: list[tuple[str, str, Node]] = [("", "", root)]
     while pending:

@@ -75,7 +75,10 @@ Value = (
 
 
 class Fuel:
-    """A budget, in bytes, that template rendering spends. It limits time and memory without a clock."""
+    """A budget that limits the total work of rendering templates, measured in bytes processed.
+
+    Counting bytes bounds both time and memory, without the need for a timeout.
+    """
 
     def __init__(self, bytes_max: int = FUEL_BYTES_MAX) -> None:
         self._left = bytes_max

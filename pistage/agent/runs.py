@@ -19,8 +19,8 @@ _ASK_AGAIN_S: Final = 60.0
 class LocalRuns:
     """Tracks the runs that use this machine, and removes a run's networks and volumes when the run ends.
 
-    Resources are removed only on the word of the cluster that they belong to. If that cluster was restored from a
-    backup, removal waits until the restore is confirmed. `calls` is the HTTP client for asking the masters about that
+    Only the cluster that owns the resources can trigger their removal. If that cluster was restored from a backup,
+    removal waits until the restore is confirmed. `calls` is the HTTP client for asking the masters about that
     confirmation.
 
     The callback `held` returns the assignments of the attempts that are still on this agent.

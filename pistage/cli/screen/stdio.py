@@ -178,7 +178,10 @@ def print_message(message: str, **style: Any) -> None:
 
 
 def print_removed(name: str, users: Sequence[Mapping[str, Any]]) -> None:
-    """Print that `name`, such as a secret, was removed, and warn about each object in `users` that used it."""
+    """Print that the action or notification channel `name` was removed.
+
+    Also print a warning for each object in `users`, which lists the objects that depended on the removed one.
+    """
     print_message(f"{name}: removed")
     for user in users:
         print_message(f"it was used by {user['kind']} {user['name']}", fg="yellow")

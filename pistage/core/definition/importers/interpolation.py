@@ -109,8 +109,8 @@ class _Place(Frozen):
 def check_texts(root: MapNode, report: DocumentReport, tool: OtherTool | None = None) -> None:
     """Report strings in a file that rely on another CI tool's variable expansion, such as `${NAME}`.
 
-    If the file was written for the CI tool `tool`, certain problems are errors. If `tool` is None, the file is a
-    Pistage pipeline file, and all problems are warnings.
+    If the file was written for the CI tool `tool`, definite problems are errors and guesses are warnings. If `tool` is
+    None, the file is a Pistage pipeline file, and all problems are warnings.
     """
     place = _Place(tool=tool, has_templates=not root.entries.keys() & {"pipelineTasks", "pipeline"}, matrix=frozenset())
     if tool is not None:

@@ -147,7 +147,7 @@ def retry_delay_ms(tries: int, share: float, asked_ms: int | None = None) -> int
     """Return the backoff delay after `tries` delivery attempts.
 
     The delay starts at 1 s and quadruples up to 10 minutes, with 20 % jitter in either direction. `share` is a random
-    number from 0 to 1. `asked_ms` is the delay that the recipient requested, which is honored up to one hour.
+    number from 0 to 1. `asked_ms` is the delay that the recipient requested, up to one hour, and is a minimum.
     """
     longest: int = limits.NOTICE_WAIT_MIN_MS << 2 * min(tries - 1, 30)
     wait = round(min(limits.NOTICE_WAIT_MAX_MS, longest) * (0.8 + 0.4 * share))

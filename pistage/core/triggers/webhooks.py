@@ -285,7 +285,7 @@ def _kind_of(value: object) -> type:
 
 
 def _is_same(value: object, wanted: object) -> bool:
-    """Compare two values with JSON semantics, in which true does not equal 1."""
+    """Return whether two values are equal, without treating true as 1 or false as 0 at the top level."""
     return isinstance(value, bool) is isinstance(wanted, bool) and value == wanted
 
 

@@ -1,4 +1,7 @@
-"""Lists the risks that permissive defaults leave in a project, and how a strict project changes each of them."""
+"""Previews `project set --strict`, which replaces a project's permissive security defaults with safer ones.
+
+It lists each risk that the defaults leave open, and what will change once the project is strict.
+"""
 
 from __future__ import annotations
 

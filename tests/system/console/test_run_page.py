@@ -164,7 +164,7 @@ async def test_waiting_task_explains_why_it_waits(cluster: Served, page: Page) -
     await expect(page.get_by_role("button", name="Priority 7")).to_be_visible()
     await page.get_by_role("button", name="Cancel task").click()
     await page.get_by_role("button", name="Cancel this task").click()
-    await expect(task).to_contain_text("The task was cancelled by cluster")
+    await expect(task).to_contain_text("The task was cancelled by a user with the cluster token")
 
 
 async def test_details_separate_passed_parameters_from_defaults(cluster: Served, page: Page) -> None:

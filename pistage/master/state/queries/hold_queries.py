@@ -13,7 +13,10 @@ from pistage.master.state.timestamps import rfc3339
 
 
 async def holds_by_attempt(snapshot: Snapshot, run_id: str) -> dict[str, list[Hold]]:
-    """Return the pauses of failed steps ("holds") in a run, in JSON form, keyed by attempt id and oldest first."""
+    """Return the pauses of failed steps ("holds") in a run, in JSON form, keyed by attempt id and oldest first.
+
+    For a retry, this includes the pauses in the runs from which it carried over tasks.
+    """
     found: dict[str, list[Hold]] = {}
     for row in await snapshot.rows(_OF_RUN, (run_id,)):
         found.setdefault(row["attempt_id"], []).append(_view(row))

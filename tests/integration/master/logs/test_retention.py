@@ -174,7 +174,9 @@ async def test_reading_dropped_logs_returns_404_with_time_and_reason(tmp_path: P
                 continue  # event streams do not support line queries
             assert (status, refused["code"]) == (404, "not_found")
             told = refused["detail"]
-            assert told.startswith("the logs of Hello#1 were deleted at 20") and told.endswith("1 run is kept")
+            assert told.startswith("the logs of Hello#1 were deleted at 20") and told.endswith(
+                "1 run of its pipeline is kept"
+            )
 
 
 async def test_retry_shows_a_gap_if_the_logs_of_its_reused_tasks_were_deleted(tmp_path: Path) -> None:

@@ -75,7 +75,7 @@ async def test_provider_gets_only_the_latest_status_after_an_outage(tmp_path: Pa
         await until(lambda: watched.rows("SELECT 1 FROM commit_status WHERE problem LIKE '%expired'"), 60)
         forge.error = None
         await until(lambda: watched.rows("SELECT 1 FROM commit_status WHERE is_final AND problem = ''"), 120)
-        assert [one.description[:7] for one in forge.statuses] == ["#1 wait", "#2 was "]
+        assert [one.description[:7] for one in forge.statuses] == ["#1 is q", "#2 was "]
 
 
 async def test_tag_or_pull_request_does_not_hide_the_default_branch_status(tmp_path: Path) -> None:

@@ -1,7 +1,6 @@
 """Tests of dynamic values (parameters, outputs, matrix values, secrets) nested in a pipeline file's lists and mappings.
 
-They must behave as they do alone. `settings` configures a plugin image, and a runtime expression is a template that is
-evaluated during the run.
+A value nested in a key such as `with` or `settings` must behave as it does when it is not nested.
 """
 
 import json

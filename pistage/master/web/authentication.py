@@ -50,9 +50,7 @@ def require_token(
     *,
     gate: ClientAuthorizer | None = None,
 ) -> Middleware:
-    """Return middleware that checks a request's credential before the body is read.
-
-    A missing credential gets status 401, and an insufficient one gets 403.
+    """Return middleware that rejects a missing (401) or insufficient (403) credential before the body is read.
 
     The accepted credentials are the cluster token (`token`), a session cookie (verified by `logins`), an agent's secret
     (verified by `agents`), and a user's API token (verified by `gate`). Routes between masters accept only the masters'

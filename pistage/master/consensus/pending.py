@@ -178,7 +178,7 @@ _REFUSALS: Final[dict[raft.Refusal, tuple[Code, str, str]]] = {
     raft.Refusal.BEHIND: (Code.CONFLICT, "that master has to catch up first", "try again"),
     raft.Refusal.NO_MAJORITY: (
         Code.CONFLICT,
-        "without that master, too few of the others are reachable to form a majority",
+        "too few of the other masters are reachable to form a quorum without that one",
         "bring the others back first, or add one",
     ),
     raft.Refusal.UNKNOWN: (

@@ -125,7 +125,7 @@ async def test_unreadable_or_oversized_commit_gets_a_failure_status(tmp_path: Pa
             tree.git("reset", "--hard", start)
 
         await is_refused({FILE: a_file() + "  other: {imag: x}\n"}, f"{FILE}:5", "Pistage/ci")
-        await is_refused({f".pistage/{n}.yml": "" for n in range(limits.COMMIT_FILES_MAX)}, "101 definitions")
+        await is_refused({f".pistage/{n}.yml": "" for n in range(limits.COMMIT_FILES_MAX)}, "101 pipeline files")
         await is_refused({".pistage/data.yaml": "#" * limits.COMMIT_FILES_BYTES_MAX}, "data.yaml")
         (tree.directory / ".pistage/link.yaml").symlink_to("ci.yaml")
         await is_refused({}, "symbolic link", "Pistage/link")

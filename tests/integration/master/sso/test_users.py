@@ -64,7 +64,7 @@ async def test_administrator_can_add_an_sso_user_by_subject(
     environ = {"PISTAGE_SERVER": api.url, "PISTAGE_TOKEN": TOKEN, "HOME": str(tmp_path)}
     code, invitation, said = await program.call(["user", "add", "grace", "--sso", "7"], environ)
     assert (code, invitation) == (0, b""), said
-    assert "give the user grace one" in (await log_in_as(provider, browser, sub="7", groups=[]))["hint"]
+    assert "give the user grace a role" in (await log_in_as(provider, browser, sub="7", groups=[]))["hint"]
     assert (await api.call("PUT", "/api/v1/members/grace", json={"role": "runner"}))[0] == 200
     assert (await log_in_as(provider, browser, sub="8", preferred_username="grace"))["status"] == 403
     session = await log_in_as(provider, browser, sub="7", preferred_username="other")

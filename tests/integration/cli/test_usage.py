@@ -10,10 +10,10 @@ from pistage.cli.root import COMMAND_TABLE, execute
 
 ALL_HELP = """
 import click
-from pistage.cli.root import VERBS, declared, execute
+from pistage.cli.root import COMMAND_TABLE, execute, load_command
 execute(["--help"])
-for name in VERBS:
-    command = declared(name)
+for name in COMMAND_TABLE:
+    command = load_command(name)
     for part in ["", *command.commands] if isinstance(command, click.Group) else [""]:
         execute(f"{name} {part} --help".split())
 """

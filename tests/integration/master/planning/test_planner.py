@@ -34,7 +34,8 @@ def a_document(name: str, *, size: int = 0) -> Submission:
     return Submission(text=json.dumps({"name": name, "uses": {"main": [step]}}))
 
 
-async def test_small_files_are_batched_but_get_their_own_results() -> None:
+async def test_small_files_are_batched_but_get_their_own_results(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pistage.master.planning.planner._SLICE_S", 3_600.0)  # a busy machine would cut batches short
     planner = CountedPlanner()
     found = await asyncio.gather(*(planner.lint(a_document(f"d{n}"), "") for n in range(100)))
     assert [one.name for one in found] == [f"d{n}" for n in range(100)]

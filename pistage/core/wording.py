@@ -117,12 +117,12 @@ WORDINGS: Final[tuple[tuple[str, str | None], ...]] = (
     ),
     ("an admin takes it over{rest}", "an admin can take it over{rest}"),
     (
-        "an editor takes it over: pistage cron add {rest}",
-        "an editor can take it over: pistage schedule add {rest}",
+        "an editor takes it over: pistage cron add {text} FILE --cron …{rest}",
+        "an editor can take it over: pistage schedule add {text} FILE --cron …{rest}",
     ),
     (
-        "an editor takes it over: pistage notice add {rest}",
-        "an editor can take it over: pistage notification add {rest}",
+        "an editor takes it over: pistage notice add {text} URL{rest}",
+        "an editor can take it over: pistage notification add {text} URL{rest}",
     ),
     ("an editor takes it over{rest}", "an editor can take it over{rest}"),
     ("its maker {user} has lost their role", "its creator {user} has lost their role"),

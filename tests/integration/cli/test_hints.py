@@ -27,9 +27,9 @@ from pistage.wire.secrets import SECRETS_PATH, SecretsRequest
 from pistage.wire.stored_files import pack_fields
 from tests.support.cli.served_master import Served
 from tests.support.master.fakes import HELLO_YAML, TOKEN, FakeAgent, a_master, an_agent
-from tests.support.master.people import a_project, a_user
 from tests.support.master.repositories import NAME, NOWHERE, a_pull_request, a_push, a_repository, a_run_of
-from tests.support.master.secrets.asking import FEATURES
+from tests.support.master.secrets.secret_requests import FEATURES
+from tests.support.master.users import a_project, a_user
 
 NEEDS_KEY = "name: CI\nimage: busybox\nrun: x\nretry: 0\nsecrets: {KEY: key}\n"
 OTHER = "shop/other"

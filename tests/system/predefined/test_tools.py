@@ -127,6 +127,6 @@ def test_helm_uninstall_does_not_ignore_a_missing_release(machine: Machine) -> N
 
 
 def test_image_build_requires_a_container_without_docker_init(machine: Machine) -> None:
-    assert machine.run("Build and Push Image", image="a").has_failed_with("choose an agent with containers")
+    assert machine.run("Build and Push Image", image="a").has_failed_with("choose an agent that runs containers")
     (task,) = plan_of(predefined_actions()["Build and Push Image"], None, {"image": "a"}).tasks
     assert [task.is_shared(context) for context in task.contexts] == [True]

@@ -52,6 +52,13 @@ def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         yield path
 
 
+@pytest.fixture
+def no_polling(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Stop the periodic check of free space, which could evict a cache while a step is still filling the disk."""
+    monkeypatch.setattr("pistage.agent.disk_space._POLL_BUSY_S", 3600)
+    monkeypatch.setattr("pistage.agent.disk_space._POLL_IDLE_S", 3600)
+
+
 def plant(disk: Path, kind: str, name: str, *, mib: int, age_s: int = 60) -> Path:
     """Create a cache item as an earlier agent process would leave it, and return the file with its content."""
     item = disk / kind / name
@@ -85,6 +92,7 @@ async def test_caches_are_evicted_while_a_step_writes(disk: Path, master: FakeMa
     assert (await master.run(task(script(text)))).result.state is State.SUCCEEDED
 
 
+@pytest.mark.usefixtures("no_polling")
 async def test_step_out_of_space_counts_as_lost_only_if_idle_caches_used_the_space(
     disk: Path, master: FakeMaster, start_agent: StartAgent
 ) -> None:
@@ -108,6 +116,7 @@ FILLS = task(script("fallocate -l 30M a"))
     ],
     ids=["deployment", "approved", "only failures are retried"],
 )
+@pytest.mark.usefixtures("no_polling")
 async def test_step_out_of_space_stays_failed_if_its_task_forbids_a_rerun(
     disk: Path, master: FakeMaster, start_agent: StartAgent, work: Task
 ) -> None:
@@ -117,6 +126,7 @@ async def test_step_out_of_space_stays_failed_if_its_task_forbids_a_rerun(
     assert not item.exists()
 
 
+@pytest.mark.usefixtures("no_polling")
 async def test_attempt_out_of_space_is_cleaned_up_before_its_result_is_sent(
     disk: Path, master: FakeMaster, start_agent: StartAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:

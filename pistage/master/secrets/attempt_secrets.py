@@ -31,7 +31,7 @@ from pistage.master.secrets.id_tokens import CLAIMS_OF_COMMIT, IdTokenSigner
 from pistage.master.secrets.requesting_actions import actions_requesting
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries import approval_queries, attempt_queries
+from pistage.master.state.queries import approval_queries, attempt_queries, secret_queries
 from pistage.master.state.queries.repositories import suspension_queries
 from pistage.value import Frozen, Hidden, replace
 from pistage.wire.secrets import SecretsRequest
@@ -87,17 +87,17 @@ async def secrets_for(
         _refuse_unless_same_repository(row)
     await shell_rule.refuse_if_debugged(snapshot, row, every)
     for use in (one for one in every if one.name.startswith(ID_TOKEN)):
-        claims = await _claims(snapshot, row, use)
+        claims = await _claims(snapshot, row, use) | {"agent": row["agent_name"]}
         values[use.name] = signer.sign(use.name.removeprefix(ID_TOKEN), claims, wire.now_ms() // 1000)
     uses = [one for one in every if not one.name.startswith(ID_TOKEN)]
-    passwords = [auth["password"] for auth in auths_in(task) if auth["password"].startswith(KEPT_PASSWORD)]
+    passwords = _passwords_of(task)
     known = await store.read_all(snapshot, row["project"], dict.fromkeys([use.name for use in uses] + passwords))
-    if task.get("approval"):  # checked after reading the values, so that no change can slip in between
+    # Checked after reading the values, so that no change can slip in between. An environment can request approval too.
+    if task.get("approval") or task.get("deploys"):
         await guarded_code.refuse_unless_as_approved(snapshot, row)
     for password in passwords:
         if password not in known:
-            hint = "submit the pipeline again, with the password"
-            raise PistageError(Code.NOT_FOUND, "the registry password is no longer stored", hint=hint)
+            raise _missing(password)
         values[password] = known[password].value.decode()
     for use in uses:
         if (secret := known.get(use.name)) is None:
@@ -119,20 +119,57 @@ async def refuse_unless_for_task(
 
     Raises the same PistageError as `secrets_for` if access is denied. `rules` maps secret names to their access rules.
     Restrictions to particular agents are ignored, since there is no agent yet.
-
-    Do not call this for a task that uses identity tokens.
     """
     row = await attempt_queries.unplaced_task(snapshot, run_id, position)
-    uses = secret_uses_of(json.loads(row["spec"]), row["late"])
-    _refuse_unless_same_repository(row)
+    await _refuse_unless_usable(snapshot, row, secret_uses_of(json.loads(row["spec"]), row["late"]), rules)
+
+
+async def refuse_unless_grantable(snapshot: Snapshot, run_id: str, position: int) -> None:
+    """Check that a waiting deployment will get its secrets and identity tokens. For a matrix, check every pending job.
+
+    Raises the PistageError that `secrets_for` would raise later, with the code `unavailable` if the cause is temporary.
+    It ignores what is not known yet: the agent, the environment's lock, and an approval that is still to come.
+    """
+    row = await attempt_queries.unplaced_task(snapshot, run_id, position)
+    task = json.loads(row["spec"])
+    lates = await attempt_queries.runtime_values_of_jobs(snapshot, run_id, position) or [row["late"]]
+    uses = list(dict.fromkeys(use for late in lates for use in secret_uses_of(task, late)))
+    passwords = _passwords_of(task)
+    stored = await secret_queries.sealed(snapshot, row["project"], [use.name for use in uses] + passwords)
+    rules: dict[str, SecretRule] = {name: codec.from_json(SecretRule, one["rule"]) for name, one in stored.items()}
+    if lost := [one for one in passwords if one not in rules]:
+        raise _missing(lost[0])
+    if await approval_queries.given_to(snapshot, run_id, row["task_name"]) is not None:
+        await guarded_code.refuse_unless_as_approved(snapshot, row)
+    elif task.get("approval"):
+        rules = {name: replace(rule, approved_by=()) for name, rule in rules.items()}
+    await _refuse_unless_usable(snapshot, row, uses, rules)
+
+
+async def _refuse_unless_usable(
+    snapshot: Snapshot, row: Row, uses: Sequence[StepSecret], rules: Mapping[str, SecretRule]
+) -> None:
+    """Apply the checks of `secrets_for` to a task that has no agent yet."""
+    if uses:
+        _refuse_unless_same_repository(row)
     await shell_rule.refuse_if_debugged(snapshot, row, uses)
     for use in uses:
-        if use.name not in rules:
+        if use.name.startswith(ID_TOKEN):
+            await _claims(snapshot, row, use)
+        elif use.name not in rules:
             raise _missing(use.name)
-        await _refuse_unless_allowed(snapshot, row, use, replace(rules[use.name], agents=()))
+        else:
+            await _refuse_unless_allowed(snapshot, row, use, replace(rules[use.name], agents=()))
+
+
+def _passwords_of(task: Mapping[str, Any]) -> list[str]:
+    return [auth["password"] for auth in auths_in(task) if auth["password"].startswith(KEPT_PASSWORD)]
 
 
 def _missing(name: str) -> PistageError:
+    if name.startswith(KEPT_PASSWORD):
+        hint = "submit the pipeline again, with the password"
+        return PistageError(Code.NOT_FOUND, "the registry password is no longer stored", hint=hint)
     return PistageError(Code.NOT_FOUND, f"there is no secret {name!r}", hint=f"set it with `pistage secret set {name}`")
 
 
@@ -155,7 +192,6 @@ async def _claims(snapshot: Snapshot, row: Row, use: StepSecret) -> dict[str, An
         "run_id": row["run_id"],
         "run_number": row["number"],
         "task": row["task_name"],
-        "agent": row["agent_name"],
     } | (dict.fromkeys(CLAIMS_OF_COMMIT, "") if row["repository_id"] is None else _claims_of_commit(row))
 
 

@@ -158,6 +158,15 @@ async def unplaced_task(snapshot: Snapshot, run_id: str, position: int) -> Row:
     return row
 
 
+async def runtime_values_of_jobs(snapshot: Snapshot, run_id: str, position: int) -> list[str]:
+    """Return the distinct values of runtime expressions, as JSON, among the pending jobs of a matrix."""
+    return [late for (late,) in await snapshot.rows(_LATE_OF_JOBS, (run_id, position))]
+
+
+_LATE_OF_JOBS: Final = """
+SELECT DISTINCT late FROM task JOIN task_values USING (run_id, position)
+WHERE run_id = ? AND leg_of = ? AND state = 'pending' ORDER BY late
+"""
 _HELD: Final = """
 SELECT attempt.id, attempt.fence, attempt.run_id, task.name FROM attempt
 JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position

@@ -9,6 +9,8 @@ class Deployment(TypedDict, total=False):
     """A deployment to an environment, performed by a task that has the `deploys` key."""
 
     environment: str
+    scope: str  # the scope of its environment
+    release: int  # equal for deployments whose tasks received the same contents
     run_id: str
     name: str  # the run's pipeline name
     number: int
@@ -38,11 +40,21 @@ class DeploymentRule(TypedDict, total=False):
     tags: list[str]
 
 
+class Freeze(TypedDict, total=False):
+    """Why an environment holds back all deployments except rollbacks, and who decided that."""
+
+    reason: str
+    by: str
+
+
 class Environment(TypedDict, total=False):
     """A deployment target, such as staging or production, with its rule and current deployment."""
 
     name: str
+    scope: str  # the repository that owns it; "" if the project shares it, "(submitted)" if no repository has used it
     rule: DeploymentRule | None
+    approved_by: list[str]  # one of these must approve each deployment
+    freeze: Freeze | None
     current: Deployment | None  # the most recently started deployment, regardless of its result
     last_success: Deployment | None
     waiting: int  # deployments that are waiting for an approval or for the lock
@@ -71,4 +83,5 @@ class DeploymentChanges(TypedDict, total=False):
     is_rollback: bool  # if true, `commits` lists the commits that the deployment reverts
     commits: list[DeployedCommit]  # newest first
     has_more: bool
+    dropped: list[DeployedCommit]  # up to 50 deployed commits that it lacks; empty for a rollback
     problem: str  # why the commits could not be determined; "" on success

@@ -68,11 +68,14 @@ def kept_when_retrying_from(tasks: Sequence[RetryCandidate], start: str) -> tupl
     return _without(tasks, [start, *legs, *(task.name for task in tasks if task.state in _FAILED)])
 
 
-def kept_when_rolling_back(tasks: Sequence[RetryCandidate], start: str, title: str) -> tuple[str, ...]:
+def kept_when_rolling_back(
+    tasks: Sequence[RetryCandidate], start: str, title: str, *, keeps_failures: bool = False
+) -> tuple[str, ...]:
     """Return the tasks that need not run again when an environment is rolled back to an earlier run.
 
     A rollback repeats the deployment task `start` of that run. The returned tasks are those that succeeded and that
-    repeating `start` does not affect. They keep their results.
+    repeating `start` does not affect. They keep their results. With `keeps_failures`, so do the failed tasks that
+    `start` depends on, so that it receives exactly what it received then.
 
     Raise a `conflict` error if the rollback needs artifacts that have been removed. `title` names the earlier run in
     that error.
@@ -82,7 +85,9 @@ def kept_when_rolling_back(tasks: Sequence[RetryCandidate], start: str, title: s
     if makers := sorted({maker for task in tasks if task.name in again for maker in task.lacks_files_of} - again):
         message = f"the artifacts of {makers[0]!r} in {title} were removed, so that run cannot be deployed again"
         raise PistageError(Code.CONFLICT, message, hint="name another run with --to, or revert the commit and push")
-    return tuple(task.name for task in tasks if task.state is State.SUCCEEDED and task.name not in again)
+    before = _with_upstream(tasks, {start}) if keeps_failures else set()
+    kept = (task for task in tasks if task.state is State.SUCCEEDED or (task.state in _FAILED and task.name in before))
+    return tuple(task.name for task in kept if task.name not in again)
 
 
 def _without(tasks: Sequence[RetryCandidate], begun: Sequence[str]) -> tuple[str, ...]:
@@ -98,15 +103,20 @@ def _replaced_before(tasks: Sequence[RetryCandidate], again: set[str]) -> set[st
     `again` holds the tasks that the retry reruns anyway. A deployment task is returned only if a task in `again`
     depends on it, directly or indirectly, and would otherwise run against the wrong deployed version.
     """
+    before = _with_upstream(tasks, again)
+    return {task.name for task in tasks if task.is_replaced and task.name in before} - again
+
+
+def _with_upstream(tasks: Sequence[RetryCandidate], names: set[str]) -> set[str]:
     needs = {task.name: list(task.needs) for task in tasks}
     for task in tasks:
         if task.leg_of is not None:
             needs[task.leg_of].append(task.name)
-    before, waiting = set(again), list(again)
+    before, waiting = set(names), list(names)
     while waiting:
         waiting += (new := set(needs.get(waiting.pop(), ())) - before)
         before |= new
-    return {task.name for task in tasks if task.is_replaced and task.name in before} - again
+    return before
 
 
 def _run_again(tasks: Sequence[RetryCandidate], begun: Sequence[str]) -> set[str]:

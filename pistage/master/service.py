@@ -74,6 +74,7 @@ from pistage.master.repositories.remotes import Remotes
 from pistage.master.repositories.status_poster import StatusPoster
 from pistage.master.repositories.unfiltered_runs import check_paths
 from pistage.master.repositories.watcher import Watcher
+from pistage.master.reuse import releases
 from pistage.master.reuse.contents import ContentDigests
 from pistage.master.reuse.images import ImageCheck
 from pistage.master.reuse.lookups import TagLookups
@@ -573,8 +574,9 @@ async def _leading_when_elected(context: ApiContext, work: list[_Work], *, is_tr
 
 
 async def _lead(context: ApiContext, work: list[_Work]) -> None:
-    replica = context.replica
-    deployer = Deployer(replica, context.watcher.history_of)
+    replica, history_of = context.replica, context.watcher.history_of
+    digests = ContentDigests(context.files.reader, history_of)
+    deployer = Deployer(replica, history_of, partial(releases.contents_of, replica, digests))
     while True:
         await replica.until_leading()
         log.info("term=%d this master leads", replica.term)

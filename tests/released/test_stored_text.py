@@ -14,6 +14,8 @@ from tests.support.paths import ROOT
 RECORDS = sorted(Path(__file__).parent.glob("stored-text-*.json"))
 #: The starts of recorded strings that are neither stored nor digested, and have been reworded.
 NOT_STORED = (
+    # The audited settings of an environment, which has gained settings that are empty in older clusters
+    "rule.repositories rule.repository_ids",
     # Hints
     " holds a step that fails",
     "an admin changes that",

@@ -17,12 +17,20 @@ class EnvironmentBody(Body):
     """An environment's deployment rule: the repositories that may deploy, and optional patterns for their branches and
     tags.
 
-    Empty lists remove the rule.
+    Empty lists remove the rule. `shared` moves the environment between its repository and the project.
     """
 
     repositories: _Names = ()
     branches: _Names = ()
     tags: _Names = ()
+    approved_by: _Names = ()
+    shared: bool | None = None
+
+
+class FreezeBody(Body):
+    """The reason for freezing an environment, which waiting deployments show."""
+
+    reason: Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX)]
 
 
 class RollbackBody(Body):

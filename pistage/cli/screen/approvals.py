@@ -43,7 +43,7 @@ def approval_lines(approval: Mapping[str, Any] | None) -> Iterator[str]:
 
 def change_lines(changes: Mapping[str, Any]) -> Iterator[str]:
     """Yield lines that show what a pending deployment would change: the run that is deployed now, and the commits that
-    would be added or reverted.
+    would be added, dropped or reverted.
 
     The lines contain untrusted text, so sanitize them with `terminal.one_line` before printing.
     """
@@ -54,7 +54,14 @@ def change_lines(changes: Mapping[str, Any]) -> Iterator[str]:
     else:
         heading = "nothing is deployed yet; the latest commits:"
     yield f"cannot list the commits: {changes['problem']}" if changes["problem"] else heading
-    yield from (f"{one['commit'][:COMMIT_CHARS]} {one['subject']} ({one['author']})" for one in commits)
+    yield from map(_commit_line, commits)
+    if dropped := changes.get("dropped"):
+        yield "deployed commits that it drops:"
+        yield from map(_commit_line, dropped)
+
+
+def _commit_line(commit: Mapping[str, str]) -> str:
+    return f"{commit['commit'][:COMMIT_CHARS]} {commit['subject']} ({commit['author']})"
 
 
 def awaited_approvals(run: Mapping[str, Any]) -> str:

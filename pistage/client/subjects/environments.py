@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 
 
 class EnvironmentCalls(Calls):
-    """The `Client` methods for environments. They raise PistageError `usage` if the masters are too old for them."""
+    """The `Client` methods for environments. They raise PistageError `usage` if the masters are too old for them.
+
+    `repository` selects an environment if several repositories have one with that name.
+    """
 
     async def fetch_environments(
         self, *, pipeline: str | None = None, limit: int | None = None, cursor: str | None = None
@@ -25,29 +28,55 @@ class EnvironmentCalls(Calls):
         with _known_route():
             return await self._page("/environments", {"pipeline": pipeline, "limit": limit, "cursor": cursor})
 
-    async def fetch_environment(self, name: str) -> ShownEnvironment:
+    async def fetch_environment(self, name: str, *, repository: str = "") -> ShownEnvironment:
         """Fetch an environment with its deployment history."""
         with _known_route():
-            return cast("ShownEnvironment", await self._get(_path(name)))
+            return cast("ShownEnvironment", await self._get(_path(name), _query(repository)))
 
     async def put_environment(
-        self, name: str, *, repositories: Sequence[str] = (), branches: Sequence[str] = (), tags: Sequence[str] = ()
+        self,
+        name: str,
+        *,
+        repositories: Sequence[str] = (),
+        branches: Sequence[str] = (),
+        tags: Sequence[str] = (),
+        approved_by: Sequence[str] = (),
+        is_shared: bool | None = None,
+        repository: str = "",
     ) -> ShownEnvironment:
         """Replace the rule that restricts deployments to an environment. Without `repositories`, remove the rule."""
-        body = {"repositories": list(repositories), "branches": list(branches), "tags": list(tags)}
+        body: dict[str, object] = {"repositories": list(repositories), "branches": list(branches), "tags": list(tags)}
+        body |= {"approved_by": list(approved_by)} if approved_by else {}
+        body |= {} if is_shared is None else {"shared": is_shared}
         with _known_route():
-            return cast("ShownEnvironment", await self._send("PUT", _path(name), body))
+            return cast("ShownEnvironment", await self._send("PUT", _path(name), body, parameters=_query(repository)))
 
-    async def delete_environment(self, name: str) -> None:
+    async def delete_environment(self, name: str, *, repository: str = "") -> None:
         """Delete an environment with its rule and its history."""
         with _known_route():
-            await self._delete(_path(name))
+            await self._delete(_path(name), _query(repository))
 
-    async def roll_back(self, name: str, *, to: str | None = None, request_key: str | None = None) -> Run:
-        """Redeploy the previous successful deployment, or the deployment of the run `to`. Return the new run."""
-        headers = {"Idempotency-Key": request_key or new_idempotency_key()}
+    async def freeze_environment(self, name: str, reason: str, *, repository: str = "") -> ShownEnvironment:
+        """Hold back all deployments to an environment except rollbacks."""
+        with _known_route("0.5.0", "freezing environments"):
+            shown = await self._send("PUT", f"{_path(name)}/freeze", {"reason": reason}, parameters=_query(repository))
+        return cast("ShownEnvironment", shown)
+
+    async def unfreeze_environment(self, name: str, *, repository: str = "") -> ShownEnvironment:
+        """Let the deployments to a frozen environment proceed."""
+        with _known_route("0.5.0", "freezing environments"):
+            await self._delete(f"{_path(name)}/freeze", _query(repository))
+        return await self.fetch_environment(name, repository=repository)
+
+    async def roll_back(
+        self, name: str, *, to: str | None = None, request_key: str | None = None, repository: str = ""
+    ) -> Run:
+        """Redeploy the previous release, or the deployment of the run `to`. Return the new run."""
+        headers, query = {"Idempotency-Key": request_key or new_idempotency_key()}, _query(repository)
         with _known_route():
-            return cast("Run", await self._post(f"{_path(name)}/rollback", {"to": to}, headers=headers))
+            return cast(
+                "Run", await self._post(f"{_path(name)}/rollback", {"to": to}, headers=headers, parameters=query)
+            )
 
     async def fetch_changes(self, run: str, task: str) -> DeploymentChanges:
         """Fetch the commits that a task would deploy and that its target environment does not have yet."""
@@ -63,12 +92,16 @@ def _path(name: str) -> str:
     return f"/environments/{quoted(name)}"
 
 
+def _query(repository: str) -> dict[str, str]:
+    return {"repository": repository} if repository else {}
+
+
 @contextmanager
-def _known_route() -> Iterator[None]:
+def _known_route(release: str = "0.4.0", feature: str = "environments") -> Iterator[None]:
     try:
         yield
     except PistageError as error:
         if error.code is Code.NOT_FOUND and error.message.endswith(": Not Found"):
-            hint = "upgrade the masters to 0.4.0; `pistage cluster status` shows their versions"
-            raise PistageError(Code.USAGE, "this cluster is too old for environments", hint=hint) from None
+            hint = f"upgrade the masters to {release}; `pistage cluster status` shows their versions"
+            raise PistageError(Code.USAGE, f"this cluster is too old for {feature}", hint=hint) from None
         raise

@@ -56,6 +56,7 @@ from pistage.core.commands.environments import (
     DeleteEnvironment,
     DeploymentVerdict,
     EnvironmentCommand,
+    FreezeEnvironment,
     PutEnvironment,
 )
 from pistage.core.commands.files import (

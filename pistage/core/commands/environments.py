@@ -1,7 +1,10 @@
-"""Raft commands that configure and delete environments, and decide whether pending deployments may proceed."""
+"""Raft commands that configure, freeze and delete environments, and decide whether deployments may proceed."""
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from pistage.core.field_versions import Since
 from pistage.core.repositories.environments import EnvironmentRule
 from pistage.value import Frozen, Tagged
 
@@ -10,12 +13,17 @@ class PutEnvironment(Tagged, tag="put_environment", since=5):
     """Create a deployment environment, or replace the rule that determines what may deploy there.
 
     The rule refers to repositories by name. These names are resolved to ids when the command is applied.
+
+    A new environment belongs to the rule's repository, unless the rule has several or `is_shared` is true. `repository`
+    selects the environment if the rule is empty.
     """
 
     at: int = 0
     project: str
     name: str
     rule: EnvironmentRule
+    repository: Annotated[str, Since(6)] = ""
+    is_shared: Annotated[bool | None, Since(6)] = None
 
 
 class DeleteEnvironment(Tagged, tag="delete_environment", since=5):
@@ -27,6 +35,18 @@ class DeleteEnvironment(Tagged, tag="delete_environment", since=5):
     at: int = 0
     project: str
     name: str
+    repository: Annotated[str, Since(6)] = ""
+
+
+class FreezeEnvironment(Tagged, tag="freeze_environment", since=6):
+    """Hold back all deployments to an environment except rollbacks. An empty `reason` ends the freeze."""
+
+    at: int = 0
+    project: str
+    name: str
+    repository: str = ""
+    reason: str
+    owner: str
 
 
 class DeploymentVerdict(Frozen):
@@ -36,7 +56,8 @@ class DeploymentVerdict(Frozen):
 
     At most one of four reasons is set. `refusal` fails the deployment, and `superseded` cancels the deployment.
     `problem` postpones the decision, and `doubt` requires an admin's confirmation. Without a reason, the deployment
-    waits for any required approval, and then acquires the environment's lock.
+    waits for any required approval, and then acquires the environment's lock. A `question`
+    requires a runner's confirmation first.
     """
 
     run_id: str
@@ -47,6 +68,9 @@ class DeploymentVerdict(Frozen):
     problem: str = ""  # reason to wait for another verdict
     doubt: str = ""  # why it is unknown whether this deployment is newer than the last one; an admin must approve it
     is_protected: bool = False  # the deployment is from the default branch, or the environment's rule allows it
+    question: Annotated[str, Since(6)] = ""  # what the deployment would undo
+    contents: Annotated[str, Since(6)] = ""  # digest of what the task receives
+    watched_contents: Annotated[str, Since(6)] = ""  # the same, with only the files in the task's `paths`
 
 
 class DecideDeployments(Tagged, tag="decide_deployments", since=5):
@@ -59,4 +83,4 @@ class DecideDeployments(Tagged, tag="decide_deployments", since=5):
     verdicts: tuple[DeploymentVerdict, ...]
 
 
-EnvironmentCommand = PutEnvironment | DeleteEnvironment | DecideDeployments
+EnvironmentCommand = PutEnvironment | DeleteEnvironment | FreezeEnvironment | DecideDeployments

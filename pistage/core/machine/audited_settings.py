@@ -39,7 +39,7 @@ SHOWN: Final = {
     "after_rule": "owner spec.afters",
     "receiver": "owner spec.url spec.on spec.on_approval spec.on_events spec.pipelines spec.allows_untrusted",
     "forge": "spec.kind spec.url spec.authority spec.app_id spec.has_clone_token",
-    "environment": "rule.repositories rule.repository_ids rule.branches rule.tags",
+    "environment": "rule.repositories rule.repository_ids rule.branches rule.tags rule.approved_by freeze_reason",
     "suspension": "reason renewed_at",
     "repository": """id owner forge_id spec.url spec.forge spec.path spec.poll_s spec.forks spec.untrusted_branches
         spec.untrusted_authors spec.authority standing""",
@@ -50,6 +50,7 @@ SHOWN: Final = {
 }
 #: For tables where one command can change several rows: an SQL expression that labels each row.
 _LABELS: Final = {
+    "environment": "scope",
     "linked_account": "provider || ' ' || IIF(login = '', account_id, login)",
     "member": "project || IIF(is_by_group, ' by group', '')",
     "schedule": "name",
@@ -83,7 +84,7 @@ _ROWS: Final[dict[tuple[type, ...], tuple[str, ...]]] = {
     (c.PutWebhook, c.DeleteWebhook): (f"webhook {_NAMED}",),
     (c.PutAfter, c.DeleteAfter): ("after_rule WHERE project = {project} AND definition = {definition}",),
     (c.PutReceiver, c.DeleteReceiver): (f"receiver {_NAMED}",),
-    (c.PutEnvironment, c.DeleteEnvironment): (f"environment {_NAMED}",),
+    (c.PutEnvironment, c.DeleteEnvironment, c.FreezeEnvironment): (f"environment {_NAMED}",),
     (c.PutForge, c.DeleteForge): (f"forge {_NAMED}",),
     (c.PutRepository, c.DeleteRepository): (f"repository {_NAMED}",),
     (c.RegisterAgent,): ("agent WHERE id = {info.id}",),

@@ -28,7 +28,7 @@ def subjects_of(command: c.Command) -> tuple[Subject, ...]:  # noqa: PLR0911, PL
     match command:
         case c.PutAction() | c.AcceptAction() | c.DeleteAction():
             return (Subject("action", command.project, command.name, isinstance(command, c.DeleteAction)),)
-        case c.PutEnvironment() | c.DeleteEnvironment():
+        case c.PutEnvironment() | c.DeleteEnvironment() | c.FreezeEnvironment():
             return (Subject("environment", command.project, command.name, isinstance(command, c.DeleteEnvironment)),)
         case c.PutQueue():
             return (Subject("queue", "", command.queue.name),)

@@ -8,12 +8,15 @@ has started, its row serves as history and outlives the run.
 from __future__ import annotations
 
 import json
+import sqlite3
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.commands import versions
-from pistage.core.machine import meta
+from pistage.core.machine import deployment_tests, environment_scopes, meta
+from pistage.core.machine.environment_scopes import HERE, NAMED, OF_DEPLOYMENT
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.model import State
@@ -26,7 +29,8 @@ WAITING: Final = "('due', 'confirming', 'asking', 'queued')"
 #: SQL expression: the number of the latest started deployment in the environment of `deployment`, or NULL if none.
 LAST_STARTED: Final = """
 (SELECT MAX(last.begun) FROM deployment AS last
- WHERE last.project = deployment.project AND last.environment = deployment.environment)
+ WHERE last.project = deployment.project AND last.environment = deployment.environment
+   AND last.scope = deployment.scope)
 """
 #: SQL expression: whether the deployment of `task` has been replaced by a later deployment to the same environment. For
 #: a task that a retry carried over, the deployment in the original run counts.
@@ -49,22 +53,23 @@ IS_RELEASE: Final = f"""
 _ADD: Final = """
 INSERT INTO deployment (id, run_id, position, project, environment, state, age, release, is_rollback, is_protected,
                         is_stale, is_kept, problem, pipeline, number, task, repository_id, repository, ref, commit_id,
-                        started_by, reason, created_at)
+                        started_by, reason, created_at, scope, contents, watched_contents)
 SELECT new.id, run.id, :position, project, :environment, :state, COALESCE(:age, new.id), COALESCE(:release, new.id),
   :is_rollback, :is_protected, 0, 0, '', name, number, :task, repository_id, repository, git_ref, git_commit,
-  owner, '', created_at
+  owner, '', created_at, :scope, :contents, :watched_contents
 FROM run, (SELECT COALESCE(MAX(id), 0) + 1 AS id FROM deployment) AS new WHERE run.id = :run_id
 """
 _PUSHED_BY: Final = """
 UPDATE deployment SET started_by = '@' || ?2
 WHERE run_id = (SELECT id FROM run WHERE id = ?1 AND retry_of IS NULL AND git_event != 'manual')
 """
-_FIRST: Final = {"state": DeploymentState.PLANNED, "age": None, "release": None, "is_rollback": 0, "is_protected": 0}
-_COPIED: Final = ("position", "task", "environment", "state", "age", "release", "is_rollback", "is_protected")
+_UNKNOWN_CONTENTS: Final = {"contents": "", "watched_contents": ""}
+_FIRST: Final = {"age": None, "release": None, "is_rollback": 0, "is_protected": 0, "scope": "", **_UNKNOWN_CONTENTS}
+_COPIED: Final = ("position", "task", "environment", "state", *_FIRST)
 _OF_RUN: Final = f"SELECT {', '.join(_COPIED)} FROM deployment WHERE run_id = ? ORDER BY position"
 _OPEN_ROLLBACK: Final = f"""
 SELECT pipeline || '#' || number FROM deployment
-WHERE project = (SELECT project FROM run WHERE id = ?) AND environment = ? AND is_rollback
+WHERE project = (SELECT project FROM run WHERE id = ?) AND environment = ? AND scope = ? AND is_rollback
 AND (state IN {WAITING} OR state IN ('planned', 'running')) ORDER BY id LIMIT 1
 """
 # Restores `may_fail` from the plan, because rejecting a deployment clears it.
@@ -74,16 +79,16 @@ WHERE run_id = ? AND position = ?
 """
 _STATE: Final = "SELECT state FROM deployment WHERE run_id = ? AND position = ?"
 _MAKE_DUE: Final = "UPDATE deployment SET state = 'due', is_stale = 1 WHERE run_id = ? AND position = ?"
-_CONFIRM: Final = """
+_CONFIRM: Final = f"""
 UPDATE deployment SET approved_by = (SELECT decided_by FROM approval WHERE run_id = ?1 AND position = ?2),
   confirmed_fence = IIF(state != 'confirming', confirmed_fence, (
-    SELECT fence FROM environment WHERE environment.project = deployment.project AND name = deployment.environment))
+    SELECT fence FROM environment WHERE {OF_DEPLOYMENT}))
 WHERE run_id = ?1 AND position = ?2
 """
 _END: Final = f"""
 UPDATE deployment SET state = IIF(state = 'planned', 'skipped', ?), reason = ?, finished_at = ?, is_stale = 0
 WHERE run_id = ? AND position = ? AND (state IN {WAITING} OR state IN ('planned', 'running'))
-RETURNING project, environment, begun
+RETURNING project, environment, scope, begun, age
 """
 _FAIL: Final = """
 UPDATE deployment SET state = 'failed', reason = ? WHERE run_id = ? AND position = ? AND state = 'succeeded'
@@ -92,16 +97,42 @@ _FAILED_JOB: Final = """
 SELECT name FROM task WHERE run_id = ? AND leg_of = ? AND state IN ('failed', 'lost') ORDER BY position LIMIT 1
 """
 _HAS_RUN: Final = "SELECT 1 FROM task WHERE run_id = ?1 AND ?2 IN (position, leg_of) AND attempts > 0"
+# A lost attempt may have started steps that it could not report.
+_HAS_STARTED: Final = """
+SELECT 1 FROM task JOIN attempt USING (run_id, position) WHERE run_id = ?1 AND ?2 IN (position, leg_of)
+AND (attempt.state IN ('lost', 'succeeded')
+     OR EXISTS (SELECT 1 FROM step WHERE attempt_id = attempt.id AND step.started_at IS NOT NULL))
+"""
 # Invalidates the verdicts that relied on a deployment which held the lock but never ran. A deployment restored from a
 # backup is excluded, because it may have run after the backup was taken.
-_TAKE_BACK: Final = """
-UPDATE environment SET fence = ?, is_known = (is_known = 1) WHERE project = ? AND name = ? AND is_known
-"""
+_TAKE_BACK: Final = f"UPDATE environment SET fence = ?4, is_known = (is_known = 1) WHERE {NAMED} AND is_known"
 _KEEP: Final = f"""
 UPDATE deployment SET is_kept = begun IN (
-  SELECT MAX(begun) FROM deployment WHERE project = ?1 AND environment = ?2 AND (is_kept OR begun = ?3)
+  SELECT MAX(begun) FROM deployment WHERE {HERE} AND (is_kept OR begun = ?4)
   GROUP BY release ORDER BY 1 DESC LIMIT {limits.RELEASES_KEPT})
-WHERE project = ?1 AND environment = ?2 AND (is_kept OR begun = ?3)
+WHERE {HERE} AND (is_kept OR begun = ?4)
+"""
+# Newer deployments that wait for the lock are excluded, because they are checked when their turn comes.
+_COMPARE_AGAIN: Final = f"""
+UPDATE deployment SET is_stale = 1 WHERE {HERE} AND state IN {WAITING} AND (state != 'queued' OR age < ?4)
+"""
+_OF_ATTEMPT: Final = """
+SELECT project, environment, scope, age FROM attempt JOIN task USING (run_id, position)
+JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = COALESCE(task.leg_of, task.position)
+WHERE attempt.id = ? AND (SELECT COUNT(*) FROM step WHERE attempt_id = attempt.id AND started_at IS NOT NULL) = 1
+"""
+_CARRIED_OVER: Final = f"""
+SELECT position, task, environment, EXISTS (
+  SELECT 1 FROM task WHERE task.run_id = own.run_id AND own.position IN (task.position, leg_of) AND {IS_REPLACED})
+FROM deployment AS own WHERE run_id = ? AND state = 'kept' ORDER BY position
+"""
+_DEPLOYING: Final = f"""
+SELECT task.position FROM deployment JOIN task ON task.run_id = deployment.run_id
+WHERE deployment.run_id = ?1 AND deployment.state = 'running'
+AND EXISTS (SELECT 1 FROM task AS job WHERE job.run_id = ?1 AND deployment.position IN (job.position, job.leg_of)
+            AND job.attempts > 0)
+AND (deployment.position IN (task.position, task.leg_of)
+     OR {deployment_tests.IS_TEST} AND NOT instr(task.spec, '"approval":{{'))
 """
 _FORGET: Final = f"""
 DELETE FROM deployment WHERE run_id = ? AND (begun IS NULL OR begun <= {LAST_STARTED} - {limits.DEPLOYMENTS_KEPT})
@@ -129,7 +160,8 @@ def note_run(tx: Transaction, run_id: str, plan: Plan) -> None:
     for position, task in enumerate(plan.tasks):
         if task.deploys is not None and task.skip_reason is None:
             about = {"run_id": run_id, "position": position, "task": task.name, "environment": task.deploys}
-            tx.db.execute(_ADD, _FIRST | about)
+            tx.db.execute(_ADD, _FIRST | about | {"state": DeploymentState.PLANNED})
+            environment_scopes.assign(tx, (run_id, position))
             note_pusher(tx, run_id, plan.git.sender if plan.git else "")
 
 
@@ -154,7 +186,7 @@ def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, li
     rows = [dict(zip(_COPIED, row, strict=True)) for row in tx.db.execute(_OF_RUN, (command.retry_of,)).fetchall()]
     target = command.rolls_back or next((row["environment"] for row in rows if row["is_rollback"]), "")
     if command.rolls_back:
-        _refuse_unless_rollback(tx, command, {row["environment"]: row["state"] for row in rows})
+        _refuse_unless_rollback(tx, command, next((row for row in rows if row["environment"] == target), {}))
     rollback, others = None, []
     for row in rows:
         key, is_target = TaskKey(command.run_id, row["position"], row["task"]), row["environment"] == target
@@ -162,7 +194,9 @@ def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, li
         state = DeploymentState.KEPT if is_kept else DeploymentState.PLANNED
         age = None if command.rolls_back and is_target else row["age"]
         new = {"run_id": key.run_id, "state": state, "age": age, "is_rollback": is_target}
-        tx.db.execute(_ADD, row | new)
+        tx.db.execute(_ADD, row | new | ({} if command.rolls_back else _UNKNOWN_CONTENTS))  # a retry may rebuild them
+        if not is_kept:
+            environment_scopes.assign(tx, key.id)
         tx.db.execute(_MAY_FAIL_AGAIN, key.id)
         if is_target:
             rollback = key
@@ -171,10 +205,28 @@ def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, li
     return rollback, others
 
 
-def _refuse_unless_rollback(tx: Transaction, command: c.RetryRun, states: dict[str, str]) -> None:
-    if states.get(command.rolls_back) != State.SUCCEEDED:
+def tie_tests_to_kept(tx: Transaction, run_id: str) -> Iterator[tuple[list[TaskKey], str]]:
+    """Tie the tests of a retry to the deployments that it carries over.
+
+    For each deployment that has been replaced meanwhile, yield the tests to cancel and the reason.
+    """
+    for position, task, environment, is_replaced in tx.db.execute(_CARRIED_OVER, (run_id,)).fetchall():
+        key = TaskKey(run_id, position, task)
+        if deployment_tests.record(tx, key) and is_replaced:
+            yield deployment_tests.unfinished(tx, key), deployment_tests.superseded_text(environment, "a later run")
+
+
+def running_with_tests(tx: Transaction, run_id: str) -> set[int]:
+    """Return the positions of a run's tasks that are deploying now, and of their tests that need no approval."""
+    rows = tx.db.execute(_DEPLOYING, (run_id,)).fetchall() if environment_scopes.is_scoped(tx.db) else []
+    return {position for (position,) in rows}
+
+
+def _refuse_unless_rollback(tx: Transaction, command: c.RetryRun, target: dict[str, object]) -> None:
+    if target.get("state") != State.SUCCEEDED:
         raise PistageError(Code.CONFLICT, f"that run has not deployed to {command.rolls_back!r}")
-    if (other := tx.db.execute(_OPEN_ROLLBACK, (command.retry_of, command.rolls_back)).fetchone()) is not None:
+    other = tx.db.execute(_OPEN_ROLLBACK, (command.retry_of, command.rolls_back, target["scope"])).fetchone()
+    if other is not None:
         message = f"{other[0]} is already rolling back {command.rolls_back!r}"
         raise PistageError(Code.CONFLICT, message, hint="wait for that run, or cancel it")
 
@@ -187,7 +239,9 @@ def hold_back(tx: Transaction, key: TaskKey) -> bool:
     """
     row = tx.db.execute(_STATE, key.id).fetchone()
     if row is not None and row[0] == DeploymentState.PLANNED:
+        environment_scopes.assign(tx, key.id, may_adopt=True)
         _ask_leader(tx, key)
+    deployment_tests.note_progress(tx, key.run_id)
     return row is not None and row[0] != DeploymentState.RUNNING
 
 
@@ -221,16 +275,33 @@ def set_wait_reason(tx: Transaction, key: TaskKey, reason: str) -> None:
     tx.runs[key.run_id] = None
 
 
+def compare_again(tx: Transaction, place: Sequence[str], age: int) -> None:
+    """Ask the leader which waiting deployments the holder of an environment's lock, whose age is `age`, supersedes."""
+    tx.has_due_tasks |= tx.db.execute(_COMPARE_AGAIN, (*place, age)).rowcount > 0
+
+
+def has_started(db: sqlite3.Connection, key: TaskKey) -> bool:
+    """Return whether a deploying task may have changed its environment, because one of its steps has started."""
+    return db.execute(_HAS_STARTED if environment_scopes.is_scoped(db) else _HAS_RUN, key.id).fetchone() is not None
+
+
+def note_step(tx: Transaction, attempt_id: str) -> None:
+    """Record that a step has started. The first step of a deployment supersedes the older deployments."""
+    if (row := tx.db.execute(_OF_ATTEMPT, (attempt_id,)).fetchone()) and environment_scopes.is_scoped(tx.db):
+        compare_again(tx, row[:3], row[3])
+
+
 def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reason: str) -> None:
     """Record the result of a finished task's deployment, and release the environment's lock.
 
     Nothing happens if the task has no unfinished deployment. A matrix that succeeds only because of `may_fail` counts
     as a failed deployment.
 
-    A deployment that held the lock but never ran has not changed the environment, and is removed from the environment's
+    A deployment that held the lock but started no step has not changed the environment, and is removed from its
     history. Any decision that the leader based on that deployment becomes invalid.
     """
-    for project, environment, begun in tx.db.execute(_END, (state, reason, tx.at, *key.id)).fetchall():
+    deployment_tests.note_progress(tx, key.run_id)
+    for *place, begun, age in tx.db.execute(_END, (state, reason, tx.at, *key.id)).fetchall():
         is_judged_by_jobs = state is State.SUCCEEDED and command_version(tx.db) >= versions.PARTIAL_DEPLOYMENTS_SINCE
         if is_judged_by_jobs and (job := tx.db.execute(_FAILED_JOB, key.id).fetchone()) is not None:
             state = State.FAILED
@@ -238,16 +309,20 @@ def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reas
         if begun is not None:
             tx.has_due_tasks = True
             if state is State.SUCCEEDED:
-                tx.db.execute(_KEEP, (project, environment, begun))
-            has_run = state is State.SUCCEEDED or tx.db.execute(_HAS_RUN, key.id).fetchone()
-            if not has_run and tx.db.execute(_TAKE_BACK, (tx.index, project, environment)).rowcount:
-                tx.db.execute("UPDATE deployment SET begun = NULL WHERE run_id = ? AND position = ?", key.id)
+                tx.db.execute(_KEEP, (*place, begun))
+            has_run = state is State.SUCCEEDED or has_started(tx.db, key)
+            if not has_run and tx.db.execute(_TAKE_BACK, (*place, tx.index)).rowcount:
+                tx.db.execute(
+                    "UPDATE deployment SET begun = NULL, tests = NULL WHERE run_id = ? AND position = ?", key.id
+                )
+            if environment_scopes.is_scoped(tx.db):
+                compare_again(tx, place, age)
 
 
 def forget_run(tx: Transaction, run_id: str) -> None:
     """Delete a deleted run's deployment records, except those that an environment's recent history shows."""
     tx.db.execute(_FORGET, (run_id,))
-    tx.db.execute("UPDATE deployment SET is_kept = 0 WHERE run_id = ?", (run_id,))
+    tx.db.execute("UPDATE deployment SET is_kept = 0, tests = NULL WHERE run_id = ?", (run_id,))
 
 
 def refuse_to_abandon(tx: Transaction, agent: str, attempt_ids: list[str]) -> None:

@@ -437,7 +437,11 @@ CREATE TABLE environment (
   is_known INTEGER NOT NULL, -- 0: no deployment has started since a restore; 2: only one has
   home_id TEXT, -- the repository of the last protected deployment
   rule TEXT NOT NULL, -- JSON of the EnvironmentRule
-  PRIMARY KEY (project, name)
+  scope TEXT NOT NULL DEFAULT '', -- the name of its repository; empty if the project shares it
+  created_index INTEGER NOT NULL DEFAULT 0, -- log index of its creation; 0 before command version 6
+  freeze_reason TEXT NOT NULL DEFAULT '', -- empty unless it is frozen
+  frozen_by TEXT NOT NULL DEFAULT '',
+  PRIMARY KEY (project, name, scope)
 );
 
 -- Tasks with `deploys`. A started deployment outlives its run, so it duplicates some columns of the run.
@@ -449,7 +453,7 @@ CREATE TABLE deployment (
   environment TEXT NOT NULL,
   state TEXT NOT NULL, -- a DeploymentState or the task's final state; skipped if it is not part of the history
   age INTEGER NOT NULL, -- id of the first deployment in its chain of retries; a rollback starts a new chain
-  release INTEGER NOT NULL, -- like `age`, but inherited through rollbacks too
+  release INTEGER NOT NULL, -- equal for deployments with the same contents; otherwise like `age`, also for rollbacks
   begun INTEGER, -- sequence number among the environment's deployments that acquired the lock
   is_rollback INTEGER NOT NULL,
   is_protected INTEGER NOT NULL, -- 1: started from the default branch, or allowed by the environment's rule
@@ -469,14 +473,19 @@ CREATE TABLE deployment (
   begun_at INTEGER,
   finished_at INTEGER,
   problem TEXT NOT NULL, -- why the leader could not reach a verdict
-  reason TEXT NOT NULL -- reason for the final state
+  reason TEXT NOT NULL, -- reason for the final state
+  scope TEXT NOT NULL DEFAULT '', -- the scope of its environment
+  contents TEXT NOT NULL DEFAULT '', -- digest of what its task receives; empty if unknown
+  watched_contents TEXT NOT NULL DEFAULT '', -- like `contents`, with only the files in the task's `paths`
+  tests TEXT -- JSON list of the positions of the tasks that test it; NULL once it is replaced
 );
 CREATE UNIQUE INDEX deployment_by_run ON deployment (run_id, position);
-CREATE INDEX deployment_by_environment ON deployment (project, environment, id);
-CREATE INDEX deployment_by_number ON deployment (project, environment, begun);
-CREATE INDEX deployment_by_state ON deployment (state, project, environment, begun);
-CREATE INDEX deployment_stale ON deployment (project, environment) WHERE is_stale;
-CREATE INDEX deployment_kept ON deployment (project, environment) WHERE is_kept;
+CREATE INDEX deployment_by_environment ON deployment (project, environment, scope, id);
+CREATE INDEX deployment_by_number ON deployment (project, environment, scope, begun);
+CREATE INDEX deployment_by_state ON deployment (state, project, environment, scope, begun);
+CREATE INDEX deployment_stale ON deployment (project, environment, scope) WHERE is_stale;
+CREATE INDEX deployment_kept ON deployment (project, environment, scope) WHERE is_kept;
+CREATE INDEX deployment_tested ON deployment (project, environment, scope) WHERE tests IS NOT NULL;
 
 CREATE TABLE attempt (
   id TEXT PRIMARY KEY,

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import StrEnum, auto
-from typing import Final
+from typing import Annotated, Final
 
 from pistage.core import limits
+from pistage.core.field_versions import Since
 from pistage.core.repositories.ref_rules import is_among, refs_text
+from pistage.errors import Code, PistageError
 from pistage.value import Frozen
 
 #: The hint for an invalid environment name.
 ENVIRONMENT_NAMES: Final = "write a name without spaces, such as production or review/fix-7"
+#: The scope of an environment that all repositories of its project share.
+SHARED: Final = ""
+#: The scope of an environment that no repository has used yet. It is not a valid repository name.
+SUBMITTED: Final = "(submitted)"
 
 
 class DeploymentState(StrEnum):
@@ -36,12 +43,17 @@ class EnvironmentRule(Frozen):
 
     If `repositories` is empty, no restriction has been set. The patterns in `branches` and `tags` are optional.
     Repositories are matched by `repository_ids`, which were resolved from the names when the rule was set.
+
+    `approved_by` lists who must approve each deployment, like `by` in `approve`. If `owns_subject` is true, the
+    identity tokens of deployments have the environment in their subject. The state machine sets that field.
     """
 
     repositories: tuple[str, ...] = ()
     repository_ids: tuple[str, ...] = ()
     branches: tuple[str, ...] = ()
     tags: tuple[str, ...] = ()
+    approved_by: Annotated[tuple[str, ...], Since(6)] = ()
+    owns_subject: Annotated[bool, Since(6)] = False
 
     def allows(self, repository_id: str | None, ref: str) -> bool:
         """Return whether a run of this repository and ref may deploy."""
@@ -58,3 +70,19 @@ def is_environment_name(text: str) -> bool:
     """Return whether `text` is a valid environment name."""
     is_word = len(text) <= limits.NAME_CHARS_MAX and text.isprintable() and " " not in text
     return is_word and all(part.strip(".") for part in text.split("/"))
+
+
+def select_scope(name: str, scopes: Sequence[str], repository: str = "") -> str:
+    """Return the scope of the environment that a user means by `name`, given the `scopes` in which that name exists.
+
+    `repository` is optional if there is only one. Raises PistageError `not_found` or `conflict` otherwise.
+    """
+    if (scope := next((one for one in (repository, SHARED) if one in scopes), None)) is not None:
+        return scope
+    if repository or not scopes:
+        message = f"no environment {name!r}{repository and f' of {repository[:200]}'}"
+        raise PistageError(Code.NOT_FOUND, message, hint="pistage environment ls lists them")
+    if len(scopes) > 1:
+        message = f"several repositories have an environment {name!r}, such as {scopes[0]} and {scopes[1]}"
+        raise PistageError(Code.CONFLICT, message, hint="select one with --repo, or with ?repository= in the API")
+    return scopes[0]

@@ -31,18 +31,21 @@ async def paginated_response(
     request: web.Request,
     load: Callable[[Snapshot, str, str, int], Awaitable[list[Row]]],
     view: Callable[[Snapshot, Row], Awaitable[Mapping[str, object]]],
+    *,
+    cursor_of: Callable[[Row], str] | None = None,
 ) -> web.Response:
     """Respond to a request for one page of a list that is ordered by name.
 
     The page has up to ?limit= items whose names sort after ?cursor=.
 
     `load(snapshot, project, cursor, count)` fetches the rows. `view(snapshot, row)` converts a row to a JSON object,
-    which must have a "name".
+    which must have a "name". If names are not unique, `cursor_of(row)` returns the cursor instead.
     """
     project = callers.project_of(request)
     limit = limit_in(request)
     async with replica.reader.snapshot() as snapshot:
         rows = await load(snapshot, project, request.query.get("cursor", ""), limit + 1)
         items = [await view(snapshot, row) for row in rows[:limit]]
-        cursor = str(items[-1]["name"]) if len(rows) > limit else None
-        return await page(snapshot, items, cursor)
+        if len(rows) <= limit:
+            return await page(snapshot, items)
+        return await page(snapshot, items, cursor_of(rows[limit - 1]) if cursor_of else str(items[-1]["name"]))

@@ -3,29 +3,40 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
-from pistage.core.commands import DecideDeployments
+from pistage.core import limits
+from pistage.core.commands import DecideDeployments, DeploymentVerdict, versions
+from pistage.core.machine.environment_scopes import EnvironmentKey
 from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.errors import Code, PistageError
 from pistage.master.consensus.due_work import DueWorkers
 from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.deployment_order import Ancestry, verdict_of
+from pistage.master.secrets.attempt_secrets import refuse_unless_grantable
 from pistage.master.state.queries.repositories import deployment_queries
+from pistage.master.state.queries.repositories.deployment_queries import DeploymentCase
+from pistage.value import replace
 
 _RETRY_S: Final = 5.0
-_Place = tuple[str, str]  # project and environment
 
 
 class Deployer:
     """Decides whether each task that is waiting to deploy to an environment may proceed.
 
     Run `serve` while this master is the leader. Each environment has its own asyncio task, so a slow Git server does
-    not stall other environments.
+    not stall other environments. `contents_of` computes the digests of a deployment's release. Without it, each run is
+    a release of its own.
     """
 
-    def __init__(self, replica: Replica, ancestry_of: Callable[[StoredRepository], Ancestry]) -> None:
-        self._replica, self._ancestry_of = replica, ancestry_of
+    def __init__(
+        self,
+        replica: Replica,
+        ancestry_of: Callable[[StoredRepository], Ancestry],
+        contents_of: Callable[[DeploymentCase], Awaitable[tuple[str, str]]] | None = None,
+    ) -> None:
+        self._replica, self._ancestry_of, self._contents_of = replica, ancestry_of, contents_of
         self._workers = DueWorkers(replica, self._due, self._follow, waiting="deployment decisions are delayed")
 
     async def serve(self) -> None:
@@ -39,27 +50,62 @@ class Deployer:
         """
         return any([(await self._decide(place))[0] for place in await self._due()])
 
-    async def _due(self) -> list[_Place]:
+    async def _due(self) -> list[EnvironmentKey]:
         async with self._replica.reader.single() as snapshot:
             return await deployment_queries.due_environments(snapshot)
 
-    async def _follow(self, place: _Place) -> bool:
+    async def _follow(self, place: EnvironmentKey) -> bool:
         has_proposed, has_problem = await self._decide(place)
         if has_problem and not has_proposed:
             await asyncio.sleep(_RETRY_S)
         return has_proposed or has_problem
 
-    async def _decide(self, place: _Place) -> tuple[bool, bool]:
+    async def _decide(self, place: EnvironmentKey) -> tuple[bool, bool]:
         """Decide whether each deployment that is waiting for one environment may proceed.
 
-        Returns two flags: whether any decision was proposed through Raft, and whether reading a Git repository failed.
+        Returns two flags: whether any decision was proposed through Raft, and whether any had to be postponed.
         """
         async with self._replica.reader.snapshot() as snapshot:
             cases = await deployment_queries.due_cases(snapshot, *place)
         repositories = {one.repository_id: one.stored for one in cases if one.stored is not None}
         ancestries = {key: self._ancestry_of(one) for key, one in repositories.items()}
-        verdicts = [await verdict_of(one, ancestries.get(one.repository_id)) for one in cases]
+        verdicts = [await self._verdict_of(one, ancestries.get(one.repository_id)) for one in cases]
         news = tuple(new for new, case in zip(verdicts, cases, strict=True) if not new.problem or not case.has_problem)
         if news:
             await self._replica.propose(DecideDeployments(verdicts=news))
         return bool(news), any(one.problem for one in verdicts)
+
+    async def _verdict_of(self, case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
+        """Decide on a deployment from its rule and the history, then check its grants and identify its release."""
+        verdict = await verdict_of(case, ancestry)
+        if verdict.refusal or verdict.superseded or verdict.problem:
+            return verdict
+        if refusal := await self._refusal_of_grants(case):
+            if refusal.code is Code.UNAVAILABLE:
+                return replace(verdict, problem=f"waits for its secrets: {refusal}"[: limits.REASON_CHARS_MAX])
+            return replace(verdict, refusal=str(refusal))
+        if self._replica.command_version < versions.ENVIRONMENT_RULES_SINCE:  # older masters only ask an admin
+            return replace(verdict, doubt=verdict.doubt or verdict.question, question="")
+        return await self._with_release(verdict, case, ancestry)
+
+    async def _with_release(
+        self, verdict: DeploymentVerdict, case: DeploymentCase, ancestry: Ancestry | None
+    ) -> DeploymentVerdict:
+        """Identify a deployment's release if that is still unknown, and decide again, since it may be rolled back."""
+        if self._contents_of is None or case.own.watched_contents:
+            return verdict
+        try:
+            contents, watched = await self._contents_of(case)
+        except PistageError as problem:
+            text = f"waits until its files can be read, to identify its release: {problem}"
+            return replace(verdict, problem=text[: limits.REASON_CHARS_MAX])
+        verdict = await verdict_of(replace(case, own=replace(case.own, watched_contents=watched)), ancestry)
+        return replace(verdict, contents=contents, watched_contents=watched)
+
+    async def _refusal_of_grants(self, case: DeploymentCase) -> PistageError | None:
+        try:
+            async with self._replica.reader.snapshot() as snapshot:
+                await refuse_unless_grantable(snapshot, case.run_id, case.position)
+        except PistageError as refusal:
+            return refusal
+        return None

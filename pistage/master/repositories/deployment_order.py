@@ -1,4 +1,4 @@
-"""Decides whether a deployment to an environment is allowed, and whether a newer deployment has superseded it."""
+"""Decides whether a deployment to an environment is allowed, is superseded, or must be confirmed first."""
 
 from __future__ import annotations
 
@@ -9,14 +9,18 @@ from typing import Final, Protocol
 from pistage.core import limits
 from pistage.core.commands import DeploymentVerdict
 from pistage.core.plans.git import BRANCHES, TAGS
+from pistage.core.repositories.environments import SHARED
 from pistage.core.repositories.ref_rules import ref_options, ref_text
+from pistage.core.repositories.releases import OrderedDeployment, rejected_as
+from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
-from pistage.master.state.queries.repositories.deployment_queries import DeploymentCase, OrderedDeployment
+from pistage.master.state.queries.repositories.deployment_queries import DeploymentCase
 from pistage.value import replace
 
 _UNTRUSTED: Final = "an untrusted run never deploys; deploy from a branch of the repository, or skip this with `when`"
 _REMOVED: Final = "the repository of this run was removed; add it again, and push"
 _UNKNOWN: Final = "Its commit may precede a deployment that was lost in a restore, or that is too old for the history."
+_LISTED_MAX: Final = 5
 
 
 class Ancestry(Protocol):
@@ -30,6 +34,12 @@ class Ancestry(Protocol):
 
     async def committed_at(self, commit: str) -> int:
         """Return the committer date in milliseconds UTC. Raises the same errors as `is_ancestor`."""
+
+    async def dropped_commits(self, deployed: str, commit: str, head: str, count: int) -> list[tuple[str, str, str]]:
+        """Return the id, author and subject of up to `count` commits in both `deployed` and `head`, but not `commit`.
+
+        Raises the same errors as `is_ancestor`.
+        """
 
 
 async def verdict_of(case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
@@ -47,15 +57,19 @@ async def verdict_of(case: DeploymentCase, ancestry: Ancestry | None) -> Deploym
             return replace(verdict, refusal=refusal)
         is_above_others = is_protected and not case.rule.repositories
         rivals = [one for one in await _as_named_now(case, ancestry) if one.is_protected or not is_above_others]
-        why, doubt = await _superseded_by(case.own, rivals, ancestry)
+        why, doubt, question = await _superseded_by(case, rivals, ancestry)
         if why:
             return replace(verdict, superseded=f"superseded in {case.environment!r} by {why}")
+        if not (case.own.is_rollback or case.is_by_person) and (rejected := rejected_as(case.own, rivals)):
+            return replace(verdict, superseded=_rolled_back_text(case, rejected))
+        if not doubt and ancestry is not None:
+            question = f"{question} {await _dropped_text(case, rivals, ancestry)}".strip()
         if not doubt and ancestry is not None and await _may_precede_unknown(case, rivals, ancestry):
             doubt = _UNKNOWN
     except PistageError as problem:
         text = f"waits until the history of its repository can be read, to compare commits: {problem}"
         return replace(verdict, problem=text[: limits.REASON_CHARS_MAX])
-    return replace(verdict, is_protected=is_protected, doubt=doubt)
+    return replace(verdict, is_protected=is_protected, doubt=doubt, question=question)
 
 
 async def _is_of_default_branch(case: DeploymentCase, ancestry: Ancestry | None) -> bool:
@@ -75,10 +89,14 @@ def _refusal_of(case: DeploymentCase, *, is_protected: bool) -> str:
     if is_allowed:
         return ""
     own = f"{ref_text(case.ref)} of {case.own.repository}" if case.repository_id else "a run without a repository"
-    return (
+    refusal = (
         f"{own} may not deploy to {case.environment!r}, which is for {allowed}; deploy from there, or ask an admin"
-        f" to allow it with {_allowing_command(case)}"
     )
+    users = case.rule.repositories or (case.home or "",)
+    if case.scope == SHARED and case.repository_id and len(users) == 1 and case.own.repository not in users:
+        command = _set_command(case, ["--no-shared", *([] if case.rule.repositories else ["--repo", users[0]])])
+        return f"{refusal} to give each repository its own with {command}"
+    return f"{refusal} to allow it with {_allowing_command(case)}"
 
 
 def _allowing_command(case: DeploymentCase) -> str:
@@ -95,9 +113,45 @@ def _allowing_command(case: DeploymentCase) -> str:
         more = ref_options(case.ref)
     elif own and rule.repository_ids and rule.allows(rule.repository_ids[0], case.ref):
         more = ["--repo", own]
+    return _set_command(case, more) if more else "pistage environment set"
+
+
+def _set_command(case: DeploymentCase, more: Sequence[str]) -> str:
+    rule = case.rule
     given = {"--repo": rule.repositories, "--branch": rule.branches, "--tag": rule.tags}
+    given["--approved-by"] = rule.approved_by
     options = shlex.join([*(word for flag, names in given.items() for one in names for word in (flag, one)), *more])
-    return f"`pistage environment set {shlex.quote(case.environment)} {options}`" if more else "pistage environment set"
+    return f"`pistage environment set {shlex.quote(case.environment)} {options}`"
+
+
+def _rolled_back_text(case: DeploymentCase, rejected: OrderedDeployment) -> str:
+    return (
+        f"superseded in {case.environment!r} by the rollback of {rejected.title}, whose release this would deploy"
+        " again; push a fix, or use pistage retry on this run to deploy it anyway"
+    )
+
+
+async def _dropped_text(case: DeploymentCase, rivals: Sequence[OrderedDeployment], ancestry: Ancestry) -> str:
+    """List the deployed commits that a deployment would drop although the default branch has them, or return ""."""
+    own = case.own
+    of_repository = [one for one in rivals if one.repository == own.repository]
+    current = next((one for one in of_repository if one.has_task_of(own)), None) or next(iter(of_repository), None)
+    if (
+        own.is_rollback
+        or current is None
+        or case.default_head is None
+        or own.commit in {current.commit, case.default_head}
+    ):
+        return ""
+    try:
+        commits = await ancestry.dropped_commits(current.commit, own.commit, case.default_head, _LISTED_MAX + 1)
+    except PistageError as problem:
+        if problem.code is not Code.NOT_FOUND:
+            raise
+        return f"It cannot be compared with the deployment of {current.title}: {problem.message}."
+    listed = "; ".join(f"{one[:7]} {shortened(subject, 60)}" for one, _, subject in commits[:_LISTED_MAX])
+    text = f"It drops commits of {case.default_branch} that {current.title} has deployed: {listed}"
+    return f"{text}{'; and more' if len(commits) > _LISTED_MAX else ''}." if commits else ""
 
 
 async def _as_named_now(case: DeploymentCase, ancestry: Ancestry | None) -> list[OrderedDeployment]:
@@ -137,37 +191,62 @@ async def _may_precede_unknown(case: DeploymentCase, rivals: Sequence[OrderedDep
 
 
 async def _superseded_by(
-    own: OrderedDeployment, rivals: Sequence[OrderedDeployment], ancestry: Ancestry | None
-) -> tuple[str, str]:
-    """Check whether a newer deployment to the same environment makes the deployment `own` obsolete.
+    case: DeploymentCase, rivals: Sequence[OrderedDeployment], ancestry: Ancestry | None
+) -> tuple[str, str, str]:
+    """Check whether a newer deployment to the same environment makes a deployment obsolete.
 
-    Returns a pair of messages, `(superseded, doubt)`. `superseded` names the newer deployment, or is "" if there is
-    none. In the latter case, `doubt` may name a deployment whose commit cannot be compared with the commit of `own`.
-    Otherwise `doubt` is "".
+    Returns three messages, `(superseded, doubt, question)`, each of which may be "". `superseded` names a newer
+    deployment by the same task. Otherwise `doubt` names a deployment whose commit cannot be compared, and `question` a
+    newer deployment by another task, which may have deployed another part.
 
     `rivals` are the environment's other deployments, latest start first. "Newer" is not transitive, so all of them are
-    checked, back to the last rollback.
+    checked, back to the task's last rollback.
     """
-    doubt = ""
-    # Set once this commit is found to descend from another deployment's commit. That commit was not an ancestor of the
-    # deployments before it, so this commit cannot be one either.
+    own, doubt, question = case.own, "", ""
+    # Set once this commit is found to descend from a commit that its task has deployed. That commit was not an ancestor
+    # of the deployments before it, so this commit cannot be one either.
     is_ahead = False
     for rival in rivals:
-        is_later = rival.age > own.age
+        is_same_task, is_later, why = rival.has_task_of(own), rival.age > own.age, ""
         if is_later and (own.is_rollback or rival.is_rollback):
-            return f"{rival.title}, {'a rollback that was' if rival.is_rollback else 'which was'} started later", ""
-        if own.is_rollback or (is_ahead and not is_later and not rival.is_rollback):
-            continue
-        git = ancestry if own.repository == rival.repository and own.commit != rival.commit else None
-        try:
-            if git is not None and await git.is_ancestor(rival.commit, own.commit):
-                is_ahead = True
-            elif is_later or (git is not None and not is_ahead and await git.is_ancestor(own.commit, rival.commit)):
-                return f"{rival.title}, which is newer; use pistage environment rollback to go back", ""
-        except PistageError as problem:
-            if problem.code is not Code.NOT_FOUND:
-                raise
-            doubt = doubt or f"It cannot be compared with the deployment of {rival.title}: {problem.message}."
-        if rival.is_rollback:
+            why = f"{rival.title}, {'a rollback that was' if rival.is_rollback else 'which was'} started later"
+        elif not own.is_rollback and (is_later or rival.is_rollback or not is_ahead):
+            try:
+                order = await _order_of(case, rival, ancestry, is_ahead=is_ahead)
+            except PistageError as problem:
+                if problem.code is not Code.NOT_FOUND:
+                    raise
+                order = 0
+                doubt = doubt or f"It cannot be compared with the deployment of {rival.title}: {problem.message}."
+            is_ahead = is_ahead or (order > 0 and is_same_task)
+            why = f"{rival.title}, which is newer" if order < 0 else ""
+        if why and is_same_task:
+            return why + ("" if why.endswith("later") else "; use pistage environment rollback to go back"), "", ""
+        if why and not question:
+            question = (
+                f"Another task, {rival.task!r}, has deployed there in {why}. Approve if this deploys another part."
+            )
+        if rival.is_rollback and is_same_task and not own.is_rollback:
             break
-    return "", doubt
+    return "", doubt, question
+
+
+async def _order_of(
+    case: DeploymentCase, rival: OrderedDeployment, ancestry: Ancestry | None, *, is_ahead: bool
+) -> int:
+    """Return 1 if a deployment's commit descends from that of `rival`, -1 if `rival` is newer, and otherwise 0."""
+    own = case.own
+    is_same_commit = own.repository == rival.repository and own.commit == rival.commit
+    if is_same_commit and own.commit and not rival.has_task_of(own):
+        return 0  # two parts of one commit
+    git = ancestry if own.repository == rival.repository and not is_same_commit else None
+    if git is not None and await git.is_ancestor(rival.commit, own.commit):
+        return 1
+    if rival.age > own.age:
+        return -1
+    # A person may return an environment from another branch to the head of the default branch.
+    is_return = case.is_by_person and own.commit == case.default_head and own.ref != rival.ref
+    is_return = is_return and own.ref == BRANCHES + case.default_branch
+    return (
+        -1 if git is not None and not (is_ahead or is_return) and await git.is_ancestor(own.commit, rival.commit) else 0
+    )

@@ -42,6 +42,10 @@ class CommitHistory:
         """Return the id, author and subject of the latest `count` commits in `since..commit`."""
         return await self._read(lambda mirror: mirror.log(since, commit, count), *filter(None, (since, commit)))
 
+    async def dropped_commits(self, deployed: str, commit: str, head: str, count: int) -> list[tuple[str, str, str]]:
+        """Like `log`, for the commits that are in the history of both `deployed` and `head`, but not of `commit`."""
+        return await self._read(lambda mirror: mirror.log_common(commit, deployed, head, count), deployed, commit, head)
+
     async def list_files(self, commit: str) -> bytes:
         """Return the output of `git ls-tree -r -z` for a commit."""
         return await self._read(lambda mirror: mirror.list_files(commit), commit)

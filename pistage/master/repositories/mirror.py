@@ -203,6 +203,13 @@ class MasterMirror:
         most = limits.NAME_CHARS_MAX
         return [(found.decode(), _text(author, most), _text(subject, most)) for found, author, subject in entries]
 
+    async def log_common(self, since: str, one: str, other: str, count: int) -> list[tuple[str, str, str]]:
+        """Like `log`, for the commits that both `one` and `other` have in their history, and `since` does not."""
+        # `one...other` expands to both commits, and a `^` line for each merge base. Unrelated commits have none.
+        lines = (await self._git("rev-parse", f"{one}...{other}")).decode().split()
+        bases = [line[1:] for line in lines if line.startswith("^")]
+        return list(dict.fromkeys([entry for base in bases for entry in await self.log(since, base, count)]))[:count]
+
     async def tidy(self, kept: Collection[str]) -> None:
         """Free disk space in the local clone: delete all refs that are not listed in `kept`, then run `git gc
         --auto`.

@@ -116,7 +116,7 @@ class _Round:
                 made = replace(made, files_key=keyed.files_key)
             if made.failure:
                 return replace(made, reason="a pattern of reuse.paths is stale")
-            source_id, reason = await self._look_up(keyed)
+            source_id, reason = await self._look_up(keyed, is_test=bool(due["is_test"]))
             if source_id and self._replica.command_version >= versions.DIGESTS_SINCE:
                 made = replace(made, notes=self._images.notes)
         except PistageError as problem:
@@ -128,12 +128,12 @@ class _Round:
             replace(made, source_id=source_id) if source_id else replace(made, reason=reason, inputs=keyed.key.inputs)
         )
 
-    async def _look_up(self, keyed: KeyedTask) -> tuple[str, str]:
+    async def _look_up(self, keyed: KeyedTask, *, is_test: bool) -> tuple[str, str]:
         """Find an earlier result that the task can reuse.
 
         Returns `(run id, "")` on a hit, and `("", reason)` on a miss.
         """
-        if reason := _reason_to_be_fresh(self._run, keyed.task):
+        if reason := _reason_to_be_fresh(self._run, keyed.task, is_test=is_test):
             return "", reason
         async with self._replica.reader.snapshot() as snapshot:
             found = await reuse_queries.result(snapshot, self._run["id"], keyed.key.key, self._replica.now_ms())
@@ -179,11 +179,12 @@ def _takes_untrusted(source: Row) -> bool:
     return source["info"] is not None and not codec.from_json(AgentInfo, source["info"]).refuses_untrusted
 
 
-def _reason_to_be_fresh(run: Row, task: Task) -> str:
+def _reason_to_be_fresh(run: Row, task: Task, *, is_test: bool) -> str:
     if run["retry_of"] is not None:
         return "a retry runs its tasks again"
     if run["is_scheduled"]:
         return "a scheduled run always runs its tasks"
-    return (
-        "the run was started with --fresh or `schedule run`" if task.reuse is not None and task.reuse.is_fresh else ""
-    )
+    is_fresh = task.reuse is not None and task.reuse.is_fresh
+    if is_test or (is_fresh and run["is_pushed"]):  # in the run of a push, only `with_skips` sets `is_fresh`
+        return "it follows a deployment, which may have changed what it tests"
+    return "the run was started with --fresh or `schedule run`" if is_fresh else ""

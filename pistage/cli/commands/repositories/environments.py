@@ -1,4 +1,4 @@
-"""The `environment ls|show|set|rollback|rm` commands, for deployment environments, their rules and rollbacks."""
+"""The `environment ls|show|set|freeze|unfreeze|rollback|rm` commands, for deployment environments."""
 
 from __future__ import annotations
 
@@ -25,8 +25,11 @@ if TYPE_CHECKING:
 environment_verb = CommandGroup(
     "environment",
     help="""Show what is deployed, restrict who may deploy, and roll back. An environment is created by the first task
-    that names it in `deploys`.
+    that names it in `deploys`, and belongs to that task's repository.
     """,
+)
+_repository_option = click.option(
+    "--repo", "repository", default="", metavar="NAME", help="Its repository, if several have an environment NAME."
 )
 
 
@@ -38,7 +41,8 @@ async def list_environments(client: Client, *, fmt: str) -> None:
         return lambda one: cell(one["current"]) if one["current"] else "-"
 
     columns: dict[str, stdio.Cell] = {
-        "ENVIRONMENT": lambda one: str(one["name"]),
+        "ENVIRONMENT": lambda one: f"{one['name']}{' (frozen)' if one.get('freeze') else ''}",
+        "REPOSITORY": lambda one: one.get("scope") or "(shared)",
         **{heading: of_current(cell) for heading, cell in _columns().items()},
         "WAITING": lambda one: str(one["waiting"]),
     }
@@ -47,14 +51,18 @@ async def list_environments(client: Client, *, fmt: str) -> None:
 
 @environment_verb.command("show", help="Show an environment: its rule, its current deployment and its history.")
 @click.argument("name")
+@_repository_option
 @stdio.result_option
 @connected()
-async def show_environment(client: Client, *, name: str, fmt: str) -> None:
-    shown = await client.fetch_environment(name)
+async def show_environment(client: Client, *, name: str, fmt: str, repository: str = "") -> None:
+    shown = await client.fetch_environment(name, repository=repository)
     if fmt != "table":
         stdio.print_value(shown, fmt=fmt)
         return
-    terminal.echo(terminal.one_line(f"{name}: {_rule_text(shown['rule'])}"))
+    terminal.echo(_rule_line(shown))
+    terminal.echo(terminal.one_line(f"belongs to: {shown.get('scope') or 'the whole project'}"))
+    if freeze := shown.get("freeze"):
+        terminal.echo(terminal.one_line(f"frozen by {freeze['by']}: {freeze['reason']}"))
     for label, one in (("current", shown["current"]), ("a rollback deploys", shown["rollback_to"])):
         about = f"{_run_of(one)}, {one['state']}, commit {_commit_of(one)}" if one else "nothing"
         terminal.echo(terminal.one_line(f"{label}: {about}"))
@@ -66,6 +74,7 @@ def _columns() -> dict[str, stdio.Cell]:
     return {
         "RUN": _run_of,
         "STATE": lambda one: str(one["state"]),
+        "RELEASE": lambda one: str(one.get("release", "-") if one["begun_at"] else "-"),
         "COMMIT": _commit_of,
         "REF": lambda one: str(one["ref"] or "-").removeprefix("refs/heads/").removeprefix("refs/"),
         "STARTED BY": lambda one: str(one["started_by"]),
@@ -82,53 +91,107 @@ def _commit_of(deployment: Any) -> str:
     return str(deployment["commit"] or "-")[:7]
 
 
-def _rule_text(rule: Any) -> str:
-    if rule is None:
-        return "no rule; once a default branch has deployed here, only that branch and its tags may deploy"
-    return f"only {EnvironmentRule(**rule).text} may deploy"
+def _rule_line(shown: Any) -> str:
+    text = "no rule; once a default branch has deployed here, only that branch and its tags may deploy"
+    if shown["rule"] is not None:
+        text = f"only {EnvironmentRule(**shown['rule']).text} may deploy"
+    approvers = " or ".join(shown.get("approved_by", ()))
+    return terminal.one_line(f"{shown['name']}: {text}{approvers and f', if approved by {approvers}'}")
 
 
 @environment_verb.command(
-    "set", help="Restrict which repositories, branches and tags may deploy. This replaces the whole rule."
+    "set",
+    help="""Set which repositories, branches and tags may deploy, and who must approve. This replaces the whole rule.
+
+    The rule applies whatever a pipeline file says. It also guards the secrets that are set with --environment.
+    """,
 )
 @click.argument("name")
 @click.option("--repo", "repositories", multiple=True, metavar="NAME", help="A repository that may deploy; repeatable.")
 @click.option("--branch", "branches", multiple=True, metavar="PATTERN", help="Only these branches; repeatable.")
 @click.option("--tag", "tags", multiple=True, metavar="PATTERN", help="Only these tags; repeatable.")
-@click.option("--no-rule", "is_cleared", is_flag=True, help="Remove the rule.")
+@click.option(
+    "--approved-by",
+    multiple=True,
+    metavar="WHO",
+    help="Require an approval by this user, role:ROLE or group:GROUP, other than who started the run; repeatable.",
+)
+@click.option(
+    "--shared/--no-shared",
+    "is_shared",
+    default=None,
+    help="Share the environment in the project, or give it to --repo alone. Several --repo imply --shared.",
+)
+@click.option(
+    "--no-rule", "is_cleared", is_flag=True, help="Remove the rule. --repo then only selects the environment."
+)
 @stdio.result_option
 @connected()
-async def set_environment(client: Client, *, name: str, is_cleared: bool, fmt: str, **rule: tuple[str, ...]) -> None:
+async def set_environment(
+    client: Client, *, name: str, is_cleared: bool, fmt: str, is_shared: bool | None = None, **rule: Any
+) -> None:
+    if is_cleared and len(rule["repositories"]) == 1:
+        [repository], rule["repositories"] = rule["repositories"], ()
+    else:
+        repository = ""
     if is_cleared == any(rule.values()):
-        raise click.UsageError("give either --repo, with any --branch and --tag, or --no-rule")
-    shown = await client.put_environment(name, **rule)
-    stdio.print_message(terminal.one_line(f"{name}: {_rule_text(shown['rule'])}"))
+        raise click.UsageError("give either --repo, with any --branch, --tag and --approved-by, or --no-rule")
+    shown = await client.put_environment(name, is_shared=is_shared, repository=repository, **rule)
+    stdio.print_message(_rule_line(shown))
+    stdio.print_result(shown, fmt=fmt)
+
+
+@environment_verb.command("freeze", help="Hold back all deployments except rollbacks. A running deployment continues.")
+@click.argument("name")
+@click.option("--reason", required=True, metavar="TEXT", help="Why. Waiting deployments show this.")
+@_repository_option
+@stdio.result_option
+@connected()
+async def freeze_environment(client: Client, *, name: str, reason: str, repository: str, fmt: str) -> None:
+    shown = await client.freeze_environment(name, reason, repository=repository)
+    stdio.print_message(terminal.one_line(f"{name}: frozen; only rollbacks deploy until it is unfrozen"))
+    stdio.print_result(shown, fmt=fmt)
+
+
+@environment_verb.command("unfreeze", help="End a freeze. The deployments that it held back proceed in order.")
+@click.argument("name")
+@_repository_option
+@stdio.result_option
+@connected()
+async def unfreeze_environment(client: Client, *, name: str, repository: str, fmt: str) -> None:
+    shown = await client.unfreeze_environment(name, repository=repository)
+    stdio.print_message(terminal.one_line(f"{name}: not frozen"))
     stdio.print_result(shown, fmt=fmt)
 
 
 @environment_verb.command(
     "rollback",
-    help="""Deploy the previous successful deployment again, with the artifacts of its run, and follow the new run.
+    help="""Deploy the previous release again, with the artifacts of its run, and follow the new run.
 
     A second rollback goes further back. Approvals and the rules of secrets apply. Exit codes: 0 succeeded, 1 failed,
     3 cancelled.
     """,
 )
 @click.argument("name")
-@click.option("--to", metavar="RUN", help="Deploy this run instead of the previous success.")
+@click.option("--to", metavar="RUN", help="Deploy this run instead of the previous release.")
+@_repository_option
 @add_follow_options
 @stdio.result_option
 @options.client_options
-def roll_back(*, name: str, to: str | None, follow: FollowOptions, config: Config[ClientConfig], fmt: str) -> int:
-    return signals.run(_roll_back(config, name, to, follow.in_format(fmt)))
+def roll_back(
+    *, name: str, to: str | None, follow: FollowOptions, config: Config[ClientConfig], fmt: str, repository: str = ""
+) -> int:
+    return signals.run(_roll_back(config, name, repository, to, follow.in_format(fmt)))
 
 
-async def _roll_back(config: Config[ClientConfig], name: str, to: str | None, follow: FollowOptions) -> int:
+async def _roll_back(
+    config: Config[ClientConfig], name: str, repository: str, to: str | None, follow: FollowOptions
+) -> int:
     async with connect(config, needs_agent=True, runtime=follow.runtime) as connection:
         require_detachable(connection, follow)
         client = connection.client
         target = None if to is None else await references.with_run(client.fetch_run, to)
-        run = await client.roll_back(name, to=None if target is None else target["id"])
+        run = await client.roll_back(name, to=None if target is None else target["id"], repository=repository)
         target = target or await client.fetch_run(str(run["retry_of"]))
         stdio.print_message(
             terminal.one_line(f"{references.title_of(run)} rolls {name} back to {references.title_of(target)}")
@@ -142,9 +205,10 @@ async def _roll_back(config: Config[ClientConfig], name: str, to: str | None, fo
     "rm", help="Delete an environment with its rule and history. The next deployment there counts as the first."
 )
 @click.argument("name")
+@_repository_option
 @stdio.result_option
 @connected()
-async def remove_environment(client: Client, *, name: str, fmt: str) -> None:
-    await client.delete_environment(name)
+async def remove_environment(client: Client, *, name: str, fmt: str, repository: str = "") -> None:
+    await client.delete_environment(name, repository=repository)
     stdio.print_message(terminal.one_line(f"{name}: removed"))
     stdio.print_result({"removed": [name]}, fmt=fmt)

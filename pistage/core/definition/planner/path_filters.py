@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence, Set
 from functools import cache
 from typing import Final
 
@@ -12,6 +12,7 @@ from pistage.core import codec
 from pistage.core.definition.planner.graph import Needs, all_upstream_of, with_needs_past_skipped
 from pistage.core.definition.repository.filters import ChangedFiles, NameFilter
 from pistage.core.definition.templates.runtime_expressions import NEEDS, paths_read_by
+from pistage.core.plans.deployment_tests import tests_of
 from pistage.core.plans.fingerprints import WHOLE_FILE, Fingerprint
 from pistage.core.plans.plan import Network, Plan, Task, Volume, When
 from pistage.core.plans.runtime_expressions import LateKind, LateValue
@@ -79,8 +80,8 @@ def commits_to_compare(plan: Plan, results: Mapping[str, LastResult]) -> list[st
 def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str, Commit]) -> Plan:
     """Apply the `paths` filters to a plan: skip each task that passed earlier and whose files are unchanged.
 
-    A task is not skipped if another task that will run needs its files or outputs. For each skipped task,
-    `plan.fingerprints` records the earlier run that justifies the skip.
+    A task is not skipped if another task that will run needs its files or outputs, or if it tests a deployment that
+    will run. For each skipped task, `plan.fingerprints` records the earlier run that justifies the skip.
 
     `results` holds the last result of each task. The keys of `since` are the earlier commits from `commits_to_compare`.
     Each value is the plan's commit, with the files that changed since that earlier commit.
@@ -88,18 +89,43 @@ def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str
     flow, filters = DataFlow.of(plan), {one.task: NameFilter(one.paths) for one in plan.fingerprints if one.paths}
     holding = _holding(plan, flow, filters, results, since)
     passed = {name for name in holding.keys() & filters.keys() if holding[name].has_passed}
+    tests = _tests_by_deployment(flow.tasks)
+    while True:  # a test that has to run may need another deployment, which has tests too
+        skipped = {name: holding[name] for name in _unneeded(plan, flow, filters, holding, passed)}
+        if not (retested := {test for name in tests.keys() - skipped for test in tests[name]} & holding.keys()):
+            break
+        holding, passed = {name: holding[name] for name in holding.keys() - retested}, passed - retested
+    reasons = {one.task: skip_reason_of(one, skipped[one.task]) for one in plan.fingerprints if one.task in skipped}
+    # An earlier result of a test may be about another release than the one that a skipped deployment has left there.
+    fresh = {test for name in tests.keys() & skipped for test in tests[name]}
+    tasks = [_without_reuse(one) if one.name in fresh else one for one in plan.tasks]
+    tasks = [replace(one, skip_reason=reasons[one.name]) if one.name in reasons else one for one in tasks]
+    marked = (
+        replace(one, relies_on=skipped[one.task].run_id) if one.task in skipped else one for one in plan.fingerprints
+    )
+    return replace(plan, tasks=with_needs_past_skipped(tasks), fingerprints=tuple(marked))
+
+
+def _unneeded(
+    plan: Plan, flow: DataFlow, filters: Container[str], holding: Mapping[str, LastResult], passed: set[str]
+) -> set[str]:
+    """Return the tasks in `passed` whose files and outputs are not needed by any task that will run."""
     needed = {one.task for one in plan.fingerprints} - holding.keys() - {WHOLE_FILE}
     taken = (
         (flow.tasks[source], flow.tasks[name]) for name in flow.tasks.keys() - passed for source in flow.files[name]
     )
     needed |= {source.name for source, user in taken if source.name in filters or _may_run_without(user, source)}
-    skipped = {name: holding[name] for name in passed - needed - flow.all_sources_of(needed)}
-    reasons = {one.task: skip_reason_of(one, skipped[one.task]) for one in plan.fingerprints if one.task in skipped}
-    tasks = [replace(one, skip_reason=reasons[one.name]) if one.name in reasons else one for one in plan.tasks]
-    marked = (
-        replace(one, relies_on=skipped[one.task].run_id) if one.task in skipped else one for one in plan.fingerprints
-    )
-    return replace(plan, tasks=with_needs_past_skipped(tasks), fingerprints=tuple(marked))
+    return passed - needed - flow.all_sources_of(needed)
+
+
+def _tests_by_deployment(tasks: Mapping[str, Task]) -> dict[str, set[str]]:
+    needs = {name: task.needs for name, task in tasks.items()}
+    deployments = {name for name, task in tasks.items() if task.deploys is not None}
+    return {name: tests_of(name, needs, deployments) for name in deployments}
+
+
+def _without_reuse(task: Task) -> Task:
+    return task if task.reuse is None else replace(task, reuse=replace(task.reuse, is_fresh=True))
 
 
 def skip_reason_of(fingerprint: Fingerprint, last: LastResult) -> str:

@@ -45,3 +45,35 @@ CREATE TABLE former_schedule (
   paused_reason TEXT NOT NULL
 ) WITHOUT ROWID;
 CREATE INDEX former_schedule_by_project ON former_schedule (project, at, id);
+ALTER TABLE environment RENAME TO old_environment;
+CREATE TABLE environment (
+  project TEXT NOT NULL,
+  name TEXT NOT NULL,
+  fence INTEGER NOT NULL,
+  is_known INTEGER NOT NULL,
+  home_id TEXT,
+  rule TEXT NOT NULL,
+  scope TEXT NOT NULL DEFAULT '',
+  created_index INTEGER NOT NULL DEFAULT 0,
+  freeze_reason TEXT NOT NULL DEFAULT '',
+  frozen_by TEXT NOT NULL DEFAULT '',
+  PRIMARY KEY (project, name, scope)
+);
+INSERT INTO environment (project, name, fence, is_known, home_id, rule)
+SELECT project, name, fence, is_known, home_id, rule FROM old_environment ORDER BY rowid;
+DROP TABLE old_environment;
+ALTER TABLE deployment ADD COLUMN scope TEXT NOT NULL DEFAULT '';
+ALTER TABLE deployment ADD COLUMN contents TEXT NOT NULL DEFAULT '';
+ALTER TABLE deployment ADD COLUMN watched_contents TEXT NOT NULL DEFAULT '';
+ALTER TABLE deployment ADD COLUMN tests TEXT;
+DROP INDEX deployment_by_environment;
+DROP INDEX deployment_by_number;
+DROP INDEX deployment_by_state;
+DROP INDEX deployment_stale;
+DROP INDEX deployment_kept;
+CREATE INDEX deployment_by_environment ON deployment (project, environment, scope, id);
+CREATE INDEX deployment_by_number ON deployment (project, environment, scope, begun);
+CREATE INDEX deployment_by_state ON deployment (state, project, environment, scope, begun);
+CREATE INDEX deployment_stale ON deployment (project, environment, scope) WHERE is_stale;
+CREATE INDEX deployment_kept ON deployment (project, environment, scope) WHERE is_kept;
+CREATE INDEX deployment_tested ON deployment (project, environment, scope) WHERE tests IS NOT NULL;

@@ -1,4 +1,4 @@
-"""Stores deployment environments, and applies the leader's decisions on whether deployments may proceed.
+"""Applies the leader's decisions on whether deployments may proceed.
 
 A decision ("verdict" in identifiers) stops a deployment, makes it wait, or lets it start. A starting deployment
 acquires its environment's lock, so that only one deployment runs there at a time.
@@ -9,51 +9,58 @@ from __future__ import annotations
 import json
 from typing import Final, NamedTuple
 
-from pistage.core import codec, limits
 from pistage.core import commands as c
-from pistage.core.machine import deployments, meta
-from pistage.core.machine.deployments import LAST_STARTED, WAITING
+from pistage.core import limits
+from pistage.core.machine import deployment_tests, deployments
+from pistage.core.machine.deployments import LAST_STARTED
+from pistage.core.machine.environment_scopes import HERE, NAMED, EnvironmentKey, is_scoped
 from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.repositories import environment_settings
+from pistage.core.machine.repositories.environment_settings import HAS_NO_RUN
 from pistage.core.machine.runs import approval_requests, cancellation, matrix, states
 from pistage.core.model import State
 from pistage.core.plans.dependents import dependents_of
-from pistage.core.repositories.environments import DeploymentState, EnvironmentRule
-from pistage.errors import Code, PistageError
-from pistage.value import replace
+from pistage.core.repositories.environments import DeploymentState
+from pistage.core.values.nodes import shortened
 
-_HERE: Final = "project = ?1 AND environment = ?2"
-_NAMED: Final = "project = ?1 AND name = ?2"
+#: SQL expression: whether `run` may be unable to start, because the run `own` has its slot in a concurrency group, a
+#: queue or the project's quota.
+WAITS_FOR_SLOT: Final = """
+(run.state = 'queued' AND own.state = 'running' AND (run.concurrency IS NOT NULL AND run.concurrency IS own.concurrency
+  OR EXISTS (SELECT 1 FROM queue WHERE queue.name = run.queue AND run.queue = own.queue AND run_limit IS NOT NULL)
+  OR EXISTS (SELECT 1 FROM project WHERE project.name = run.project AND runs IS NOT NULL)))
+"""
 _SELECT: Final = """
-SELECT run_id, position, task, deployment.project, environment, deployment.state, age, confirmed_fence,
-  pipeline || '#' || deployment.number || COALESCE(' (commit ' || substr(commit_id, 1, 7) || ')', ''), run.state
+SELECT run_id, position, task, deployment.project, environment, scope, deployment.state, age, confirmed_fence,
+  pipeline || '#' || deployment.number || COALESCE(' (commit ' || substr(commit_id, 1, 7) || ')', ''), run.state,
+  is_rollback, tests
 FROM deployment LEFT JOIN run ON run.id = run_id
 """
 _STALE_OR_QUEUED: Final = f"{_SELECT} WHERE run_id = ? AND position = ? AND (is_stale OR deployment.state = 'queued')"
-_LAST: Final = f"{_SELECT} WHERE deployment.{_HERE} AND begun IS NOT NULL ORDER BY begun DESC LIMIT 1"
-_CREATE: Final = "INSERT INTO environment (project, name, fence, is_known, rule) VALUES (?, ?, 0, ?, '{}')"
+_LAST: Final = f"{_SELECT} WHERE {HERE} AND begun IS NOT NULL ORDER BY begun DESC LIMIT 1"
+_TESTED: Final = f"{_SELECT} WHERE {HERE} AND {deployment_tests.IS_BEING_TESTED} ORDER BY deployment.id LIMIT 1"
 _SET: Final = "UPDATE deployment SET state = ?, is_stale = ?, problem = ? WHERE run_id = ? AND position = ?"
+_SET_CONTENTS: Final = "UPDATE deployment SET contents = ?, watched_contents = ? WHERE run_id = ? AND position = ?"
 _BEGIN: Final = f"""
 UPDATE deployment SET begun = COALESCE({LAST_STARTED}, 0) + 1, begun_at = ?, is_protected = ?
 WHERE run_id = ? AND position = ? RETURNING begun, IIF(is_protected, repository_id, NULL)
 """
+_IDENTIFY_RELEASE: Final = f"""
+UPDATE deployment AS own SET release = COALESCE((
+  SELECT release FROM deployment WHERE {HERE} AND contents = own.contents AND begun < own.begun
+  AND (is_kept OR begun >= own.begun - {limits.DEPLOYMENTS_KEPT}) ORDER BY begun DESC LIMIT 1),
+  IIF(is_rollback, release, id))
+WHERE run_id = ?4 AND position = ?5 AND contents != ''
+"""
 _TAKE: Final = f"""
-UPDATE environment SET fence = ?3, is_known = IIF(is_known, 1, 2), home_id = COALESCE(?4, home_id) WHERE {_NAMED}
+UPDATE environment SET fence = ?4, is_known = IIF(is_known, 1, 2), home_id = COALESCE(?5, home_id) WHERE {NAMED}
 """
-_HAS_NO_RUN: Final = "NOT EXISTS (SELECT 1 FROM run WHERE run.id = deployment.run_id)"
-_TRIM: Final = f"DELETE FROM deployment WHERE {_HERE} AND begun = ?3 - {limits.DEPLOYMENTS_KEPT} AND {_HAS_NO_RUN}"
-# Marks waiting deployments for a new check of their order, after another deployment has taken the lock. Newer
-# deployments that wait for the lock are excluded, because they are checked when their turn comes.
-_COMPARE_AGAIN: Final = f"""
-UPDATE deployment SET is_stale = 1 WHERE {_HERE} AND state IN {WAITING} AND (state != 'queued' OR age < ?3)
-"""
+_TRIM: Final = f"DELETE FROM deployment WHERE {HERE} AND begun = ?4 - {limits.DEPLOYMENTS_KEPT} AND {HAS_NO_RUN}"
 _NAME_HOLDER: Final = f"""
-UPDATE task SET reason = ?3
-WHERE (run_id, position) IN (SELECT run_id, position FROM deployment WHERE {_HERE} AND state = 'queued')
+UPDATE task SET reason = ?4
+WHERE (run_id, position) IN (SELECT run_id, position FROM deployment WHERE {HERE} AND state = 'queued')
 """
-_IN_USE: Final = f"""
-SELECT pipeline || '#' || number FROM deployment WHERE {_HERE} AND (state IN {WAITING} OR state = 'running')
-ORDER BY id LIMIT 1
-"""
+_QUESTION: Final = "SELECT message FROM approval WHERE run_id = ? AND position = ?"
 _TASKS: Final = """
 SELECT name, position, state = 'pending' AND run_when = 'failure', needs FROM task
 WHERE run_id = ? AND leg_of IS NULL ORDER BY position
@@ -68,83 +75,57 @@ class _Deployment(NamedTuple):
     task: str
     project: str
     environment: str
+    scope: str
     state: str
     age: int
     confirmed_fence: int | None
     title: str
     run_state: str | None
+    is_rollback: bool
+    tests: str | None
 
     @property
     def key(self) -> TaskKey:
         return TaskKey(self.run_id, self.position, self.task)
 
     @property
-    def place(self) -> tuple[str, str]:
-        return self.project, self.environment
+    def place(self) -> EnvironmentKey:
+        return EnvironmentKey(self.project, self.environment, self.scope)
 
 
 def carry_out(tx: Transaction, command: c.EnvironmentCommand) -> dict[str, object]:
-    """Apply a command that sets or deletes an environment, or that decides whether waiting deployments may proceed."""
+    """Apply a command that changes an environment, or that decides whether waiting deployments may proceed."""
     if isinstance(command, c.PutEnvironment):
-        _put(tx, command)
+        environment_settings.put(tx, command)
     elif isinstance(command, c.DeleteEnvironment):
-        _delete(tx, command)
+        environment_settings.delete(tx, command)
+    elif isinstance(command, c.FreezeEnvironment):
+        environment_settings.freeze(tx, command)
     else:
         for verdict in command.verdicts:
             _apply(tx, verdict)
     return {}
 
 
-def _put(tx: Transaction, command: c.PutEnvironment) -> None:
-    place, ids = (command.project, command.name), []
-    for name in command.rule.repositories:
-        if (row := tx.db.execute(f"SELECT id FROM repository WHERE {_NAMED}", (place[0], name)).fetchone()) is None:
-            raise PistageError(Code.NOT_FOUND, f"no repository {name!r}", hint="pistage repo ls lists them")
-        ids.append(row[0])
-    if refusal := _create(tx, place):
-        raise PistageError(Code.CONFLICT, refusal)
-    rule = codec.to_json(EnvironmentRule, replace(command.rule, repository_ids=tuple(ids)))
-    tx.db.execute(f"UPDATE environment SET rule = ?3, fence = ?4 WHERE {_NAMED}", (*place, rule, tx.index))
-    tx.db.execute(f"UPDATE deployment SET is_stale = 1 WHERE {_HERE} AND state IN {WAITING}", place)
-    tx.has_due_tasks = True
-
-
-def _create(tx: Transaction, place: tuple[str, str]) -> str:
-    """Create an environment if it does not exist. Return the reason if that is not possible, otherwise ""."""
-    if tx.db.execute(f"SELECT 1 FROM environment WHERE {_NAMED}", place).fetchone() is None:
-        (count,) = tx.db.execute("SELECT COUNT(*) FROM environment WHERE project = ?", place[:1]).fetchone()
-        if count >= limits.ENVIRONMENTS_MAX:
-            return f"the project has {count:,} environments, which is the limit: remove some by pistage environment rm"
-        tx.db.execute(_CREATE, (*place, meta.get(tx.db, meta.WAS_RESTORED) is None))
-    return ""
-
-
-def _delete(tx: Transaction, command: c.DeleteEnvironment) -> None:
-    """Delete an environment and its deployment history.
-
-    If a deployment's run still exists, the deployment's record is only hidden from the history. A retry of that run
-    needs the record to determine whether it would replace a newer deployment.
-    """
-    place = (command.project, command.name)
-    if not tx.db.execute(f"DELETE FROM environment WHERE {_NAMED}", place).rowcount:
-        raise PistageError(Code.NOT_FOUND, f"no environment {command.name!r}", hint="pistage environment ls lists them")
-    if (row := tx.db.execute(_IN_USE, place).fetchone()) is not None:
-        message = f"{row[0]} is deploying to {command.name!r}, or waits for that"
-        raise PistageError(Code.CONFLICT, message, hint="wait for that run, or cancel it")
-    tx.db.execute(f"DELETE FROM deployment WHERE {_HERE} AND {_HAS_NO_RUN}", place)
-    forget = "UPDATE deployment SET state = 'skipped', begun = NULL, is_kept = 0"
-    tx.db.execute(f"{forget} WHERE {_HERE} AND state != 'planned'", place)
+def _load(tx: Transaction, sql: str, values: tuple[object, ...]) -> _Deployment | None:
+    row = tx.db.execute(sql, values).fetchone()
+    return None if row is None else _Deployment(*row)
 
 
 def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
-    if (row := tx.db.execute(_STALE_OR_QUEUED, (verdict.run_id, verdict.position)).fetchone()) is None:
+    if (own := _load(tx, _STALE_OR_QUEUED, (verdict.run_id, verdict.position))) is None:
         return
-    own = _Deployment(*row)
-    fence = tx.db.execute(f"SELECT fence FROM environment WHERE {_NAMED}", own.place).fetchone()
+    fence = tx.db.execute(f"SELECT fence FROM environment WHERE {NAMED}", own.place).fetchone()
     if verdict.fence != (fence[0] if fence else 0):
         return
-    if refusal := verdict.refusal or _create(tx, own.place):
+    if verdict.contents:
+        tx.db.execute(_SET_CONTENTS, (verdict.contents, verdict.watched_contents, *own.key.id))
+    last = _load(tx, _LAST, own.place)
+    if refusal := verdict.refusal or environment_settings.create(tx, own.place):
         _refuse(tx, own.key, refusal)
+    elif verdict.superseded and last is not None and _may_yet_withdraw(tx, last, own):
+        is_asking = own.state in {DeploymentState.CONFIRMING, DeploymentState.ASKING}
+        tx.db.execute(_SET, (own.state if is_asking else _wait(tx, own, _lock_text(last)), False, "", *own.key.id))
     elif verdict.superseded:
         _stop(tx, own.key, DeploymentState.SUPERSEDED, verdict.superseded)
     elif verdict.problem:
@@ -152,51 +133,91 @@ def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
         if own.state in {DeploymentState.DUE, DeploymentState.QUEUED}:
             deployments.set_wait_reason(tx, own.key, verdict.problem)
     else:
-        tx.db.execute(_SET, (_advance(tx, own, verdict), False, "", *own.key.id))
+        tx.db.execute(_SET, (_advance(tx, own, last, verdict), False, "", *own.key.id))
     states.settle(tx, own.run_id)  # also queues the jobs of a matrix
 
 
-def _advance(tx: Transaction, own: _Deployment, verdict: c.DeploymentVerdict) -> DeploymentState:
+def _may_yet_withdraw(tx: Transaction, last: _Deployment, own: _Deployment) -> bool:
+    """Return whether `last` holds the lock but may still end without a step, and must not supersede `own` yet."""
+    is_idle = last.state == DeploymentState.RUNNING and not deployments.has_started(tx.db, last.key)
+    return is_idle and is_scoped(tx.db) and not _waits_for_slot(tx, last, own)
+
+
+def _waits_for_slot(tx: Transaction, holder: _Deployment, own: _Deployment) -> bool:
+    if not is_scoped(tx.db):
+        return (holder.run_state, own.run_state) == (State.QUEUED, State.RUNNING)
+    sql = f"SELECT {WAITS_FOR_SLOT} FROM run, run AS own WHERE run.id = ? AND own.id = ?"
+    return bool(tx.db.execute(sql, (holder.run_id, own.run_id)).fetchone()[0])
+
+
+def _advance(
+    tx: Transaction, own: _Deployment, last: _Deployment | None, verdict: c.DeploymentVerdict
+) -> DeploymentState:
     """Start a deployment that the leader has allowed, or make it wait. Return the deployment's new state.
 
-    A deployment can wait for three things, in this order: an admin's confirmation that no newer version is deployed,
-    the task's approval, and the environment's lock.
+    A deployment can wait for four things, in this order: a confirmation that it undoes nothing by mistake, the task's
+    approval, the end of a freeze, and the environment's lock.
     """
-    key, row = own.key, tx.db.execute(_LAST, own.place).fetchone()
-    last = None if row is None else _Deployment(*row)
-    (is_known,) = tx.db.execute(f"SELECT is_known FROM environment WHERE {_NAMED}", own.place).fetchone()
-    if (verdict.doubt or not is_known) and own.confirmed_fence != verdict.fence:
-        if own.state != DeploymentState.CONFIRMING:
-            doubt = verdict.doubt if is_known else _restore_text(own, last)
-            advice = f"Approve only if nothing is deploying there, and {own.title} is not older than what is there."
-            approval_requests.ask_admin(tx, key, f"{doubt} {advice}")
+    sql = f"SELECT is_known, freeze_reason, frozen_by FROM environment WHERE {NAMED}"
+    key, (is_known, freeze_reason, frozen_by) = own.key, tx.db.execute(sql, own.place).fetchone()
+    doubt = verdict.doubt if is_known else _restore_text(own, last)
+    if (doubt or verdict.question) and own.confirmed_fence != verdict.fence:
+        _ask_to_confirm(tx, own, doubt, verdict.question)
         return DeploymentState.CONFIRMING
     if own.state == DeploymentState.CONFIRMING:  # another deployment has resolved the uncertain order
         tx.db.execute("DELETE FROM approval WHERE run_id = ? AND position = ?", key.id)
     is_matrix = matrix.is_matrix(tx, key)
     if approval_requests.hold_back(tx, key, matrix.next_of(tx, *key.id)[0] if is_matrix else key):
         return DeploymentState.ASKING
+    if freeze_reason and not own.is_rollback:
+        return _wait(tx, own, f"waits for the environment {own.environment!r}, frozen by {frozen_by}: {freeze_reason}")
     if last is not None and last.state == DeploymentState.RUNNING:
-        deployments.set_wait_reason(tx, key, _lock_text(last))
-        # The run that holds the lock may not have started because this run occupies its slot in a concurrency group or
-        # queue. Supersede its deployment to avoid a deadlock.
-        if (last.run_state, own.run_state) == (State.QUEUED, State.RUNNING):
+        _wait(tx, own, _lock_text(last))
+        if _waits_for_slot(tx, last, own):  # the two would wait for each other
             _stop(tx, last.key, DeploymentState.SUPERSEDED, f"superseded in {own.environment!r} by {own.title}")
             states.settle(tx, last.run_id)
         return DeploymentState.QUEUED
-    [(begun, home_id)] = tx.db.execute(_BEGIN, (tx.at, verdict.is_protected, *key.id)).fetchall()
-    tx.db.execute(_TAKE, (*own.place, tx.index, home_id))
-    tx.db.execute(_TRIM, (*own.place, begun))
-    tx.db.execute(_COMPARE_AGAIN, (*own.place, own.age))
-    tx.db.execute(_NAME_HOLDER, (*own.place, _lock_text(own)))
-    deployments.set_wait_reason(tx, key, "")
-    tx.has_due_tasks = True
+    if (tested := _load(tx, _TESTED, own.place)) is not None:
+        return _wait(tx, own, _lock_text(tested))
+    _take_lock(tx, own, is_protected=verdict.is_protected, is_frozen=bool(freeze_reason))
     if not is_matrix:
         states.queue_task(tx, key)
     return DeploymentState.RUNNING
 
 
+def _wait(tx: Transaction, own: _Deployment, reason: str) -> DeploymentState:
+    deployments.set_wait_reason(tx, own.key, reason)
+    return DeploymentState.QUEUED
+
+
+def _ask_to_confirm(tx: Transaction, own: _Deployment, doubt: str, question: str) -> None:
+    """Ask an admin about a `doubt`, or a runner about a `question`. An open request is replaced if it is outdated."""
+    advice = f"Approve only if nothing is deploying there, and {own.title} is not older than what is there."
+    message = shortened(" ".join(filter(None, (doubt, doubt and advice, question))), limits.APPROVAL_TEXT_CHARS_MAX)
+    is_outdated = is_scoped(tx.db) and tx.db.execute(_QUESTION, own.key.id).fetchone() != (message,)
+    if own.state != DeploymentState.CONFIRMING or is_outdated:
+        approval_requests.ask_admin(tx, own.key, message, by=("role:admin" if doubt else "role:runner",))
+
+
+def _take_lock(tx: Transaction, own: _Deployment, *, is_protected: bool, is_frozen: bool) -> None:
+    [(begun, home_id)] = tx.db.execute(_BEGIN, (tx.at, is_protected, *own.key.id)).fetchall()
+    tx.db.execute(_IDENTIFY_RELEASE, (*own.place, *own.key.id))
+    tx.db.execute(_TAKE, (*own.place, tx.index, home_id))
+    tx.db.execute(_TRIM, (*own.place, begun))
+    deployments.compare_again(tx, own.place, own.age)
+    for run_id, tests in deployment_tests.take_unfinished(tx, own.place).items():
+        cancellation.cancel_unstarted(tx, tests, deployment_tests.superseded_text(own.environment, own.title))
+        states.settle(tx, run_id)
+    tests_text = deployment_tests.record(tx, own.key)
+    if not is_frozen:  # otherwise the freeze remains the reason why they wait
+        tx.db.execute(_NAME_HOLDER, (*own.place, _lock_text(own._replace(tests=tests_text))))
+    deployments.set_wait_reason(tx, own.key, "")
+    tx.has_due_tasks = True
+
+
 def _lock_text(holder: _Deployment) -> str:
+    if holder.tests:
+        return f"waits for the environment {holder.environment!r}, which {holder.title} holds to deploy and test"
     return f"waits for the environment {holder.environment!r}, to which {holder.title} is deploying"
 
 

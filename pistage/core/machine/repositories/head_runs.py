@@ -68,7 +68,7 @@ def _cancel_older(tx: Transaction, repository: StoredRepository, move: c.HeadMov
             end = "closed" if move.ref.startswith(PULL_REQUESTS) else "deleted"
             cancellation.cancel_now(tx, run_id, f"{ref_text(move.ref)} was {end}")
         elif ref == move.ref and commit != move.after and (ref.startswith(PULL_REQUESTS) or file in files):
-            cancellation.cancel_now(tx, run_id, f"pull request {number} has a newer commit, {move.after[:10]}")
+            cancellation.cancel_outdated(tx, run_id, f"pull request {number} has a newer commit, {move.after[:10]}")
 
 
 def _make(tx: Transaction, repository: StoredRepository, run: c.FileRun, causes: Causes | None) -> None:

@@ -112,14 +112,14 @@ def ask_again(tx: Transaction, key: TaskKey, change: str) -> None:
     _ask(tx, key, task, task.approval, f"Asked again: {change}. {message}".strip())
 
 
-def ask_admin(tx: Transaction, key: TaskKey, message: str) -> None:
+def ask_admin(tx: Transaction, key: TaskKey, message: str, *, by: tuple[str, ...] = ("role:admin",)) -> None:
     """Make a task wait until any project admin confirms that the task may proceed.
 
     The request shows `message`, and replaces any existing approval request of the task. Unlike an approval that the
     pipeline file requires, this confirmation gives the task no access to secrets.
     """
     tx.db.execute(_FORGET, key.id).fetchall()
-    _ask(tx, key, None, Approval(by=("role:admin",), allows_self=True), message)
+    _ask(tx, key, None, Approval(by=by, allows_self=True), message)
 
 
 def may_fail_unapproved(db: sqlite3.Connection, key: TaskKey) -> bool:

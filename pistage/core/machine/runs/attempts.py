@@ -13,7 +13,7 @@ from pistage.core import demand as demands
 from pistage.core.attempt_events import ImageResolved
 from pistage.core.changes import AttemptEnded
 from pistage.core.commands import versions
-from pistage.core.machine import task_results, timings
+from pistage.core.machine import deployments, task_results, timings
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import SeekOtherAgent, TaskKey, Transaction
 from pistage.core.machine.placement import images, returned_attempts
@@ -143,6 +143,7 @@ def _start_step(tx: Transaction, event: c.StepStarted, run_id: str, task: str) -
     if added.rowcount:
         more = {"note": note} if note else {}
         tx.record(run_id, "step_started", task=task, attempt=event.attempt_id, step=event.step, **more)
+        deployments.note_step(tx, event.attempt_id)
 
 
 def _finish_step(tx: Transaction, event: c.StepFinished, run_id: str, task: str) -> None:

@@ -8,11 +8,13 @@ finds that their grace period has expired.
 from __future__ import annotations
 
 import json
+from collections.abc import Container, Sequence
 from typing import Final
 
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.commands import versions
+from pistage.core.machine import deployments
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import CancelAttempt, TaskKey, Transaction
 from pistage.core.machine.runs.matrix import SPEC
@@ -62,15 +64,29 @@ def cancel(tx: Transaction, command: c.CancelRun) -> dict[str, object]:
     return {"state": State.RUNNING, "is_new": True}
 
 
+def cancel_outdated(tx: Transaction, run_id: str, reason: str) -> None:
+    """Cancel a run because a newer one replaces it. A running deployment and its tests are left to finish."""
+    if spared := deployments.running_with_tests(tx, run_id):
+        _cancel_tasks(tx, run_id, reason, spared, is_final=False)
+    else:
+        cancel_now(tx, run_id, reason)
+
+
 def cancel_now(tx: Transaction, run_id: str, reason: str, *, owner: str | None = None, is_final: bool = False) -> None:
     """Cancel a run that the caller knows to be unfinished. `owner` is None if the cluster itself cancels it."""
-    until = _cleanup_until(tx, run_id, is_final=is_final)
-    cleaning = frozenset() if until is None or is_final else _cleanup_tasks(tx, run_id)
     tx.db.execute("UPDATE run SET cancel_reason = COALESCE(cancel_reason, ?) WHERE id = ?", (reason, run_id))
     tx.record(run_id, "run_cancelling", reason=reason, owner=owner, **({"is_final": True} if is_final else {}))
+    _cancel_tasks(tx, run_id, reason, (), is_final=is_final)
+
+
+def _cancel_tasks(tx: Transaction, run_id: str, reason: str, spared: Container[int], *, is_final: bool) -> None:
+    until = _cleanup_until(tx, run_id, is_final=is_final)
+    cleaning = frozenset() if until is None or is_final else _cleanup_tasks(tx, run_id)
     running: list[CancelAttempt] = []
     for position, name, state, attempt_id, agent_id, _, is_split in tx.db.execute(_OPEN_TASKS, (run_id,)).fetchall():
         about = {"run_id": run_id, "position": position, "reason": reason, "until": until}
+        if position in spared:
+            continue
         if name in cleaning:
             tx.db.execute(_SPARE_TASK, about)
         elif is_split:
@@ -123,6 +139,14 @@ def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
         end_task(tx, key, state, State.CANCELLED, command.reason)
         settle(tx, command.run_id)
     return {"state": state, "is_new": True}
+
+
+def cancel_unstarted(tx: Transaction, tasks: Sequence[TaskKey], reason: str) -> None:
+    """Cancel unfinished tasks of which no attempt is running. The caller must then call `settle`."""
+    for key in tasks:
+        cancel_matrix_jobs(tx, key, reason)
+        (old,) = tx.db.execute("SELECT state FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
+        end_task(tx, key, State(old), State.CANCELLED, reason)
 
 
 def cancel_matrix_jobs(tx: Transaction, matrix: TaskKey, reason: str, *, is_final: bool = False) -> None:

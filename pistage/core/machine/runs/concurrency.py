@@ -71,7 +71,7 @@ def cancel_excess(
         active = [run_id for run_id, _, _, its_ref in rows if ref in {None, its_ref}]
         for run_id in active[: min(_CANCELS_MAX, max(0, len(active) - concurrency.limit))]:
             reason = f"{newest} took its place in the concurrency group {concurrency.group!r}"
-            cancellation.cancel_now(tx, run_id, reason)
+            cancellation.cancel_outdated(tx, run_id, reason)
 
 
 def _queue_behind_backfill(tx: Transaction, project: str, concurrency: Concurrency) -> bool:

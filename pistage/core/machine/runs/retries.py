@@ -8,10 +8,10 @@ import shlex
 from pistage.core import codec
 from pistage.core import commands as c
 from pistage.core import demand as demands
-from pistage.core.machine import commit_statuses, deployments, task_results
+from pistage.core.machine import commit_statuses, deployments, environment_scopes, task_results
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import ref_of
-from pistage.core.machine.runs import approval_requests, concurrency, debug_marks, states, untrusted
+from pistage.core.machine.runs import approval_requests, cancellation, concurrency, debug_marks, states, untrusted
 from pistage.core.machine.runs.submissions import load_idempotent_result, store_idempotent_result, take_numbers
 from pistage.core.machine.schedule_history import schedule_results
 from pistage.core.model import Starter, State, Trigger
@@ -68,8 +68,12 @@ _SET_HOLD = "UPDATE task SET spec = ?, demand = ? WHERE run_id = ? AND position 
 _UNENDED = "SELECT position, name, leg_of FROM task WHERE run_id = ? AND finished_at IS NULL ORDER BY position"
 _NEEDS = "SELECT name, needs FROM task WHERE run_id = ? ORDER BY position"
 _PLANNED_SKIPS = "SELECT name FROM task WHERE run_id = ? AND is_skip_planned = 1"
+_KEEPABLE = """
+SELECT name, position, state, legs_max FROM task
+WHERE run_id = ? AND (state = 'succeeded' OR ? AND state IN ('failed', 'lost', 'cancelled'))
+"""
 _KEEP = """
-UPDATE task SET state = 'succeeded', reason = :reason, finished_at = :at, (kept_from, kept_position) = (
+UPDATE task SET state = :state, reason = :reason, finished_at = :at, (kept_from, kept_position) = (
   SELECT COALESCE(other.kept_from, other.run_id), other.kept_position FROM task AS other
   WHERE other.run_id = :source AND other.position = :position)
 WHERE run_id = :run_id AND position = :position
@@ -128,21 +132,28 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     task_results.note_run(tx, command.run_id, plan, retry_of=command.retry_of)
     schedule_results.note_run(tx, command.run_id, plan, retry_of=command.retry_of)
     _keep(tx, command, f"kept from {name}#{old_number}")
-    _skip_beside_rollback(tx, *deployments.note_retry(tx, command))
+    _copy_deployments(tx, command)
     states.settle(tx, command.run_id)
     concurrency.cancel_excess(tx, space, [plan.concurrency], f"{name}#{number}", ref_of(plan, repository_id))
     store_idempotent_result(tx, command, [(command.run_id, number)])
     return {"run_id": command.run_id, "number": number, "is_new": True}
 
 
-def _skip_beside_rollback(tx: Transaction, rollback: TaskKey | None, others: list[TaskKey]) -> None:
+def _copy_deployments(tx: Transaction, command: c.RetryRun) -> None:
+    rollback, others = deployments.note_retry(tx, command)
+    if rollback is not None:
+        _skip_beside_rollback(tx, rollback, others)
+        return
+    for tests, reason in deployments.tie_tests_to_kept(tx, command.run_id):
+        cancellation.cancel_unstarted(tx, tests, reason)
+
+
+def _skip_beside_rollback(tx: Transaction, rollback: TaskKey, others: list[TaskKey]) -> None:
     """Skip a rollback run's deployments to other environments, so that only one environment is changed.
 
     `rollback` is the task that performs the rollback, and `others` are the tasks to skip. If the rollback task depends
     on a skipped task, that dependency counts as satisfied. The remaining skipped tasks do not satisfy their dependents.
     """
-    if rollback is None:
-        return
     commit_statuses.note_rollback(tx, rollback.run_id)
     rows = tx.db.execute(_UNENDED, (rollback.run_id,)).fetchall()
     needs = {name: json.loads(text) for name, text in tx.db.execute(_NEEDS, (rollback.run_id,))}
@@ -190,17 +201,16 @@ def _split_again(tx: Transaction, command: c.RetryRun) -> list[int]:
 
 
 def _keep(tx: Transaction, command: c.RetryRun, reason: str) -> None:
-    rows = tx.db.execute(
-        "SELECT name, position, legs_max FROM task WHERE run_id = ? AND state = 'succeeded'", (command.retry_of,)
-    ).fetchall()
-    succeeded = {name: position for name, position, _ in rows}
-    matrices = {name for name, _, legs_max in rows if legs_max is not None}  # a matrix finishes when its jobs do
+    # A rollback also keeps failures, because another attempt might give the deployment other contents.
+    keeps_failures = bool(command.rolls_back) and environment_scopes.is_scoped(tx.db)
+    rows = {name: row for name, *row in tx.db.execute(_KEEPABLE, (command.retry_of, keeps_failures)).fetchall()}
     for task in command.kept:
-        if task not in succeeded:
+        if task not in rows:
             raise PistageError(Code.CONFLICT, f"task {task!r} did not succeed there, so it cannot be kept")
+        position, state, legs_max = rows[task]
         about = {"reason": reason, "at": tx.at, "source": command.retry_of}
-        about |= {"run_id": command.run_id, "position": succeeded[task]}
-        if task in matrices or tx.db.execute(_KEEP, about).rowcount == 0:
+        about |= {"run_id": command.run_id, "position": position, "state": state}
+        if legs_max is not None or tx.db.execute(_KEEP, about).rowcount == 0:  # a matrix finishes when its jobs do
             continue
         tx.db.execute(_KEEP_VALUES, about)
-        tx.record(command.run_id, "task_finished", task=task, state=State.SUCCEEDED, reason=reason)
+        tx.record(command.run_id, "task_finished", task=task, state=state, reason=reason)

@@ -208,6 +208,8 @@ def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None
 def _run_reason(tx: Transaction, run_id: str, new: State, cancel_reason: str | None) -> str:
     if new is State.CANCELLED:
         row = None if cancel_reason else tx.db.execute(_NOT_APPROVED, (run_id,)).fetchone()
+        if row is None and command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
+            row = tx.db.execute(_CANCELLED_AFTER_DEPLOYING, (run_id,)).fetchone()
         return cancel_reason or ("" if row is None else f"task {row[0]!r}: {row[1]}")
     if new in {State.FAILED, State.LOST}:
         row = tx.db.execute(
@@ -225,6 +227,11 @@ SELECT name, reason FROM task WHERE run_id = ?1 AND position IN (
   SELECT position FROM approval WHERE run_id = ?1 AND state IN ('rejected', 'expired')
   UNION ALL SELECT position FROM deployment WHERE run_id = ?1 AND +state = 'superseded')
 ORDER BY position LIMIT 1
+"""
+_CANCELLED_AFTER_DEPLOYING = """
+SELECT name, reason FROM task WHERE run_id = ?1 AND state = 'cancelled'
+AND EXISTS (SELECT 1 FROM deployment WHERE run_id = ?1 AND (begun IS NOT NULL OR state = 'kept'))
+ORDER BY finished_at, position LIMIT 1
 """
 _ALLOWED_FAILURES = """
 SELECT name FROM task WHERE run_id = ? AND state IN ('failed', 'lost') AND may_fail ORDER BY position

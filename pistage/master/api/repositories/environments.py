@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from sqlite3 import Row
 from typing import Final
@@ -13,11 +13,12 @@ from typing import Final
 from aiohttp import web
 
 from pistage import wire
-from pistage.api_types.environments import DeploymentChanges, Environment, ShownEnvironment
-from pistage.api_types.requests.environments import EnvironmentBody, RollbackBody
+from pistage.api_types.environments import DeployedCommit, DeploymentChanges, Environment, ShownEnvironment
+from pistage.api_types.requests.environments import EnvironmentBody, FreezeBody, RollbackBody
 from pistage.api_types.runs import Run
 from pistage.core import codec
-from pistage.core.commands import DeleteEnvironment, PutEnvironment, RetryRun
+from pistage.core.approvals import APPROVERS, is_approver
+from pistage.core.commands import DeleteEnvironment, FreezeEnvironment, PutEnvironment, RetryRun, versions
 from pistage.core.model import State
 from pistage.core.partial_retry import kept_when_rolling_back
 from pistage.core.repositories.environments import ENVIRONMENT_NAMES, EnvironmentRule, is_environment_name
@@ -58,60 +59,109 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
     @summary("List environments with their current deployments; ?pipeline= selects a pipeline's; &limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
         load = partial(environment_queries.page, pipeline=request.query.get("pipeline"))
-        return await paginated_response(self.replica, self.callers, request, load, environment_queries.environment_view)
+        return await paginated_response(
+            self.replica,
+            self.callers,
+            request,
+            load,
+            environment_queries.environment_view,
+            cursor_of=environment_queries.cursor_of,
+        )
 
-    @Route("GET", _ONE, Permission.VIEWER, By.READ, answers={200: ShownEnvironment})
-    @summary("Show an environment with its last 100 deployments, and what a rollback would deploy.")
+    @Route("GET", _ONE, Permission.VIEWER, By.READ, query="repository", answers={200: ShownEnvironment})
+    @summary("""Show an environment with its last 100 deployments, and what a rollback would deploy. In all routes of an
+    environment, ?repository= selects one if several repositories use the name.""")
     async def show(self, request: web.Request) -> web.Response:
-        return await self._answer(request)
+        return await self._answer(request, _repository_in(request))
 
-    async def _answer(self, request: web.Request) -> web.Response:
+    async def _answer(self, request: web.Request, repository: str) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             project, name = self.callers.project_of(request), request.match_info["name"]
-            return http.answer(await environment_queries.shown(snapshot, project, name))
+            return http.answer(await environment_queries.shown(snapshot, project, name, repository))
 
     @Route(
         "PUT",
         _ONE,
         Permission.ADMIN,
         By.LEADER,
-        not_in_query="repositories branches tags",
+        query="repository",
+        not_in_query="repositories branches tags approved_by shared",
         body=EnvironmentBody,
         answers={200: ShownEnvironment},
     )
-    @summary('Replace the deployment rule: {"repositories", "branches", "tags"}. {} removes the rule.')
+    @summary("""Replace the deployment rule: {"repositories", "branches", "tags", "approved_by", "shared"}. {} removes
+    the rule.""")
     async def put(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, EnvironmentBody, expected='{"repositories": […], "branches": […]}')
         if not is_environment_name(name := request.match_info["name"]):
             message = f"{name[:200]!r} is not a valid environment name"
             raise PistageError(Code.INVALID, message, hint=ENVIRONMENT_NAMES)
-        for pattern in (*sent.branches, *sent.tags):
-            if not sent.repositories:
-                raise PistageError(Code.INVALID, "branches and tags require a repository", hint="name one with --repo")
-            if not is_ref_pattern(pattern):
-                raise PistageError(Code.INVALID, f"{pattern!r} is not a valid branch or tag pattern", hint=REF_PATTERNS)
-        rule = EnvironmentRule(repositories=sent.repositories, branches=sent.branches, tags=sent.tags)
-        await self.replica.propose(PutEnvironment(project=self.callers.project_of(request), name=name, rule=rule))
-        return await self._answer(request)
+        project, repository, rule = self.callers.project_of(request), _repository_in(request), _rule_of(sent)
+        if repository and rule.repositories and repository not in rule.repositories:
+            raise PistageError(
+                Code.INVALID, f"the rule does not allow {repository[:200]!r}", hint="leave out ?repository="
+            )
+        if sent.shared is False and len({*rule.repositories, repository} - {""}) != 1:
+            message = "an environment that is not shared belongs to exactly one repository"
+            raise PistageError(Code.INVALID, message, hint="name it with --repo")
+        command = PutEnvironment(project=project, name=name, rule=rule, repository=repository, is_shared=sent.shared)
+        await self.replica.propose(command)
+        return await self._answer(request, repository or next(iter(rule.repositories), ""))
 
-    @Route("DELETE", _ONE, Permission.ADMIN, By.LEADER, answers={204: None})
+    @Route("DELETE", _ONE, Permission.ADMIN, By.LEADER, query="repository", answers={204: None})
     @summary("Delete an environment with its rule and history. 409 while a deployment to it is waiting or running.")
     async def delete(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
-        await self.replica.propose(DeleteEnvironment(project=project, name=name))
+        await self.replica.propose(DeleteEnvironment(project=project, name=name, repository=_repository_in(request)))
         return web.Response(status=204)
+
+    @Route(
+        "PUT",
+        _ONE + "/freeze",
+        Permission.ADMIN,
+        By.LEADER,
+        query="repository",
+        not_in_query="reason",
+        body=FreezeBody,
+        answers={200: ShownEnvironment},
+    )
+    @summary('Hold back all deployments except rollbacks: {"reason"}. A running deployment continues.')
+    async def freeze(self, request: web.Request) -> web.Response:
+        sent = await bodies.read(request, FreezeBody, expected='{"reason": text}')
+        if not (reason := " ".join(sent.reason.split())) or not reason.isprintable():
+            raise PistageError(
+                Code.INVALID, "the reason must be printable text", hint="explain the freeze in a few words"
+            )
+        return await self._set_freeze(request, reason)
+
+    @Route("DELETE", _ONE + "/freeze", Permission.ADMIN, By.LEADER, query="repository", answers={200: ShownEnvironment})
+    @summary("End a freeze. The deployments that it held back proceed in order.")
+    async def unfreeze(self, request: web.Request) -> web.Response:
+        return await self._set_freeze(request, "")
+
+    async def _set_freeze(self, request: web.Request, reason: str) -> web.Response:
+        command = FreezeEnvironment(
+            project=self.callers.project_of(request),
+            name=request.match_info["name"],
+            repository=_repository_in(request),
+            reason=reason,
+            owner=self.callers.owner_of(request),
+        )
+        await self.replica.propose(command)
+        return await self._answer(request, command.repository)
 
     @Route(
         "POST",
         _ONE + "/rollback",
         Permission.RUNNER,
         By.LEADER,
+        query="repository",
         not_in_query="to",
         body=RollbackBody,
         needs_body=False,
         answers={201: Run, 200: Run},
     )
-    @summary("""Repeat the previous successful deployment, or the one in the run {"to"}, as a retry with that run's
+    @summary("""Deploy the previous release, or the one of the run {"to"}, as a retry with that run's
     artifacts. 409 if the artifacts are gone, or while another rollback is unfinished.""")
     async def roll_back(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
@@ -119,22 +169,24 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         body = await http.read_body(request)
         sent = bodies.parse(body, RollbackBody, expected='{"to": run}, or nothing for the previous success')
         key, digest = key and f"{project}/{owner}/{key}", hashlib.sha256(f"rollback\0{name}\0".encode() + body)
+        digest.update(_repository_in(request).encode())
         async with self.replica.reader.snapshot() as snapshot:
             earlier = key and await run_queries.earlier_request(snapshot, key, [digest.hexdigest()], wire.now_ms())
         if earlier:
             return await run_response(self.replica, earlier[0][0], self.why_waiting)
         self.refuse_unless_space()
         async with self.replica.reader.snapshot() as snapshot:
-            target = await _target_of(snapshot, project, name, sent.to)
+            target = await _target_of(snapshot, project, name, _repository_in(request), sent.to)
             ended = await run_queries.run_to_retry(snapshot, target["run_id"])
         if not State(ended.state).is_terminal:  # for example, it awaits approval for another environment
             hint = f"wait for it, or end it with pistage cancel {shlex.quote(ended.title)}; then roll back"
             raise PistageError(Code.CONFLICT, f"the rollback repeats {ended.title}, which has not finished", hint=hint)
+        keeps_failures = self.replica.command_version >= versions.ENVIRONMENT_RULES_SINCE
         command = RetryRun(
             run_id=wire.new_id(),
             retry_of=target["run_id"],
             owner=owner,
-            kept=kept_when_rolling_back(ended.tasks, target["task"], ended.title),
+            kept=kept_when_rolling_back(ended.tasks, target["task"], ended.title, keeps_failures=keeps_failures),
             rolls_back=name,
             request_key=key,
             request_sha256=digest.hexdigest(),
@@ -151,48 +203,78 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         query="task",
         answers={200: DeploymentChanges},
     )
-    @summary("List up to 50 commits that ?task= would add to its environment, or that a rollback would revert.")
+    @summary("List up to 50 commits that ?task= would add to its environment or drop, or that a rollback would revert.")
     async def changes(self, request: web.Request) -> web.Response:
         task = request.query.get("task", "")
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot, task=task or None)
             if (own := await environment_queries.of_task(snapshot, run_id, task)) is None:
                 raise PistageError(Code.NOT_FOUND, f"no task {task[:200]!r} of this run deploys", hint="give ?task=")
-            current = await environment_queries.current(snapshot, self.callers.project_of(request), own["environment"])
+            current = await environment_queries.current(
+                snapshot, self.callers.project_of(request), own["environment"], own["scope"]
+            )
             repository = await deployment_queries.repository_of(snapshot, own["repository_id"])
-        found, problem = [], "the run does not belong to a repository"
+        found, dropped, problem = [], [], "the run does not belong to a repository"
         if repository is not None:
             since = current["commit_id"] if current and current["repository"] == own["repository"] else None
             span = (own["commit_id"], since) if own["is_rollback"] and since else (since, own["commit_id"])
             try:
                 async with asyncio.timeout(_COMMITS_S):
-                    found, problem = await self.watcher.history_of(repository).log(*span, _COMMITS_MAX + 1), ""
+                    history = self.watcher.history_of(repository)
+                    found, problem = await history.log(*span, _COMMITS_MAX + 1), ""
+                    if since and not own["is_rollback"]:
+                        dropped = await history.log(own["commit_id"], since, _COMMITS_MAX)
             except (PistageError, TimeoutError) as error:
                 problem = f"the repository cannot be read: {str(error) or 'timed out'}"
         changes = DeploymentChanges(
             environment=own["environment"],
             current=environment_queries.optional_view(current),
             is_rollback=bool(own["is_rollback"]),
-            commits=[{"commit": one, "author": author, "subject": text} for one, author, text in found[:_COMMITS_MAX]],
+            commits=_commit_views(found[:_COMMITS_MAX]),
+            dropped=_commit_views(dropped),
             has_more=len(found) > _COMMITS_MAX,
             problem=problem,
         )
         return http.answer(changes)
 
 
-async def _target_of(snapshot: Snapshot, project: str, name: str, run: str | None) -> Row:
+def _repository_in(request: web.Request) -> str:
+    return request.query.get("repository", "")
+
+
+def _commit_views(commits: Sequence[tuple[str, str, str]]) -> list[DeployedCommit]:
+    return [{"commit": one, "author": author, "subject": text} for one, author, text in commits]
+
+
+def _rule_of(sent: EnvironmentBody) -> EnvironmentRule:
+    if (sent.branches or sent.tags or sent.approved_by) and not sent.repositories:
+        what = "branches and tags" if sent.branches or sent.tags else "approvers"
+        raise PistageError(Code.INVALID, f"{what} require a repository", hint="name one with --repo")
+    for pattern in (*sent.branches, *sent.tags):
+        if not is_ref_pattern(pattern):
+            raise PistageError(Code.INVALID, f"{pattern!r} is not a valid branch or tag pattern", hint=REF_PATTERNS)
+    for approver in sent.approved_by:
+        if not is_approver(approver):
+            raise PistageError(Code.INVALID, f"{approver!r} is not a valid approver", hint=f"give {APPROVERS}")
+    approved_by = tuple(dict.fromkeys(sent.approved_by))
+    return EnvironmentRule(
+        repositories=sent.repositories, branches=sent.branches, tags=sent.tags, approved_by=approved_by
+    )
+
+
+async def _target_of(snapshot: Snapshot, project: str, name: str, repository: str, run: str | None) -> Row:
     """Return the deployment that a rollback should repeat. Raises PistageError if there is no eligible deployment."""
-    environment = await environment_queries.named(snapshot, project, name)
+    environment = await environment_queries.named(snapshot, project, name, repository)
     rule = codec.from_json(EnvironmentRule, environment["rule"])
     hint = "pistage environment show lists the successful deployments; select one with --to"
     if run is None:
-        target = await environment_queries.previous_success(snapshot, project, name)
+        target = await environment_queries.previous_success(snapshot, project, name, environment["scope"])
     else:
         run_id = await run_queries.resolve_run(snapshot, run, project)
         target = await environment_queries.success_of(snapshot, name, run_id)
-    if target is None:
+    if target is None or target["scope"] != environment["scope"]:
         message = (
-            f"{name!r} has no earlier successful deployment"
+            f"{name!r} has no earlier successful deployment of another release"
             if run is None
             else f"{run[:200]} has no successful deployment to {name!r}"
         )

@@ -11,6 +11,7 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.api_types.explanations import TaskReuse
+from pistage.core.machine.deployment_tests import IS_TEST
 from pistage.core.machine.runs.cache_owners import OWNER_OF_TASK, CacheOwner, cache_owner
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.task_results import HAS_FAILED_STEP, IS_READABLE, REUSABLE
@@ -34,7 +35,8 @@ SELECT id, {IS_HELD} FROM run WHERE id IN (SELECT run_id FROM task INDEXED BY ta
 _DUE_TASKS: Final = f"""
 SELECT task.position, task.name, task.demand, {SPEC} AS spec, task_values.late, task_values.matrix,
   (SELECT name FROM task AS planned WHERE planned.run_id = task.run_id
-   AND planned.position = COALESCE(task.leg_of, task.position)) AS planned_name
+   AND planned.position = COALESCE(task.leg_of, task.position)) AS planned_name,
+  EXISTS (SELECT 1 FROM deployment WHERE {IS_TEST}) AS is_test
 FROM task INDEXED BY task_key_due LEFT JOIN task_values USING (run_id, position)
 WHERE task.run_id = ? AND {_IS_DUE} ORDER BY task.position LIMIT ?
 """
@@ -43,7 +45,8 @@ WITH RECURSIVE chain (id) AS (SELECT ? UNION SELECT retry_of FROM run JOIN chain
 """
 _RUN: Final = """
 SELECT id, project, name, plan, is_untrusted, repository_id, retry_of, nominal,
-  nominal IS NOT NULL OR is_backfill OR git_event IS 'schedule' AS is_scheduled
+  nominal IS NOT NULL OR is_backfill OR git_event IS 'schedule' AS is_scheduled,
+  git_event IN ('push', 'tag', 'pull_request') AS is_pushed
 FROM run WHERE id = ?
 """
 _PATTERNS: Final = """

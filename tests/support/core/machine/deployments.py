@@ -8,6 +8,7 @@ from typing import Any
 
 from pistage.core import commands as c
 from pistage.core import machine
+from pistage.core.commands import versions
 from pistage.master.repositories.deployer import Deployer
 from pistage.master.state.database import Snapshot
 from tests.support.core.machine.cluster import Cluster
@@ -19,10 +20,11 @@ _LEGS = (c.Leg(label="a", matrix="{}"), c.Leg(label="b", matrix="{}"))
 class DeployingCluster(Cluster):
     """A `Cluster` that also acts as a `Replica` and its `Reader`."""
 
-    def __init__(self) -> None:
+    def __init__(self, command_version: int = versions.NEWEST) -> None:
         super().__init__()
         self.reader = self
-        self.apply(c.RaiseVersion(at=1, command_version=5))
+        self.command_version = command_version
+        self.apply(c.RaiseVersion(at=1, command_version=command_version))
         self.register()
 
     async def lead(self) -> None:

@@ -44,6 +44,10 @@ class Graph:
     async def committed_at(self, commit: str) -> int:
         return int(commit)
 
+    async def dropped_commits(self, deployed: str, commit: str, head: str, count: int) -> list[tuple[str, str, str]]:
+        dropped = self.reaches.get(deployed, set()) & self.reaches[head] - self.reaches[commit]
+        return [(one, "ada", f"Change {one}") for one in sorted(dropped, reverse=True)[:count]]
+
     def is_older(self, one: OrderedDeployment, other: OrderedDeployment) -> bool:
         if one.is_rollback or (other.is_rollback and other.age > one.age):
             return one.age < other.age

@@ -6,66 +6,74 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.core import codec, limits
+from pistage.core.access import UserKind
 from pistage.core.machine import meta
+from pistage.core.machine.deployment_tests import IS_BEING_TESTED
+from pistage.core.machine.environment_scopes import HERE, NAMED, SCOPES, EnvironmentKey
+from pistage.core.machine.repositories.environments import WAITS_FOR_SLOT
 from pistage.core.machine.repositories.rows import COLUMNS, StoredRepository
-from pistage.core.repositories.environments import EnvironmentRule
+from pistage.core.machine.runs.matrix import SPEC
+from pistage.core.model import State
+from pistage.core.repositories.environments import SHARED, EnvironmentRule
+from pistage.core.repositories.releases import OrderedDeployment as OrderedDeployment  # noqa: PLC0414 - a public name here
 from pistage.master.state.database import Snapshot
 from pistage.value import Frozen
 
 _AT_ONCE: Final = 20  # deployments decided per Raft command; each decision may skip thousands of tasks
-# SQL expression: whether a queued deployment can take its environment's lock. It can if the lock is free, or if its own
-# run has started and the lock holder's run has not; see `environments`.
-_HAS_TURN: Final = """
-deployment.state = 'queued' AND NOT EXISTS (
-  SELECT 1 FROM deployment AS holder JOIN run ON run.id = holder.run_id
-  WHERE holder.state = 'running' AND holder.project = deployment.project AND holder.environment = deployment.environment
-  AND (run.state != 'queued' OR (SELECT own.state FROM run AS own WHERE own.id = deployment.run_id) != 'running'))
+_OF_TURN: Final = """
+deployment.project = turn.project AND deployment.environment = turn.environment AND deployment.scope = turn.scope
+"""
+# SQL expression: whether a queued deployment can take its environment's lock. It can if the lock is free, or if the
+# holder's run cannot start because of this one; see `environments`.
+_HAS_TURN: Final = f"""
+turn.state = 'queued' AND NOT EXISTS (
+  SELECT 1 FROM deployment JOIN run ON run.id = deployment.run_id JOIN run AS own ON own.id = turn.run_id
+  WHERE deployment.state = 'running' AND {_OF_TURN} AND NOT {WAITS_FOR_SLOT})
+AND NOT EXISTS (SELECT 1 FROM deployment INDEXED BY deployment_tested WHERE {_OF_TURN} AND {IS_BEING_TESTED})
+AND (turn.is_rollback OR NOT EXISTS (
+  SELECT 1 FROM environment WHERE project = turn.project AND name = turn.environment AND scope = turn.scope
+  AND freeze_reason != ''))
 """
 _DUE: Final = f"""
-SELECT project, environment FROM deployment WHERE is_stale
-UNION SELECT project, environment FROM deployment WHERE {_HAS_TURN}
+SELECT project, environment, scope FROM deployment WHERE is_stale
+UNION SELECT project, environment, scope FROM deployment AS turn WHERE {_HAS_TURN}
 """
-_ORDERED: Final = (
-    "pipeline, deployment.number, age, is_rollback, is_protected, deployment.repository, commit_id, begun_at"
-)
+_ORDERED: Final = """
+pipeline, deployment.number, age, is_rollback, is_protected, deployment.repository, commit_id, begun_at, ref, task,
+release, watched_contents, deployment.state, run_id
+"""
 _CASES: Final = f"""
-SELECT {_ORDERED}, run_id, position, problem, deployment.repository_id, ref, run.is_untrusted
+SELECT {_ORDERED}, position, problem, deployment.repository_id, run.is_untrusted,
+  (json_extract(run.started_by, '$.kind') IN ('api', 'retry') OR run.git_event IS 'manual')
+  AND NOT EXISTS (SELECT 1 FROM user WHERE user.name = run.owner AND kind = '{UserKind.SERVICE}') AS is_by_person
 FROM deployment JOIN run ON run.id = run_id WHERE deployment.id IN (
-  SELECT id FROM deployment WHERE is_stale AND project = ?1 AND environment = ?2
+  SELECT id FROM deployment WHERE is_stale AND {HERE}
   UNION ALL SELECT id FROM (
-    SELECT id FROM deployment WHERE project = ?1 AND environment = ?2 AND NOT is_stale AND {_HAS_TURN}
+    SELECT id FROM deployment AS turn WHERE (project, environment, scope) = (?1, ?2, ?3)
+    AND NOT is_stale AND {_HAS_TURN}
     ORDER BY is_rollback DESC, age, id LIMIT 1))
 ORDER BY problem != '', is_rollback DESC, age, deployment.id LIMIT {_AT_ONCE}
 """
-_BEGUN: Final = f"""
-SELECT {_ORDERED} FROM deployment WHERE project = ? AND environment = ? AND begun IS NOT NULL
-ORDER BY begun DESC LIMIT ?
+_HISTORY: Final = f"""
+SELECT {_ORDERED} FROM deployment WHERE id IN (
+  SELECT id FROM (
+    SELECT id FROM deployment WHERE {HERE} AND begun IS NOT NULL ORDER BY begun DESC LIMIT ?4)
+  UNION ALL SELECT id FROM deployment WHERE {HERE} AND is_kept)
+ORDER BY begun DESC
 """
 # Take the name of the environment's home repository from the deployment history. The name then survives the
 # repository's removal, which must not let other repositories deploy there.
-_ENVIRONMENT: Final = """
+_ENVIRONMENT: Final = f"""
 SELECT fence, rule, (
-  SELECT repository FROM deployment WHERE project = ?1 AND environment = ?2 AND +repository_id = home_id
-  ORDER BY id DESC LIMIT 1)
-FROM environment WHERE project = ?1 AND name = ?2
+  SELECT repository FROM deployment WHERE {HERE} AND +repository_id = home_id ORDER BY id DESC LIMIT 1)
+FROM environment WHERE {NAMED}
+"""
+_JOBS: Final = f"""
+SELECT task.name, task.demand, {SPEC} AS spec, task_values.late, task_values.matrix
+FROM task LEFT JOIN task_values USING (run_id, position)
+WHERE task.run_id = ?1 AND ?2 IN (task.position, task.leg_of) AND task.legs_max IS NULL ORDER BY task.name
 """
 _HEAD: Final = "SELECT commit_id FROM head WHERE repository_id = ? AND ref = 'refs/heads/' || ?"
-
-
-class OrderedDeployment(Frozen):
-    """A deployment, with the facts needed to order it among the deployments to the same environment.
-
-    The field `age` increases with the creation time of the original run. Despite the name, a higher `age` therefore
-    means a newer deployment.
-    """
-
-    title: str
-    age: int
-    is_rollback: bool = False
-    is_protected: bool = False  # it is from the default branch, or the environment's rule allowed it
-    repository: str | None = None
-    commit: str = ""
-    begun_at: int = 0
 
 
 class DeploymentCase(Frozen):
@@ -91,27 +99,40 @@ class DeploymentCase(Frozen):
     home: str | None  # repository of the last deployment from a default branch or from a ref that the rule allows
     begun: tuple[OrderedDeployment, ...]  # the environment's started deployments, latest first
     known_since: int = 0  # `begun` may be missing deployments from before this time
+    scope: str = SHARED
+    is_by_person: bool = False  # a person started or retried the run
 
 
-async def due_environments(snapshot: Snapshot) -> list[tuple[str, str]]:
-    """Return the project and name of each environment that has a deployment waiting for the leader to allow or reject
-    it.
-    """
-    return [(project, name) for project, name in await snapshot.rows(_DUE)]
+async def due_environments(snapshot: Snapshot) -> list[EnvironmentKey]:
+    """Return the environments that have a deployment waiting for the leader to allow or reject it."""
+    return [EnvironmentKey(*row) for row in await snapshot.rows(_DUE)]
 
 
-async def due_cases(snapshot: Snapshot, project: str, name: str) -> list[DeploymentCase]:
+async def key_in(snapshot: Snapshot, project: str, name: str, scope: str | None) -> EnvironmentKey:
+    """Return the key of an environment. Without a `scope`, that is the first environment with the name."""
+    if scope is None:
+        (scope,) = await snapshot.row(SCOPES, (project, name)) or (SHARED,)
+    return EnvironmentKey(project, name, str(scope))
+
+
+async def load_history(snapshot: Snapshot, key: EnvironmentKey) -> tuple[OrderedDeployment, ...]:
+    """Load the recent deployments that started in an environment, and those of its retained releases, latest first."""
+    return tuple(map(_ordered, await snapshot.rows(_HISTORY, (*key, limits.DEPLOYMENTS_KEPT))))
+
+
+async def due_cases(snapshot: Snapshot, project: str, name: str, scope: str | None = None) -> list[DeploymentCase]:
     """Load the next deployments to the environment `name` that the leader must allow or reject.
 
     Each item has the data needed for that decision. The items are in the order in which the deployments would get the
     environment's lock.
     """
-    fence, rule, home = await snapshot.row(_ENVIRONMENT, (project, name)) or (0, "{}", None)
-    begun = tuple(map(_ordered, await snapshot.rows(_BEGUN, (project, name, limits.DEPLOYMENTS_KEPT))))
+    key = await key_in(snapshot, project, name, scope)
+    fence, rule, home = await snapshot.row(_ENVIRONMENT, key) or (0, "{}", None)
+    begun = (await load_history(snapshot, key))[: limits.DEPLOYMENTS_KEPT]
     (restored_at,) = await snapshot.row("SELECT value FROM meta WHERE key = ?", (meta.RESTORED_AT,)) or (0,)
-    known_since = max(int(restored_at), begun[-1].begun_at if len(begun) == limits.DEPLOYMENTS_KEPT else 0)
+    oldest = begun[-1].begun_at if len(begun) == limits.DEPLOYMENTS_KEPT else 0
     cases = []
-    for row in await snapshot.rows(_CASES, (project, name)):
+    for row in await snapshot.rows(_CASES, key):
         stored = await repository_of(snapshot, row["repository_id"])
         head = stored and await snapshot.row(_HEAD, (stored.id, stored.default_branch))
         case = DeploymentCase(
@@ -130,10 +151,17 @@ async def due_cases(snapshot: Snapshot, project: str, name: str) -> list[Deploym
             rule=codec.from_json(EnvironmentRule, rule),
             home=home,
             begun=begun,
-            known_since=known_since,
+            known_since=max(int(restored_at), oldest),
+            scope=key.scope,
+            is_by_person=bool(row["is_by_person"]),
         )
         cases.append(case)
     return cases
+
+
+async def jobs_of(snapshot: Snapshot, case: DeploymentCase) -> list[Row]:
+    """Load the definition and runtime values of a deploying task, or of each job if it is a matrix."""
+    return await snapshot.rows(_JOBS, (case.run_id, case.position))
 
 
 async def repository_of(snapshot: Snapshot, repository_id: str | None) -> StoredRepository | None:
@@ -152,4 +180,11 @@ def _ordered(row: Row) -> OrderedDeployment:
         repository=row["repository"],
         commit=commit,
         begun_at=row["begun_at"] or 0,
+        ref=row["ref"] or "",
+        file=row["pipeline"].removeprefix(row["repository"] or ""),
+        task=row["task"],
+        release=row["release"],
+        watched_contents=row["watched_contents"],
+        has_succeeded=row["state"] == State.SUCCEEDED,
+        run_id=row["run_id"],
     )

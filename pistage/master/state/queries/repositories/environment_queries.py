@@ -5,39 +5,36 @@ from __future__ import annotations
 from sqlite3 import Row
 from typing import Final
 
-from pistage.api_types.environments import Deployment, Environment, ShownEnvironment
+from pistage.api_types.environments import Deployment, DeploymentRule, Environment, ShownEnvironment
 from pistage.core import codec, limits
 from pistage.core.machine.deployments import WAITING
-from pistage.core.model import State
-from pistage.core.repositories.environments import EnvironmentRule
+from pistage.core.machine.environment_scopes import HERE, NAMED, OF_DEPLOYMENT, SCOPES
+from pistage.core.repositories.environments import EnvironmentRule, select_scope
+from pistage.core.repositories.releases import previous_release
 from pistage.core.wording import displayed
-from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.repositories.deployment_queries import key_in, load_history
 from pistage.master.state.timestamps import rfc3339
 
 _SELECT: Final = f"""
-SELECT environment, deployment.run_id, pipeline, number, task, release, is_rollback, is_protected, repository_id,
+SELECT environment, scope, deployment.run_id, pipeline, number, task, release, is_rollback, is_protected, repository_id,
   repository, ref, commit_id, started_by, approved_by, created_at, begun_at, deployment.finished_at,
   IIF(deployment.state IN {WAITING}, 'waiting', deployment.state) AS state, task.name IS NOT NULL AS has_run,
   IIF(deployment.finished_at IS NULL, task.reason, deployment.reason) AS reason
 FROM deployment LEFT JOIN task USING (run_id, position)
 """
-_HERE: Final = "project = ?1 AND environment = ?2"
-_LAST: Final = f"{_SELECT} WHERE {_HERE} AND begun IS NOT NULL {{}} ORDER BY begun DESC LIMIT 1"
+_LAST: Final = f"{_SELECT} WHERE {HERE} AND begun IS NOT NULL {{}} ORDER BY begun DESC LIMIT 1"
 _SUCCEEDED: Final = "AND deployment.state = 'succeeded'"
-_BEFORE_RELEASE: Final = f"""{_SUCCEEDED} AND is_protected >= ?4
-AND begun < (SELECT MIN(begun) FROM deployment WHERE {_HERE} AND release = ?3)
-"""
+_COLUMNS: Final = "project, name, scope, rule, home_id, freeze_reason, frozen_by"
 _HISTORY: Final = f"""
-{_SELECT} WHERE {_HERE} AND +deployment.state NOT IN ('planned', 'skipped', 'kept')
+{_SELECT} WHERE {HERE} AND +deployment.state NOT IN ('planned', 'skipped', 'kept')
 ORDER BY id DESC LIMIT {limits.DEPLOYMENTS_KEPT}
 """
-_WAITING: Final = f"SELECT COUNT(*) FROM deployment WHERE {_HERE} AND state IN {WAITING}"
-_PAGE: Final = """
-SELECT project, name, rule FROM environment WHERE project = ?1 AND name > ?2 AND (?4 IS NULL OR EXISTS (
-  SELECT 1 FROM deployment WHERE deployment.project = ?1 AND deployment.environment = environment.name
-  AND pipeline = ?4))
-ORDER BY name LIMIT ?3
+_WAITING: Final = f"SELECT COUNT(*) FROM deployment WHERE {HERE} AND state IN {WAITING}"
+_PAGE: Final = f"""
+SELECT {_COLUMNS} FROM environment WHERE project = ?1 AND (name, scope) > (?2, ?3) AND (?5 IS NULL OR EXISTS (
+  SELECT 1 FROM deployment WHERE {OF_DEPLOYMENT} AND pipeline = ?5))
+ORDER BY name, scope LIMIT ?4
 """
 
 
@@ -46,20 +43,24 @@ async def page(snapshot: Snapshot, project: str, after: str, count: int, *, pipe
 
     If `pipeline` is given, return only the environments that this pipeline deploys to.
     """
-    return await snapshot.rows(_PAGE, (project, after, count, pipeline))
+    name, _, scope = after.partition(" ")
+    return await snapshot.rows(_PAGE, (project, name, scope, count, pipeline))
 
 
-async def named(snapshot: Snapshot, project: str, name: str) -> Row:
-    """Return the named environment, or raise PistageError `not_found`."""
-    sql = "SELECT project, name, rule, home_id FROM environment WHERE project = ? AND name = ?"
-    if (row := await snapshot.row(sql, (project, name))) is None:
-        raise PistageError(Code.NOT_FOUND, f"no environment {name[:200]!r}", hint="pistage environment ls lists them")
-    return row
+def cursor_of(row: Row) -> str:
+    """Return the `after` argument of `page` that continues after an environment."""
+    return f"{row['name']} {row['scope']}".rstrip()
 
 
-async def current(snapshot: Snapshot, project: str, name: str) -> Row | None:
+async def named(snapshot: Snapshot, project: str, name: str, repository: str = "") -> Row:
+    """Return the named environment. Raise PistageError if there is none, or several and `repository` selects none."""
+    scope = select_scope(name[:200], [one for (one,) in await snapshot.rows(SCOPES, (project, name))], repository)
+    return (await snapshot.rows(f"SELECT {_COLUMNS} FROM environment WHERE {NAMED}", (project, name, scope)))[0]
+
+
+async def current(snapshot: Snapshot, project: str, name: str, scope: str | None = None) -> Row | None:
     """Return an environment's most recently started deployment, or None."""
-    return await snapshot.row(_LAST.format(""), (project, name))
+    return await snapshot.row(_LAST.format(""), await key_in(snapshot, project, name, scope))
 
 
 async def of_task(snapshot: Snapshot, run_id: str, task: str) -> Row | None:
@@ -73,41 +74,35 @@ async def success_of(snapshot: Snapshot, name: str, run_id: str) -> Row | None:
     return await snapshot.row(sql, (run_id, name))
 
 
-async def previous_success(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """Return the deployment that a rollback of an environment restores by default, or None.
-
-    The target is the last release that was deployed successfully before the current release first appeared. For
-    example, after the releases A, B and C, one rollback restores B and a second one restores A. If the latest
-    deployment is a rollback that did not succeed, the target is that rollback's target.
-
-    If the target release was deployed several times, its last successful deployment is returned.
-    """
-    row = await current(snapshot, project, name)
-    if row is not None and not (row["is_rollback"] and row["state"] != State.SUCCEEDED):
-        row = await snapshot.row(_LAST.format(_BEFORE_RELEASE), (project, name, row["release"], row["is_protected"]))
-    return row and await snapshot.row(_LAST.format(f"{_SUCCEEDED} AND release = ?3"), (project, name, row["release"]))
+async def previous_success(snapshot: Snapshot, project: str, name: str, scope: str | None = None) -> Row | None:
+    """Return the deployment that a rollback of an environment repeats by default, or None. See `previous_release`."""
+    target = previous_release(await load_history(snapshot, await key_in(snapshot, project, name, scope)))
+    return None if target is None else await success_of(snapshot, name, target.run_id)
 
 
 async def environment_view(snapshot: Snapshot, row: Row) -> Environment:
     """Convert an environment to its JSON form for the API."""
-    place, rule = (row["project"], row["name"]), codec.from_json(EnvironmentRule, row["rule"])
+    place, rule = (row["project"], row["name"], row["scope"]), codec.from_json(EnvironmentRule, row["rule"])
+    refs = DeploymentRule(repositories=list(rule.repositories), branches=list(rule.branches), tags=list(rule.tags))
     return {
         "name": row["name"],
-        "rule": {"repositories": list(rule.repositories), "branches": list(rule.branches), "tags": list(rule.tags)}
-        if rule.repositories
-        else None,
+        "scope": row["scope"],
+        "rule": refs if rule.repositories else None,
+        "approved_by": list(rule.approved_by),
+        "freeze": {"reason": row["freeze_reason"], "by": row["frozen_by"]} if row["freeze_reason"] else None,
         "current": optional_view(await current(snapshot, *place)),
         "last_success": optional_view(await snapshot.row(_LAST.format(_SUCCEEDED), place)),
         "waiting": await snapshot.value(_WAITING, place),
     }
 
 
-async def shown(snapshot: Snapshot, project: str, name: str) -> ShownEnvironment:
-    """Return an environment with its deployment history in JSON form, or raise PistageError `not_found`."""
+async def shown(snapshot: Snapshot, project: str, name: str, repository: str = "") -> ShownEnvironment:
+    """Return an environment with its deployment history in JSON form. Raises the same errors as `named`."""
+    row = await named(snapshot, project, name, repository)
     return {
-        **await environment_view(snapshot, await named(snapshot, project, name)),
-        "history": [_view(row) for row in await snapshot.rows(_HISTORY, (project, name))],
-        "rollback_to": optional_view(await previous_success(snapshot, project, name)),
+        **await environment_view(snapshot, row),
+        "history": [_view(one) for one in await snapshot.rows(_HISTORY, (project, name, row["scope"]))],
+        "rollback_to": optional_view(await previous_success(snapshot, project, name, row["scope"])),
     }
 
 
@@ -119,6 +114,8 @@ def optional_view(row: Row | None) -> Deployment | None:
 def _view(row: Row) -> Deployment:
     return {
         "environment": row["environment"],
+        "scope": row["scope"],
+        "release": row["release"],
         "run_id": row["run_id"],
         "name": row["pipeline"],
         "number": row["number"],

@@ -48,9 +48,15 @@ async def start(shop: DeployingCluster, run_id: str, *tasks: Task, **fields: Any
     await shop.lead()
 
 
-async def finish(shop: DeployingCluster, run_id: str, task: str = "ship", result: Any = DONE) -> None:
+async def finish(
+    shop: DeployingCluster, run_id: str, task: str = "ship", result: Any = DONE, *, has_step: bool = True
+) -> None:
     assert shop.states(run_id)[task] == "queued"
-    shop.run_to(task, result, run_id)
+    attempt_id = f"{run_id} {task} {shop.index}"
+    fence = int(str(shop.assign(task, attempt_id, run_id).value["fence"]))
+    if has_step:
+        shop.report(c.StepStarted(at=shop.now, attempt_id=attempt_id, fence=fence, step="1", container=""))
+    shop.finish(attempt_id, fence, result)
     await shop.lead()
 
 
@@ -134,8 +140,8 @@ async def test_a_matrix_holds_one_lock_and_is_superseded_as_a_whole(shop: Deploy
     await start(shop, "r1", replace(matrix, approval=Approval()))
     await start(shop, "r2", matrix)
     await start(shop, "r3", matrix)
-    assert set(shop.states().values()) == {"cancelled"}
     await finish(shop, "r2", "ship:a")
+    assert set(shop.states().values()) == {"cancelled"}
     assert set(shop.states("r3").values()) == {"pending"}
     await finish(shop, "r2", "ship:b")
     await finish(shop, "r3", "ship:a")
@@ -148,9 +154,10 @@ async def test_a_matrix_holds_one_lock_and_is_superseded_as_a_whole(shop: Deploy
     ("version", "end"), [(5, ("succeeded", "")), (6, ("failed", "the matrix job 'ship:b' failed"))]
 )
 async def test_deployment_fails_if_a_matrix_job_fails_even_with_may_fail(
-    shop: DeployingCluster, version: int, end: tuple[str, str]
+    request: pytest.FixtureRequest, version: int, end: tuple[str, str]
 ) -> None:
-    shop.apply(c.RaiseVersion(at=1, command_version=version))
+    shop = DeployingCluster(version)
+    request.addfinalizer(shop.db.close)
     await start(shop, "r1", ship(matrix=Matrix(lists=(("n", '["a", "b"]'),)), may_fail=True))
     await finish(shop, "r1", "ship:a")
     await finish(shop, "r1", "ship:b", FAILED)
@@ -177,8 +184,8 @@ async def test_repeated_rollbacks_go_further_back_and_supersede_earlier_runs(sho
         await finish(shop, run_id)
     await start(shop, "r4", ship(approval=Approval()))
     assert await roll_back(shop, "r5") == "r2"
-    assert "a rollback that was started later" in reason(shop, "r4")
     await finish(shop, "r5", result=FAILED)
+    assert "a rollback that was started later" in reason(shop, "r4")
     assert await roll_back(shop, "r6") == "r2"
     await finish(shop, "r6")
     assert await roll_back(shop, "r7") == "r1"

@@ -1,0 +1,144 @@
+"""Determines which environment a name refers to, since each repository of a project can have its own `production`.
+
+An environment is identified by its project, name and scope. A name is either shared by the project, or used by any
+number of repositories for their own environments.
+"""
+
+from __future__ import annotations
+
+import shlex
+import sqlite3
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from pistage.core import codec
+from pistage.core.commands import versions
+from pistage.core.machine.masters import command_version
+from pistage.core.machine.outcome import Transaction
+from pistage.core.repositories.environments import SHARED, SUBMITTED, EnvironmentRule, select_scope
+from pistage.errors import Code, PistageError
+
+#: SQL conditions for the rows of `environment` and `deployment` that belong to the `EnvironmentKey` in ?1 to ?3.
+NAMED: Final = "project = ?1 AND name = ?2 AND scope = ?3"
+HERE: Final = "deployment.project = ?1 AND deployment.environment = ?2 AND deployment.scope = ?3"
+#: SQL condition that joins a `deployment` to its `environment`.
+OF_DEPLOYMENT: Final = """
+(environment.project, environment.name, environment.scope)
+  = (deployment.project, deployment.environment, deployment.scope)
+"""
+#: SQL expression: the identity of an `environment` in its project. An environment that is deleted and created again,
+#: or that another repository takes over, has a new identity.
+IDENTITY: Final = "environment.name || ' ' || environment.created_index"
+#: Selects the environment that the task at a run id and position deploys to. A matrix job counts as its matrix.
+OF_TASK: Final = f"""
+SELECT environment.name, environment.scope, {IDENTITY} AS identity, environment.rule, deployment.state
+FROM task JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = COALESCE(leg_of, task.position)
+JOIN environment ON {OF_DEPLOYMENT} WHERE task.run_id = ? AND task.position = ?
+"""
+#: Selects the scopes in which a project has an environment with a given name.
+SCOPES: Final = "SELECT scope FROM environment WHERE project = ? AND name = ? ORDER BY scope"
+_ORPHAN: Final = """
+SELECT scope, rule FROM environment WHERE project = ?1 AND name = ?2
+AND NOT EXISTS (SELECT 1 FROM repository WHERE repository.project = ?1 AND repository.name = scope)
+ORDER BY fence DESC, scope LIMIT 1
+"""
+_TARGET: Final = "SELECT project, environment, scope, repository FROM deployment WHERE run_id = ? AND position = ?"
+_UNSTARTED: Final = """
+SELECT run_id, position FROM deployment WHERE project = ? AND environment = ?
+AND state IN ('planned', 'due', 'confirming', 'asking', 'queued') ORDER BY id
+"""
+
+
+class EnvironmentKey(NamedTuple):
+    """The primary key of an environment. `scope` is the name of its repository, `SHARED` or `SUBMITTED`."""
+
+    project: str
+    name: str
+    scope: str = SHARED
+
+
+def is_scoped(db: sqlite3.Connection) -> bool:
+    """Return whether all masters support the scopes, approvers and releases of environments."""
+    return command_version(db) >= versions.ENVIRONMENT_RULES_SINCE
+
+
+def find(db: sqlite3.Connection, project: str, name: str, repository: str = "") -> EnvironmentKey:
+    """Return the environment that a user means by a name and an optional repository.
+
+    Raises PistageError `not_found` if there is none, and `conflict` if there are several.
+    """
+    return EnvironmentKey(project, name, select_scope(name, _scopes(db, project, name), repository))
+
+
+def load_rule(db: sqlite3.Connection, task_id: tuple[str, int]) -> tuple[str, EnvironmentRule] | None:
+    """Return the name and the current rule of the environment that a task deploys to, or None if there is none."""
+    row = db.execute(OF_TASK, task_id).fetchone()
+    return None if row is None else (row[0], codec.from_json(EnvironmentRule, row[3]))
+
+
+def assign(tx: Transaction, task_id: tuple[str, int], *, may_adopt: bool = False) -> None:
+    """Point a deployment that has not started at the environment which its repository uses for the name in `deploys`.
+
+    That is the repository's own environment, or else the shared one. An environment without a repository is used too,
+    so that its history and rule still apply after a repository was renamed. With `may_adopt`, the repository becomes
+    its owner, unless it has a rule.
+
+    A run without a repository uses any environment with that name, whose rule then decides.
+    """
+    if not is_scoped(tx.db):
+        return
+    project, name, old, repository = tx.db.execute(_TARGET, task_id).fetchone()
+    scopes = _scopes(tx.db, project, name)
+    wanted = (repository, SHARED) if repository else (SHARED, old, *scopes)
+    scope = next((one for one in wanted if one in scopes), repository or SUBMITTED)
+    if scope not in scopes and (orphan := tx.db.execute(_ORPHAN, (project, name)).fetchone()) is not None:
+        if may_adopt and not codec.from_json(EnvironmentRule, orphan[1]).repositories:
+            _move(tx, EnvironmentKey(project, name, orphan[0]), scope, is_new_owner=True)
+        else:
+            scope = orphan[0]
+    tx.db.execute("UPDATE deployment SET scope = ? WHERE run_id = ? AND position = ?", (scope, *task_id))
+
+
+def reassign_all(tx: Transaction, project: str, name: str) -> None:
+    """Call `assign` for all deployments to a name that have not started, after an admin changed its environments."""
+    for task_id in tx.db.execute(_UNSTARTED, (project, name)).fetchall():
+        assign(tx, task_id)
+
+
+def prepare_for_rule(
+    tx: Transaction, project: str, name: str, repositories: Sequence[str], *, is_shared: bool | None
+) -> EnvironmentKey:
+    """Return the environment that an admin configures for `repositories`, and change its scope if necessary.
+
+    The environment may not exist yet. An existing shared environment stays shared unless `is_shared` is false.
+    """
+    scopes = _scopes(tx.db, project, name)
+    if not is_scoped(tx.db):
+        return EnvironmentKey(project, name)
+    if is_shared or len(repositories) > 1:
+        if SHARED not in scopes and len(scopes) > 1:
+            message = f"{name!r} cannot be shared, because {scopes[0]} and {scopes[1]} each have their own"
+            hint = f"keep one, and remove the others: pistage environment rm {shlex.quote(name)} --repo REPOSITORY"
+            raise PistageError(Code.CONFLICT, message, hint=hint)
+        key, source = EnvironmentKey(project, name), scopes[0] if scopes else SHARED
+    elif not repositories:
+        return find(tx.db, project, name) if scopes else EnvironmentKey(project, name, SUBMITTED)
+    elif repositories[0] in scopes or (SHARED in scopes and is_shared is None):
+        return find(tx.db, project, name, repositories[0])
+    else:
+        key, orphan = EnvironmentKey(project, name, repositories[0]), tx.db.execute(_ORPHAN, (project, name)).fetchone()
+        source = SHARED if SHARED in scopes else orphan[0] if orphan else key.scope
+    if source != key.scope:
+        _move(tx, key._replace(scope=source), key.scope, is_new_owner=SHARED not in {source, key.scope})
+    return key
+
+
+def _scopes(db: sqlite3.Connection, project: str, name: str) -> list[str]:
+    return [scope for (scope,) in db.execute(SCOPES, (project, name)).fetchall()]
+
+
+def _move(tx: Transaction, key: EnvironmentKey, scope: str, *, is_new_owner: bool) -> None:
+    """Move an environment and its history to another scope. A new owner does not inherit its secrets."""
+    move = f"UPDATE environment SET scope = ?4, fence = ?5, created_index = IIF(?6, ?5, created_index) WHERE {NAMED}"
+    tx.db.execute(move, (*key, scope, tx.index, is_new_owner))
+    tx.db.execute(f"UPDATE deployment SET scope = ?4 WHERE {HERE}", (*key, scope))

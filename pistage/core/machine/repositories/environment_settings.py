@@ -1,0 +1,88 @@
+"""Creates, configures, freezes and deletes deployment environments."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.core import codec, limits
+from pistage.core import commands as c
+from pistage.core.machine import environment_scopes, meta
+from pistage.core.machine.deployments import WAITING
+from pistage.core.machine.environment_scopes import HERE, NAMED, EnvironmentKey
+from pistage.core.machine.outcome import Transaction
+from pistage.core.repositories.environments import EnvironmentRule
+from pistage.errors import Code, PistageError
+from pistage.value import replace
+
+#: SQL expression: whether the run of a `deployment` was removed.
+HAS_NO_RUN: Final = "NOT EXISTS (SELECT 1 FROM run WHERE run.id = deployment.run_id)"
+_CREATE: Final = """
+INSERT INTO environment (project, name, scope, fence, is_known, rule, created_index) VALUES (?, ?, ?, 0, ?, '{}', ?)
+"""
+_REPOSITORY: Final = "SELECT id FROM repository WHERE project = ? AND name = ?"
+_IN_USE: Final = f"""
+SELECT pipeline || '#' || number FROM deployment WHERE {HERE} AND (state IN {WAITING} OR state = 'running')
+ORDER BY id LIMIT 1
+"""
+
+
+def put(tx: Transaction, command: c.PutEnvironment) -> None:
+    """Replace the rule of an environment, creating the environment if necessary."""
+    rule, ids = command.rule, []
+    for name in rule.repositories:
+        if (row := tx.db.execute(_REPOSITORY, (command.project, name)).fetchone()) is None:
+            raise PistageError(Code.NOT_FOUND, f"no repository {name!r}", hint="pistage repo ls lists them")
+        ids.append(row[0])
+    owners = sorted({*rule.repositories, command.repository} - {""})
+    key = environment_scopes.prepare_for_rule(tx, command.project, command.name, owners, is_shared=command.is_shared)
+    if refusal := create(tx, key):
+        raise PistageError(Code.CONFLICT, refusal)
+    old, created_index = tx.db.execute(f"SELECT rule, created_index FROM environment WHERE {NAMED}", key).fetchone()
+    # Cloud providers may trust the subject that the tokens had before environments had their own. An environment of
+    # that time therefore keeps the old subject until it gets approvers.
+    is_own = bool(created_index or rule.approved_by or codec.from_json(EnvironmentRule, old).owns_subject)
+    text = codec.to_json(EnvironmentRule, replace(rule, repository_ids=tuple(ids), owns_subject=is_own and bool(ids)))
+    tx.db.execute(f"UPDATE environment SET rule = ?4, fence = ?5 WHERE {NAMED}", (*key, text, tx.index))
+    environment_scopes.reassign_all(tx, key.project, key.name)
+    _decide_again(tx, key)
+
+
+def freeze(tx: Transaction, command: c.FreezeEnvironment) -> None:
+    """Freeze or unfreeze an environment."""
+    key = environment_scopes.find(tx.db, command.project, command.name, command.repository)
+    values = (*key, command.reason, command.reason and command.owner)
+    tx.db.execute(f"UPDATE environment SET freeze_reason = ?4, frozen_by = ?5 WHERE {NAMED}", values)
+    _decide_again(tx, key)
+
+
+def _decide_again(tx: Transaction, key: EnvironmentKey) -> None:
+    sql = f"UPDATE deployment SET is_stale = 1 WHERE project = ? AND environment = ? AND state IN {WAITING}"
+    tx.db.execute(sql, (key.project, key.name))  # in all scopes, because `reassign_all` may have moved some
+    tx.has_due_tasks = True
+
+
+def create(tx: Transaction, key: EnvironmentKey) -> str:
+    """Create an environment if it does not exist. Return the reason if that is not possible, otherwise ""."""
+    if tx.db.execute(f"SELECT 1 FROM environment WHERE {NAMED}", key).fetchone() is None:
+        (count,) = tx.db.execute("SELECT COUNT(*) FROM environment WHERE project = ?", (key.project,)).fetchone()
+        if count >= limits.ENVIRONMENTS_MAX:
+            return f"the project has {count:,} environments, which is the limit: remove some by pistage environment rm"
+        is_known = meta.get(tx.db, meta.WAS_RESTORED) is None
+        tx.db.execute(_CREATE, (*key, is_known, tx.index if environment_scopes.is_scoped(tx.db) else 0))
+    return ""
+
+
+def delete(tx: Transaction, command: c.DeleteEnvironment) -> None:
+    """Delete an environment and its deployment history.
+
+    If a deployment's run still exists, the deployment's record is only hidden from the history. A retry of that run
+    needs the record to determine whether it would replace a newer deployment.
+    """
+    key = environment_scopes.find(tx.db, command.project, command.name, command.repository)
+    if (row := tx.db.execute(_IN_USE, key).fetchone()) is not None:
+        message = f"{row[0]} is deploying to {command.name!r}, or waits for that"
+        raise PistageError(Code.CONFLICT, message, hint="wait for that run, or cancel it")
+    tx.db.execute(f"DELETE FROM environment WHERE {NAMED}", key)
+    tx.db.execute(f"DELETE FROM deployment WHERE {HERE} AND {HAS_NO_RUN}", key)
+    forget = "UPDATE deployment SET state = 'skipped', begun = NULL, is_kept = 0, tests = NULL"
+    tx.db.execute(f"{forget} WHERE {HERE} AND state != 'planned'", key)

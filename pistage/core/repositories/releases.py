@@ -1,0 +1,89 @@
+"""Reads the history of an environment as a series of releases: which were rolled back, and which is the previous one.
+
+Deployments belong to the same release if their tasks received the same contents.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from pistage.value import Frozen
+
+
+class OrderedDeployment(Frozen):
+    """A deployment, with the facts needed to order it among the deployments to the same environment.
+
+    The field `age` increases with the creation time of the original run. Despite the name, a higher `age` therefore
+    means a newer deployment.
+    """
+
+    title: str
+    age: int
+    is_rollback: bool = False
+    is_protected: bool = False  # it is from the default branch, or the environment's rule allowed it
+    repository: str | None = None
+    commit: str = ""
+    begun_at: int = 0
+    ref: str = ""
+    file: str = ""  # the name of its pipeline, without the repository
+    task: str = ""
+    release: int = 0
+    watched_contents: str = ""
+    has_succeeded: bool = False
+    run_id: str = ""
+
+    def has_task_of(self, other: OrderedDeployment) -> bool:
+        """Return whether the same task made both deployments. Different tasks may deploy different parts."""
+        return (self.repository, self.file, self.task) == (other.repository, other.file, other.task)
+
+
+def rolled_back(history: Sequence[OrderedDeployment]) -> dict[int, OrderedDeployment]:
+    """Map each release that was rolled back, and has not been deployed since, to its last deployment.
+
+    `history` lists the started deployments, latest first. A rollback rejects the releases that its task deployed after
+    the rollback's target. If there are none, it rejects those of other tasks, since the task may have been renamed.
+    """
+    found: dict[int, OrderedDeployment] = {}
+    ordinary: list[OrderedDeployment] = []
+    for one in reversed(history):
+        found.pop(one.release, None)
+        if one.is_rollback:
+            target = max((index for index, old in enumerate(ordinary) if old.release == one.release), default=-1)
+            later = ordinary[target + 1 :]
+            found |= {old.release: old for old in [old for old in later if old.has_task_of(one)] or later}
+        else:
+            ordinary.append(one)
+    return found
+
+
+def previous_release(history: Sequence[OrderedDeployment]) -> OrderedDeployment | None:
+    """Return the deployment that a rollback repeats by default, or None.
+
+    That is the last success of a release that differs from the current one and was not rolled back. For example, after
+    the releases A, B and C, one rollback restores B and a second one restores A. A rollback that did not succeed is
+    repeated. Releases of the current task are preferred, because another task may deploy another part.
+    """
+    if not history:
+        return None
+    current, successes = history[0], [one for one in history if one.has_succeeded]
+    if current.is_rollback and not current.has_succeeded:
+        return next((one for one in successes if one.release == current.release), None)
+    excluded = {current.release, *rolled_back(history)}
+    earlier = [one for one in successes if one.release not in excluded and one.is_protected >= current.is_protected]
+    of_other_commits = (one for one in earlier if not one.commit or one.commit != current.commit)
+    return next((one for one in earlier if one.has_task_of(current)), None) or next(of_other_commits, None)
+
+
+def rejected_as(own: OrderedDeployment, history: Sequence[OrderedDeployment]) -> OrderedDeployment | None:
+    """Return the rolled-back deployment that `own` would bring back, or None.
+
+    Builds are not always reproducible, so a rebuild of a rolled-back commit counts too. Contents that were deployed and
+    never rolled back do not count.
+    """
+    rejected = rolled_back(history)
+    equal = [one for one in history if one.watched_contents and one.watched_contents == own.watched_contents]
+    if equal:
+        return rejected.get(equal[0].release)
+    return next(
+        (one for one in rejected.values() if own.commit and one.commit == own.commit and one.has_task_of(own)), None
+    )

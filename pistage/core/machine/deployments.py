@@ -61,7 +61,7 @@ FROM run, (SELECT COALESCE(MAX(id), 0) + 1 AS id FROM deployment) AS new WHERE r
 """
 _PUSHED_BY: Final = """
 UPDATE deployment SET started_by = '@' || ?2
-WHERE run_id = (SELECT id FROM run WHERE id = ?1 AND retry_of IS NULL AND git_event != 'manual')
+WHERE run_id = (SELECT id FROM run WHERE id = ?1 AND retry_of IS NULL AND git_event NOT IN ('manual', 'schedule'))
 """
 _UNKNOWN_CONTENTS: Final = {"contents": "", "watched_contents": ""}
 _FIRST: Final = {"age": None, "release": None, "is_rollback": 0, "is_protected": 0, "scope": "", **_UNKNOWN_CONTENTS}

@@ -20,15 +20,29 @@ from pistage.core.values.nodes import shortened
 
 #: The inputs of predefined actions that are only displayed. Their other inputs are commands, paths and addresses.
 MESSAGE_INPUTS: Final = frozenset({"text", "subject"})
+#: Programs that read many variables with their own prefix, such as NODE_OPTIONS.
+_TOOLS: Final = (
+    "GIT|NODE|NPM|YARN|PNPM|BUN|DENO|PYTHON|PIP|UV|POETRY|CONDA|PERL|RUBY|GEM|BUNDLE|CARGO|RUSTUP|RUSTC|CGO|JAVA|JDK"
+    "|MAVEN|GRADLE|DOTNET|PHP|COMPOSER|LUA|R|MAKE|CMAKE|DOCKER|HELM|ANSIBLE|SSH|SSL|OPENSSL|PG"
+)
 #: Variables that control what shells, loaders, interpreters and package managers run, or where they send credentials.
 _CHOOSES_CODE: Final = re.compile(
-    r"(?:LD|DYLD|BASH|GIT|NODE|NPM|YARN|PNPM|BUN|DENO|PIP|UV|POETRY|CONDA|GEM|BUNDLE|CARGO|RUSTUP|RUSTC|CGO|JAVA|JDK"
-    r"|MAVEN|GRADLE|DOTNET|PHP|COMPOSER|LUA|R|CMAKE|DOCKER|HELM|ANSIBLE|SSH|SSL|OPENSSL|SUDO|XDG|PLUGIN|TF_CLI)_.*"
-    r"|(?:PYTHON|PERL|RUBY|MAKE|LESS|PG).*|GO(?:ROOT|BIN|TOOLCHAIN|SUMDB|WORK|CACHEPROG)"
-    r"|.*(?:PATH|OPTS?|OPTIONS|FLAGS|ARGS|PROXY|CONFIG|HOME|COMMAND|CMD|SHELL|SCRIPT|EDITOR|PAGER|ASKPASS|_RSH)"
+    rf"(?:{_TOOLS}|LD|DYLD|BASH|LESS|SUDO|XDG|PLUGIN|TF_CLI|CLOUDSDK)_.*"
+    r"|(?:PYTHON|PG(?!P(?:_|$))|PERL(?:5|LIB|IO|DB|DOC)|RUBY(?:OPT|LIB|GEMS)|MAKE(?:FILE|OVERRIDES)).*|PERL|RUBY|MAKE"
+    r"|LESS(?:OPEN|CLOSE|EDIT|ECHO|KEY.*|GLOBALTAGS)?|GO(?:ROOT|BIN|TOOLCHAIN|SUMDB|WORK|CACHEPROG)"
+    r"|.*(?:PATH|OPTS|OPTIONS|FLAGS|ARGS|PROXY|CONFIG|HOME|COMMAND|CMD|PAGER|ASKPASS|_RSH)"
     r"|.*(?:ENDPOINT|_BUNDLE|CONFIG_FILE|CONFIG_DIR|REGISTRY|IMAGE|ENDPOINT_URL_.*|_PLUGINS|_SETTINGS_MODULE)"
-    r"|(?:.*_)?(?:URL|URI|DSN|HOST|SERVER|ADDR|ADDRESS|CREDENTIALS(?:_FILE)?)|AWS_PROFILE|CLOUDSDK_.*"
+    r"|(?:.*_|SVN|HG|CVS)?(?:OPT|SHELL|SCRIPT|EDITOR)"
+    r"|(?:.*_)?(?:URL|URI|DSN|HOST|SERVER|ADDR|ADDRESS|CREDENTIALS(?:_FILE)?)|AWS_PROFILE"
     r"|ENV|IFS|PS[0-4]|ZDOTDIR|CC|CXX|CPP|LD|AR|RUSTC|VISUAL|BROWSER|TMPDIR|PHPRC|PSQLRC|WGETRC|NETRC",
+    re.IGNORECASE,
+)
+#: Variables that resemble those above, but only hold a label or a link for people to read.
+_DESCRIBES: Final = re.compile(
+    rf"(?:{_TOOLS})_(?:VERSION|TAG|ID|NAME|BRANCH|REF|SHA|COMMIT|(?:COMMIT_|TAG_)?MESSAGE)"
+    r"|(?:.*_)?(?:TICKET|ISSUE|BUG|STORY|INCIDENT|PR|MR|(?:PULL|MERGE|CHANGE)_REQUEST|REVIEW|DOCS?|DOCUMENTATION"
+    r"|CHANGELOG|NOTES?|RUNBOOK|ANNOUNCEMENT)_UR[LI]"
+    r"|(?:.*_)?(?:E?MAIL_ADDRESS|FEATURE_FLAGS|XPATH|JSONPATH)|NODE_(?:ENV|COUNT)",
     re.IGNORECASE,
 )
 
@@ -50,7 +64,7 @@ def input_texts_in(segments: Sequence[Segment], scope: Scope) -> Iterator[str]:
 
 def chooses_code(variable: str) -> bool:
     """Return whether this environment variable controls which code well-known programs run."""
-    return _CHOOSES_CODE.fullmatch(variable) is not None
+    return _CHOOSES_CODE.fullmatch(variable) is not None and _DESCRIBES.fullmatch(variable) is None
 
 
 def problem_of_text(name: str, place: str = "here") -> tuple[str, str]:

@@ -106,6 +106,16 @@ class Conversion(Mutable, kw_only=False):
     def change(self, at: SourcePosition, message: str) -> None:
         self.remarks.append(ConversionRemark(kind="changed", at=at, message=message))
 
+    def note_environment(self, at: SourcePosition, name: str, provider: str) -> None:
+        """Remark that an environment's protection rules are not imported, and say how to set them."""
+        word = name if re.fullmatch(r"\w[\w./-]{0,99}", name) else "NAME"
+        self.change(
+            at,
+            f"the environment '{shortened(name)}' has no URL and no protection rules, which are settings at {provider}:"
+            f" run pistage environment set {word} --repo REPOSITORY --branch BRANCH --approved-by USER, and for each of"
+            f" its secrets pistage secret set SECRET --environment {word}",
+        )
+
     def secret(self, variable: str) -> str:
         """Return the name of the secret that should hold the value of `variable`, and record that the file needs this
         secret.

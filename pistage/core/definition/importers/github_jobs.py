@@ -243,10 +243,7 @@ def _allow_failures(job: JobDraft, node: Node) -> None:
 def _set_environment(job: JobDraft, node: Node) -> None:
     name = as_mapping(node, "name", "url").get("name") if isinstance(node, MapNode) else node
     job.task["deploys"] = job.scope.template(as_text(name))
-    said = "its reviewers, branches and own secrets are settings at GitHub: see 'approve', 'secrets' and environments"
-    job.conversion.change(
-        node, f"the environment '{shortened(as_text(name))}' has no URL and no protection rules; {said}"
-    )
+    job.conversion.note_environment(node, as_text(name), "GitHub")
 
 
 def _set_container(job: JobDraft, node: Node) -> None:

@@ -199,7 +199,7 @@ def _set_rule(job: _Job, rule: JobRule) -> None:
         said = f"'{shortened(job.name)}' waits for an approval, and its run ends only when that is decided"
         job.variables.conversion.change(job.node, said)
     condition = {"true": None, "false": False}.get(rule.condition, rule.condition)
-    job.task |= {"when": _STATES[when] or condition, "approve": when == "manual" or None}
+    job.task |= {"when": _STATES[when] or condition, "approve": {"self": True} if when == "manual" else None}
     job.task |= {"may_fail": may_fail or None, "paths": list(rule.paths)}
     if _STATES[when] and condition is not None:
         # A task's `when` is either a status or a condition, so the condition moves to its step.
@@ -370,10 +370,7 @@ def _set_environment(job: _Job, node: Node) -> None:
         as_mapping(node, "name", "url", "deployment_tier").get("name") if isinstance(node, MapNode) else node
     )
     job.task["deploys"] = job.variables.template(name)
-    said = "who may deploy is a setting at GitLab: add 'approve' and see pistage environment set"
-    job.variables.conversion.change(
-        node, f"the environment '{shortened(name)}' has no URL and no protection rules; {said}"
-    )
+    job.variables.conversion.note_environment(node, name, "GitLab")
 
 
 def _set_retry(job: _Job, node: Node) -> None:

@@ -95,6 +95,7 @@ c: {stage: three, script: x}
 """
     tasks = {task.name: task for task in plan_at(a_commit(converted(text).text)).tasks}
     assert tasks["c"].needs == ("a", "b") and tasks["m"].approval is not None and tasks["m"].may_fail
+    assert tasks["m"].approval.allows_self  # at GitLab, the pusher can start a manual job
 
 
 def test_a_matrix_sets_variables() -> None:

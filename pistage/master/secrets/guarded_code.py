@@ -66,6 +66,16 @@ async def refuse_unless_as_approved(snapshot: Snapshot, attempt: Row) -> None:
         raise PistageError(Code.FORBIDDEN, f"{change}, so that approval does not cover it", hint=hint)
 
 
+def hint_for_code(shared: str) -> str | None:
+    """Return the remedy if a task loses a bound secret because a parameter became code, otherwise None.
+
+    `shared` is the reason that the plan gives in `StepSecret.shared`.
+    """
+    if "shell syntax" not in shared:
+        return None
+    return "pass a value without shell syntax or an image; or write it as a constant in an action that an admin accepts"
+
+
 def accept_command(project: str, action: str) -> str:
     """Return the `pistage action accept` command line with which an admin accepts a registered action.
 

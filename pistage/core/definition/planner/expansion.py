@@ -6,6 +6,8 @@ override the action's own. Settings of the caller's task and file apply where th
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from pistage.core.definition.document.declaration import KeyPlacement
 from pistage.core.definition.document.fields import command_line_field, strings_field
 from pistage.core.definition.document.findings import DocumentReport
@@ -42,8 +44,9 @@ from pistage.core.definition.source.shell_warnings import check_command
 from pistage.core.definition.templates.parameter_checks import check_names
 from pistage.core.definition.templates.rendering import Renderer, SpecialValues
 from pistage.core.definition.templates.runtime_expressions import RuntimeNames, RuntimeString
-from pistage.core.definition.templates.scope import Scope, ValueSupplier
+from pistage.core.definition.templates.scope import Scope, ScopedParameter, ValueSupplier
 from pistage.core.definition.templates.taint import mark_tainted
+from pistage.core.definition.templates.template import has_template
 from pistage.core.definition.templates.untrusted_inputs import MESSAGE_INPUTS
 from pistage.core.definition.templates.unused_parameters import UsedParameters, report_unused, used_in
 from pistage.core.plans.languages import SHELL
@@ -412,7 +415,7 @@ class Expander(Mutable, kw_only=False):
         name = step.dep.text
         binding = self.renderer.entries(step.with_, scope, report, f"with beside dep {name}", is_binding=True)
         if use.is_root:
-            binding = {key: mark_tainted(key, entry, ValueSupplier.CALLER) for key, entry in binding.items()}
+            binding = self._from_caller(binding, step.with_)
         beside = self._settings_of(step, scope, use)
         image = spot.images.replacement or self._image(step.node.get("image"), scope, use)
         reactions = self._reactions(step, scope, use)
@@ -456,6 +459,15 @@ class Expander(Mutable, kw_only=False):
             is_file=self.library.is_file(name),
             caller=use.caller or (report, step.node),
         )
+
+    def _from_caller(self, binding: Mapping[str, ScopedParameter], with_: MapNode | None) -> dict[str, ScopedParameter]:
+        """Mark the values that the root file passes to an action as untrusted, except its accepted constants."""
+        written = with_.entries if with_ is not None and self.library.is_root_accepted() else {}
+        constants = {key for key, item in written.items() if not has_template(item)}
+        return {
+            key: entry if key in constants else mark_tainted(key, entry, ValueSupplier.CALLER)
+            for key, entry in binding.items()
+        }
 
     def _used_by(self, name: str, action: Definition) -> UsedParameters:
         """Return the parameters that an action reads. Each action is analyzed once."""

@@ -32,6 +32,7 @@ class ActionText(Frozen):
     version: int
     sha256: str = ""  # hash of `text`; computed if empty
     is_predefined: bool = False
+    is_accepted: bool = False  # an admin registered or accepted this version
 
 
 Actions = Callable[[str], ActionText | None]
@@ -131,10 +132,19 @@ class Library(Mutable, kw_only=False):
     default_image: str = ""  # for steps that get no other image
     is_of_repository: bool = False  # the root file belongs to a repository; lint can know this without a `commit`
     commit: Commit | None = None
+    root_text: str | bytes = ""
     pins: dict[str, Pin] = field(default_factory=dict)
     missing: dict[str, None] = field(default_factory=dict)
     _definitions: dict[str, Definition | None] = field(default_factory=dict)
+    _is_root_accepted: bool | None = None
     parse: TreeReader = read_tree
+
+    def is_root_accepted(self) -> bool:
+        """Return whether the root file is the latest version of a registered action, and an admin accepted it."""
+        if self._is_root_accepted is None:
+            own = None if self.actions is None or self.is_of_repository else self.actions(self.root_name)
+            self._is_root_accepted = own is not None and own.is_accepted and own.text == self.root_text
+        return self._is_root_accepted
 
     def is_file(self, dep: str) -> bool:
         """Return whether a step's `dep` key calls another file of the same commit, rather than a registered action.

@@ -126,10 +126,11 @@ def open_names(db: sqlite3.Connection, project: str) -> list[str]:
 def newest(db: sqlite3.Connection, project: str, name: str) -> ActionText | None:
     """Return the latest version of a registered action, or None."""
     row = db.execute(
-        "SELECT name, text, version, sha256 FROM action WHERE project = ? AND name = ? ORDER BY version DESC LIMIT 1",
+        "SELECT name, text, version, sha256, is_accepted FROM action WHERE project = ? AND name = ? "
+        "ORDER BY version DESC LIMIT 1",
         (project, name),
     ).fetchone()
-    return row and ActionText(name=row[0], text=row[1], version=row[2], sha256=row[3], is_predefined=False)
+    return row and ActionText(name=row[0], text=row[1], version=row[2], sha256=row[3], is_accepted=bool(row[4]))
 
 
 _WITH_TEXTS: Final = """

@@ -17,9 +17,9 @@ from pistage.core.definition.readers.runtime_expressions import FUEL_PER_CHAR, a
 from pistage.core.definition.templates.rendering import Renderer
 from pistage.core.definition.templates.runtime_expressions import RuntimeString
 from pistage.core.definition.templates.schedule_values import schedule_parameter
-from pistage.core.definition.templates.scope import Scope, ScopedParameter
+from pistage.core.definition.templates.scope import GIVEN_TO_RUN, Scope, ScopedParameter, ValueSupplier
 from pistage.core.definition.templates.secret_values import FROM_SECRET, SecretText, with_stored_secrets
-from pistage.core.definition.templates.taint import texts_in
+from pistage.core.definition.templates.taint import mark_tainted, texts_in
 from pistage.core.definition.templates.template import has_template
 from pistage.core.definition.templates.values import Fuel, TemplateError, Value, value_of
 from pistage.core.values.nodes import ListNode, MapNode, Node, Path, SourcePosition, is_null, shortened
@@ -74,6 +74,23 @@ def with_text_inputs(inputs: Inputs | None, admitted: Scope, *, is_manual: bool)
     names = frozenset(name for name, one in declared.items() if is_manual and one.domain.is_free_text)
     entries = {name: replace(one, input_text=name) if name in names else one for name, one in admitted.entries.items()}
     return replace(admitted, entries=entries, text_inputs=names, has_given_text=bool(_given_texts(inputs, admitted)))
+
+
+def with_assumed_texts(inputs: Inputs | None, admitted: Scope, renderer: Renderer, *, is_of_repository: bool) -> Scope:
+    """Note whether the file has free-text inputs. With `renderer.assumes_text`, give each an unknown, untrusted value.
+
+    Lint can then find the errors that only a start with such a value would report.
+    """
+    declared = {} if inputs is None else inputs.entries
+    names = [name for name, one in declared.items() if one.domain.is_free_text]
+    renderer.takes_text = bool(names)
+    if not renderer.assumes_text:
+        return admitted
+    entries = dict(admitted.entries)
+    for name in names:
+        entry = ScopedParameter("x", GIVEN_TO_RUN, is_unknown=True, input_text=name if is_of_repository else "")
+        entries[name] = mark_tainted(name, entry, ValueSupplier.STRANGER) if name in admitted.open_names else entry
+    return replace(admitted, entries=entries, has_given_text=is_of_repository)
 
 
 def reject_env_injection(inputs: Inputs | None, admitted: Scope, report: DocumentReport) -> None:

@@ -118,6 +118,7 @@ class Lint(Frozen):
     parameters_needed: tuple[str, ...] = ()
     images_missing: tuple[str, ...] = ()
     actions_missing: tuple[str, ...] = ()
+    has_calls: bool = False  # the file calls a registered or predefined action
     schedules: Schedules = field(default_factory=dict)
     afters: tuple[After, ...] = ()
     events: Events | None = None
@@ -213,10 +214,11 @@ def lint(
         is_stored=is_stored and commit is None, homes=HOMES, rejects_unknown_keys=rejects_unknown_keys
     )
 
-    def check(report: LintReport, time: ScheduledTime | None) -> _Planner:
+    def check(report: LintReport, time: ScheduledTime | None, *, assumes_text: bool = False) -> _Planner:
         planner = _Planner(report, actions, languages, limits.DOCUMENT_BYTES_MAX, is_strict=False)
         planner.knows_approvals, planner.library.commit = knows_approvals, commit and replace(commit, changed=None)
         planner.foreign, planner.renderer.time = frozenset(foreign), time
+        planner.renderer.assumes_text = assumes_text
         planner.plan(text, {}, None, given)
         return planner
 
@@ -226,6 +228,11 @@ def lint(
         with suppress(StopError):
             for finding in filter(_holds_for_any_date, dated.lint_report.errors):
                 lint_report.add(finding)
+    if planner.renderer.takes_text and not lint_report.errors:
+        started = check(LintReport(is_stored=lint_report.is_stored, homes=HOMES), None, assumes_text=True)
+        for finding in (one for one in started.lint_report.errors if one.code == "free-text"):
+            message = f"a start that gives free text to an input will be rejected: {finding.message}"
+            lint_report.add(replace(finding, severity="warning", message=message))
     document = planner.document
     return Lint(
         findings=planner.lint_report.findings,
@@ -237,6 +244,7 @@ def lint(
         parameters_needed=tuple(sorted(planner.renderer.needed)),
         images_missing=tuple(dict.fromkeys(planner.images_missing)),
         actions_missing=tuple(sorted(planner.library.missing)),
+        has_calls=bool(planner.library.pins),
         schedules=planner.schedules,
         afters=planner.afters,
         events=planner.events,
@@ -312,6 +320,7 @@ class _Planner:
             report = self.lint_report.for_document()
             root = self.document.root
             self._note_name(root)
+            self.library.root_text = text
             if foreign := {one: tool for one in (root, *self.document.others) if (tool := tool_of(one)) is not None}:
                 self._list_changes(foreign, report)
                 return None

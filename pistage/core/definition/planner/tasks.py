@@ -9,12 +9,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.planner.cache_warnings import check_caches_are_stored
 from pistage.core.definition.planner.call_sites import CallSite
 from pistage.core.definition.planner.container_checks import check_containers
 from pistage.core.definition.planner.expansion import Expander, matrix_of
 from pistage.core.definition.planner.graph import needs_of
 from pistage.core.definition.planner.image_warnings import check_clone_is_seen, check_image_is_used
-from pistage.core.definition.planner.input_validation import reject_env_injection, validate_run_inputs, with_text_inputs
+from pistage.core.definition.planner.input_validation import (
+    reject_env_injection,
+    validate_run_inputs,
+    with_assumed_texts,
+    with_text_inputs,
+)
 from pistage.core.definition.planner.isolation import with_isolation_checked
 from pistage.core.definition.planner.order_warnings import check_indentation, check_when_has_needs
 from pistage.core.definition.planner.plan_parts import PlanParts
@@ -53,10 +59,8 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     PlanSizeCounter(library).check(definition)
     needs = needs_of(definition.groups, report)
     check_indentation(definition)
-    given = admitted = validate_run_inputs(definition.inputs, given, report, renderer)
-    if library.is_of_repository:
-        is_manual = definition.events is not None and GitEvent.MANUAL in definition.events.filters
-        given = with_text_inputs(definition.inputs, given, is_manual=is_manual)
+    admitted = validate_run_inputs(definition.inputs, given, report, renderer)
+    given = _with_texts(definition, admitted, library, renderer)
     given = renderer.with_time(definition.node, definition.with_, given)
     scope = renderer.defaults(definition.with_, given, report, "with of the definition", definition.node.get("inputs"))
     scope = replace(scope, late=RuntimeNames())
@@ -78,6 +82,8 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
         for name, needed in needs.items()
     )
     check_when_has_needs(definition, tasks)
+    if library.is_of_repository:
+        check_caches_are_stored(definition, tasks, library.commit)
     _check_effects(definition, tasks, scope, renderer)
     if given.has_given_text and any(step.compat is Compat.GITHUB for task in tasks for step in task.steps()):
         reject_env_injection(definition.inputs, admitted, report)
@@ -93,6 +99,16 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
         caption=caption_field(report, definition.node.get("title"), scope, renderer),
         paths={name: one for name, one in paths.items() if one is not None},
     )
+
+
+def _with_texts(definition: Definition, given: Scope, library: Library, renderer: Renderer) -> Scope:
+    """Return the run's parameters, with the inputs marked for which a user without push access can give free text."""
+    if library.is_of_repository:
+        is_manual = definition.events is not None and GitEvent.MANUAL in definition.events.filters
+        given = with_text_inputs(definition.inputs, given, is_manual=is_manual)
+        if not is_manual and definition.node.get("schedule") is None:
+            return given
+    return with_assumed_texts(definition.inputs, given, renderer, is_of_repository=library.is_of_repository)
 
 
 def _check_effects(definition: Definition, tasks: Sequence[Task], scope: Scope, renderer: Renderer) -> None:

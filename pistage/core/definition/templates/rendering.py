@@ -132,6 +132,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
     git: ScopedParameter | None = None  # `.git` for every scope, if the file belongs to a repository
     time: ScheduledTime | None = None  # the logical date; None in lint
     is_dated: bool = False  # a file may have read the logical date
+    takes_text: bool = False  # a later start can give the file free text
+    assumes_text: bool = False  # in lint: check the file as if a start had given it free text
     _reads_time: dict[int, bool] = field(default_factory=dict)  # keyed by the identity of a file's root node
     _templates: dict[str, Template] = field(default_factory=dict)
     # Keyed by the identity of the scope's entries.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import cache
 from sqlite3 import Row
 from typing import Any
@@ -30,7 +31,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.api import dependents
 from pistage.master.api.declaration import DEFINITION, JSON, YAML, By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
-from pistage.master.api.run_warnings import without_missing_secrets
+from pistage.master.api.run_warnings import missing_secrets, without_missing_secrets
 from pistage.master.api.views.runs import plan_view
 from pistage.master.planning.planner import Planner, Submission, document_in, finding_view, parse_submission
 from pistage.master.secrets.secret_inputs import SecretInputStore
@@ -274,10 +275,17 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         project = self.callers.project_of(request)
         submission = parse_submission(await http.read_body(request), request.content_type)
         found = await self.planner.lint(submission, project)
+        findings = [finding_view(finding) for finding in found.findings]
+        if found.is_ok and found.has_calls:
+            with suppress(PistageError):  # for example, a required parameter is missing
+                warnings = await missing_secrets(
+                    self.replica, [(await self.planner.plan(submission, project))[0].plan], project
+                )
+                findings += (one for one in warnings if one["code"] == "not-isolated")
         linted: Linted = {
             "name": found.name,
             "dialect": found.dialect,
-            "findings": [finding_view(finding) for finding in found.findings],
+            "findings": findings,
             "normalised": found.normalised,
             "parameters_needed": list(found.parameters_needed),
             "images_missing": list(found.images_missing),

@@ -181,3 +181,65 @@ def test_newer_output_type_requires_newer_masters_and_agents(kind: str, is_new: 
     plan = plan_at(a_commit(a_file("run: x", output=f"{{type: {kind}}}", on="push")))
     assert (max(versions_in(plan.tasks[0].outputs)) == 5) is is_new
     assert (Feature.DATES in demands_of(plan)[0]) is is_new
+
+
+@pytest.mark.parametrize("task", CHOOSING)
+def test_lint_warns_about_an_output_that_a_start_with_free_text_rejects(task: str) -> None:
+    def warnings(text: str) -> list[str]:
+        found = lint(text, actions=library(ACTIONS), commit=a_commit(text, FILES))
+        return [one.severity for one in found.findings if one.code == "free-text"]
+
+    text = a_file(task, OUTPUT, declared="{default: a}")
+    is_always_rejected = not lint(text, actions=library(ACTIONS), commit=a_commit(text, FILES)).is_ok
+    assert is_always_rejected or set(warnings(text)) == {"warning"}
+    assert warnings(a_file(task, OUTPUT, output="{options: ['1']}")) == []
+    assert warnings(a_file(task, OUTPUT, declared="{type: integer}")) == []
+    assert warnings(a_file(task, OUTPUT, on="push")) == []
+
+
+def test_lint_warns_about_an_input_that_a_manual_start_of_a_schedule_rejects() -> None:
+    text = a_file("{run: x, image: 'app:{{ @ }}'}", declared="{default: a}", on="push") + "schedule: '0 3 * * *'\n"
+    (warning,) = lint(text, actions=None).findings
+    assert (warning.severity, warning.code, "will be rejected" in warning.message) == ("warning", "free-text", True)
+
+
+@pytest.mark.parametrize(
+    ("image", "rest", "codes"),
+    [
+        ("{{ .v }}", "secrets: {KEY: key}", ["free-text"]),
+        ("app:{{ .v }}", "secrets: {KEY: key}", []),
+        ("{{ .v }}", "", []),
+    ],
+)
+def test_lint_warns_about_an_image_that_a_runner_cannot_choose(image: str, rest: str, codes: list[str]) -> None:
+    text = f"name: A\ninputs: {{v: {{default: a}}}}\nimage: '{image}'\nrun: x\n{rest}"
+    assert [one.code for one in lint(text, actions=None).findings] == codes
+
+
+HARMLESS = """
+PYTHON_VERSION NODE_VERSION java_version TICKET_URL JIRA_TICKET_URL RELEASE_NOTES_URL TRANSCRIPT LESSON MAKER
+PGP_KEY_ID RUBYIST ADOPT CREDITOR NUTSHELL GIT_TAG DOCKER_TAG NODE_ENV EMAIL_ADDRESS FEATURE_FLAGS
+"""
+GUARDED = """
+PATH PYTHONPATH PYTHONSTARTUP PYTHON_BASIC_REPL PERL5OPT PERL5LIB RUBYOPT RUBYLIB MAKEFILES MAKEFLAGS LESSOPEN LESS
+BASH_ENV ENV SHELL SHELLOPTS PROMPT_COMMAND LD_PRELOAD LD_AUDIT NODE_OPTIONS GIT_SSH_COMMAND GIT_DIR PGHOST PGPASSFILE
+NPM_CONFIG_TAG PLUGIN_TAG UV_PYTHON DEPLOY_SCRIPT EDITOR SVN_EDITOR DATABASE_URL SENTRY_URL VAULT_ADDR IMAGE
+KUBECONFIG
+"""
+
+
+@pytest.mark.parametrize("variable", (HARMLESS + GUARDED).split())
+def test_free_text_is_rejected_only_in_variables_that_select_code_or_a_server(variable: str) -> None:
+    found = lint(a_file(f"{{run: x, env: {{{variable}: '{{{{ @ }}}}'}}}}"), actions=None)
+    assert [one.code for one in found.findings] == (["free-text"] if variable in GUARDED.split() else [])
+
+
+def test_cache_that_only_manual_runs_use_gets_a_warning() -> None:
+    def codes(on: str, other: str = "") -> list[str]:
+        text = f"image: a\n{on}\n{cache}"
+        return [one.code for one in lint(text, actions=None, commit=a_commit(text, {"other.yaml": other})).findings]
+
+    cache = "cache: {paths: [vendor], key: gems}\nrun: x\n"
+    assert codes("on: manual") == codes("on: manual", cache.replace("gems", "npm")) == ["cache-not-stored"]
+    assert codes("on: [manual, push]") == codes("on: manual\nschedule: '0 3 * * *'") == []
+    assert codes("on: manual", f"on: push\n{cache}") == []

@@ -1,0 +1,29 @@
+"""Warns about caches that no run would store, because only manual runs use them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from pistage.core.definition.source.parsing import Definition
+from pistage.core.plans.git import GitEvent
+from pistage.core.plans.plan import Task
+from pistage.core.repositories.commits import Commit
+from pistage.core.values.nodes import shortened
+
+
+def check_caches_are_stored(definition: Definition, tasks: Sequence[Task], commit: Commit | None) -> None:
+    """Warn if a pipeline that is only started manually has a cache. A manual run restores caches, but stores none.
+
+    There is no warning for a cache that another file of the commit appears to store.
+    """
+    root = definition.node
+    if definition.events is None or set(definition.events.filters) != {GitEvent.MANUAL} or root.get("schedule"):
+        return
+    others = [] if commit is None else [text for path, text in commit.files.items() if path != commit.git.file]
+    for cache in dict.fromkeys(step.cache for task in tasks for step in task.steps() if step.cache is not None):
+        words = [word.encode() for word in ("cache", cache.key.partition("{{")[0], *cache.paths)]
+        if not any(all(word in text for word in words) for text in others):
+            paths = shortened(", ".join(cache.paths))
+            message = f"this pipeline never stores its cache of '{paths}': a manual run only restores caches"
+            hint = "use the same cache in a pipeline that a push or a schedule starts, or remove 'cache'"
+            definition.report.warn(root.keys["on"], "cache-not-stored", message, hint)

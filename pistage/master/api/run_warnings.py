@@ -20,6 +20,7 @@ from pistage.errors import closest_match
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.planner import finding_view
 from pistage.master.secrets.attempt_secrets import ASK_FOR_APPROVAL, ISOLATE, repositories_text
+from pistage.master.secrets.guarded_code import hint_for_code
 from pistage.master.state.queries import action_queries, notice_queries, secret_queries
 
 
@@ -66,7 +67,7 @@ async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str)
             warnings[name] = ("no-approval", message, ASK_FOR_APPROVAL)
         elif shared and (actions := codec.from_json(SecretRule, rules[name]).actions) and pipeline not in actions:
             message = f"the task {task!r} will not get the secret {name!r}, which is bound to an action: {shared}"
-            warnings[name] = ("not-isolated", message, ISOLATE)
+            warnings[name] = ("not-isolated", message, hint_for_code(shared) or ISOLATE)
     return [
         finding_view(Finding(severity="warning", code=code, path="secrets", message=message, hint=hint))
         for code, message, hint in warnings.values()

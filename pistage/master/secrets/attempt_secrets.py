@@ -27,6 +27,7 @@ from pistage.core.repositories.ref_rules import is_among, ref_options, ref_text,
 from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.master.secrets import guarded_code, shell_rule
+from pistage.master.secrets.guarded_code import hint_for_code
 from pistage.master.secrets.id_tokens import CLAIMS_OF_COMMIT, IdTokenSigner
 from pistage.master.secrets.requesting_actions import actions_requesting
 from pistage.master.secrets.store import SecretStore
@@ -356,5 +357,5 @@ def _refuse_unless_asked_by(actions: Sequence[str], use: StepSecret, askers: Map
         hint = "start a new run, which uses the current version"
         raise PistageError(Code.FORBIDDEN, f"{reason}, and this run has a version that was replaced", hint=hint)
     if use.shared:
-        raise PistageError(Code.FORBIDDEN, f"{reason}, and {use.shared}", hint=ISOLATE)
+        raise PistageError(Code.FORBIDDEN, f"{reason}, and {use.shared}", hint=hint_for_code(use.shared) or ISOLATE)
     raise PistageError(Code.FORBIDDEN, reason, hint=f"let the action do this work, in a step with dep: {actions[0]}")

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from pistage import wire
+from pistage.core.model import Feature
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.wire.secrets import (
     SECRETS_OF_MANY_PATH,
@@ -22,6 +23,7 @@ from pistage.wire.stored_files import pack_fields, unpack_fields
 from tests.support.master import join_tokens
 from tests.support.master.fakes import Api, a_master, an_agent
 from tests.support.master.secrets.secret_requests import FEATURES, RELEASE, asked
+from tests.support.master.users import a_user
 
 
 @pytest.fixture
@@ -174,6 +176,27 @@ async def test_denial_explains_that_the_action_shares_its_container(tmp_path: Pa
         run = await api.submit("name: a\nuses: {main: [{dep: Release}, {run: cat .netrc}]}\n")
         assert [one["code"] for one in run["warnings"]] == ["not-isolated"]
         assert "Release shares its container with a step" in await refusal(api, await agent.receive(wire.Assign))
+
+
+@pytest.mark.parametrize(
+    ("role", "value", "is_given"),
+    [("admin", "a && b", True), ("editor", "a && b", False), ("admin", "a && {{ 1 }}", False)],
+)
+async def test_only_an_accepted_constant_may_be_code_in_an_action_with_a_bound_secret(
+    tmp_path: Path, settings: dict[str, Any], role: str, value: str, is_given: bool
+) -> None:
+    inner = "name: Inner\nimage: a\ninputs: {before: {}}\nsecrets: {TOKEN: token}\nrun: '{{ .before }}'\n"
+    outer = f"name: Outer\ntasks: {{a: {{dep: Inner, with: {{before: '{value}'}}}}}}\n"
+    async with a_master(tmp_path / "m", **settings) as api, an_agent(api, features=tuple(Feature)) as (agent, _):
+        await api.call("PUT", "/api/v1/actions/Inner", data=inner.encode())
+        await api.call("PUT", "/api/v1/secrets/token", json={"value": "hunter2", "actions": ["Inner"]})
+        author = await a_user(api, "ada", default=role)
+        await author.call("PUT", "/api/v1/actions/Outer", data=outer.encode())
+        _, linted = await author.call("POST", "/api/v1/lint", data=outer.encode())
+        hints = [one["hint"] for one in linted["findings"] if one["code"] == "not-isolated"]
+        assert ["without shell syntax" in hint for hint in hints] == ([] if is_given else [True])
+        await api.call("POST", "/api/v1/runs", json={"action": "Outer"})
+        assert await asked(api, await agent.receive(wire.Assign)) == ({"token": "hunter2"} if is_given else "forbidden")
 
 
 async def test_secret_cannot_be_bound_to_a_predefined_action(tmp_path: Path, settings: dict[str, Any]) -> None:

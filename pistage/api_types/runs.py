@@ -57,7 +57,7 @@ class RunGit(TypedDict, total=False):
     subject: str  # the first line of the message
     message: NotRequired[str]  # omitted in lists
     author: str  # the author name in the commit, which the committer can choose freely
-    sender: str  # the pusher's login
+    sender: str  # the login of the user who pushed, or who started the run manually
     file: str
     pull_request: ShownPullRequest | None
     url: str  # the repository's web page

@@ -23,6 +23,8 @@ EVENTS: Final[Mapping[str, tuple[str, str]]] = {
     "schedule": ("schedule", "schedule"),
     "manual": ("workflow_dispatch", "web"),
 }
+#: The variable for the user who started this run. In a retry it differs from GITHUB_ACTOR, and the leader sets it.
+TRIGGERING_ACTOR: Final = "GITHUB_TRIGGERING_ACTOR"
 # The inner shell receives signals too. The wrapper outlives it, so that the inner shell's traps can finish.
 _BEGIN: Final = """\
 pistage_files=$(mktemp -d)
@@ -173,6 +175,7 @@ def _of_github(git: GitFacts, own: Mapping[str, str]) -> dict[str, str | None]:
         "GITHUB_RUN_ID": own.get("PISTAGE_RUN_NUMBER"),
         "GITHUB_RUN_NUMBER": own.get("PISTAGE_RUN_NUMBER"),
         "GITHUB_SHA": git.commit,
+        TRIGGERING_ACTOR: git.sender,
         "GITHUB_WORKFLOW": own.get("PISTAGE_RUN_NAME", "").removeprefix(f"{git.repository}/"),
         "RUNNER_OS": "Linux",
     }

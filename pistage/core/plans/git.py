@@ -65,7 +65,7 @@ class GitFacts(Frozen):
     default_branch: str = ""
     message: str = ""
     author: str = ""  # the author name in the commit, which is not verified
-    sender: str = ""  # login of the user who pushed, if the Git provider reported it
+    sender: str = ""  # the actor: the login of the user who pushed or started the run, if known; see `actor_queries`
     file: str = ""  # the pipeline file, such as `.pistage/ci.yaml`
     url: str = ""  # the repository's web page; "" without a Git provider
     commit_url: str = ""

@@ -6,8 +6,21 @@ import shlex
 from collections.abc import Callable, Mapping, Sequence
 
 from pistage.core.notices import redacted_url
+from pistage.core.plans.compat import TRIGGERING_ACTOR
 from pistage.core.plans.env_files import names_schedule
-from pistage.core.plans.plan import Block, Context, Mount, Plan, RegistryAuth, Resources, Step, StepSecret, Task, Volume
+from pistage.core.plans.plan import (
+    Block,
+    Compat,
+    Context,
+    Mount,
+    Plan,
+    RegistryAuth,
+    Resources,
+    Step,
+    StepSecret,
+    Task,
+    Volume,
+)
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.plans.secrets import SECRET_GIVEN
 from pistage.errors import Code, PistageError
@@ -92,6 +105,15 @@ def as_approved(task: Task, variables: Mapping[str, str]) -> Task:
     """
     body = with_steps(task.body, lambda step: replace(step, env={**step.env, **variables}))
     return replace(task, approval=None, body=body)
+
+
+def with_triggering_actor(task: Task, actor: str) -> Task:
+    """Return the task with GITHUB_TRIGGERING_ACTOR set in its steps that have `compat: github`."""
+
+    def named(step: Step) -> Step:
+        return replace(step, env={**step.env, TRIGGERING_ACTOR: actor}) if step.compat is Compat.GITHUB else step
+
+    return replace(task, body=with_steps(task.body, named))
 
 
 def with_date_exported(task: Task, time: ScheduledTime) -> Task:

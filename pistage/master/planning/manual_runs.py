@@ -6,15 +6,19 @@ import shlex
 from collections.abc import Mapping
 from typing import Any
 
+from pistage.core.commands import versions
 from pistage.core.definition import declared_inputs, name_and_notify
 from pistage.core.definition.repository.files import name_by_file, run_name
 from pistage.core.definition.source.event_matching import has_schedule, reason_for_no_run
 from pistage.core.definition.templates.secret_values import FROM_SECRET
+from pistage.core.plans.git import GitEvent
 from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.ref_rules import ref_text
 from pistage.errors import Code, PistageError
+from pistage.master.consensus.replica import Replica
 from pistage.master.planning.commits import submission_of
 from pistage.master.planning.planner import Submission
+from pistage.master.state.queries import actor_queries
 from pistage.value import replace
 
 
@@ -52,6 +56,17 @@ def with_inputs(submission: Submission, given: Mapping[str, Any]) -> Submission:
             hint = f"give the value itself: only the file may name a stored secret with {FROM_SECRET}"
             raise PistageError(Code.INVALID, f"the input {name!r} cannot be a mapping", hint=hint)
     return replace(submission, parameters={**submission.parameters, **given}, from_payload=tuple(given))
+
+
+async def with_actor(replica: Replica, submission: Submission, project: str, user: str) -> Submission:
+    """Make `user`, who starts a run of a repository's commit, the run's actor instead of the commit's pusher."""
+    if (commit := submission.commit) is None or submission.is_of_working_tree:
+        return submission
+    if commit.git.event is GitEvent.SCHEDULE and replica.command_version < versions.ENVIRONMENT_RULES_SINCE:
+        return submission  # older masters would record the actor as the pusher of the run's deployments
+    async with replica.reader.snapshot() as snapshot:
+        sender = await actor_queries.login_of(snapshot, project, commit.git.repository, user)
+    return replace(submission, commit=replace(commit, git=replace(commit.git, sender=sender)))
 
 
 def pipeline_names(commit: Commit) -> dict[str, str]:

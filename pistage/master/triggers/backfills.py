@@ -18,6 +18,7 @@ from pistage.core.cron.timeline import Period
 from pistage.errors import TRANSIENT_CODES, PistageError
 from pistage.master.consensus.due_work import DueWork
 from pistage.master.consensus.replica import Replica
+from pistage.master.planning.manual_runs import with_actor
 from pistage.master.planning.planner import Planner
 from pistage.master.planning.scheduled import load_scheduled_submission, past_time, plan_for_manual_run
 from pistage.master.state.queries import schedule_queries
@@ -95,6 +96,7 @@ class BackfillTrigger:
     async def _plan(self, due: DueBackfill, period: Period) -> FirePlan:
         time = past_time(self._replica, due.record.schedule_id, period)
         submission = replace(await load_scheduled_submission(self._replica, due.project, due.name), scheduled=time)
+        submission = await with_actor(self._replica, submission, due.project, due.record.owner)
         found = await self._planner.plan_unattended(submission, due.project)
         if isinstance(found, PistageError):
             raise found

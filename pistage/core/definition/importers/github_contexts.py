@@ -62,7 +62,10 @@ _NAMED: Final[Sequence[tuple[str, Term]]] = (
         _of_pull("('(fork)' if .git.pull_request.is_fork else .git.repository)"),
     ),
     ("event.pull_request", PlannedTerm(_IS_PULL, _IS_PULL)),
-    *((name, running_variable(f"GITHUB_{name.upper()}")) for name in ("run_id", "run_number", "run_attempt", "job")),
+    *(
+        (name, running_variable(f"GITHUB_{name.upper()}"))
+        for name in ("run_id", "run_number", "run_attempt", "job", "triggering_actor")
+    ),
 )
 _FACTS: Final = {name: term for names, term in _NAMED for name in names.split()}
 _CONSTANTS: Final = {

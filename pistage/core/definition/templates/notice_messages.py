@@ -104,6 +104,8 @@ def sample_notice(name: str, project: str, at: str) -> NoticeContent:
         "parameters_left_out": 0,
         "scheduled_at": None,
         "owner": "test",
+        "actor": "test",
+        "retried_by": None,
         "state": "failed",
         "is_fixed": False,
         "url": "",

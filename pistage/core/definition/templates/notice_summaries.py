@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, Final
 
 from pistage.core.definition.templates.chats import ChatMessage
+from pistage.core.wording import actor_name
+
+_PUSHED: Final = ("push", "tag", "pull_request")
+_TRIGGERS: Final = ("schedule", "webhook", "run")
 
 
 def message_of(content: Mapping[str, Any]) -> ChatMessage:
@@ -26,11 +30,20 @@ def message_of(content: Mapping[str, Any]) -> ChatMessage:
 
 def _about(run: Mapping[str, Any]) -> Iterator[str]:
     yield run.get("title", "")
-    if git := run.get("git"):
+    git, actor, trigger = run.get("git"), run.get("actor"), run.get("started_by") or {}
+    is_pushed = git and git["event"] in _PUSHED
+    if git:
         pull = git["pull_request"] if git["event"] == "pull_request" else None
         ref = f"pull request #{pull['number']}{' of a fork' * pull['is_fork']}" if pull else git["branch"] or git["tag"]
         subject = git["message"].partition("\n")[0]
-        yield f"{ref} at {git['commit'][:7]} by {git['sender'] or git['author']}: {subject}"
+        by = f" by {actor}" if actor else f", written by {git['author']}"
+        yield f"{ref} at {git['commit'][:7]}{by if is_pushed else ''}: {subject}"
+    if actor and not is_pushed:
+        yield f"started by {actor_name(actor)}"
+    elif trigger.get("kind") in _TRIGGERS:
+        yield f"started by the {trigger['kind']} {trigger['name']}"
+    if run.get("retried_by"):
+        yield f"started again by {actor_name(run['retried_by'])}"
     if run.get("scheduled_at"):
         yield f"scheduled for {run['scheduled_at']}"
     yield ", ".join(f"{name}={value}" for name, value in run.get("parameters", {}).items())

@@ -51,7 +51,7 @@ from pistage.master.api.views import runs
 from pistage.master.api.views.runs import plan_view
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning import scheduled
-from pistage.master.planning.manual_runs import manual_submission
+from pistage.master.planning.manual_runs import manual_submission, with_actor
 from pistage.master.planning.planner import Planner, Submission, finding_view, parse_submission
 from pistage.master.planning.runner_role import hold_needs_editor
 from pistage.master.repositories.watcher import Watcher
@@ -216,7 +216,7 @@ class RunHandlers(Mutable, kw_only=False):
         if (earlier := await self._earlier_runs(sent)) is not None:
             return await self._answer_run(earlier[0][0], [], status=200)
         self.refuse_unless_space()
-        submission = parse(sent.body)
+        submission = await with_actor(self.replica, parse(sent.body), sent.project, sent.owner)
         text = await self.given_values.take_passwords(submission.text, sent.project, sent.owner)
         submission = submission if text is submission.text else replace(submission, text=text)
         is_now = by is None or http.is_set(by, "now") or submission.is_for_one_run

@@ -24,11 +24,18 @@ from pistage.core.plans.resolved_tasks import texts_of, with_runtime_values
 from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.secrets import SECRET_OF_REGISTRY
 from pistage.core.plans.shared_parameters import with_shared_parameters
-from pistage.core.plans.transforms import as_approved, with_date_exported, with_exports, with_shared_mounts_read_only
+from pistage.core.plans.transforms import (
+    as_approved,
+    with_date_exported,
+    with_exports,
+    with_shared_mounts_read_only,
+    with_triggering_actor,
+)
 from pistage.core.reuse.dates import date_variables
 from pistage.core.values.parameters import loads
 from pistage.errors import PistageError
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.actor_queries import login_of
 from pistage.master.state.queries.file_queries import MissingArtifactError, files_at_start
 from pistage.value import replace
 
@@ -62,6 +69,9 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
         if (mismatch := _mismatch(row["demand"], row["info"], is_untrusted=bool(row["is_untrusted"]))) is not None:
             return Result(state=State.LOST, failure=FailureClass.LOST, reason=f"its agent has changed: {mismatch}")
         assign = _assignment(row)
+        if row["retry_of"] and assign.git is not None and assign.task.reuse is None:
+            actor = await login_of(snapshot, row["project"], assign.git.repository, row["owner"])
+            assign = replace(assign, task=with_triggering_actor(assign.task, actor))
         run_url = url_of_run(row["project"], assign.run_id) if url_of_run and _has(row["info"], Feature.FACTS) else ""
         return replace(assign, run_url=run_url, files=await files_at_start(snapshot, assign.run_id, assign.task))
     except (MissingArtifactError, ReservedNameError) as refusal:
@@ -94,7 +104,7 @@ _ASSIGNMENTS = f"""
 SELECT attempt.id, attempt.fence, attempt.number, run.id AS run_id, run.number AS run_number, run.name, run.nominal,
   run.plan, {SPEC} AS spec, task.name AS task_name, task_values.late, task_values.matrix,
   run.project, run.is_untrusted, task.demand, agent.info, approval.decided_by, approval.inputs,
-  {ARE_PROJECTS_ISOLATED} AS has_walls,
+  run.owner, run.retry_of, {ARE_PROJECTS_ISOLATED} AS has_walls,
   task.may_fail OR EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id AND hold.task = task.name
                            AND hold.outcome IN ('failed', 'expired')) AS is_never_held,
   (SELECT value FROM meta WHERE key = 'cluster_id') AS cluster_id,

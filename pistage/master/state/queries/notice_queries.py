@@ -18,7 +18,7 @@ from pistage.core.notices import MissedTimes, Notify, Receiver
 from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries import approval_queries
+from pistage.master.state.queries import actor_queries, approval_queries
 from pistage.master.state.queries.run_queries import CAPTION_COLUMNS, caption_view, debugged_view
 from pistage.master.state.timestamps import local_rfc3339, rfc3339
 from pistage.value import Frozen, replace
@@ -127,7 +127,7 @@ WHERE delivery.run_id = ? AND delivery.position = ? AND delivery.state = 'waitin
 _RUN: Final = f"""
 SELECT id, project, name, number, owner, started_by, state, reason, retry_of, created_at, started_at, finished_at,
   MAX(0, COALESCE(finished_at, idle_since) - started_at - idle_ms) / 1000.0 AS duration_s,
-  debugged, IIF(json_valid(plan), json_extract(plan, '$.git'), NULL) AS git, {CAPTION_COLUMNS}
+  repository, debugged, IIF(json_valid(plan), json_extract(plan, '$.git'), NULL) AS git, {CAPTION_COLUMNS}
 FROM run WHERE id = ?
 """
 _TASKS: Final = """
@@ -146,6 +146,10 @@ async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent
     head: dict[str, Any] = {key: run[key] for key in ("id", "project", "name", "number", "owner", "state", "retry_of")}
     mark = mark_in(run["debugged"])  # also put into the reason, for body templates that do not show `debugged`
     reason = "; ".join(filter(None, (displayed(mark.text) if mark else "", displayed(run["reason"]))))
+    head["actor"] = await actor_queries.actor_of(snapshot, run_id)
+    head["retried_by"] = run["retry_of"] and await actor_queries.login_of(
+        snapshot, run["project"], run["repository"] or "", run["owner"]
+    )
     return NoticeContent(
         event=RUN_ENDED,
         run=head

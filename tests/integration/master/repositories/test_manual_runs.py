@@ -11,16 +11,19 @@ from urllib.parse import quote
 import pytest
 
 from pistage import wire
+from pistage.agent.attempt.env_vars import step_environment
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.commands import versions
 from pistage.core.model import Feature
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.plan import Plan
+from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.core.repositories.settings import Repository
 from pistage.errors import Code, PistageError
 from pistage.master.repositories import watch
 from pistage.master.repositories.mirror import MasterMirror
+from pistage.master.state.queries.actor_queries import actor_of
 from tests.support.git.commit_statuses import a_checked
 from tests.support.git.watched import FILE, Watched, a_watched
 from tests.support.master.audit import rows_of
@@ -257,3 +260,60 @@ async def test_run_and_repo_run_commands_start_a_manual_run(tmp_path: Path) -> N
             assert (done.returncode, words in done.stderr) == (code, True), done.stderr
         refs = await watched.rows("SELECT git_ref FROM run ORDER BY number")
         assert refs == [("refs/heads/main",)] * 2 + [("refs/tags/v1",)]
+
+
+FOR_ADA = HEAD + "on: manual\ncompat: github\nuses: {ship: {when: \".git.sender == 'ada'\", run: x}}\n"
+
+
+async def actor_and_state(api: Api) -> tuple[str, str]:
+    _, run = await start(api)
+    return run["git"]["sender"], (await api.run(run["id"]))["tasks"][0]["state"]
+
+
+async def test_actor_of_a_manual_run_is_the_linked_login_of_its_starter(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, FOR_ADA) as watched:
+        commit = watched.tree.commit()
+        watched.forge.pushes = [
+            Push(ref="refs/heads/main", before="?", after=commit, account=ForgeAccount(login="ada", id="7"))
+        ]
+        await watched.look()
+        names = ("ada", "lovelace", "countess", "nick", "abroad")
+        users = {name: await a_user(watched.api, name, default="runner") for name in names}
+        url = watched.server.url
+        for link in (
+            c.LinkAccount(user="lovelace", provider=url, login="Ada"),
+            c.LinkAccount(user="countess", provider=url, account_id="7", login="former"),
+            c.LinkAccount(user="nick", provider=url, account_id="8", login="ada", is_sso=True),
+            c.LinkAccount(user="abroad", provider="https://other.example.org", account_id="7", login="ada"),
+        ):
+            await propose(watched.api, link)
+        assert {name: await actor_and_state(user) for name, user in users.items()} == {
+            "ada": ("ada[pistage]", "skipped"),
+            "lovelace": ("ada", "queued"),
+            "countess": ("ada", "queued"),
+            "nick": ("nick[pistage]", "skipped"),
+            "abroad": ("abroad[pistage]", "skipped"),
+        }
+
+
+async def test_retry_keeps_the_actor_and_has_its_own_triggering_actor(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, MANUAL + "compat: github\n") as watched:
+        rita, bob = [await a_user(watched.api, name, default="runner") for name in ("rita", "bob")]
+        _, run = await start(rita)
+        await bob.call("POST", f"/api/v1/runs/{run['id']}/cancel")
+        _, run = await bob.call("POST", f"/api/v1/runs/{run['id']}/retry")
+        async with an_agent(watched.api, features=tuple(Feature)) as (agent, _):
+            assign = await agent.receive(wire.Assign)
+        variables = step_environment(assign, next(iter(assign.task.steps())), "a", now_ms=0)
+        assert variables["GITHUB_ACTOR"] == variables["PISTAGE_GIT_SENDER"] == "rita[pistage]"
+        assert variables["GITHUB_TRIGGERING_ACTOR"] == "bob[pistage]"
+        async with watched.api.master.context.replica.reader.single() as snapshot:
+            assert await actor_of(snapshot, run["id"]) == "rita[pistage]"
+
+
+async def test_user_who_runs_a_schedule_is_the_actor(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, HEAD + "schedule: '0 3 1 1 *'\nuses: {a: {deploys: staging, run: x}}\n") as watched:
+        rita = await a_user(watched.api, "rita", default="runner")
+        _, run = await rita.call("POST", "/api/v1/schedules/shop%2Fprices%2Fci/run")
+        assert run["git"]["sender"] == "rita[pistage]"
+        assert await watched.rows("SELECT started_by FROM deployment") == [("rita",)]

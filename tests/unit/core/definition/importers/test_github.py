@@ -228,10 +228,17 @@ def test_a_cache_that_could_be_outdated_is_dropped() -> None:
     assert cache is not None and (cache.key, cache.paths, cache.files) == ("k", ("~/.npm",), ("lock",))
 
 
+def test_actor_and_triggering_actor_are_read_from_their_variables() -> None:
+    steps = "[{run: 'echo ${{ github.actor }} ${{ github.triggering_actor }}'}]"
+    text = f"on: push\njobs: {{a: {{runs-on: ubuntu-latest, container: i, steps: {steps}}}}}"
+    (step,) = plan_at(a_commit(converted(text).text)).tasks[0].steps()
+    assert "GITHUB_ACTOR" in (step.script or "") and "GITHUB_TRIGGERING_ACTOR" in (step.script or "")
+
+
 def test_environment_becomes_deploys_with_a_protection_remark() -> None:
     text = workflow(job="environment: {name: production, url: 'https://example.org'},")
     assert [task.deploys for task in plan_at(a_commit(converted(text).text)).tasks] == ["production"]
-    assert "no protection" in said(text, "changed")
+    assert "pistage environment set production --repo" in said(text, "changed")
 
 
 def test_service_stays_on_localhost_with_a_tcp_health_check() -> None:

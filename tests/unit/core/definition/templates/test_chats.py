@@ -89,3 +89,20 @@ def test_hostile_run_text_cannot_mention_link_or_exceed_limits() -> None:
         shown = [*(token.content for token in tokens), slack["text"], slack["blocks"][0]["text"]["text"]]
         shown += [block["inlines"][0]["text"] for block in teams["attachments"][0]["content"]["body"]]
         assert not re.search(r"<|@\w|://", "\n".join(shown))
+
+
+PUSH = {"event": "push", "branch": "main", "commit": "a" * 40, "message": "Fix", "author": "Ada", "pull_request": None}
+
+
+@pytest.mark.parametrize(
+    ("run", "lines"),
+    [
+        ({"git": PUSH, "actor": "ada"}, ["main at aaaaaaa by ada: Fix"]),
+        ({"git": PUSH, "actor": ""}, ["main at aaaaaaa, written by Ada: Fix"]),
+        ({"git": PUSH | {"event": "manual"}, "actor": "rita"}, ["main at aaaaaaa: Fix", "started by rita"]),
+        ({"git": PUSH, "actor": "ada", "retried_by": "bob"}, ["main at aaaaaaa by ada: Fix", "started again by bob"]),
+        ({"git": None, "actor": "", "started_by": {"kind": "webhook", "name": "hub"}}, ["started by the webhook hub"]),
+    ],
+)
+def test_chat_message_names_who_started_the_run(run: dict[str, Any], lines: list[str]) -> None:
+    assert payload("slack", **run)["blocks"][0]["text"]["text"].split("\n")[2:] == lines

@@ -1,0 +1,63 @@
+"""The actor of a run: the person who started it, as conditions, variables and notifications name them.
+
+In a run of a repository, the actor is a login at the Git provider. Pistage user names are another namespace, so a user
+without a known login gets a suffix that no login can have. A retry keeps the actor, as a re-run does on GitHub.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.core.machine.access.linked_accounts import provider_of
+from pistage.master.state.database import Snapshot
+
+_NO_LOGIN: Final = "[pistage]"
+_FORGE: Final = """
+SELECT repository.id, json_extract(forge.spec, '$.url') AS url FROM repository
+JOIN forge ON forge.project = repository.project AND forge.name = repository.forge
+WHERE repository.project = ? AND repository.name = ?
+"""
+# The provider's latest report about a linked id comes first, because logins can change. Logins from single sign-on do
+# not count, because they include claims that users can edit, such as a nickname.
+_LOGIN: Final = """
+WITH link AS (
+  SELECT account_id, login, at FROM linked_account WHERE user = ?1 AND provider = ?2
+), sso AS (
+  SELECT substr(subject, instr(subject, ' ') + 1) AS account_id FROM user
+  WHERE name = ?1 AND rtrim(lower(substr(subject, 1, instr(subject, ' ') - 1)), '/') = ?2
+)
+SELECT login FROM (
+  SELECT json_extract(account, '$.login') AS login, 1 AS is_reported, at FROM push
+  WHERE repository_id = ?3 AND json_valid(account) AND json_extract(account, '$.id') IN (
+    SELECT account_id FROM link WHERE account_id != '' UNION SELECT account_id FROM sso)
+  UNION ALL SELECT login, 0, at FROM link WHERE account_id NOT IN (SELECT account_id FROM sso)
+) WHERE login != '' ORDER BY is_reported DESC, at DESC, login LIMIT 1
+"""
+_ACTOR: Final = """
+WITH RECURSIVE chain (id, retry_of) AS (
+  SELECT id, retry_of FROM run WHERE id = ?
+  UNION SELECT run.id, run.retry_of FROM run JOIN chain ON run.id = chain.retry_of
+)
+SELECT COALESCE(
+  MAX(NULLIF(IIF(json_valid(plan), json_extract(plan, '$.git.sender'), ''), '')),
+  MAX(IIF(json_extract(started_by, '$.kind') = 'api', owner, NULL)), '')
+FROM chain JOIN run ON run.id = chain.id
+"""
+
+
+async def login_of(snapshot: Snapshot, project: str, repository: str, user: str) -> str:
+    """Return the name of `user` as an actor in the runs of a repository, or `user` itself if `repository` is "".
+
+    Only a linked account gives a user a login. A user name that equals a login proves nothing.
+    """
+    if not repository:
+        return user
+    if (forge := await snapshot.row(_FORGE, (project, repository))) is None:
+        return user + _NO_LOGIN
+    asked = (user, provider_of(forge["url"]), forge["id"])
+    return str(await snapshot.value(_LOGIN, asked) or user + _NO_LOGIN)
+
+
+async def actor_of(snapshot: Snapshot, run_id: str) -> str:
+    """Return who started a run, or the run that it retries. Return "" if a trigger did, or if the person is unknown."""
+    return str(await snapshot.value(_ACTOR, (run_id,)))

@@ -11,8 +11,15 @@ from pistage.core import demand as demands
 from pistage.core.machine import commit_statuses, deployments, environment_scopes, task_results
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import ref_of
-from pistage.core.machine.runs import approval_requests, cancellation, concurrency, debug_marks, states, untrusted
-from pistage.core.machine.runs.submissions import load_idempotent_result, store_idempotent_result, take_numbers
+from pistage.core.machine.runs import approval_requests, cancellation, concurrency, debug_marks, states
+from pistage.core.machine.runs.retry_admission import admit_retry
+from pistage.core.machine.runs.submissions import (
+    Draft,
+    Origin,
+    load_idempotent_result,
+    store_idempotent_result,
+    take_numbers,
+)
 from pistage.core.machine.schedule_history import schedule_results
 from pistage.core.model import Starter, State, Trigger
 from pistage.core.plans.dependents import dependents_of
@@ -20,17 +27,16 @@ from pistage.core.plans.plan import Plan, Task
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 
-_SOURCE = """
-SELECT project, name, number, state, plan, started_by, is_untrusted, stranger, repository_id FROM run WHERE id = ?
-"""
+_SOURCE = "SELECT name, number, state, plan, started_by, repository_id FROM run WHERE id = ?"
 _COPY_RUN = """
 INSERT INTO run (id, project, name, number, owner, started_by, nominal, state, reason, priority, queue, concurrency,
                  concurrency_limit, retry_of, notes, is_pinned, output_dropped_reason, created_at, is_untrusted,
                  stranger, repository, git_event, git_file, git_ref, git_commit, pull_request, plan, source,
                  needs_approval, repository_id, timezone, caption, is_backfill, identity)
 SELECT :run_id, project, name, :number, :owner, :trigger, nominal, 'queued', '', IIF(:stranger IS NULL, priority, 0),
-       queue, IIF(:stranger IS NULL, concurrency, :group), concurrency_limit, id, '[]', 0, '', :at, is_untrusted,
-       :stranger, repository, git_event, git_file, git_ref, git_commit, pull_request, plan, source,
+       COALESCE(:queue, queue), IIF(:stranger IS NULL, concurrency, :group), concurrency_limit, id, :notes, 0, '', :at,
+       NULLIF(:is_untrusted, 0), :stranger, repository, git_event, git_file, git_ref, git_commit, pull_request,
+       COALESCE(:plan, plan), source,
        needs_approval, repository_id, timezone, caption, is_backfill, identity
 FROM run WHERE id = :source
 """
@@ -95,7 +101,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     source = tx.db.execute(_SOURCE, (command.retry_of,)).fetchone()
     if source is None:
         raise PistageError(Code.NOT_FOUND, f"no run {command.retry_of}", hint="see pistage ps")
-    project, name, old_number, state, head, started_by, is_untrusted, stranger, repository_id = source
+    name, old_number, state, head, started_by, repository_id = source
     if not State(state).is_terminal:
         raise PistageError(
             Code.CONFLICT,
@@ -110,33 +116,42 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
             f"{name}#{old_number} has nothing to try again: {plan.refusal}",
             hint=f"once that is fixed: {again}",
         )
-    stranger = untrusted.contributor_key(tx, is_untrusted=bool(is_untrusted), known=stranger, run_id=command.retry_of)
-    space = untrusted.group_namespace(project, stranger, repository_id)
-    schedule_results.refuse_if_running(tx, plan.scheduled)
-    concurrency.refuse_if_full(tx, space, [plan.concurrency])
-    number = take_numbers(tx, project, name, 1)
+    origin, draft = admit_retry(tx, command, plan)
+    number = take_numbers(tx, origin.project, name, 1)
     depth = codec.from_json(Trigger, started_by).depth  # a retry must not reset the length of an `after` chain
     trigger = codec.to_json(Trigger, Trigger(kind=Starter.RETRY, run_id=command.retry_of, depth=depth))
     about = {"run_id": command.run_id, "at": tx.at, "source": command.retry_of}
-    apart = {"stranger": stranger, "group": concurrency.stored_group(space, plan.concurrency)}
-    tx.db.execute(_COPY_RUN, about | apart | {"number": number, "owner": command.owner, "trigger": trigger})
-    if is_untrusted and repository_id is not None:
-        _confine(tx, project, command.run_id, plan)
+    own = {"number": number, "owner": command.owner, "trigger": trigger}
+    tx.db.execute(_COPY_RUN, about | own | _admitted_columns(origin, draft, plan))
     tx.db.execute(_COPY_TASKS, about | {"split": json.dumps(_split_again(tx, command))})
     tx.db.execute(_COPY_LEGS, about)
     _set_hold(tx, command)
     debug_marks.copy_to_retry(tx, command)
     approval_requests.inherit_starters(tx, command.run_id, command.retry_of)
     tx.record(command.run_id, "run_submitted", name=name, number=number, owner=command.owner, retry_of=command.retry_of)
-    commit_statuses.claim(tx, project, command.run_id, plan.git, is_retry=True)
-    task_results.note_run(tx, command.run_id, plan, retry_of=command.retry_of)
+    commit_statuses.claim(tx, origin.project, command.run_id, plan.git, is_retry=True)
+    task_results.note_run(tx, command.run_id, draft.plan, retry_of=command.retry_of)
     schedule_results.note_run(tx, command.run_id, plan, retry_of=command.retry_of)
     _keep(tx, command, f"kept from {name}#{old_number}")
     _copy_deployments(tx, command)
     states.settle(tx, command.run_id)
-    concurrency.cancel_excess(tx, space, [plan.concurrency], f"{name}#{number}", ref_of(plan, repository_id))
+    concurrency.cancel_excess(
+        tx, origin.group_space, [plan.concurrency], f"{name}#{number}", ref_of(plan, repository_id)
+    )
     store_idempotent_result(tx, command, [(command.run_id, number)])
     return {"run_id": command.run_id, "number": number, "is_new": True}
+
+
+def _admitted_columns(origin: Origin, draft: Draft, original: Plan) -> dict[str, object]:
+    """Return the values of `_COPY_RUN` that depend on the retry's admission. None keeps the original queue or plan."""
+    return {
+        "is_untrusted": origin.is_untrusted,
+        "stranger": origin.stranger,
+        "group": concurrency.stored_group(origin.group_space, draft.concurrency),
+        "notes": codec.canonical_json(draft.notes),
+        "queue": None if draft.plan == original else draft.plan.queue,
+        "plan": None if draft.plan == original else draft.head,
+    }
 
 
 def _copy_deployments(tx: Transaction, command: c.RetryRun) -> None:
@@ -163,16 +178,6 @@ def _skip_beside_rollback(tx: Transaction, rollback: TaskKey, others: list[TaskK
         for position, name, _ in (row for row in rows if other.position in {row[0], row[2]}):
             reason = f"this run only rolls back {rollback.name!r}"
             states.end_task(tx, TaskKey(other.run_id, position, name), State.PENDING, State.SKIPPED, reason)
-
-
-def _confine(tx: Transaction, project: str, run_id: str, head: Plan) -> None:
-    """Reapply the restrictions for untrusted runs to a retry's plan, because the project may have tightened them since
-    the original run.
-    """
-    head, notes = untrusted.confined(tx.db, project, head)
-    if notes:
-        confined = (codec.to_json(Plan, head), head.queue, codec.canonical_json(notes), run_id)
-        tx.db.execute("UPDATE run SET plan = ?, queue = ?, notes = ? WHERE id = ?", confined)
 
 
 def _set_hold(tx: Transaction, command: c.RetryRun) -> None:

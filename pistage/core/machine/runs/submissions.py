@@ -176,16 +176,9 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
     The prepared runs must come from `draft_of` in the same transaction. Raise PistageError `conflict` if a concurrency
     group is full.
     """
-    if runs:  # untrusted runs and runs of commits are never batched, so the first run is representative
-        stranger = untrusted.contributor_key(
-            tx, is_untrusted=origin.is_untrusted, known=origin.stranger, run_id=runs[0][0]
-        )
-        repository_id = origin.repository_id or repository_id_of(tx.db, origin.project, runs[0][1].plan.git)
-        if (stranger, repository_id) != (origin.stranger, origin.repository_id):
-            origin = replace(origin, stranger=stranger, repository_id=repository_id)
-    if origin.has_text_of_stranger:
-        runs = [(run_id, _confined(tx, origin.project, draft)) for run_id, draft in runs]
-    groups.refuse_if_full(tx, origin.group_space, [draft.concurrency for _, draft in runs])
+    if runs and origin.repository_id is None:  # runs of commits are never batched, so the first run is representative
+        origin = replace(origin, repository_id=repository_id_of(tx.db, origin.project, runs[0][1].plan.git))
+    origin, runs = admit(tx, origin, runs)
     made = _numbered(tx, origin.project, runs)
     run_rows = [_run_row(origin, tx.at, *one) for one in made]
     task_rows = [row for run_id, _, draft in made for row in _task_rows(tx.at, run_id, draft)]
@@ -213,8 +206,28 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
     return [(run_id, number) for run_id, number, _ in made]
 
 
-def _confined(tx: Transaction, project: str, draft: Draft) -> Draft:
-    plan, notes = untrusted.confined(tx.db, project, draft.plan)
+def admit(
+    tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
+) -> tuple[Origin, Sequence[tuple[str, Draft]]]:
+    """Apply the project's current rules to new runs or to a retry, and return their origin and the runs to create.
+
+    An untrusted run is isolated and loses what is closed to it. Raise PistageError `conflict` if a concurrency group is
+    full.
+    """
+    if runs and origin.is_untrusted:  # untrusted runs are never batched
+        stranger = untrusted.contributor_key(tx, is_untrusted=True, known=origin.stranger, run_id=runs[0][0])
+        origin = replace(origin, stranger=stranger)
+    if origin.has_text_of_stranger:
+        runs = [(run_id, _confined(tx, origin, draft)) for run_id, draft in runs]
+    groups.refuse_if_full(tx, origin.group_space, [draft.concurrency for _, draft in runs])
+    return origin, runs
+
+
+def _confined(tx: Transaction, origin: Origin, draft: Draft) -> Draft:
+    plan, notes = untrusted.confined(tx.db, origin.project, draft.plan)
+    submitted = origin.source if origin.repository_id is None else None
+    if action := untrusted.closed_action(tx.db, origin.project, plan, submitted):
+        plan = plan.refused(f"an untrusted run may not use the action {action!r}")
     return draft if plan == draft.plan else replace(draft_of(tx, plan), notes=notes)
 
 

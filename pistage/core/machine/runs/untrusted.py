@@ -24,6 +24,10 @@ _OPEN_RECEIVERS: Final = """
 SELECT name FROM receiver WHERE project = ? AND IIF(json_valid(spec), json_extract(spec, '$.allows_untrusted'), 0)
 """
 _CLOSED_QUEUE: Final = "SELECT 1 FROM queue WHERE name = ? AND NOT allows_untrusted"
+_CLOSED_ACTION: Final = """
+SELECT 1 FROM action WHERE project = ?1 AND name = ?2 AND NOT allows_untrusted
+AND NOT EXISTS (SELECT 1 FROM action WHERE project = ?1 AND text = ?3)
+"""
 
 
 def confined(db: sqlite3.Connection, project: str, plan: Plan) -> tuple[Plan, tuple[str, ...]]:
@@ -37,6 +41,18 @@ def confined(db: sqlite3.Connection, project: str, plan: Plan) -> tuple[Plan, tu
     # A queue without settings is only a name, so it is always allowed.
     is_queue_open = db.execute(_CLOSED_QUEUE, (plan.queue,)).fetchone() is None
     return untrusted.confined(plan, receivers=receivers, is_queue_open=is_queue_open)
+
+
+def closed_action(db: sqlite3.Connection, project: str, plan: Plan, submitted: str | None) -> str | None:
+    """Return the name of a registered action that the plan uses although it is closed to untrusted runs, or None.
+
+    `submitted` is the pipeline file, unless it comes from a repository. If that file is itself a registered action, it
+    belongs to the project and may use any action.
+    """
+    if command_version(db) < versions.ENVIRONMENT_RULES_SINCE:
+        return None
+    names = (pin.name for pin in plan.pins if pin.version)
+    return next((name for name in names if db.execute(_CLOSED_ACTION, (project, name, submitted)).fetchone()), None)
 
 
 def contributor_key(tx: Transaction, *, is_untrusted: bool, known: str | None, run_id: str) -> str | None:

@@ -7,6 +7,8 @@ pipelines), queues and other runs. The tests use a real Git server and a fake Gi
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from pistage.core import commands as c
 from pistage.core.changes import QueueSettings
 from pistage.core.repositories.settings import ForgeKind, ForkRule, Repository
@@ -57,6 +59,63 @@ async def test_retried_fork_run_cannot_use_a_queue_that_was_closed(tmp_path: Pat
         await propose(ci.watched.api, c.PutQueue(queue=QueueSettings(name="deploys"), allows_untrusted=False))
         await ci.on_run("POST", 1, "/retry")
         assert await ci.watched.rows("SELECT queue FROM run ORDER BY number") == [("deploys",), ("default",)]
+
+
+async def refusal_of_retry(ci: Checked) -> str:
+    ((run_id,),) = await ci.watched.rows("SELECT id FROM run")
+    status, said = await ci.watched.api.call("POST", f"/api/v1/runs/{run_id}/retry")
+    assert status == 403, said
+    return str(said)
+
+
+async def test_retry_cannot_use_an_action_that_was_closed(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, a_file()) as ci:
+        api, path = ci.watched.api, "/api/v1/actions/Migrate Billing"
+        await configure(ci, forks=ForkRule.RUN)
+        await api.call("PUT", f"{path}?untrusted=1", data=ACTION)
+        assert await from_fork(ci, "dep: Migrate Billing") == ["main"]
+        await api.call("PUT", f"{path}?untrusted=0", data=ACTION)
+        assert "may not use the action" in await refusal_of_retry(ci)
+        await api.call("PUT", f"{path}?untrusted=1", data=ACTION)
+        await ci.on_run("POST", 1, "/retry")
+        assert await ci.work() == ["main"]
+
+
+async def test_retry_of_a_fork_run_follows_the_current_rule_for_forks(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, a_file()) as ci:
+        await configure(ci, forks=ForkRule.RUN)
+        await from_fork(ci, "image: alpine\nrun: x")
+        await configure(ci, forks=ForkRule.APPROVE)
+        assert "requires an approval for forks" in await refusal_of_retry(ci)
+        await configure(ci, forks=ForkRule.IGNORE)
+        assert "does not run pull requests from forks" in await refusal_of_retry(ci)
+
+
+@pytest.mark.parametrize("is_strict", [False, True])
+async def test_retry_is_untrusted_once_its_branch_is(tmp_path: Path, is_strict: bool) -> None:
+    async with a_checked(tmp_path, "on: push\nimage: alpine\nqueue: deploys\nrun: x\n") as ci:
+        await propose(ci.watched.api, c.PutQueue(queue=QueueSettings(name="deploys"), allows_untrusted=False))
+        ci.watched.tree.git("switch", "-c", "renovate/flask")
+        await ci.push({"a": "1"})
+        await ci.on_run("POST", 1, "/retry")
+        await ci.work()
+        await configure(ci, untrusted_branches=() if is_strict else ("renovate/*",))
+        await propose(ci.watched.api, c.PutProject(name="default", owner="cluster", is_strict=is_strict))
+        await ci.on_run("POST", 1, "/retry")
+        rows = await ci.watched.rows("SELECT is_untrusted, stranger IS NOT NULL, queue FROM run ORDER BY number")
+        assert rows == [(None, 0, "deploys"), (None, 0, "deploys"), (1, 1, "default")]
+
+
+async def test_retry_of_a_manual_run_does_not_mistake_its_starter_for_an_unknown_pusher(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, a_file("{manual: true}")) as ci:
+        ci.watched.tree.git("branch", "topic")
+        body = {"pipeline": FILE, "branch": "topic"}
+        assert (await ci.watched.api.call("POST", "/api/v1/repositories/shop%2Fprices/runs", json=body))[0] == 201
+        await ci.work()
+        await configure(ci, untrusted_authors=("intern",))
+        assert not (await ci.on_run("POST", 1, "/retry"))["is_untrusted"]
+        await configure(ci, untrusted_branches=("topic",))
+        assert (await ci.on_run("POST", 1, "/retry"))["is_untrusted"]
 
 
 async def test_trusted_run_ignores_results_from_an_untrusted_branch(tmp_path: Path) -> None:

@@ -16,9 +16,10 @@ from pistage.core.changes import QueueSettings, RunActivated
 from pistage.core.commands import versions
 from pistage.core.notices import End, Notify, Receiver
 from pistage.core.plans import untrusted
-from pistage.core.plans.plan import Plan
+from pistage.core.plans.plan import Pin, Plan
 from pistage.core.quotas import Quota
 from pistage.core.trigger_settings import Webhook
+from pistage.errors import PistageError
 from tests.support.core.machine.cluster import Cluster
 from tests.support.core.plans import a_plan
 
@@ -119,3 +120,44 @@ def test_untrusted_run_does_not_take_the_slot_of_a_trusted_run(
         older.submit(run_id=run_id, is_untrusted=run_id < "r3")
         changes += older.assign(attempt_id=run_id, run_id=run_id).changes
     assert [(one.run_id, one.is_apart) for one in changes if isinstance(one, RunActivated)] == begun
+
+
+def retry(cluster: Cluster, old: str, new: str) -> PistageError | None:
+    cluster.apply(c.CancelRun(run_id=old, owner="o", reason=""))
+    return cluster.apply(c.RetryRun(run_id=new, retry_of=old, owner="o")).error
+
+
+@pytest.mark.parametrize(("version", "queue", "receivers"), [(5, "open", ["open"]), (6, "default", [])])
+def test_retry_of_a_submitted_run_loses_the_queue_and_channel_that_were_closed(
+    cluster: Cluster, version: int, queue: str, receivers: list[str]
+) -> None:
+    cluster.apply(c.RaiseVersion(command_version=version))
+    cluster.submit(replace(furnish(cluster), queue="open"), "r0", is_untrusted=True)
+    cluster.apply(c.PutReceiver(**ABOUT, name="open", receiver=Receiver(url=URL, pipelines=())))
+    cluster.apply(c.PutQueue(queue=QueueSettings(name="open"), allows_untrusted=False))
+    assert retry(cluster, "r0", "r1") is retry(cluster, "r1", "r2") is None
+    assert column(cluster, "SELECT queue FROM run ORDER BY id") == ["open", queue, queue]
+    assert column(cluster, "SELECT receiver FROM delivery WHERE run_id = 'r1'") == receivers
+
+
+def test_retries_of_an_untrusted_webhook_run_are_not_restricted(cluster: Cluster) -> None:
+    cluster.apply(c.RaiseVersion(command_version=versions.NEWEST))
+    plan = furnish(cluster)
+    put = cluster.apply(c.PutWebhook(**ABOUT, id="w", name="w", secret_if_new="s", webhook=Webhook(), source="x"))
+    cluster.apply(c.DeliverWebhook(webhook_id="w", fence=put.index, keys=(), run_id="r1", plan=plan, is_untrusted=True))
+    assert retry(cluster, "r1", "r2") is retry(cluster, "r2", "r3") is None
+    assert column(cluster, "SELECT queue FROM run WHERE is_untrusted") == ["closed"] * 3
+
+
+def test_untrusted_run_of_a_registered_action_may_call_a_closed_action(cluster: Cluster) -> None:
+    cluster.apply(c.RaiseVersion(command_version=versions.NEWEST))
+    for name in ("Outer", "Inner"):
+        cluster.apply(c.PutAction(**ABOUT, name=name, text=name, sha256=name))
+    plan = replace(a_plan(), pins=(Pin(name="Inner", version=1, sha256="Inner"),))
+    for run_id, source in (("r1", "Outer"), ("r2", "a submitted file")):
+        cluster.apply(c.SubmitRun(**ABOUT, run_id=run_id, plan=plan, source=source, is_untrusted=True))
+    assert column(cluster, "SELECT reason FROM run ORDER BY id") == [
+        "",
+        "an untrusted run may not use the action 'Inner'",
+    ]
+    assert retry(cluster, "r1", "r3") is None

@@ -1,0 +1,84 @@
+"""Admits a retry or a rollback under the rules that a new run of the same pipeline would meet."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.core import codec
+from pistage.core import commands as c
+from pistage.core.commands import versions
+from pistage.core.machine.masters import command_version
+from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.runs.submissions import Draft, Origin, admit, draft_of
+from pistage.core.machine.schedule_history import schedule_results
+from pistage.core.machine.strictness import is_strict
+from pistage.core.model import Starter, Trigger
+from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.plans.plan import Plan
+from pistage.core.repositories.settings import ForkRule, Repository
+from pistage.core.repositories.untrusted import UntrustedRules
+from pistage.errors import Code, PistageError
+from pistage.value import replace
+
+_ORIGIN: Final = "SELECT project, source, is_untrusted, stranger, needs_approval, repository_id FROM run WHERE id = ?"
+_FIRST_TRIGGER: Final = """
+WITH RECURSIVE chain (id) AS (SELECT ? UNION SELECT retry_of FROM run JOIN chain USING (id))
+SELECT started_by FROM run JOIN chain USING (id) WHERE retry_of IS NULL
+"""
+_SETTINGS: Final = "SELECT spec FROM repository WHERE id = ?"
+
+
+def admit_retry(tx: Transaction, command: c.RetryRun, head: Plan) -> tuple[Origin, Draft]:
+    """Return the origin of a retry, and its plan as the project's current rules restrict it.
+
+    `head` is the original plan without its tasks. A retry can lose rights but never gains any. Raise PistageError if a
+    new run would be refused.
+    """
+    origin = _origin_of(tx, command)
+    if command_version(tx.db) < versions.ENVIRONMENT_RULES_SINCE:
+        # Older masters take every pipeline file outside a repository for the project's own, as for `after`.
+        origin = replace(origin, trigger=Trigger(kind=Starter.REPOSITORY if origin.repository_id else Starter.RUN))
+    elif head.git is not None and (row := tx.db.execute(_SETTINGS, (origin.repository_id,)).fetchone()):
+        settings: Repository = codec.from_json(Repository, row[0])
+        _refuse_closed_fork(origin, head.git, settings.forks)
+        rules = UntrustedRules.of(settings, is_strict=is_strict(tx.db, origin.project))
+        if head.git.event is GitEvent.MANUAL:  # its `sender` started the run, and says nothing about the author
+            rules = UntrustedRules(branches=rules.branches)
+        git = rules.marked(head.git)
+        origin, head = replace(origin, is_untrusted=origin.is_untrusted or git.is_untrusted), replace(head, git=git)
+    schedule_results.refuse_if_running(tx, head.scheduled)
+    origin, ((_, draft),) = admit(tx, origin, [(command.retry_of, draft_of(tx, head))])
+    if draft.plan.refusal:
+        hint = "start a new run without it, or open it with pistage action put FILE --untrusted"
+        raise PistageError(Code.FORBIDDEN, f"{head.name} cannot be retried: {draft.plan.refusal}", hint=hint)
+    return origin, draft
+
+
+def _origin_of(tx: Transaction, command: c.RetryRun) -> Origin:
+    """Rebuild the origin of the retried run, with the trigger of the first run in its chain of retries.
+
+    If that run was deleted, the pipeline file counts as submitted, which grants the least.
+    """
+    project, source, is_untrusted, stranger, needs_approval, repository_id = tx.db.execute(
+        _ORIGIN, (command.retry_of,)
+    ).fetchone()
+    first = tx.db.execute(_FIRST_TRIGGER, (command.retry_of,)).fetchone()
+    return Origin(
+        project=project,
+        owner=command.owner,
+        source=source,
+        trigger=Trigger() if first is None else codec.from_json(Trigger, first[0]),
+        is_untrusted=bool(is_untrusted),
+        stranger=stranger,
+        needs_approval=bool(needs_approval),
+        repository_id=repository_id,
+    )
+
+
+def _refuse_closed_fork(origin: Origin, git: GitFacts, forks: ForkRule) -> None:
+    if git.is_of_fork and forks is ForkRule.IGNORE:
+        hint = "push the commit to a branch, or ask an admin to add the repository again with --forks approve"
+        raise PistageError(Code.FORBIDDEN, f"{git.repository} does not run pull requests from forks", hint=hint)
+    if git.is_of_fork and forks is ForkRule.APPROVE and not origin.needs_approval:
+        message = f"{git.repository} requires an approval for forks, and this run was created without one"
+        raise PistageError(Code.FORBIDDEN, message, hint="reopen the pull request, or push a new commit")

@@ -16,8 +16,9 @@ from pistage.core.machine.changed_subjects import Subject
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.model import State
-from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts
 from pistage.core.repositories import approval_gates
+from pistage.core.repositories.settings import ForgeKind
 from pistage.core.repositories.statuses import context_of, rank_of, source_ref_of
 
 #: SQL expression: whether the ref of a `commit_status` row still points to that row's commit.
@@ -42,6 +43,12 @@ HAS_DEPLOYMENTS: Final = "(run.is_untrusted IS NULL AND EXISTS (SELECT 1 FROM de
 _AT_FORGE: Final = """
 SELECT repository.id FROM run JOIN repository ON repository.id = repository_id WHERE run.id = ? AND forge != ''
 """
+_AT_GITLAB: Final = f"""
+SELECT 1 FROM repository JOIN forge ON (forge.project, forge.name) = (repository.project, repository.forge)
+WHERE repository.id = ? AND json_extract(forge.spec, '$.kind') = '{ForgeKind.GITLAB}'
+"""
+_HEAD: Final = "SELECT 1 FROM head WHERE repository_id = ? AND ref = ?"
+_ROLLBACK: Final = "SELECT 1 FROM deployment WHERE run_id = ? AND is_rollback"
 # A retry takes over the status only if the pull request's base branch is unchanged. It has the Git context of the
 # original run, so it proves nothing about a new base.
 _CLAIM: Final = """
@@ -88,10 +95,19 @@ UPDATE run SET failed_before = '["{approval_gates.ANY_TASK}"]' WHERE id = :run_i
 _TRY_AGAIN: Final = f"UPDATE commit_status SET is_final = 0 WHERE repository_id = ? AND problem != '' AND {IS_AT_HEAD}"
 
 
-def claim(tx: Transaction, project: str, run_id: str, git: GitFacts | None, *, is_retry: bool = False) -> None:
+def claim(
+    tx: Transaction,
+    project: str,
+    run_id: str,
+    git: GitFacts | None,
+    *,
+    is_retry: bool = False,
+    retry: c.RetryRun | None = None,
+) -> None:
     """Make a new run count towards the commit status that is posted to the Git provider.
 
-    The new run replaces any older run with the same commit, ref and pipeline file.
+    The new run replaces any older run with the same commit, ref and pipeline file. For a retry, `retry` is its
+    command.
     """
     if git is None:
         return
@@ -99,6 +115,8 @@ def claim(tx: Transaction, project: str, run_id: str, git: GitFacts | None, *, i
     if _is_by_ref(tx) and git.event is not GitEvent.SCHEDULE:
         _inherit_failures(tx, run_id)
     if (repository := tx.db.execute(_AT_FORGE, (run_id,)).fetchone()) is None:
+        return
+    if _is_withheld(tx, repository[0], git, retry):
         return
     row: dict[str, object] = {"repository_id": repository[0], "commit": git.commit, "context": context_of(git)}
     row |= {"ref": git.ref, "event": git.event, "base": git.pull_request.base if git.pull_request else ""}
@@ -164,6 +182,20 @@ def try_again(tx: Transaction, repository_id: str) -> bool:
     Only the statuses of current refs are retried. Return whether there were any.
     """
     return _is_by_ref(tx) and tx.db.execute(_TRY_AGAIN, (repository_id,)).rowcount > 0
+
+
+def _is_withheld(tx: Transaction, repository_id: str, git: GitFacts, retry: c.RetryRun | None) -> bool:
+    """Return whether a run gets no commit status, because GitLab would let it decide a merge that it must not decide.
+
+    GitLab has no optional statuses: all statuses of a commit and a ref name form the pipeline that a merge requires.
+    That rules out manual runs, rollbacks, and tags that have the name of a branch.
+    """
+    if command_version(tx.db) < versions.ENVIRONMENT_RULES_SINCE:
+        return False
+    is_rollback = retry is not None and (retry.rolls_back or tx.db.execute(_ROLLBACK, (retry.retry_of,)).fetchone())
+    is_ambiguous = git.is_of_tag and tx.db.execute(_HEAD, (repository_id, BRANCHES + git.tag)).fetchone()
+    is_informative = git.event is GitEvent.MANUAL or bool(is_rollback or is_ambiguous)
+    return is_informative and tx.db.execute(_AT_GITLAB, (repository_id,)).fetchone() is not None
 
 
 def _inherit_failures(tx: Transaction, run_id: str) -> None:

@@ -129,7 +129,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     debug_marks.copy_to_retry(tx, command)
     approval_requests.inherit_starters(tx, command.run_id, command.retry_of)
     tx.record(command.run_id, "run_submitted", name=name, number=number, owner=command.owner, retry_of=command.retry_of)
-    commit_statuses.claim(tx, origin.project, command.run_id, plan.git, is_retry=True)
+    commit_statuses.claim(tx, origin.project, command.run_id, plan.git, is_retry=True, retry=command)
     task_results.note_run(tx, command.run_id, draft.plan, retry_of=command.retry_of)
     schedule_results.note_run(tx, command.run_id, plan, retry_of=command.retry_of)
     _keep(tx, command, f"kept from {name}#{old_number}")

@@ -258,6 +258,26 @@ async def test_gitlab_gets_a_separate_status_for_each_ref(tmp_path: Path) -> Non
         assert ends == {"refs/heads/topic-1": "failure", "refs/heads/preview/a": "success"}
 
 
+@pytest.mark.parametrize("kind", [ForgeKind.GITLAB, ForgeKind.GITEA])
+async def test_only_gitlab_gets_no_status_of_a_manual_run_or_a_tag_named_like_a_branch(
+    tmp_path: Path, kind: ForgeKind
+) -> None:
+    async with a_checked(tmp_path, a_file("{tag: true, manual: true}"), kind=kind) as ci:
+        ci.watched.tree.git("branch", "topic")
+        await ci.work()
+        body = {"pipeline": ".pistage/ci.yaml", "branch": "topic"}
+        assert (await ci.watched.api.call("POST", "/api/v1/repositories/shop%2Fprices/runs", json=body))[0] == 201
+        assert await ci.work(fails=["test"]) == ["test"]
+        await ci.on_run("POST", 1, "/retry")
+        await ci.work()
+        for tag in ("topic", "v1"):
+            ci.watched.tree.git("tag", tag)
+            assert await ci.work() == ["test"]
+            await ci.status()
+        withheld = set() if kind is ForgeKind.GITLAB else {"refs/heads/topic", "refs/tags/topic"}
+        assert {one.ref for one in ci.watched.forge.statuses} == {"refs/tags/v1", *withheld}
+
+
 async def test_a_schedule_posts_no_status(tmp_path: Path) -> None:
     async with a_checked(tmp_path, a_file() + "schedule: '0 3 1 1 *'\n") as ci:
         await ci.watched.api.call("POST", "/api/v1/schedules/shop%2Fprices%2Fci/run")

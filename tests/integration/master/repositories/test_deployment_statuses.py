@@ -252,6 +252,19 @@ async def test_gitlab_gets_no_deployment_status_that_blocks_the_pipeline(tmp_pat
         assert told == ["#2 was deployed"]
 
 
+async def test_rollback_and_its_retry_leave_the_gitlab_pipeline_unchanged(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP.replace("approve: true, ", ""), kind=ForgeKind.GITLAB) as ci:
+        await ci.push({"a": "1"})
+        await ci.push({"a": "2"})
+        await ci.status()
+        ci.watched.forge.statuses.clear()
+        assert (await ci.watched.api.call("POST", "/api/v1/environments/production/rollback"))[0] == 201
+        assert "ship" in await ci.work(fails=["ship"])
+        await ci.on_run("POST", 3, "/retry", failed=True)
+        assert "ship" in await ci.work()
+        assert (await ci.status("HEAD~"), ci.watched.forge.statuses) == ("", [])
+
+
 async def test_failed_job_of_a_deploying_matrix_fails_the_check(tmp_path: Path) -> None:
     async with a_checked(tmp_path, SHIP.replace("approve: true", "approve: true, matrix: {zone: [a, b]}")) as ci:
         await push(ci, 1, "test")

@@ -364,7 +364,7 @@ class Master:
         }
 
     def _trigger_parts(
-        self, stack: AsyncExitStack, replica: Replica, planner: Planner, secrets: SecretStore
+        self, stack: AsyncExitStack, replica: Replica, planner: Planner, secrets: SecretStore, directory: Directory
     ) -> _TriggerParts:
         settings = self._settings
         refuse_full_disk = partial(refuse_unless_space, settings)
@@ -386,10 +386,15 @@ class Master:
             ),
             "after_runs_trigger": AfterRunsTrigger(replica, planner, refuse_unless_space=refuse_full_disk),
             "backfill_trigger": BackfillTrigger(replica, planner, refuse_unless_space=refuse_full_disk),
-            "inbox": WebhookInbox(MasterPath.INBOX.within(settings.data_dir)),
+            "inbox": WebhookInbox(MasterPath.INBOX.within(settings.data_dir), directory.is_lone),
             "remotes": remotes,
             "watcher": watcher,
         }
+
+    def _notifier(self, replica: Replica, sender: OutboundHttp, credentials: Credentials, known: Directory) -> Notifier:
+        return Notifier(
+            replica, sender, reveal=credentials.revealed, url_of_page=self._url_of_page, is_lone=known.is_lone
+        )
 
     def _url_of_run(self, project: str, run_id: str) -> str:
         return self._url_of_page(project, f"/runs/{run_id}")
@@ -415,8 +420,8 @@ class Master:
         sessions.on_change(dispatcher.wake)
         secrets = self._secret_store(replica, peers)
         credentials, given_values = Credentials(replica, secrets), SecretInputStore(replica, secrets)
-        access = self._access_parts(replica, peers, clock)
-        planner = _planner(settings, replica, given_values, access["directory"], is_personal=self._takes_working_trees)
+        directory = (access := self._access_parts(replica, peers, clock))["directory"]
+        planner = _planner(settings, replica, given_values, directory, is_personal=self._takes_working_trees)
         return ApiContext(
             settings=settings,
             has_token=self._token is not None,
@@ -427,7 +432,7 @@ class Master:
             members=Members(replica, peers, settings.data_dir, seeds=settings.peers),
             snapshots=Snapshots(MasterPath.SNAPSHOTS.within(settings.data_dir)),
             sessions=sessions,
-            shell_relay=ShellRelay(replica, sessions),
+            shell_relay=ShellRelay(replica, sessions, directory.is_lone),
             dispatcher=dispatcher,
             failure_detector=FailureDetector(
                 replica, sessions, lease_s=settings.lease, retirement=Retirement(replica, sessions)
@@ -436,7 +441,7 @@ class Master:
             cleanup=Cleanup(replica, sessions, clock.earliest_ms, lost_agents_kept_s=settings.lost_agents_kept),
             resolver=RuntimeExpressionResolver(replica),
             approval_timeouts=ApprovalTimeouts(replica, clock.earliest_ms),
-            **self._trigger_parts(stack, replica, planner, secrets),
+            **self._trigger_parts(stack, replica, planner, secrets, directory),
             **access,
             secrets=secrets,
             id_tokens=self._id_token_signer(replica, secrets),
@@ -445,16 +450,16 @@ class Master:
             agent_credentials=agents,
             own_files=own_files,
             outbound_http=outbound_http,
-            notifier=Notifier(replica, outbound_http, reveal=credentials.revealed, url_of_page=self._url_of_page),
+            notifier=self._notifier(replica, outbound_http, credentials, directory),
             output_remover=OutputRemover(replica, output_store, replication),
             sealer=sealer,
             archiver=_archiver(settings, replica, output_store, replication),
             output_store=output_store,
             replication=replication,
-            readers=ReaderResources(logs),
+            readers=ReaderResources(logs, directory.is_lone),
             files=files,
             planner=planner,
-            feed=ClusterFeed(replica),
+            feed=ClusterFeed(replica, directory.is_lone),
             run_signals=_run_signals(replica),
         )
 

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import sqlite3
 from typing import Final
 
 from pistage.core.access import DEFAULT_PROJECT
-from pistage.core.machine.masters import has_allow_list
+from pistage.core.commands import versions
+from pistage.core.machine.masters import command_version, has_allow_list
 from pistage.core.machine.outcome import Transaction
 from pistage.core.shares import share_of
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen
 
 _OTHER_PROJECT: Final = "SELECT 1 FROM project WHERE name != ? LIMIT 1"
+# A project from the masters' configuration has no row. It is never lone, because the state does not list the others.
+_IS_ONLY_ADDED: Final = f"""
+SELECT 1 FROM project WHERE name = ?1 AND NOT EXISTS (SELECT 1 FROM project WHERE name NOT IN (?1, '{DEFAULT_PROJECT}'))
+AND NOT EXISTS (SELECT 1 FROM pipeline WHERE project != ?1)
+"""
 
 
 class SharedLimit(Frozen):
@@ -28,7 +35,7 @@ class SharedLimit(Frozen):
     def refuse_unless_room(self, tx: Transaction, project: str, *, most: int, more: int = 1) -> None:
         """Raise PistageError `conflict` unless the project may add `more` objects.
 
-        A cluster's only project may use the entire limit.
+        A lone project may use the entire limit.
         """
         counts = f"SELECT COUNT(*), COUNT(*) FILTER (WHERE project = ?) FROM {self.rows}"
         total, own = tx.db.execute(counts, (project,)).fetchone()
@@ -37,10 +44,20 @@ class SharedLimit(Frozen):
             raise PistageError(
                 Code.CONFLICT, f"there are {total} {self.things}; a cluster has at most {most}", hint=hint
             )
-        is_alone = (
-            project == DEFAULT_PROJECT and own == total and not tx.db.execute(_OTHER_PROJECT, (project,)).fetchone()
-        )
-        share = share_of(most, of_others=total - own)
-        if more > 0 and own + more > share and not is_alone and has_allow_list(tx.db):
+        share = share_of(most, of_others=total - own, is_lone=own == total and _is_lone(tx, project))
+        if more > 0 and own + more > share and has_allow_list(tx.db):
             message = f"project {project} has {own} {self.things}; its share of the cluster's {most} is {share}"
             raise PistageError(Code.CONFLICT, message, hint=hint)
+
+
+def has_had_run(db: sqlite3.Connection, project: str) -> bool:
+    """Return whether a project has ever had a run, even one that was deleted."""
+    return db.execute("SELECT 1 FROM pipeline WHERE project = ? LIMIT 1", (project,)).fetchone() is not None
+
+
+def _is_lone(tx: Transaction, project: str) -> bool:
+    """Return whether a project is the only one. `default` always exists, so it counts only once it has had a run."""
+    if project == DEFAULT_PROJECT:
+        return tx.db.execute(_OTHER_PROJECT, (project,)).fetchone() is None
+    is_known = command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE
+    return is_known and tx.db.execute(_IS_ONLY_ADDED, (project,)).fetchone() is not None

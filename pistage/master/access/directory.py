@@ -8,9 +8,11 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
-from pistage.core.access import Account, Project, Session, Token
+from pistage.core.access import DEFAULT_PROJECT, Account, Project, Session, Token
+from pistage.core.changes import TaskQueued
 from pistage.core.machine import AccessChange, Outcome
 from pistage.core.machine.access import rows
+from pistage.core.machine.shared_limits import has_had_run
 from pistage.errors import PistageError
 from pistage.master.consensus.freshness import until_fresh
 from pistage.master.consensus.replica import Replica
@@ -33,6 +35,7 @@ class Directory:
         self.changes = 0  # number of changes applied so far
         self._replica = replica
         self._index = 0
+        self._has_default_run = False
         self._held: list[Outcome] | None = []  # outcomes buffered while the state is being loaded
         self._is_replaced = asyncio.Event()
         self._advanced: asyncio.Event | None = None
@@ -44,6 +47,14 @@ class Directory:
         """Call `listener` after each change, on the event loop. It must not block."""
         self._listeners.append(listener)
 
+    def is_lone(self, project: str) -> bool:
+        """Return whether a project is the only one, and so may use the whole of each shared limit.
+
+        `default` always exists, so it counts only once it has had a run.
+        """
+        unused = () if self._has_default_run else (DEFAULT_PROJECT,)
+        return all(name == project or name in unused for name in self.projects)
+
     async def load(self) -> None:
         """Fill this cache with all users, API tokens, login sessions and projects from the state database.
 
@@ -52,9 +63,10 @@ class Directory:
         """
         index = self._replica.applied_index
         async with self._replica.reader.single():  # prevents a Raft snapshot from replacing the file
-            everything = await asyncio.to_thread(_read, self._replica.reader.path)
+            everything, has_default_run = await asyncio.to_thread(_read, self._replica.reader.path)
         if self._is_replaced.is_set():
             return
+        self._has_default_run |= has_default_run
         self.accounts.clear()
         self.tokens.clear()
         self.sessions.clear()
@@ -95,6 +107,9 @@ class Directory:
         self._is_replaced.set()
 
     def _take(self, outcome: Outcome) -> None:
+        self._has_default_run = self._has_default_run or any(
+            isinstance(one, TaskQueued) and one.task.project == DEFAULT_PROJECT for one in outcome.changes
+        )
         if self._held is None:
             self._advance(outcome.index, outcome.access)
         else:
@@ -130,7 +145,7 @@ class Directory:
             known[change.kind][change.key] = value
 
 
-def _read(path: Path) -> list[AccessChange]:
+def _read(path: Path) -> tuple[list[AccessChange], bool]:
     with closing(connect_reader(path)) as db:
         db.execute("BEGIN")
-        return list(rows.all_access_changes(db))
+        return list(rows.all_access_changes(db)), has_had_run(db, DEFAULT_PROJECT)

@@ -50,8 +50,8 @@ class RequestedShell(Mutable, eq=False):
 class ShellRelay:
     """The leader's debug shells. A shell ends with its agent's session, and therefore also when the leader changes."""
 
-    def __init__(self, replica: Replica, sessions: Sessions) -> None:
-        self._replica, self._sessions = replica, sessions
+    def __init__(self, replica: Replica, sessions: Sessions, is_lone: Callable[[str], bool] = lambda _: False) -> None:
+        self._replica, self._sessions, self._is_lone = replica, sessions, is_lone
         self._shells: dict[str, RequestedShell] = {}
 
     def add(self, shell: RequestedShell) -> None:
@@ -63,11 +63,12 @@ class ShellRelay:
         self._shells = {key: one for key, one in self._shells.items() if one.agent_line or one.asked_at > oldest}
         shells, attempt_id = self._shells.values(), shell.order.attempt_id
         own = sum(one.project == shell.project for one in shells)
+        share = share_of(limits.SHELLS_MAX, of_others=len(shells) - own, is_lone=self._is_lone(shell.project))
         for whose, count, most in (
             ("this task", sum(one.order.attempt_id == attempt_id for one in shells), limits.SHELLS_OF_ATTEMPT_MAX),
             (shell.user, sum(one.user == shell.user for one in shells), limits.SHELLS_OF_USER_MAX),
             ("the cluster", len(shells), limits.SHELLS_MAX),
-            ("the project", own, share_of(limits.SHELLS_MAX, of_others=len(shells) - own)),
+            ("the project", own, share),
         ):
             if count >= most:
                 raise PistageError(

@@ -69,10 +69,11 @@ class Notifier:
         rng: random.Random | None = None,
         reveal: Callable[[Receiver], Awaitable[Receiver]] | None = None,
         url_of_page: Callable[[str, str], str] = lambda project, path: "",
+        is_lone: Callable[[str], bool] = lambda _: False,
     ) -> None:
         self._replica, self._sender, self._rng = replica, sender, rng or random.Random()
         self._reveal = reveal  # decrypts a channel's credentials
-        self._url_of_page = url_of_page
+        self._url_of_page, self._is_lone = url_of_page, is_lone
         self._targets: dict[str, _Target] = {}
         self._due_at: dict[Key, int] = {}
         self._in_flight: dict[Key, str] = {}  # project by notification
@@ -178,7 +179,9 @@ class Notifier:
 
     def _has_share(self, project: str) -> bool:
         own = list(self._in_flight.values()).count(project)
-        return own < share_of(limits.NOTICES_AT_ONCE, of_others=len(self._in_flight) - own)
+        return own < share_of(
+            limits.NOTICES_AT_ONCE, of_others=len(self._in_flight) - own, is_lone=self._is_lone(project)
+        )
 
     async def _deliver(self, key: Key, target: str) -> None:
         try:

@@ -57,6 +57,23 @@ def test_shares_do_not_apply_with_one_project_or_older_masters(cluster: Cluster,
     assert fill(cluster, project) == 16
 
 
+@pytest.mark.parametrize(
+    ("version", "other", "most"),
+    [
+        (6, c.PutProject(name="default", owner="o", is_public=True), 16),
+        (5, c.PutProject(name="default", owner="o", is_public=True), 12),
+        (6, c.PutProject(name="api", owner="o"), 12),
+        (6, c.SubmitRun(run_id="r", project="default", owner="o", plan=a_plan(), source=""), 12),
+    ],
+)
+def test_added_project_gets_the_whole_limit_while_no_other_is_in_use(
+    cluster: Cluster, version: int, other: c.Command, most: int
+) -> None:
+    for command in (c.RaiseVersion(command_version=version), c.PutProject(name="web", owner="o"), other):
+        assert cluster.apply(command).error is None
+    assert fill(cluster, "web") == most
+
+
 def test_notifications_are_dropped_first_from_the_project_with_the_most_pending(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,7 +6,7 @@ It records what each Raft command changes, and notifies the clients at a limited
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice, zip_longest
 from typing import Final
@@ -78,7 +78,7 @@ class ClusterFeed:
     for more. `serve` must be running in a background task meanwhile.
     """
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, is_lone: Callable[[str], bool] = lambda _: False) -> None:
         self._replica = replica
         self._ring = RecentChanges(replica.applied_index)
         self._told = self._ring.newest  # changes up to here are published to listeners
@@ -86,7 +86,7 @@ class ClusterFeed:
         self._waiting: dict[asyncio.Future[None], None] = {}  # in arrival order
         self._batches: dict[tuple[FeedPosition, Audience], FeedBatch] = {}
         self._reading = asyncio.Lock()
-        self._listeners, self._places = 0, FairShareSlots("listeners")
+        self._listeners, self._places = 0, FairShareSlots("listeners", is_lone)
         self.is_over = False  # this master is stopping
         self.status = self._status_now()
         replica.on_applied(self._note)

@@ -54,11 +54,11 @@ class ReaderResources:
     makes responses take turns, and the cache of encoded events.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, is_lone: Callable[[str], bool] = lambda _: False) -> None:
         self.files = OutputFiles(directory)
         self.searchers = SearchPool()
         self.turns = FairShare()
-        self._places = FairShareSlots("log readers")
+        self._places = FairShareSlots("log readers", is_lone)
         self.event_cache = EventCache(self.files, self.turns)
 
     @contextmanager

@@ -4,6 +4,7 @@ A public project shows only its runs to visitors, who are anonymous users withou
 """
 
 import re
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
@@ -248,6 +249,25 @@ async def test_visitors_cannot_use_up_all_stream_slots(api: Api, monkeypatch: py
     for path in (f"{ENDLESS}?project=open", f"{API}/runs/{run['id']}/logs?project=open&follow=1"):
         async with anybody(api).get(path) as first, anybody(api).get(path) as second, viewer.get(path) as third:
             assert (first.status, second.status, third.status) == (200, 503, 200)
+
+
+@pytest.mark.parametrize(
+    ("project", "rival", "slots"), [("default", "", 4), ("web", "", 4), ("web", "api", 3), ("web", "default", 3)]
+)
+async def test_only_a_lone_project_gets_all_stream_slots(
+    api: Api, monkeypatch: pytest.MonkeyPatch, project: str, rival: str, slots: int
+) -> None:
+    monkeypatch.setattr(limits, "LISTENERS_MAX", 4)
+    monkeypatch.setattr(limits, "READERS_MAX", 4)
+    for name in {project, rival} - {"", "default"}:
+        await a_project(api, name)
+    if rival:
+        await InProject(api, rival).submit()
+    run = await InProject(api, project).submit()
+    for path in (f"{ENDLESS}?project={project}", f"{API}/runs/{run['id']}/logs?project={project}&follow=1"):
+        async with AsyncExitStack() as stack:
+            statuses = [(await stack.enter_async_context(api.session.get(api.url + path))).status for _ in range(5)]
+            assert statuses == [200] * slots + [503] * (5 - slots)
 
 
 async def test_visitor_sees_a_run_without_its_notifications(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from contextlib import AsyncExitStack, ExitStack, aclosing, asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any, Concatenate, Final, NamedTuple, TypeVar
 
-from pistage.cli.arguments.options import client_options
+from pistage.cli.arguments.options import client_options, user_config_file
 from pistage.cli.local.home import POLL_S, LocalDataDir
 from pistage.cli.process import signals
 from pistage.cli.screen.approvals import awaited_approvals
@@ -41,6 +41,7 @@ T = TypeVar("T")
 _QUIET_S: Final = 1.0
 #: How often a command checks that the process that runs its local cluster is still alive.
 _OWNER_S: Final = 0.5
+_REFUSALS: Final = {Code.NOT_FOUND, Code.CONFLICT, Code.UNAUTHENTICATED, Code.FORBIDDEN}
 
 
 class Connection:
@@ -150,18 +151,25 @@ async def connect(
             "no server is configured, and nothing has been run here yet",
             hint="set --server or PISTAGE_SERVER, or start with `pistage run FILE` or `pistage dev`",
         )
+    given = _given_token(config)
     while True:
         async with AsyncExitStack() as stack:
             if stack.enter_context(home.lock()):
                 yield await _owned(
-                    stack, home, settings.project, needs_agent=needs_agent, runtime=runtime, open_paths=open_paths
+                    stack,
+                    home,
+                    settings.project,
+                    given,
+                    needs_agent=needs_agent,
+                    runtime=runtime,
+                    open_paths=open_paths,
                 )
                 return
             endpoint = await home.endpoint(needs_agent=needs_agent)
             guest = stack.enter_context(ExitStack())
             if endpoint is not None and guest.enter_context(home.guest_lock()) and home.is_owned_at(endpoint):
                 open_to_agent(home.agent_dir, open_paths)
-                token = _read(endpoint.token_file) or settings.token
+                token = given or _read(endpoint.token_file) or read_token(settings)
                 client = await stack.enter_async_context(client_of((endpoint.url,), token, project=settings.project))
                 connection = Connection(client=client)
                 with _watched_owner(home, endpoint, guest, connection):
@@ -201,13 +209,25 @@ async def find(config: Config[ClientConfig]) -> Target | None:
         return Target(settings.server, read_token(settings), read_authority(settings))
     home = LocalDataDir(settings.data_dir)
     endpoint = await home.endpoint(needs_agent=False) if home.is_used() else None
-    return Target((endpoint.url,), _read(endpoint.token_file) or settings.token) if endpoint else None
+    if endpoint is None:
+        return None
+    return Target((endpoint.url,), _given_token(config) or _read(endpoint.token_file) or read_token(settings))
+
+
+def _given_token(config: Config[ClientConfig]) -> str | None:
+    """Return the token from a flag, a variable or `--config`, which takes precedence over a local cluster's own token.
+
+    A token in the user's default configuration file applies to every command, and is meant for a server.
+    """
+    origin = config.origins.get("token_file" if config.settings.token is None else "token")
+    return None if origin == f"file {user_config_file()}" else read_token(config.settings)
 
 
 async def _owned(
     stack: AsyncExitStack,
     home: LocalDataDir,
     project: str | None,
+    token: str | None,
     *,
     needs_agent: bool,
     runtime: str | None,
@@ -233,14 +253,15 @@ async def _owned(
         print_message(f"note: {choice.note}", fg="yellow", bold=True)
     network = SocketNetwork()
     cluster = stack.enter_context(run_service_in_thread(embedded.cluster(home, choice=choice), when_failed=network.cut))
-    client = await stack.enter_async_context(Client((cluster.url,), cluster.token, network=network, project=project))
+    token = token or cluster.token
+    client = await stack.enter_async_context(Client((cluster.url,), token, network=network, project=project))
 
     async def leave(kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
         if kind is None and needs_agent:
             await _finish_runs(client)
         # A closed pipe (`pistage queue ls | head`) or a rejected request does not mean that the cluster failed. So
         # still wait for the other commands that are connected to it.
-        is_refused = isinstance(error, PistageError) and error.code in {Code.NOT_FOUND, Code.CONFLICT}
+        is_refused = isinstance(error, PistageError) and error.code in _REFUSALS
         if kind is None or ((kind is BrokenPipeError or is_refused) and not needs_agent):
             await _wait_for_guests(leaving, home)
 

@@ -191,3 +191,14 @@ def test_client_config_error_does_not_reveal_the_token(tmp_path: Path, text: str
     with pytest.raises(PistageError, match=cause) as caught:
         read_authority(load(ClientConfig, environ={}, file=tmp_path / "client.yaml").settings)
     assert "hunter2" not in str(caught.value)
+
+
+def test_client_uses_the_credential_from_the_strongest_source(tmp_path: Path) -> None:
+    (file := tmp_path / "client.yaml").write_text("token: of-config\n")
+    (path := tmp_path / "token").write_text("of-file\n")
+    for environ, flags, expected in (
+        ({"PISTAGE_TOKEN": "of-variable"}, {"token_file": path}, "of-file"),
+        ({"PISTAGE_TOKEN_FILE": str(path)}, {}, "of-file"),
+        ({"PISTAGE_TOKEN_FILE": str(path)}, {"token": "of-flag"}, "of-flag"),
+    ):
+        assert read_token(load(ClientConfig, environ=environ, flags=flags, file=file).settings) == expected

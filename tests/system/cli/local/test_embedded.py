@@ -377,3 +377,23 @@ def test_full_disk_on_stdout_is_not_reported_as_a_bug(shell: Shell) -> None:
     assert b"error: cannot write the output: No space left on device" in done.stderr
     assert b"Traceback" not in done.stderr
     assert done.returncode not in {0, 70}
+
+
+@pytest.mark.parametrize("has_dev", [False, True])
+def test_given_credential_is_used_for_a_local_cluster(shell: Shell, has_dev: bool) -> None:
+    if has_dev:
+        wait_for(shell.start("dev", "--runtime", "host", "--listen", "127.0.0.1:0"), "the token is in")
+    else:
+        shell.inside("action", "put", shell.file("demo.yaml", DEMO))  # creates the cluster
+    shell.inside("user", "add", "bob", "--service")
+    token = shell.inside("token", "create", "--user", "bob").stdout.decode().strip()
+    bob = ("--token-file", shell.file("bob", token))
+    assert b"bob" in shell.inside("whoami", *bob).stdout
+    shell.inside("user", "add", "eve", "--service", *bob, code=4)
+    shell.inside("ps", "--token", "wrong", code=4)
+    (shell.home / ".config/pistage").mkdir(parents=True, exist_ok=True)
+    shell.file(".config/pistage/client.yaml", "token: of-a-server\n")
+    assert b"bob" not in shell.inside("whoami").stdout
+    assert b"bob" in shell.inside("whoami", *bob).stdout
+    shell.env["PISTAGE_TOKEN"] = token
+    assert b"bob" in shell.inside("whoami").stdout

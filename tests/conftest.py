@@ -4,11 +4,15 @@ The hooks select nightly tests, and turn a skip into a failure if `scripts/test`
 Kubernetes cluster that the test needs.
 """
 
+import asyncio
 import gc
 import os
+import socket
 import sys
 from collections import defaultdict
 from collections.abc import Generator, Iterator
+from contextlib import suppress
+from typing import Any
 
 import pytest
 
@@ -32,6 +36,39 @@ def modest_agents() -> Iterator[pytest.MonkeyPatch]:
             patch.setattr(disk_space, "_MINIMUM_BYTES", 16 << 20)
             patch.setattr(disk_space, "_HEADROOM_BYTES", 64 << 20)
         yield patch
+
+
+@pytest.fixture(autouse=True, scope="session")
+def late_connections_are_closed() -> Iterator[None]:
+    """Make every event loop close a connection whose server was closed just after accepting it.
+
+    asyncio creates the transport one loop iteration after `accept`. If the server closes in between, the socket leaks,
+    and its `ResourceWarning` fails whichever test is running at the next garbage collection. There is no public hook
+    for that moment, and fake servers are started in too many ways to drain each one.
+    """
+    set_up = asyncio.SelectorEventLoop._accept_connection2
+
+    async def set_up_or_close(
+        loop: asyncio.AbstractEventLoop, factory: Any, accepted: socket.socket, *rest: Any
+    ) -> None:
+        servers = [one for one in rest if isinstance(one, asyncio.Server)]
+        if not all(server.sockets for server in servers):
+            accepted.close()
+            return
+        await set_up(loop, factory, accepted, *rest)
+        if not all(server.sockets for server in servers):  # aiohttp's shutdown would miss it, and wait for a minute
+            with suppress(OSError):  # already closed
+                accepted.shutdown(socket.SHUT_RDWR)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(asyncio.SelectorEventLoop, "_accept_connection2", set_up_or_close)
+        yield
+
+
+@pytest.fixture
+def unpatched_accept(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Undo `late_connections_are_closed`, to test a server that must close such connections itself."""
+    monkeypatch.delattr(asyncio.SelectorEventLoop, "_accept_connection2")  # exposes the inherited method
 
 
 @pytest.fixture

@@ -25,7 +25,6 @@ from pistage.wire.shells import AGENT_SHELLS_PATH, ShellAnswer
 from pistage.wire.stored_files import pack_fields, unpack_fields
 from tests.support.agent.fake_files import FakeFiles
 from tests.support.agent.fake_log_store import FakeStore
-from tests.support.draining_site import DrainingSite
 
 TOKEN = "a-token-of-the-cluster"
 WAIT_S = 300.0
@@ -72,7 +71,7 @@ class FakeMaster:
         app.router.add_post(CHECKOUT_PATH, self._give_access)
         self._runner = web.AppRunner(app, shutdown_timeout=0.1)
         await self._runner.setup()
-        site = DrainingSite(self._runner, "127.0.0.1", port)
+        site = web.TCPSite(self._runner, "127.0.0.1", port)
         await site.start()
         self.url = f"http://127.0.0.1:{self._runner.addresses[0][1]}"
 

@@ -28,7 +28,6 @@ import trustme
 from aiohttp import WSMsgType, web
 
 from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorOrder, frame
-from tests.support.draining_site import DrainingSite
 
 _HEAD = struct.Struct(">cI")
 _PODS_A_NODE = 50
@@ -186,7 +185,7 @@ async def a_simulated_cluster(kubeconfig: Path) -> AsyncIterator[SimulatedCluste
     runner = web.ServerRunner(web.Server(cluster.answer, handler_cancellation=True), shutdown_timeout=0.1)
     await runner.setup()
     try:
-        await DrainingSite(runner, "127.0.0.1", 0, ssl_context=tls, backlog=1024).start()
+        await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=tls, backlog=1024).start()
         server = {
             "server": f"https://127.0.0.1:{runner.addresses[0][1]}",
             "certificate-authority-data": base64.b64encode(authority.cert_pem.bytes()).decode(),

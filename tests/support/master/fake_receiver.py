@@ -12,7 +12,6 @@ from typing import Any
 from aiohttp import web
 
 from pistage.core.definition.templates.notice_messages import signature
-from tests.support.draining_site import DrainingSite
 
 Answer = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -61,7 +60,7 @@ async def a_receiver(*, tls: ssl.SSLContext | None = None, **given: Any) -> Asyn
     app.router.add_route("*", "/{path:.*}", receiver.handle)
     runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
     await runner.setup()
-    site = DrainingSite(runner, "127.0.0.1", 0, ssl_context=tls)
+    site = web.TCPSite(runner, "127.0.0.1", 0, ssl_context=tls)
     await site.start()
     host, port = runner.addresses[0][:2]
     receiver.url = f"{'http' if tls is None else 'https'}://{host}:{port}"

@@ -13,7 +13,6 @@ from aiohttp import web
 
 from pistage.agent.runtimes.docker.engine.client import Engine
 from tests.support import nightly
-from tests.support.draining_site import DrainingSite
 from tests.support.e2e.processes import Processes, a_cluster
 from tests.support.e2e.script_packages import write_both
 from tests.support.engine import remove_packages, require_engine
@@ -62,7 +61,7 @@ async def an_index(directory: Path, host: str) -> AsyncIterator[Index]:
     runner = web.AppRunner(app)
     await runner.setup()
     try:
-        await DrainingSite(runner, host, 0).start()
+        await web.TCPSite(runner, host, 0).start()
         index.url = f"http://{host}:{runner.addresses[0][1]}"
         yield index
     finally:

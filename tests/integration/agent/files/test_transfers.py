@@ -29,7 +29,6 @@ from pistage.wire import new_id
 from pistage.wire.bundles import BundleEntry, block_of
 from pistage.wire.stored_files import CacheRequest, UploadRequest
 from tests.support.agent.fake_files import FakeFiles
-from tests.support.draining_site import DrainingSite
 from tests.support.master.fakes import TOKEN, a_master
 
 ALL = Selection(["."])
@@ -41,7 +40,7 @@ async def served(files: FakeFiles) -> AsyncIterator[str]:
     app.add_routes(files.routes())
     runner = web.AppRunner(app, shutdown_timeout=0.1)
     await runner.setup()
-    await DrainingSite(runner, "127.0.0.1", 0).start()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
     try:
         yield f"http://127.0.0.1:{runner.addresses[0][1]}"
     finally:

@@ -15,7 +15,6 @@ from pistage.agent.session.credential import join_cluster
 from pistage.config.services import AgentConfig
 from pistage.errors import PistageError
 from pistage.wire.invitations import JOIN_PATH, Invitation, parse_join_token
-from tests.support.draining_site import DrainingSite
 from tests.support.master.fakes import a_master
 
 
@@ -31,7 +30,7 @@ async def a_proxy(answer: Callable[[], web.Response]) -> AsyncIterator[str]:
     runner = web.AppRunner(app, shutdown_timeout=0.1)
     await runner.setup()
     try:
-        await DrainingSite(runner, "127.0.0.1", 0).start()
+        await web.TCPSite(runner, "127.0.0.1", 0).start()
         yield Invitation(masters=(f"http://127.0.0.1:{runner.addresses[0][1]}",), secret="s").line()
     finally:
         await runner.cleanup()

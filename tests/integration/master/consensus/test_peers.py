@@ -23,7 +23,6 @@ from pistage.master.tls.certificates import read_authorities
 from pistage.raft.messages import Vote
 from pistage.wire import clock
 from pistage.wire.peers import PeerHello, pack_hello, pack_peer_message, unpack_hello
-from tests.support.draining_site import DrainingSite
 from tests.support.master.consensus.replicas import eventually
 from tests.support.master.fakes import a_master
 
@@ -58,7 +57,7 @@ async def test_a_snapshot_manifest_that_is_not_text_fails_the_fetch(tmp_path: Pa
     runner = web.AppRunner(app)
     await runner.setup()
     try:
-        await DrainingSite(runner, "127.0.0.1", 0).start()
+        await web.TCPSite(runner, "127.0.0.1", 0).start()
         peers = Peers(a_hello, None)
         async with running(peers.serve()):
             await asyncio.sleep(0)
@@ -107,7 +106,7 @@ async def test_duplicate_member_id_is_reported_with_the_original_url(tmp_path: P
     app.router.add_get(HELLO_PATH, introduce)
     runner = web.AppRunner(app)
     await runner.setup()
-    await DrainingSite(runner, "127.0.0.1", 0).start()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
     url = f"http://127.0.0.1:{runner.addresses[0][1]}"
     try:
         async with a_master(tmp_path, token=None) as api, aiohttp.ClientSession() as session:

@@ -27,6 +27,7 @@ def certificates(tmp_path: Path) -> MasterCertificates:
     return MasterCertificates(MasterConfig(cluster_key_file=tmp_path / "key", tls="on"), "https://127.0.0.1")
 
 
+@pytest.mark.usefixtures("unpatched_accept")
 @pytest.mark.parametrize("turns", range(5))
 async def test_connection_made_during_shutdown_is_closed(turns: int) -> None:
     """This must hold at every stage of accepting the connection; otherwise the client would wait for a response."""

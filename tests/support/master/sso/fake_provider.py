@@ -20,7 +20,6 @@ from aiohttp.typedefs import Handler
 from cryptography.hazmat.primitives.asymmetric import ec
 from yarl import URL
 
-from tests.support.draining_site import DrainingSite
 from tests.support.ports import free_port
 
 CLIENT_ID = "pistage"
@@ -68,7 +67,7 @@ class FakeProvider:
         app.router.add_route("*", "/{path:.*}", self._answer)
         self._runner = web.AppRunner(app, handler_cancellation=True)
         await self._runner.setup()
-        await DrainingSite(self._runner, "127.0.0.1", self._port, ssl_context=self._tls).start()
+        await web.TCPSite(self._runner, "127.0.0.1", self._port, ssl_context=self._tls).start()
 
     async def stop(self) -> None:
         if self._runner is not None:

@@ -14,7 +14,6 @@ from aiohttp import web
 
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineGoneError
-from tests.support.draining_site import DrainingSite
 
 CONTAINERS = 130  # more than the HTTP client's default connection limit
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -51,7 +50,7 @@ async def waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
     app.add_routes([web.get("/version", version), web.post("/v1.44/containers/{name}/wait", wait)])
     runner = web.AppRunner(app, shutdown_timeout=0)
     await runner.setup()
-    await (site := DrainingSite(runner, "127.0.0.1", 0, ssl_context=context)).start()
+    await (site := web.TCPSite(runner, "127.0.0.1", 0, ssl_context=context)).start()
     assert site._server is not None
     port = site._server.sockets[0].getsockname()[1]  # type: ignore[attr-defined]
     monkeypatch.setenv("DOCKER_HOST", f"tcp://127.0.0.1:{port}")

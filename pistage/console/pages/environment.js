@@ -1,29 +1,40 @@
 // @ts-check
-// The page of an environment: its current deployment, who may deploy, its history, and rollbacks.
+// The page of an environment: its current deployment, who may deploy, its history, freezes and rollbacks.
 
 import { may } from '../access.js'
 import { get } from '../api.js'
-import { confirm } from '../dialog.js'
+import { confirm, dialog } from '../dialog.js'
 import { h } from '../dom.js'
 import { markOf, peopleOf, runOf, summaryOf, timeOf, versionOf } from '../environments/deployments.js'
+import { ask } from '../listed.js'
 import { inText } from '../marks.js'
 import { empty, line } from '../pieces.js'
 import { address, go, link } from '../router.js'
 import { nameOf } from '../run/name.js'
+import { personOf } from '../run/starter.js'
 import { facts, table } from '../table.js'
 import { watched } from '../watched.js'
 
 /**
  * @typedef {import('../environments/deployments.js').Deployment} Deployment
  * @typedef {{repositories: string[], branches: string[], tags: string[]}} Rule
- * @typedef {{rule: Rule?, current: Deployment?, last_success: Deployment?, rollback_to: Deployment?, history: Deployment[]}} Environment
+ * @typedef {object} Environment As in the API.
+ * @property {string} scope
+ * @property {Rule?} rule
+ * @property {string[]} [approved_by]
+ * @property {{reason: string, by: string}?} freeze
+ * @property {Deployment?} current
+ * @property {Deployment?} last_success
+ * @property {Deployment?} rollback_to
+ * @property {Deployment[]} history
  */
 
-/** @param {{path: string[]}} place @param {import('../listed.js').Frame} frame */
-export function open({ path: [, name] }, frame) {
+/** @param {{path: string[], query: URLSearchParams}} place @param {import('../listed.js').Frame} frame */
+export function open({ path: [, name], query }, frame) {
+  const selector = query.has('repository') ? { repository: query.get('repository') } : {}
   const path = `/environments/${encodeURIComponent(name)}`
   /** @type {{value: Environment?, isGone: boolean, close: () => void}} */
-  const known = watched(frame, (/** @type {AbortSignal} */ signal) => get(path, {}, { signal }), ['run', 'environment'])
+  const known = watched(frame, (/** @type {AbortSignal} */ signal) => get(path, selector, { signal }), ['run', 'environment'])
 
   /**
    * Confirm a rollback. The request names the confirmed run, so a newer deployment cannot change the target.
@@ -32,9 +43,18 @@ export function open({ path: [, name] }, frame) {
   const rollBack = (target) => confirm(inText`Roll back ${name}`,
     ['Deploy ', nameOf(target), ' ', versionOf(target), ' again, with the artifacts of that run. If the task requires approval, it must be approved again.'],
     'Roll back', async () => {
-      const run = await frame.act(inText`Rolling back ${name}`, 'POST', `${path}/rollback`, { to: target.run_id })
+      const run = await frame.act(inText`Rolling back ${name}`, 'POST', `${path}/rollback`, { to: target.run_id }, selector)
       if (run) go(address(['runs', run.id], { task: target.task }))
     })
+
+  const askFreeze = () => ask(inText`Freeze ${name}`, () => [
+    h('label', {}, 'Reason', h('input', { name: 'reason', required: true })),
+    h('p', { class: 'hint' }, 'Deployments wait until the environment is unfrozen. Rollbacks still run.'),
+  ], 'Freeze', async (typed) => {
+    if (await frame.act(inText`Froze ${name}`, 'PUT', `${path}/freeze`, typed, selector)) dialog.close()
+  })
+  const unfreeze = () => confirm(inText`Unfreeze ${name}`, 'The deployments that the freeze held back will proceed in order.',
+    'Unfreeze', () => frame.act(inText`Unfroze ${name}`, 'DELETE', `${path}/freeze`, undefined, selector))
 
   /** @param {Deployment} one @param {Deployment?} current */
   const row = (one, current) => h('tr', { key: one.run_id },
@@ -50,16 +70,20 @@ export function open({ path: [, name] }, frame) {
     view() {
       if (known.isGone) return [h('h1', {}, 'Environment not found'), h('p', {}, link(address('environments'), 'All environments'))]
       if (!known.value) return h('p', { class: 'quiet' }, 'Loading …')
-      const { rule, current, last_success: success, rollback_to: previous, history } = known.value
+      const { scope, rule, approved_by: approvers = [], freeze, current, last_success: success, rollback_to: previous, history } = known.value
       return [
         h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)),
+          may('admin') && h('button', { on: { click: freeze ? unfreeze : askFreeze } }, freeze ? 'Unfreeze' : 'Freeze'),
           may('runner') && previous?.has_run && h('button', { on: { click: () => rollBack(previous) } }, 'Roll back')),
         h('section', { class: 'sheet', 'aria-label': 'Current deployment' }, facts([
+          ['Frozen', freeze && [h('bdi', {}, freeze.reason), ' (', h('bdi', {}, personOf(freeze.by)), ')']],
           ['Deployed', current ? summaryOf(current) : 'nothing yet'],
           ['Deployed by', current && peopleOf(current)],
           ['Started', current && timeOf(current)],
           ['Last success', success && success.run_id !== current?.run_id && summaryOf(success)],
+          ['Belongs to', scope ? h('bdi', {}, scope) : 'the whole project'],
           ['Who may deploy', ruleOf(rule)],
+          ['Approvers', approvers.length > 0 && approvers.map((one) => [h('bdi', { class: 'label' }, one), ' '])],
         ])),
         h('section', { class: 'heads', 'aria-label': 'History' }, h('h2', {}, 'History'), history.length > 0
           ? table(['State', 'Run', 'Commit', 'Deployed by', 'Started', ''], history.map((one) => row(one, current)))

@@ -4,13 +4,13 @@
 import { h } from '../dom.js'
 import { markOf, peopleOf, runOf, timeOf, versionOf } from '../environments/deployments.js'
 import { upTo } from '../listed.js'
-import { badge, empty } from '../pieces.js'
+import { badge, empty, line } from '../pieces.js'
 import { address, link } from '../router.js'
 import { table } from '../table.js'
 import { watched } from '../watched.js'
 import { focusNext } from './runs.js'
 
-/** @typedef {{name: string, current: import('../environments/deployments.js').Deployment?, waiting: number}} Environment */
+/** @typedef {{name: string, scope: string, freeze: {reason: string}?, current: import('../environments/deployments.js').Deployment?, waiting: number}} Environment */
 
 const PAGE = 100
 
@@ -41,8 +41,10 @@ export function open(place, frame) {
 }
 
 /** @param {Environment} environment */
-const row = ({ name, current, waiting }) => h('tr', { key: name },
-  h('td', { class: 'name' }, link(address(['environments', name]), h('bdi', {}, name)), waiting > 0 && [' ', badge(`${waiting} waiting`, 'waiting')]),
+const row = ({ name, scope, freeze, current, waiting }) => h('tr', { key: `${name} ${scope}` },
+  h('td', { class: 'name' }, link(address(['environments', name], { repository: scope }), h('bdi', {}, name)),
+    freeze && [' ', badge('frozen', 'waiting')], waiting > 0 && [' ', badge(`${waiting} waiting`, 'waiting')],
+    scope && line(scope), freeze && line(freeze.reason)),
   current
     ? [markOf, runOf, versionOf, peopleOf, timeOf].map((cell) => h('td', {}, cell(current)))
     : h('td', { colspan: 5, class: 'quiet' }, 'Nothing deployed yet'))

@@ -18,7 +18,7 @@ import { watched } from '../watched.js'
 /**
  * @typedef {{text: string, origin: unknown, start?: string, isManual?: boolean, repository?: string, file?: string, problem?: string}} Definition
  * @typedef {{name: string, cron: string, timezone: string, is_enabled: boolean, next: string[]} & Record<'repository' | 'file' | 'action' | 'definition', string?>} Schedule
- * @typedef {{name: string, waiting: number, current: {name: string, number: number, state: string, commit: string?, begun_at: string}?}} Environment
+ * @typedef {{name: string, scope: string, waiting: number, current: {name: string, number: number, state: string, commit: string?, begun_at: string}?}} Environment
  */
 
 const LISTED_MAX = 2000
@@ -108,8 +108,8 @@ const listView = (title, lines) => h('section', { key: title, 'aria-label': titl
   h('ul', { class: 'sheet lines-of' }, lines.map((one) => h('li', {}, one))))
 
 /** @param {Environment} environment */
-const environmentLine = ({ name, current, waiting }) => [
-  link(address(['environments', name]), h('bdi', {}, name)),
+const environmentLine = ({ name, scope, current, waiting }) => [
+  link(address(['environments', name], { repository: scope }), h('bdi', {}, name)),
   h('span', { class: 'reason' }, current
     ? [h('bdi', {}, `${current.name}#${current.number}`), current.commit && [' at ', commitLink({ commit: current.commit })], ` ${current.state}, `, since(current.begun_at)]
     : 'nothing deployed yet', waiting > 0 && `; ${waiting} waiting`)]

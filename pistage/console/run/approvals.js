@@ -103,7 +103,7 @@ export function approvalCard(one, frame, changed, { hasChanges = true } = {}) {
     one.message && h('p', {}, h('bdi', {}, one.message)),
     h('p', { class: 'is-waiting' }, h('bdi', {}, sentence(one.reason))),
     facts([
-      ['Environment', one.environment && link(address(['environments', one.environment]), h('bdi', {}, one.environment))],
+      ['Environment', one.environment && link(address(['environments', one.environment], { repository: one.git?.repository }), h('bdi', {}, one.environment))],
       ['Title', one.title && h('bdi', {}, one.title)],
       ['Parameters', inputOf(one) && h('bdi', {}, inputOf(one))],
       ['Commit', one.git && [face(one.git), h('bdi', { class: 'reason' }, one.git.subject)]],

@@ -71,3 +71,12 @@ async def test_deployment_can_be_approved_and_rolled_back(
         await page.goto("/environments/eu%2Fproduction")
         await expect(current).to_contain_text("Ship#3 rollback")
         assert await barriers_of(page) == []
+
+        await page.get_by_role("button", name="Freeze").click()
+        await dialog.get_by_label("Reason").fill("Incident <b>42</b>")
+        await dialog.get_by_role("button", name="Freeze").click()
+        await expect(current).to_contain_text("Incident <b>42</b>")
+        assert await barriers_of(page) == []
+        await page.get_by_role("button", name="Unfreeze").click()
+        await dialog.get_by_role("button", name="Unfreeze").click()
+        await expect(current).not_to_contain_text("Incident")

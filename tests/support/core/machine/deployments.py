@@ -8,10 +8,16 @@ from typing import Any
 
 from pistage.core import commands as c
 from pistage.core import machine
+from pistage.core.access import Role
 from pistage.core.commands import versions
+from pistage.core.partial_retry import kept_when_rolling_back
+from pistage.core.plans.plan import Task
 from pistage.master.repositories.deployer import Deployer
 from pistage.master.state.database import Snapshot
-from tests.support.core.machine.cluster import Cluster
+from pistage.master.state.queries import run_queries
+from pistage.master.state.queries.repositories import environment_queries
+from tests.support.core.machine.cluster import DONE, Cluster
+from tests.support.core.plans import a_plan, a_task, retrying
 
 _DUE = "SELECT run_id, position, legs_max FROM task WHERE late_state = 'due' AND state = 'pending'"
 _LEGS = (c.Leg(label="a", matrix="{}"), c.Leg(label="b", matrix="{}"))
@@ -54,3 +60,44 @@ class DeployingCluster(Cluster):
         cursor = self.db.cursor()
         cursor.row_factory = sqlite3.Row
         return cursor.execute(sql, parameters).fetchall()
+
+
+def ship(name: str = "ship", to: str = "production", **fields: Any) -> Task:
+    return replace(a_task(name), deploys=to, **{"retry": retrying()} | fields)
+
+
+async def start(shop: DeployingCluster, run_id: str, *tasks: Task, **fields: Any) -> None:
+    assert shop.submit(a_plan(*tasks or (ship(),)), run_id, **fields).error is None
+    await shop.lead()
+
+
+async def finish(
+    shop: DeployingCluster, run_id: str, task: str = "ship", result: Any = DONE, *, has_step: bool = True
+) -> None:
+    assert shop.states(run_id)[task] == "queued"
+    attempt_id = f"{run_id} {task} {shop.index}"
+    fence = int(str(shop.assign(task, attempt_id, run_id).value["fence"]))
+    if has_step:
+        shop.report(c.StepStarted(at=shop.now, attempt_id=attempt_id, fence=fence, step="1", container=""))
+    shop.finish(attempt_id, fence, result)
+    await shop.lead()
+
+
+async def decide(shop: DeployingCluster, run_id: str, owner: str = "cluster", task: str = "ship") -> None:
+    await shop.propose(c.DecideApproval(run_id=run_id, task=task, owner=owner, role_max=Role.ADMIN, is_approved=True))
+    await shop.lead()
+
+
+async def roll_back(shop: DeployingCluster, run_id: str, name: str = "production") -> str:
+    async with shop.snapshot() as snapshot:
+        target = await environment_queries.previous_success(snapshot, "default", name)
+        assert target is not None
+        ended = await run_queries.run_to_retry(snapshot, target["run_id"])
+    kept = kept_when_rolling_back(ended.tasks, target["task"], ended.title, keeps_failures=True)
+    await shop.propose(c.RetryRun(run_id=run_id, retry_of=target["run_id"], owner="o", kept=kept, rolls_back=name))
+    await shop.lead()
+    return str(target["run_id"])
+
+
+def reason(shop: DeployingCluster, run_id: str, task: str = "ship") -> str:
+    return str(shop.db.execute("SELECT reason FROM task WHERE run_id = ? AND name = ?", (run_id, task)).fetchone()[0])

@@ -69,7 +69,7 @@ OTHER = {
     "after_rule": "id definition",
     "receiver": "spec.kept_as spec.format",
     "forge": "owner",
-    "environment": "is_known home_id",
+    "environment": "is_known home_id scope created_index frozen_by rule.owns_subject",
     "repository": "forge default_branch has_heads problem is_lost is_restored status_scope spec.hook_id",
     "suspension": "secret repository_id branch",
     "agent": """id incarnation epoch state reason drain_until cpus_milli memory_bytes gpus slots info.id info.name

@@ -116,3 +116,25 @@ async def test_commits_are_compared_across_a_repository_name_change() -> None:
         last = replace(ON_MAIN.own, age=0, repository="former", commit=commit)
         verdict = await verdict_of(replace(ON_MAIN, rule=rule, default_head="1", begun=(last,)), graph)
         assert bool(verdict.superseded) is is_newer
+
+
+async def test_another_task_never_supersedes_without_asking() -> None:
+    graph = Graph({"0": {"0"}, "1": {"0", "1"}, "2": {"0", "1", "2"}})
+    own = replace(ON_MAIN.own, commit="1", is_protected=True)
+
+    async def outcome(*begun: OrderedDeployment) -> tuple[bool, bool]:
+        verdict = await verdict_of(replace(ON_MAIN, own=own, begun=begun), graph)
+        return bool(verdict.superseded), bool(verdict.question)
+
+    web = replace(own, age=2, task="web")
+    assert await outcome(web) == (False, False)
+    assert await outcome(replace(web, commit="2")) == await outcome(replace(web, is_rollback=True)) == (False, True)
+    assert await outcome(replace(web, commit="0", age=0), replace(own, commit="2", age=0)) == (True, False)
+
+
+async def test_a_person_can_replace_a_branch_with_the_head_of_the_default_branch() -> None:
+    graph, rule = Graph({"0": {"0"}, "1": {"0", "1"}}), EnvironmentRule(repositories=("shop",), repository_ids=("id",))
+    own = replace(ON_MAIN.own, ref=ON_MAIN.ref)
+    case = replace(ON_MAIN, own=own, rule=rule, begun=(replace(own, age=0, commit="1", ref="refs/heads/feature"),))
+    assert (await verdict_of(case, graph)).superseded
+    assert not (await verdict_of(replace(case, is_by_person=True), graph)).superseded

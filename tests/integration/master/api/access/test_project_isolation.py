@@ -54,6 +54,7 @@ NEEDED: dict[str, dict[str, Any]] = {
     f"{API}/repositories/{{name}}/runs": {"json": {"pipeline": "Hello"}},
     f"{API}/runs/{{id}}/changes": {"params": {"task": "main"}},
     f"{API}/schedules/{{name}}/backfill": {"json": {"from": "2024-02-29", "to": "2024-02-29"}},
+    f"{API}/environments/{{name}}/freeze": {"json": {"reason": "Hello"}},
     f"{API}/logs": {"params": {"grep": "hello"}},
     f"{API}/pipelines": {"params": {"name": "Hello"}},
 }

@@ -8,7 +8,6 @@ The masters' state machine runs together with the leader's deployment decisions.
 
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
@@ -19,14 +18,14 @@ from pistage.core.machine.cluster import restores
 from pistage.core.model import State
 from pistage.core.partial_retry import RetryCandidate, kept_when_retrying_failed, kept_when_rolling_back
 from pistage.core.plans.approvals import Approval
-from pistage.core.plans.plan import Concurrency, Task, When
+from pistage.core.plans.plan import Concurrency, When
 from pistage.core.plans.runtime_expressions import Matrix
 from pistage.core.retention import Drop
 from pistage.errors import Code, PistageError
 from pistage.master.state.queries import retention_queries, run_queries
 from pistage.master.state.queries.repositories import deployment_queries, environment_queries
 from tests.support.core.machine.cluster import DONE, FAILED
-from tests.support.core.machine.deployments import DeployingCluster
+from tests.support.core.machine.deployments import DeployingCluster, decide, finish, reason, roll_back, ship, start
 from tests.support.core.plans import a_plan, a_task, retrying
 
 AFTER_NO_DEPLOYMENT = {"success": "skipped", "failure": "skipped", "always": "queued"}
@@ -37,47 +36,6 @@ def shop() -> Iterator[DeployingCluster]:
     shop = DeployingCluster()
     yield shop
     shop.db.close()
-
-
-def ship(name: str = "ship", to: str = "production", **fields: Any) -> Task:
-    return replace(a_task(name), deploys=to, **{"retry": retrying()} | fields)
-
-
-async def start(shop: DeployingCluster, run_id: str, *tasks: Task, **fields: Any) -> None:
-    assert shop.submit(a_plan(*tasks or (ship(),)), run_id, **fields).error is None
-    await shop.lead()
-
-
-async def finish(
-    shop: DeployingCluster, run_id: str, task: str = "ship", result: Any = DONE, *, has_step: bool = True
-) -> None:
-    assert shop.states(run_id)[task] == "queued"
-    attempt_id = f"{run_id} {task} {shop.index}"
-    fence = int(str(shop.assign(task, attempt_id, run_id).value["fence"]))
-    if has_step:
-        shop.report(c.StepStarted(at=shop.now, attempt_id=attempt_id, fence=fence, step="1", container=""))
-    shop.finish(attempt_id, fence, result)
-    await shop.lead()
-
-
-async def decide(shop: DeployingCluster, run_id: str, owner: str = "cluster") -> None:
-    await shop.propose(c.DecideApproval(run_id=run_id, task="ship", owner=owner, role_max=Role.ADMIN, is_approved=True))
-    await shop.lead()
-
-
-async def roll_back(shop: DeployingCluster, run_id: str, name: str = "production") -> str:
-    async with shop.snapshot() as snapshot:
-        target = await environment_queries.previous_success(snapshot, "default", name)
-        assert target is not None
-        ended = await run_queries.run_to_retry(snapshot, target["run_id"])
-    kept = kept_when_rolling_back(ended.tasks, target["task"], ended.title)
-    await shop.propose(c.RetryRun(run_id=run_id, retry_of=target["run_id"], owner="o", kept=kept, rolls_back=name))
-    await shop.lead()
-    return str(target["run_id"])
-
-
-def reason(shop: DeployingCluster, run_id: str, task: str = "ship") -> str:
-    return str(shop.db.execute("SELECT reason FROM task WHERE run_id = ? AND name = ?", (run_id, task)).fetchone()[0])
 
 
 async def test_lock_is_held_through_retries_and_cancellation_then_granted_in_order(

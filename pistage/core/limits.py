@@ -301,6 +301,7 @@ REPOSITORY_SCHEDULES_MAX: Final = 100  # total for the pipeline files of one rep
 REPOSITORY_READERS_MAX: Final = 100  # waiting requests to list or start pipelines, per repository
 REPOSITORY_EVENTS_KEPT: Final = 100  # per repository
 REPOSITORY_PUSHES_KEPT: Final = 1_000  # per repository; runs store the accounts that they need themselves
+PUSH_COMMITS_MAX: Final = 250  # commits of one ref update whose merges are traced; with more, a starter is unknown
 PUSHER_WAIT_MS: Final = 15_000  # how long to wait, after a commit arrives, for the Git provider to report who pushed it
 PULL_REQUESTS_MAX: Final = 2_000  # open pull requests per repository
 COMMIT_FILES_MAX: Final = 100  # pipeline files per commit

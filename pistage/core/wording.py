@@ -220,6 +220,7 @@ WORDINGS: Final[tuple[tuple[str, str | None], ...]] = (
     ("it was set up by {user}, who was removed; {reason}", None),
     ("its trigger was set up by {user}, who {text}", None),
     ("waits for an approval{more}", None),
+    ("the environment {name} requires approval by {text}", None),
     ("it is not known who {text}", None),
 )
 

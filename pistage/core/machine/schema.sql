@@ -203,6 +203,7 @@ CREATE TABLE run (
   name TEXT NOT NULL,
   number INTEGER NOT NULL,
   owner TEXT NOT NULL,
+  known_by TEXT, -- JSON list of the other users who created the API token that `owner` used
   started_by TEXT NOT NULL, -- JSON of its Trigger
   schedule_id TEXT, -- the schedule that created the run; `nominal` is the scheduled time
   nominal INTEGER,
@@ -423,6 +424,7 @@ CREATE TABLE approval (
   unknown_starter TEXT NOT NULL DEFAULT '', -- why some initiators of the run are unknown; '' if all are known
   first_approver TEXT, -- the first approver's name, if two approvers are required
   secret_versions TEXT, -- JSON list of its secrets' versions at request time; NULL if older masters requested it
+  environment_approvers TEXT, -- JSON list at request time; NULL if the task does not deploy, and for a confirmation
   inputs TEXT NOT NULL, -- JSON: the approver's input strings, by name
   PRIMARY KEY (run_id, position)
 );
@@ -657,6 +659,7 @@ CREATE TABLE schedule (
   name TEXT NOT NULL,
   definition TEXT NOT NULL, -- name of the pipeline that it belongs to
   owner TEXT NOT NULL,
+  known_by TEXT, -- JSON list of the other users who created the API token that `owner` used
   fence INTEGER NOT NULL, -- log index of the last change; commands with an older fence are rejected
   is_enabled INTEGER NOT NULL,
   paused_reason TEXT NOT NULL,
@@ -795,6 +798,7 @@ CREATE TABLE repository (
   name TEXT NOT NULL,
   forge TEXT NOT NULL, -- name of its Git provider; '' if it has none
   owner TEXT NOT NULL,
+  known_by TEXT, -- JSON list of the other users who created the API token that `owner` used
   fence INTEGER NOT NULL, -- the log index of its last change
   created_at INTEGER NOT NULL,
   at INTEGER NOT NULL, -- time of the last change
@@ -920,6 +924,7 @@ CREATE TABLE after_rule (
   project TEXT NOT NULL,
   definition TEXT NOT NULL,
   owner TEXT NOT NULL,
+  known_by TEXT, -- JSON list of the other users who created the API token that `owner` used
   fence INTEGER NOT NULL, -- the log index of its last change
   created_at INTEGER NOT NULL,
   at INTEGER NOT NULL, -- time of the last change
@@ -956,6 +961,7 @@ CREATE TABLE receiver (
   project TEXT NOT NULL,
   name TEXT NOT NULL,
   owner TEXT NOT NULL,
+  known_by TEXT, -- JSON list of the other users who created the API token that `owner` used
   at INTEGER NOT NULL, -- time of the last change
   spec TEXT NOT NULL, -- JSON of the Receiver
   PRIMARY KEY (project, name)

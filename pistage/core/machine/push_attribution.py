@@ -5,6 +5,7 @@ All pushes to the ref since the ref's last run are taken into account.
 
 from __future__ import annotations
 
+import json
 import sqlite3
 from typing import Final
 
@@ -27,13 +28,20 @@ AND repository_id = ?1 AND git_ref = ?2 AND git_commit = ?3 AND git_event != 'ma
 _HAS_RUN: Final = f"SELECT 1 {_RUNS} LIMIT 1"
 _LAST_CAUSES: Final = f"SELECT causes {_RUNS} AND causes IS NOT NULL ORDER BY +id DESC LIMIT 1"
 _PUSHES: Final = "SELECT former_id, account, is_author FROM push WHERE repository_id = ? AND ref = ? AND commit_id = ?"
+_MERGES: Final = """
+SELECT account, is_author FROM push
+WHERE repository_id = ? AND ref = ? AND commit_id IN (SELECT value FROM json_each(?))
+"""
 _AUTHORS: Final = "SELECT account FROM push WHERE repository_id = ? AND ref = ? AND is_author"
 
 
-def of_commit(db: sqlite3.Connection, repository_id: str, ref: str, commit: str, at: int) -> Causes:
+def of_commit(
+    db: sqlite3.Connection, repository_id: str, ref: str, commit: str, at: int, *, between: tuple[str, ...] = ()
+) -> Causes:
     """Return the pushes that brought `commit` to the branch or tag `ref`, with the accounts that made them.
 
-    The ref either points to the commit already, or is about to move to it.
+    The ref either points to the commit already, or is about to move to it. `between` lists the other commits that
+    this move adds.
     """
     former, text = db.execute(_HEAD, (repository_id, ref)).fetchone() or ("", None)
     before: Causes | None = text and codec.from_json(Causes, text)
@@ -43,7 +51,7 @@ def of_commit(db: sqlite3.Connection, repository_id: str, ref: str, commit: str,
     since = UNTOLD if ref.startswith(TAGS) else former
     # The push that first moved the ref to this commit does not reveal who moved it back there.
     span = RefSpan(ref=ref, before=since, after=commit, is_repeat=_has_run(db, repository_id, ref, commit))
-    own = _of_span(db, repository_id, span, at)
+    own = _of_span(db, repository_id, replace(span, commits=between) if between else span, at)
     return (
         own
         if before is None or _has_run(db, repository_id, ref, former)
@@ -126,6 +134,9 @@ def _trace(
         opened_by = db.execute(_AUTHORS, (repository_id, span.ref)).fetchall()
         accounts.update(codec.from_json(ForgeAccount, text) for (text,) in opened_by)
         is_traced = bool(opened_by)
+    if span.commits:  # one push can merge several pull requests, as a merge queue does
+        for account, is_author in db.execute(_MERGES, (repository_id, span.ref, json.dumps(span.commits))).fetchall():
+            (authors if is_author else accounts).add(codec.from_json(ForgeAccount, account))
     commits = [span.after]
     for commit in commits:  # the list grows during iteration
         for former, account, is_author in db.execute(_PUSHES, (repository_id, span.ref, commit)).fetchall():

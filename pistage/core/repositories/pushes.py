@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec import UNSET, UnsetType
+
 from pistage.core import limits
 from pistage.value import Frozen
 
@@ -49,6 +51,8 @@ class RefSpan(Frozen):
     after: str
     is_repeat: bool = False  # the ref has pointed to `after` before
     is_traced: bool = False  # all of these pushes are known
+    # The commits between the two. If there are none, the field is omitted, as masters of command version 5 store it.
+    commits: tuple[str, ...] | UnsetType = UNSET
 
 
 class Causes(Frozen):

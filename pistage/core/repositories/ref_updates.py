@@ -41,6 +41,9 @@ class HeadMove(Frozen):
 
     `files` lists the pipeline files of the new commit, or is None if they were not read. `skips` lists the pipeline
     files that need no run, or is None if that is unknown. `reason` explains why pipeline files started no run.
+
+    `commits` lists the other commits that the update added to a branch, besides `after`. `has_more_commits` is true if
+    that list may be incomplete.
     """
 
     ref: str
@@ -51,3 +54,5 @@ class HeadMove(Frozen):
     runs: tuple[FileRun, ...] = ()
     reason: str = ""
     skips: Annotated[tuple[FileSkip, ...] | None, Since(5)] = None
+    commits: Annotated[tuple[str, ...], Since(6)] = ()
+    has_more_commits: Annotated[bool, Since(6)] = False

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from pistage.core import limits
 from pistage.core.commands import HeadMove
 from pistage.core.plans.git import BRANCHES, TAGS, GitEvent, GitFacts, PullRequest
 from pistage.core.repositories import merge_queue
 from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.comparison import ObservedHead, RepositoryEvent, kind_of, move_to
 from pistage.core.repositories.untrusted import UntrustedRules
+from pistage.git.program import GitError
 from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.mirror import MasterMirror
 from pistage.value import Frozen, field, replace
@@ -32,6 +34,20 @@ class CommitReader(Frozen):
     were_open: tuple[ObservedHead, ...] = ()
     distrust: UntrustedRules = field(default_factory=UntrustedRules)
     is_rereading: bool = False  # no ref has moved, so only a missing commit is fetched
+
+    async def with_commits(self, move: HeadMove) -> HeadMove:
+        """Add to the update of a branch the commits that it brings, so that everyone who merged them is a starter.
+
+        The new commit must be in the mirror.
+        """
+        if self.at_forge is None or not (move.ref.startswith(BRANCHES) and move.before and move.after):
+            return move
+        try:
+            found = await self.mirror.log(move.before, move.after, limits.PUSH_COMMITS_MAX + 1)
+        except GitError:  # a forced push replaced a commit that this master never fetched
+            return replace(move, has_more_commits=True)
+        commits = tuple(commit for commit, _, _ in found if commit != move.after)
+        return replace(move, commits=commits, has_more_commits=len(found) > limits.PUSH_COMMITS_MAX)
 
     def facts_of(self, event: RepositoryEvent, move: HeadMove) -> GitFacts:
         """Build the Git context (repository, ref, commit and event) for the run that a ref update starts.

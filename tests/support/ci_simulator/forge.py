@@ -128,7 +128,7 @@ class SimForge:
     async def fetch_pushes(self, pages: int) -> list[Push]:
         return []
 
-    async def fetch_merges(self) -> list[Push]:
+    async def fetch_merges(self, pages: int = 1) -> list[Push]:
         return []
 
     async def post_status(self, status: CommitStatus) -> None:

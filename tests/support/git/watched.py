@@ -62,7 +62,7 @@ class FakeForge:
         self._fail()
         return self.pushes
 
-    async def fetch_merges(self) -> list[Push]:
+    async def fetch_merges(self, pages: int = 1) -> list[Push]:
         self._fail()
         return self.merges
 

@@ -22,6 +22,7 @@ from pistage.core.plans.git import BRANCHES, GitFacts, PullRequest
 from pistage.core.repositories.comparison import kind_of
 from pistage.core.repositories.pushes import Causes
 from pistage.errors import Code, PistageError
+from pistage.value import replace
 
 _PLACE: Final = "SELECT commit_id, json_extract(pull_request, '$.base') FROM head WHERE repository_id = ? AND ref = ?"
 _PUT: Final = """
@@ -103,7 +104,8 @@ def _causes_of(tx: Transaction, repository: StoredRepository, move: c.HeadMove) 
     if not move.after or command_version(tx.db) < versions.PUSHES_SINCE:
         return None
     if move.pull_request is None:
-        return push_attribution.of_commit(tx.db, repository.id, move.ref, move.after, tx.at)
+        causes = push_attribution.of_commit(tx.db, repository.id, move.ref, move.after, tx.at, between=move.commits)
+        return replace(causes, has_gap=True) if move.has_more_commits else causes
     return push_attribution.of_pull_request(tx.db, repository.id, move.pull_request, move.after, tx.at)
 
 

@@ -19,6 +19,7 @@ from pistage.value import replace
 _COMMIT: Final = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 _HOOKS_MAX: Final = 500
 _MERGES: Final = 30  # recently closed pull requests read per request
+_PAGED_MERGES: Final = 50  # the same, if several pages are read
 _TEXT_CHARS_MAX: Final = 300
 
 T = TypeVar("T")
@@ -97,8 +98,10 @@ class RestRepository:
     async def fetch_id(self) -> str:
         return str((await self._http.fetch(ForgeItem, self._path, await self._token())).id)
 
-    async def fetch_merges(self) -> Sequence[Push]:
-        closed = await self._fetch_newest(ClosedPull, f"{self._CLOSED}&", 1, _MERGES)
+    async def fetch_merges(self, pages: int = 1) -> Sequence[Push]:
+        closed = await self._fetch_newest(
+            ClosedPull, f"{self._CLOSED}&", pages, _MERGES if pages == 1 else _PAGED_MERGES
+        )
         return [push for one in closed for push in one.pushes]
 
     async def fetch_hooks(self) -> Mapping[str, str]:

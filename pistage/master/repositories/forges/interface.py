@@ -81,8 +81,8 @@ class ForgeRepository(Protocol):
         Only the newest `pages` pages are read. The feed may lag a few seconds behind the Git repository.
         """
 
-    async def fetch_merges(self) -> Sequence[Push]:
-        """Return who opened and who merged the most recently merged pull requests."""
+    async def fetch_merges(self, pages: int = 1) -> Sequence[Push]:
+        """Return who opened and who merged the most recently merged pull requests, from `pages` pages of the list."""
 
     async def post_status(self, status: CommitStatus) -> None:
         """Set a commit status. Posting the same status again is not an error."""

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
+from pistage import wire
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.access import Role, UserKind
@@ -272,3 +273,60 @@ async def test_downstream_run_learns_of_a_pusher_that_is_reported_later(tmp_path
         assert (await waiting(ada, run["id"]))["unknown_starter"]
         ci.forge.repositories[PATH].history.append(moved)
         assert await answers(run["id"], ada, bob, cy) == [403, 403, 200]
+
+
+@pytest.mark.parametrize("pusher", ["github-merge-queue[bot]", "robot"])
+async def test_no_author_or_merger_of_a_batch_can_approve_its_push(tmp_path: Path, pusher: str) -> None:
+    async def merged(request: web.Request) -> web.Response | None:
+        pull = {"base": {"ref": "main"}, "merged_at": "2026-01-01T00:00:00Z"}
+        closed = [
+            pull | {"merge_commit_sha": earlier, "user": {"login": "dan"}},
+            pull | {"merge_commit_sha": first, "user": {"login": "ada"}, "merged_by": {"login": "bob"}},
+            pull | {"merge_commit_sha": last, "user": {"login": "cy"}},
+        ]
+        return web.json_response(closed) if request.query.get("state") == "closed" else None
+
+    async with some_deploys(tmp_path, text=GATED, is_polled=True) as ci:
+        ada, bob, cy, dan = await people(ci.api)
+        await a_user(ci.api, "robot", kind=UserKind.SERVICE)
+        await ci.run_of(earlier := await ci.push(by=pusher))
+        first, last = await push_batch(ci, pusher)
+        run = await ci.run_of(last)
+        ci.forge.interfere = merged
+        assert await answers(run["id"], ada, bob, cy, dan) == [403, 403, 403, 200]
+
+
+async def push_batch(ci: Deploys, by: str) -> tuple[str, str]:
+    """Move `main` over two commits, which the provider reports as one push."""
+    commits = await ci.push(by=by), await ci.push(by=by)
+    history = ci.forge.repositories[PATH].history
+    history[-2:] = [replace(history[-1], before=history[-2].before)]
+    return commits
+
+
+async def test_starter_is_unknown_if_a_push_has_too_many_commits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "PUSH_COMMITS_MAX", 1)
+    async with some_deploys(tmp_path, text=GATED, is_polled=True) as ci:
+        ada, *_ = await people(ci.api)
+        run = await ci.run_of((await push_batch(ci, "ada"))[1])
+        assert (await waiting(ada, run["id"]))["unknown_starter"] == "it is not known who pushed"
+        run = await ci.run_of(await ci.push(by="ada"))
+        assert (await waiting(ada, run["id"]))["unknown_starter"] == ""
+
+
+async def test_pusher_can_approve_a_rollback_that_another_user_asked_for(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED + "deploys: production\n") as ci:
+        ada, bob, cy, _ = await people(ci.api)
+        run_id = (await ci.run_of(await ci.push(by="ada")))["id"]
+        assert await answers(run_id, ada, bob) == [403, 200]
+        assert await ci.given() == VALUE
+        await ci.api.ended(run_id)
+        await propose(
+            ci.api, c.RetryRun(run_id=(back := wire.new_id()), retry_of=run_id, owner="bob", rolls_back="production")
+        )
+        assert (await waiting(ada, back))["unknown_starter"] == ""
+        await ci.api.call("POST", f"/api/v1/runs/{back}/cancel")
+        _, again = await cy.call("POST", f"/api/v1/runs/{back}/retry", json={})
+        assert await answers(again["id"], bob, cy, ada) == [403, 403, 200]

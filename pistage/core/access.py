@@ -8,8 +8,9 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from enum import StrEnum, auto
-from typing import Final
+from typing import Annotated, Final
 
+from pistage.core.field_versions import Since
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, field
 
@@ -64,6 +65,11 @@ class Account(Frozen):
     def role_in(self, project: str) -> Role | None:
         """Return the user's role in a project. A cluster administrator ("operator") is an admin of every project."""
         return Role.ADMIN if self.is_operator else self.roles.get(project)
+
+
+#: A field of a Raft command: the users other than its `owner` who created the API token that the owner used. They count
+#: as starters of the runs, and as owners of the triggers and channels, that the command creates.
+KnownBy = Annotated[tuple[str, ...], Since(6)]
 
 
 class Token(Frozen):

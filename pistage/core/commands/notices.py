@@ -6,6 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from pistage.core.access import KnownBy
 from pistage.core.field_versions import Since
 from pistage.core.model import Instant
 from pistage.core.notices import NoticeState, Receiver
@@ -26,6 +27,7 @@ class PutReceiver(Tagged, tag="put_receiver"):
     receiver: Receiver
     sealed: Annotated[SealedSecret | None, Since(2)] = None
     new_key: DataKey | None = None
+    known_by: KnownBy = ()
 
 
 class DeleteReceiver(Tagged, tag="delete_receiver"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
+from pistage.core.access import KnownBy
 from pistage.core.cron.schedules import Schedule
 from pistage.core.field_versions import Since
 from pistage.core.plans.secrets import DataKey, SealedSecret
@@ -54,6 +55,7 @@ class PutRepository(Tagged, tag="put_repository", since=4):
     new_key: DataKey | None = None
     is_move: Annotated[bool, Since(5)] = False
     forge_id: Annotated[str, Since(5)] = ""
+    known_by: KnownBy = ()
 
 
 class DeleteRepository(Tagged, tag="delete_repository", since=4):

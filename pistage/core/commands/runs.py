@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
+from pistage.core.access import KnownBy
 from pistage.core.commands.holds import ResumeTask
 from pistage.core.commands.reuse import DecideReuse
 from pistage.core.field_versions import Since
@@ -29,6 +30,7 @@ class SubmitRun(Tagged, tag="submit_run"):
     is_untrusted: Annotated[bool, Since(4)] = False
     schedule: Annotated[str, Since(5)] = ""  # the schedule that this run starts manually
     repository_id: Annotated[str, Since(5)] = ""  # for a manual run, the repository that the commit was read from
+    known_by: KnownBy = ()
 
 
 class NewRun(Frozen):
@@ -53,6 +55,7 @@ class SubmitRuns(Tagged, tag="submit_runs"):
     source: str  # the pipeline file as submitted
     request_key: str | None = None
     request_sha256: str = ""
+    known_by: KnownBy = ()
 
     def __post_init__(self) -> None:
         # Reject an invalid plan index before the command is proposed, because it would crash every master that applies
@@ -105,6 +108,7 @@ class RetryRun(Tagged, tag="retry_run"):
     rolls_back: Annotated[str, Since(5)] = ""
     request_key: str | None = None
     request_sha256: str = ""
+    known_by: KnownBy = ()
 
 
 class MarkDebugged(Tagged, tag="mark_debugged", since=4):

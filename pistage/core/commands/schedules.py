@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
+from pistage.core.access import KnownBy
 from pistage.core.cron.backfills import Backfill
 from pistage.core.cron.schedules import Schedule
 from pistage.core.field_versions import Since
@@ -39,6 +40,7 @@ class PutSchedules(Tagged, tag="put_schedules"):
     source: str = ""
     action: str | None = None
     start_node: str | None = None
+    known_by: KnownBy = ()
 
 
 class DeleteSchedule(Tagged, tag="delete_schedule"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
+from pistage.core.access import KnownBy
 from pistage.core.field_versions import Since
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.secrets import DataKey, SealedSecret
@@ -32,7 +33,8 @@ class PutWebhook(Tagged, tag="put_webhook"):
     action: str | None = None
     sealed: Annotated[SealedSecret | None, Since(2)] = None
     new_key: DataKey | None = None
-    known_by: Annotated[tuple[str, ...], Since(5)] = ()  # users other than the owner who have seen the new secret
+    # Users other than the owner who have seen the new secret, or created the API token that the owner used.
+    known_by: Annotated[tuple[str, ...], Since(5)] = ()
 
 
 class DeleteWebhook(Tagged, tag="delete_webhook"):
@@ -76,6 +78,7 @@ class PutAfter(Tagged, tag="put_after"):
     definition: str
     rule: AfterRule
     source: str
+    known_by: KnownBy = ()
 
 
 class DeleteAfter(Tagged, tag="delete_after"):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from enum import StrEnum, auto
 from typing import Annotated, Final, Literal
 
+from pistage.core.access import KnownBy
 from pistage.core.field_versions import Since
 from pistage.value import Frozen, replace
 
@@ -67,6 +68,7 @@ class Backfill(Frozen):
     reason: str = ""
     stops_on_failure: Annotated[bool, Since(6)] = False
     resumed_at: Annotated[int | None, Since(6)] = None  # cursor of the backfill that this one resumes
+    known_by: KnownBy = ()
 
     @property
     def has_room(self) -> bool:

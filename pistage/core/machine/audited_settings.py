@@ -48,6 +48,7 @@ SHOWN: Final = {
     "agent_invitation": "agents_max ends_at name labels projects once",
     "agent_credential": "granted_name labels once revoked_at",
 }
+SHOWN.update({table: f"{SHOWN[table]} known_by" for table in ("schedule", "after_rule", "receiver", "repository")})
 #: For tables where one command can change several rows: an SQL expression that labels each row.
 _LABELS: Final = {
     "environment": "scope",

@@ -13,7 +13,7 @@ from pistage.core import commands as c
 from pistage.core.access import Role
 from pistage.core.commands import versions
 from pistage.core.machine import last_results, meta, secrets
-from pistage.core.machine.access import owners
+from pistage.core.machine.access import owners, rows
 from pistage.core.machine.masters import command_version, has_allow_list
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import (
@@ -38,10 +38,12 @@ from pistage.errors import Code, PistageError
 from pistage.value import Frozen, replace
 
 _PUT = """
-INSERT INTO receiver (project, name, owner, at, spec) VALUES (?, ?, ?, ?, ?)
-ON CONFLICT (project, name) DO UPDATE SET owner = excluded.owner, at = excluded.at, spec = excluded.spec
+INSERT INTO receiver (project, name, owner, at, spec, known_by) VALUES (?, ?, ?, ?, ?, ?)
+ON CONFLICT (project, name) DO UPDATE SET owner = excluded.owner, at = excluded.at, spec = excluded.spec,
+  known_by = excluded.known_by
 """
 _RECEIVERS = "SELECT name, spec FROM receiver WHERE project = ? ORDER BY name"
+_KNOWN_BY = "SELECT known_by FROM run WHERE id = ?1 UNION ALL SELECT known_by FROM schedule WHERE id = ?1"
 _MAKER = "SELECT owner FROM receiver WHERE project = ? AND name = ?"
 # A corrupt row must neither prevent a run from finishing nor crash every master. The `notify` settings of a fork's
 # pipeline file are ignored until the run is approved.
@@ -121,7 +123,9 @@ def put(tx: Transaction, command: c.PutReceiver) -> dict[str, object]:
         secrets.delete(tx, command.project, SECRET_OF_RECEIVER + command.name)
     spec = codec.to_json(Receiver, command.receiver)
     with secrets.securely_deleting(tx):
-        tx.db.execute(_PUT, (command.project, command.name, command.owner, tx.at, spec))
+        tx.db.execute(
+            _PUT, (command.project, command.name, command.owner, tx.at, spec, rows.known_by_column(command.known_by))
+        )
     return {"is_new": command.name not in known}
 
 
@@ -301,8 +305,11 @@ def _stop_reason(tx: Transaction, about: _Subject, receiver: str | None) -> str:
         (maker,) = tx.db.execute(_MAKER, (about.project, receiver)).fetchone()
         reason = owners.stop_reason(tx, about.project, maker, owners.DependentKind.RECEIVER, receiver)
         return reason and f"its receiver has stopped: {reason}"
-    is_allowed = about.repository_id is not None or owners.has_role(tx, about.owner, about.project, Role.VIEWER)
-    return "" if is_allowed else f"its address is from {about.owner}, who has no role in the project any more"
+    if about.repository_id is not None:
+        return ""
+    holders = rows.credential_holders(about.owner, tx.db.execute(_KNOWN_BY, (about.id,)).fetchone()[0])
+    leaver = owners.first_without_role(tx, holders, about.project, Role.VIEWER)
+    return leaver and f"its address is from {leaver}, who has no role in the project any more"
 
 
 def _give_up_excess(tx: Transaction) -> None:

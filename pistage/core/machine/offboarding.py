@@ -29,11 +29,8 @@ LOST: Final = "lost"
 _FOR_OTHERS: Final = """
 SELECT id, user, COALESCE(project, ''), owner FROM token WHERE owner != user AND ends_at > ? ORDER BY id
 """
-_RETRIED: Final = """
-SELECT project, COALESCE((SELECT user FROM former_user WHERE former_user.name = run.owner), owner),
-  repository_id IS NULL
-FROM run WHERE id = ?
-"""
+_RETRIED: Final = "SELECT project, owner, known_by, repository_id IS NULL FROM run WHERE id = ?"
+_CURRENT_NAME: Final = "SELECT COALESCE((SELECT user FROM former_user WHERE name = ?1), ?1)"
 
 
 def apply_with_offboarding(
@@ -115,9 +112,11 @@ def _refuse_for_leaver(tx: Transaction, command: c.Command) -> None:
         case c.MakeLoginLink() if command.inviter:
             sender, is_refused = command.inviter, _lacks(tx, command.inviter, "", Role.ADMIN)
         case c.RetryRun() if run := tx.db.execute(_RETRIED, (command.retry_of,)).fetchone():
-            project, starter, is_submitted = run
-            is_orphan = is_submitted and _lacks(tx, starter, project, Role.RUNNER)
-            if is_orphan and _lacks(tx, command.owner, project, Role.EDITOR):
+            project, owner, known_by, is_submitted = run
+            holders = rows.credential_holders(owner, known_by) if is_submitted else []
+            names = [tx.db.execute(_CURRENT_NAME, (name,)).fetchone()[0] for name in holders]
+            starter = next((name for name in names if _lacks(tx, name, project, Role.RUNNER)), None)
+            if starter is not None and _lacks(tx, command.owner, project, Role.EDITOR):
                 message = f"this run is of {starter}, who has lost their role, so only an editor may retry it"
                 raise PistageError(
                     Code.FORBIDDEN, message, hint="ask an editor to review the pipeline file and retry it"
@@ -177,14 +176,14 @@ def _end(tx: Transaction, one: Dependent, reason: str) -> None:
 def _hand_over(tx: Transaction, one: Dependent, heir: str, reason: str) -> None:
     match one.kind:
         case DependentKind.REPOSITORY:
-            tx.db.execute("UPDATE repository SET owner = ? WHERE id = ?", (heir, one.id))
+            tx.db.execute("UPDATE repository SET owner = ?, known_by = NULL WHERE id = ?", (heir, one.id))
             schedules.hand_over(tx, one.id, heir)
             tx.subjects.append(Subject("repository", one.project, one.name))
         case DependentKind.SCHEDULE:
             schedules.hand_over_one(tx, one.id, heir)
             tx.subjects.append(Subject("schedule", one.project, one.name))
         case DependentKind.AFTER:
-            tx.db.execute("UPDATE after_rule SET owner = ? WHERE id = ?", (heir, one.id))
+            tx.db.execute("UPDATE after_rule SET owner = ?, known_by = NULL WHERE id = ?", (heir, one.id))
             tx.subjects.append(Subject("after", one.project, one.name))
         case DependentKind.RUN:
             pass  # the run continues, because the trigger that created it is transferred

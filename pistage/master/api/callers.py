@@ -6,7 +6,8 @@ from collections.abc import Mapping
 
 from aiohttp import web
 
-from pistage.core.access import CLUSTER, DEFAULT_PROJECT, LOCAL, Project
+from pistage.core.access import CLUSTER, DEFAULT_PROJECT, LOCAL, RESERVED_NAMES, Project
+from pistage.core.commands import versions
 from pistage.errors import PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries
@@ -46,6 +47,16 @@ class Callers(Frozen):
         """
         caller = request.get(CALLER)
         return self.cluster_owner if caller is None else caller.name
+
+    def known_by_of(self, request: web.Request, command_version: int) -> tuple[str, ...]:
+        """Return the users other than the caller who created the request's API token, directly or with another token.
+
+        They count as starters and owners of what the request creates, once the cluster's `command_version` allows it.
+        """
+        if command_version < versions.ENVIRONMENT_RULES_SINCE:
+            return ()
+        caller = self.caller_of(request)
+        return tuple(name for name in caller.witnesses if name != caller.name and name not in RESERVED_NAMES)
 
     def address_of(self, request: web.Request) -> str:
         """Return the client's IP address."""

@@ -16,6 +16,7 @@ from pistage.core.access import Account, Role
 from pistage.core.machine.access import rows
 from pistage.core.machine.outcome import Transaction
 from pistage.core.plans.secrets import SecretRule
+from pistage.core.repositories.environments import EnvironmentRule
 from pistage.value import Frozen, replace
 
 #: The columns (`table.column`) that name the user whose account a row belongs to. These rows are deleted with the user.
@@ -28,8 +29,12 @@ OF_DEPENDENT: Final = (
     *("repository.owner", "schedule.owner", "webhook.owner", "after_rule.owner", "receiver.owner"),
     *("token.owner", "agent_invitation.owner", "login_link.inviter"),
 )
-#: Like `OF_DEPENDENT`, for JSON lists of the other users who have seen a credential.
-OF_CREDENTIAL: Final = ("token.known_by", "webhook.known_by")
+#: Like `OF_DEPENDENT`, for JSON lists of the other users who have seen a credential: the object's own, or the API
+#: token that created the object.
+OF_CREDENTIAL: Final = (
+    *("token.known_by", "webhook.known_by", "repository.known_by", "schedule.known_by"),
+    *("after_rule.known_by", "receiver.known_by"),
+)
 #: The columns that name the creator of an object that belongs to a project or the cluster, and outlives the user.
 OF_SETTING: Final = (
     "user.owner",
@@ -40,10 +45,11 @@ OF_SETTING: Final = (
     "forge.owner",
     "backfill.owner",
 )
-#: The columns that record who performed an action. `run.earlier_owners` is a JSON list.
+#: The columns that record who performed an action, or was asked to. Some are JSON lists.
 OF_HISTORY: Final = (
-    *("run.owner", "run.earlier_owners", "approval.decided_by", "approval.first_approver"),
+    *("run.owner", "run.earlier_owners", "run.known_by", "approval.decided_by", "approval.first_approver"),
     *("hold.decided_by", "audit.user", "deployment.started_by", "deployment.approved_by"),
+    "approval.environment_approvers",
 )
 
 #: The cluster administrator role, which ranks above all project roles.
@@ -78,14 +84,15 @@ HAS_SEEN: Final = "(?1 = {0}.owner OR ?1 IN (SELECT value FROM json_each({0}.kno
 #: repository. A notification channel is not transferable: its URL may belong to the departing user, and only a human
 #: can replace it.
 DEPENDENTS: Final = f"""
-SELECT 'repository', project, name, id, 'editor', 1 FROM repository WHERE owner = ?1
-UNION ALL SELECT 'schedule', project, name, id, 'editor', 1 FROM schedule WHERE owner = ?1 AND repository_id IS NULL
+SELECT 'repository', project, name, id, 'editor', 1 FROM repository WHERE {HAS_SEEN.format("repository")}
+UNION ALL SELECT 'schedule', project, name, id, 'editor', 1 FROM schedule WHERE repository_id IS NULL
+  AND {HAS_SEEN.format("schedule")}
 UNION ALL SELECT 'webhook', project, name, id, 'editor', 1 FROM webhook WHERE {HAS_SEEN.format("webhook")}
-UNION ALL SELECT 'after', project, definition, id, 'editor', 1 FROM after_rule WHERE owner = ?1
-UNION ALL SELECT 'receiver', project, name, name, 'editor', 0 FROM receiver WHERE owner = ?1
+UNION ALL SELECT 'after', project, definition, id, 'editor', 1 FROM after_rule WHERE {HAS_SEEN.format("after_rule")}
+UNION ALL SELECT 'receiver', project, name, name, 'editor', 0 FROM receiver WHERE {HAS_SEEN.format("receiver")}
 UNION ALL SELECT 'run', project, name || '#' || number, id, 'editor',
     IIF(json_valid(started_by), json_extract(started_by, '$.kind') NOT IN ('api', 'retry'), 0)
-  FROM run WHERE state IN ('pending', 'queued', 'running') AND owner = ?1
+  FROM run WHERE state IN ('pending', 'queued', 'running') AND {HAS_SEEN.format("run")}
 UNION ALL SELECT 'token', COALESCE(project, ''), id || ' of ' || user, id,
     IIF(project IS NOT NULL AND kind = 'service' AND NOT is_operator, 'admin', '{OPERATOR}'), kind = 'service'
   FROM token JOIN user ON user.name = token.user WHERE user != ?1 AND ends_at > ?2 AND {HAS_SEEN.format("token")}
@@ -94,7 +101,15 @@ UNION ALL SELECT 'join_token', '', SUBSTR(digest, 1, 12), '', '{OPERATOR}', 0
 UNION ALL SELECT 'invitation', '', owner, '', '{OPERATOR}', 0 FROM login_link WHERE inviter = ?1 AND ends_at > ?2
 ORDER BY 2, 1, 3, 4
 """
-_DEMANDING: Final = "SELECT project, name, rule FROM secret WHERE INSTR(rule, ?) ORDER BY project, name"
+#: For each kind of object, selects the creators of the API token that set the object up, given its project and name.
+KNOWN_BY: Final = {
+    DependentKind.REPOSITORY: "SELECT known_by FROM repository WHERE project = ? AND name = ?",
+    DependentKind.SCHEDULE: "SELECT known_by FROM schedule WHERE project = ? AND name = ?",
+    DependentKind.AFTER: "SELECT known_by FROM after_rule WHERE project = ? AND definition = ?",
+    DependentKind.RECEIVER: "SELECT known_by FROM receiver WHERE project = ? AND name = ?",
+}
+#: The tables whose `rule` column has `approved_by`.
+_DEMANDING: Final = {"secret": SecretRule, "environment": EnvironmentRule}
 
 
 class Dependent(Frozen, kw_only=False):
@@ -149,9 +164,19 @@ def stop_message(kind: DependentKind, name: str, maker: str, *, is_removed: bool
 
 def stop_reason(tx: Transaction, project: str, maker: str, kind: DependentKind, name: str) -> str:
     """Return the reason why a trigger or notification channel may not act on its creator's behalf, or "" if it may."""
-    if has_role(tx, maker, project, Role.EDITOR):
-        return ""
-    return stop_message(kind, name, maker, is_removed=rows.account_of(tx.db, maker) is None)
+    leaver = first_without_role(tx, (maker, *known_by_of(tx, project, kind, name)), project, Role.EDITOR)
+    return leaver and stop_message(kind, name, leaver, is_removed=rows.account_of(tx.db, leaver) is None)
+
+
+def known_by_of(tx: Transaction, project: str, kind: DependentKind, name: str) -> tuple[str, ...]:
+    """Return the users who own an object besides its `owner`, because they created the API token that set it up."""
+    row = tx.db.execute(KNOWN_BY[kind], (project, name)).fetchone() if kind in KNOWN_BY else None
+    return tuple(json.loads(row[0])) if row and row[0] else ()
+
+
+def first_without_role(tx: Transaction, names: Iterable[str], project: str, role: Role) -> str:
+    """Return the first of an object's owners who lacks `role` in `project`, or "" if they all have it."""
+    return next((name for name in names if not has_role(tx, name, project, role)), "")
 
 
 def has_role(tx: Transaction, owner: str, project: str, role: Role) -> bool:
@@ -168,7 +193,7 @@ def has_role(tx: Transaction, owner: str, project: str, role: Role) -> bool:
 def disown(tx: Transaction, name: str) -> None:
     """Detach a removed user's objects from their name, so that a new user with that name inherits nothing.
 
-    Call this before reusing the name. In the removed user's objects, and in the approver lists of secrets, the name is
+    Call this before reusing the name. In the removed user's objects, and in `approved_by` lists, the name is
     replaced by "NAME (former)", which no user can have.
     """
     if not tx.db.execute("SELECT 1 FROM former_user WHERE name = ?", (name,)).fetchone():
@@ -183,18 +208,19 @@ def move(tx: Transaction, name: str, new: str, also: Sequence[str] = ()) -> None
     """Transfer a user's objects, such as schedules and webhooks, from the user name `name` to `new`.
 
     The name is also replaced in the lists of users who have seen a credential, and in the approver lists of secrets
-    (`approved_by`). `also` lists further database columns to update, as `table.column`.
+    and environments (`approved_by`). `also` lists further database columns to update, as `table.column`.
     """
     for table, column in (one.split(".") for one in (*OF_DEPENDENT, *OF_SETTING, *also)):
         tx.db.execute(f"UPDATE {table} SET {column} = ? WHERE {column} = ?", (new, name))
     for table, column in (one.split(".") for one in OF_CREDENTIAL):
         sql = f"UPDATE {table} SET {column} = REPLACE({column}, ?1, ?2) WHERE INSTR({column}, ?1)"
         tx.db.execute(sql, (json.dumps(name), json.dumps(new)))
-    for project, secret, text in tx.db.execute(_DEMANDING, (json.dumps(name),)).fetchall():
-        if (rule := codec.from_json_or_none(SecretRule, text)) is not None and name in rule.approved_by:
-            rule = replace(rule, approved_by=tuple(new if one == name else one for one in rule.approved_by))
-            changed = (codec.to_json(SecretRule, rule), project, secret)
-            tx.db.execute("UPDATE secret SET rule = ? WHERE project = ? AND name = ?", changed)
+    for table, kind in _DEMANDING.items():
+        sql = f"SELECT DISTINCT rule FROM {table} WHERE INSTR(rule, ?) ORDER BY rule"
+        for (text,) in tx.db.execute(sql, (json.dumps(name),)).fetchall():
+            if (rule := codec.from_json_or_none(kind, text)) is not None and name in rule.approved_by:
+                rule = replace(rule, approved_by=tuple(new if one == name else one for one in rule.approved_by))
+                tx.db.execute(f"UPDATE {table} SET rule = ? WHERE rule = ?", (codec.to_json(kind, rule), text))
 
 
 def _rank_of(account: Account, project: str) -> int:

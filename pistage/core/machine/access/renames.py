@@ -6,6 +6,7 @@ take it.
 
 from __future__ import annotations
 
+import json
 from typing import Final
 
 from pistage.core import codec
@@ -18,6 +19,10 @@ from pistage.value import replace
 
 _APPROVERS: Final = "SELECT run_id, position, approver FROM approval WHERE decided_by = ? ORDER BY run_id, position"
 _TOKENS: Final = f"SELECT digest FROM token WHERE user = ?1 OR {owners.HAS_SEEN.format('token')} ORDER BY digest"
+_KNOWN_RUNS: Final = """
+UPDATE run SET known_by = REPLACE(known_by, ?1, ?2)
+WHERE state IN ('pending', 'queued', 'running') AND INSTR(known_by, ?1)
+"""
 #: Approvals are renamed too, unlike other history, because they still control access to secrets.
 _OF_APPROVAL: Final = tuple(one for one in owners.OF_HISTORY if one.startswith("approval."))
 
@@ -42,6 +47,7 @@ def rename(tx: Transaction, command: c.RenameUser) -> None:
             tx.db.execute(sql, (changed, run_id, position))
     owners.move(tx, old, new, also=(*owners.OF_ACCOUNT, *_OF_APPROVAL))
     tx.db.execute("UPDATE run SET owner = ? WHERE state IN ('pending', 'queued', 'running') AND owner = ?", (new, old))
+    tx.db.execute(_KNOWN_RUNS, (json.dumps(old), json.dumps(new)))
     tx.db.execute("INSERT OR REPLACE INTO former_user (name, user) VALUES (?, ?)", (old, new))
     for name in (old, new):
         rows.announce_account(tx, name)

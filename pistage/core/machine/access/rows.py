@@ -11,7 +11,7 @@ import sqlite3
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from pistage.core import limits
+from pistage.core import codec, limits
 from pistage.core.access import Account, Project, Role, Session, Token, UserKind
 from pistage.core.machine import meta
 from pistage.core.machine.outcome import AccessChange, Transaction
@@ -67,6 +67,11 @@ def credential_holders(owner: str, known_by: str | None) -> list[str]:
     `known_by` is the database column that lists those other users as JSON.
     """
     return [owner, *json.loads(known_by or "[]")]
+
+
+def known_by_column(names: Sequence[str]) -> str | None:
+    """Encode user names for a `known_by` column, which is NULL if there are none."""
+    return codec.canonical_json(names) if names else None
 
 
 def announce_account(tx: Transaction, name: str) -> None:

@@ -8,7 +8,7 @@ from itertools import count
 from typing import Final
 
 from pistage.core import commands as c
-from pistage.core.machine.access.owners import DependentKind
+from pistage.core.machine.access.owners import DependentKind, known_by_of
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.machine.repository_runs import APPROVAL_POSITION
@@ -76,6 +76,7 @@ def _make(tx: Transaction, repository: StoredRepository, run: c.FileRun, causes:
     if origin.needs_approval and plan.git is not None:
         plan = awaiting_approval(plan, _question(plan.git))
     trigger = (DependentKind.REPOSITORY, repository.name)
+    origin = replace(origin, known_by=known_by_of(tx, repository.project, *trigger))
     draft = owners.fail_unless_authorized(tx, repository.project, repository.owner, draft_of(tx, plan), trigger)
     try:
         make_runs(tx, origin, [(run.run_id, draft)])

@@ -8,6 +8,7 @@ from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.commands import versions
 from pistage.core.machine import commit_statuses, secrets, status_scopes
+from pistage.core.machine.access.rows import known_by_column
 from pistage.core.machine.changed_subjects import Subject
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
@@ -26,9 +27,10 @@ ON CONFLICT (project, name) DO UPDATE SET owner = excluded.owner, at = excluded.
 _OF_FORGE: Final = "SELECT id, name FROM repository WHERE project = ? AND forge = ? ORDER BY name"
 _PUT_REPOSITORY: Final = """
 INSERT INTO repository (id, project, name, forge, owner, fence, created_at, at, default_branch, has_heads, problem,
-                        spec)
-VALUES (:id, :project, :name, :forge, :owner, :fence, :at, :at, '', 0, '', :spec)
-ON CONFLICT (project, name) DO UPDATE SET forge = :forge, owner = :owner, fence = :fence, at = :at, spec = :spec
+                        spec, known_by)
+VALUES (:id, :project, :name, :forge, :owner, :fence, :at, :at, '', 0, '', :spec, :known_by)
+ON CONFLICT (project, name) DO UPDATE SET forge = :forge, owner = :owner, fence = :fence, at = :at, spec = :spec,
+  known_by = :known_by
 """
 _IDENTIFY: Final = "UPDATE repository SET forge_id = ?, standing = 'same' WHERE id = ?"
 _ROWS_OF_REPOSITORY: Final = (
@@ -108,8 +110,8 @@ def _put_repository(tx: Transaction, command: c.PutRepository) -> dict[str, obje
     if command.sealed is not None:
         secrets.put(tx, command.sealed, SecretRule(), command.owner, command.new_key)
     about = {"id": command.id, "project": project, "name": name, "forge": repository.forge, "owner": command.owner}
-    spec = codec.to_json(Repository, repository)
-    tx.db.execute(_PUT_REPOSITORY, about | {"fence": tx.index, "at": tx.at, "spec": spec})
+    content = {"spec": codec.to_json(Repository, repository), "known_by": known_by_column(command.known_by)}
+    tx.db.execute(_PUT_REPOSITORY, about | {"fence": tx.index, "at": tx.at} | content)
     repository_id = command.id if known is None else known[0]
     if command.forge_id or command.is_move:
         tx.db.execute(_IDENTIFY, (command.forge_id, repository_id))

@@ -13,6 +13,7 @@ from pistage.core import codec, limits
 from pistage.core.commands import versions
 from pistage.core.machine import push_attribution as pushes
 from pistage.core.machine.access.linked_accounts import has_other_account, users_of
+from pistage.core.machine.access.rows import credential_holders
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.model import Starter
@@ -22,16 +23,16 @@ from pistage.value import Frozen, replace
 
 _KIND: Final = "IIF(json_valid(started_by), json_extract(started_by, '$.kind'), NULL)"
 _STARTED: Final = f"""
-SELECT owner, earlier_owners, {_KIND},
+SELECT owner, known_by, earlier_owners, {_KIND},
   IIF(repository_id IS NOT NULL AND json_valid(plan), json_extract(plan, '$.git'), NULL)
 FROM run WHERE id = ?
 """
 _CAUSES: Final = f"SELECT causes, {_KIND}, repository_id, git_ref, git_commit, created_at FROM run WHERE id = ?"
 _SCHEDULE: Final = """
-SELECT schedule.owner, schedule.causes, run.repository_id, git_ref, git_commit
+SELECT schedule.owner, schedule.known_by, schedule.causes, run.repository_id, git_ref, git_commit
 FROM run JOIN schedule ON schedule.project = run.project WHERE run.id = ? AND schedule.name = ?
 """
-_ADD_MAKER: Final = "UPDATE run SET earlier_owners = ? WHERE id = ? AND owner != ?"
+_ADD_MAKER: Final = "UPDATE run SET earlier_owners = ? WHERE id = ? AND (owner != ? OR ?)"
 
 
 class Starters(Frozen, kw_only=False):
@@ -52,8 +53,8 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
     If the approval is for running a fork's commit, set `is_of_fork`: only the pull request's author then counts. Adding
     a repository makes a user the owner of the repository's runs, but does not count as causing them.
     """
-    owner, earlier_owners, kind, facts = db.execute(_STARTED, (run_id,)).fetchone()
-    names, logins = {owner, *json.loads(earlier_owners or "[]")}, set()
+    owner, known_by, earlier_owners, kind, facts = db.execute(_STARTED, (run_id,)).fetchone()
+    names, logins = {*credential_holders(owner, known_by), *json.loads(earlier_owners or "[]")}, set()
     git: GitFacts | None = facts and codec.from_json_or_none(GitFacts, facts)
     if git is not None and (is_of_fork or kind in {Starter.REPOSITORY, Starter.SCHEDULE}):
         author = git.pull_request.author if git.pull_request and git.event is GitEvent.PULL_REQUEST else ""
@@ -111,9 +112,10 @@ def note_schedule(tx: Transaction, run_id: str, name: str) -> None:
     row = tx.db.execute(_SCHEDULE, (run_id, name)).fetchone()
     if row is None or command_version(tx.db) < versions.PUSHES_SINCE:
         return
-    maker, text, repository_id, ref, commit = row
+    maker, known_by, text, repository_id, ref, commit = row
     if repository_id is None:
-        tx.db.execute(_ADD_MAKER, (codec.canonical_json([maker]), run_id, maker))
+        makers = codec.canonical_json(credential_holders(maker, known_by))
+        tx.db.execute(_ADD_MAKER, (makers, run_id, maker, known_by is not None))
         return
     own = pushes.of_commit(tx.db, repository_id, ref, commit, tx.at)
     of_file = replace(own, has_gap=True) if text is None else pushes.trace_causes(tx.db, codec.from_json(Causes, text))

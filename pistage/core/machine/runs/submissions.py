@@ -15,6 +15,7 @@ from pistage.core.changes import TaskQueued, WaitingTask
 from pistage.core.commands import versions
 from pistage.core.demand import demands_of
 from pistage.core.machine import commit_statuses, deployments, meta, notices, task_results
+from pistage.core.machine.access.rows import known_by_column
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, Transaction
 from pistage.core.machine.repository_runs import ref_of, repository_id_of
@@ -41,6 +42,7 @@ id project name number owner started_by schedule_id nominal state reason priorit
 notes is_pinned output_dropped_reason created_at finished_at output_bytes is_untrusted stranger repository git_event
 git_file git_ref git_commit pull_request plan source timezone caption is_backfill
 """.split()  # noqa: SIM905 - one line per column would fill a page
+_RUN_COLUMNS.append("known_by")
 _TASK_COLUMNS = """
 run_id ready_at finished_at position name state reason needs run_when is_skip_planned gang has_volumes demand
 queue_timeout_ms cpus_milli memory_bytes gpus attempts failures legs_max fails_fast may_fail late_state
@@ -77,6 +79,7 @@ class Origin(Frozen):
 
     project: str
     owner: str
+    known_by: tuple[str, ...] = ()  # the creators of the API token that the owner used
     source: str
     trigger: Trigger = field(default_factory=Trigger)
     schedule_id: str | None = None
@@ -135,7 +138,13 @@ def _make_once(
         raise PistageError(Code.CONFLICT, "the repository was removed just now", hint="see pistage repo ls")
     drafts = [draft_of(tx, plan) for plan in plans]
     is_untrusted = isinstance(command, c.SubmitRun) and command.is_untrusted
-    origin = Origin(project=command.project, owner=command.owner, source=command.source, is_untrusted=is_untrusted)
+    origin = Origin(
+        project=command.project,
+        owner=command.owner,
+        known_by=command.known_by,
+        source=command.source,
+        is_untrusted=is_untrusted,
+    )
     if isinstance(command, c.SubmitRun) and (time := command.plan.scheduled) and time.nominal is not None:
         schedule_results.refuse_if_running(tx, time)
         origin = replace(origin, trigger=Trigger(name=command.schedule, nominal=time.nominal), timezone=time.timezone)
@@ -318,6 +327,7 @@ def _run_row(origin: Origin, at: int, run_id: str, number: int, draft: Draft) ->
     end: tuple[object, ...]
     end = (notes, 0, "", at, finished_at, output_bytes, *trust, *_git_columns(plan.git), draft.head, origin.source)
     end += (origin.timezone, plan.caption and codec.to_json(Caption, plan.caption), plan.is_backfill)
+    end += (known_by_column(origin.known_by),)
     return (*head, *started_by, draft.state, draft.reason, origin.priority_of(plan), plan.queue, *group, *end)
 
 

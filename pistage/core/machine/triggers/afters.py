@@ -6,7 +6,8 @@ from typing import assert_never
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
-from pistage.core.machine.access.owners import DependentKind
+from pistage.core.machine.access.owners import DependentKind, known_by_of
+from pistage.core.machine.access.rows import known_by_column
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs.approval_requests import inherit_starters
 from pistage.core.machine.runs.debug_marks import copy_to_downstream
@@ -21,10 +22,10 @@ from pistage.errors import Code, PistageError
 _RAN, _SKIPPED, _FAILED = "ran", "skipped", "failed"
 
 _INSERT = """
-INSERT INTO after_rule (id, project, definition, owner, fence, created_at, at, spec, source)
-VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)
+INSERT INTO after_rule (id, project, definition, owner, fence, created_at, at, spec, source, known_by)
+VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
 """
-_CHANGE = "UPDATE after_rule SET owner = ?, fence = ?, at = ?, spec = ?, source = ? WHERE id = ?"
+_CHANGE = "UPDATE after_rule SET owner = ?, fence = ?, at = ?, spec = ?, source = ?, known_by = ? WHERE id = ?"
 _NEXT = """
 SELECT DISTINCT after_rule.definition FROM after_pipeline JOIN after_rule ON after_rule.id = after_pipeline.after_id
 WHERE after_pipeline.project = ? AND after_pipeline.pipeline = ? AND after_rule.definition <> ?
@@ -71,14 +72,14 @@ def put(tx: Transaction, command: c.PutAfter) -> dict[str, object]:
     _refuse_circles(tx, command)
     known = _id_of(tx, command.project, command.definition)
     _refuse_too_many(tx, command, known)
-    spec = codec.to_json(AfterRule, command.rule)
+    content = (codec.to_json(AfterRule, command.rule), command.source, known_by_column(command.known_by))
     if known is None:
         head = (command.id, command.project, command.definition, command.owner, tx.index, tx.at, tx.at)
-        tx.db.execute(_INSERT, (*head, spec, command.source))
+        tx.db.execute(_INSERT, (*head, *content))
         known = command.id
     else:
         tx.db.execute("DELETE FROM after_pipeline WHERE after_id = ?", (known,))
-        tx.db.execute(_CHANGE, (command.owner, tx.index, tx.at, spec, command.source, known))
+        tx.db.execute(_CHANGE, (command.owner, tx.index, tx.at, *content, known))
         tx.has_due_afters = True
     for pipeline in dict.fromkeys(after.pipeline for after in command.rule.afters):
         tx.db.execute(
@@ -144,6 +145,7 @@ def _decide(
         origin = Origin(
             project=str(project),
             owner=str(owner),
+            known_by=known_by_of(tx, str(project), DependentKind.AFTER, str(definition)),
             source=str(source),
             trigger=trigger,
             is_untrusted=bool(is_untrusted),

@@ -69,8 +69,8 @@ def fire(tx: Transaction, one: c.Fire, draft: Draft | None, source: str) -> str:
     if record is None or not record.has_room or (record.id, record.cursor) != (one.backfill, one.after):
         return "another leader decided meanwhile"
     project, name, _ = tx.db.execute(_SCHEDULE, (one.schedule_id,)).fetchone()
-    if not owners.has_role(tx, record.owner, project, Role.RUNNER):
-        backfill_rows.stop(tx, one.schedule_id, f"{record.owner}, who started it, has lost their role")
+    if leaver := owners.first_without_role(tx, (record.owner, *record.known_by), project, Role.RUNNER):
+        backfill_rows.stop(tx, one.schedule_id, f"{leaver}, who started it, has lost their role")
     elif one.reason:
         backfill_rows.stop(tx, one.schedule_id, one.reason[: limits.REASON_CHARS_MAX])
     elif draft is None:
@@ -91,5 +91,5 @@ def _run(tx: Transaction, record: Backfill, one: c.Fire, draft: Draft, origin: O
     time = draft.plan.scheduled or ScheduledTime(at="")
     moved = replace(record, cursor=one.nominal, last_at=time.at, running=(*record.running, one.run_id))
     backfill_rows.save(tx, replace(moved, started=record.started + 1, total=max(record.total, record.started + 1)))
-    make_runs(tx, replace(origin, timezone=time.timezone), [(one.run_id, draft)])
+    make_runs(tx, replace(origin, timezone=time.timezone, known_by=record.known_by), [(one.run_id, draft)])
     initiators.note_schedule(tx, one.run_id, origin.trigger.name)

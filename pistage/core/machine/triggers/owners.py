@@ -27,9 +27,10 @@ def refusal_of(tx: Transaction, project: str, maker: str, trigger: tuple[Depende
     """Return a message if a trigger must stop because its creator (`maker`) is no longer an editor of the project, or
     else "".
 
-    `trigger` is its kind and name, for use in the message.
+    `trigger` is its kind and name. The creators of the API token that set it up must be editors too.
     """
-    if owners.has_role(tx, maker, project, Role.EDITOR):
+    others = () if trigger is None else owners.known_by_of(tx, project, *trigger)
+    if not (maker := owners.first_without_role(tx, (maker, *others), project, Role.EDITOR)):
         return ""
     is_removed = rows.account_of(tx.db, maker) is None
     if trigger is not None and command_version(tx.db) >= versions.OFFBOARDING_SINCE:

@@ -10,7 +10,8 @@ from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.cron.schedules import Overlap, Schedule
 from pistage.core.machine import notices
-from pistage.core.machine.access.owners import DependentKind
+from pistage.core.machine.access.owners import DependentKind, known_by_of
+from pistage.core.machine.access.rows import known_by_column
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repository_runs import repository_id_of
 from pistage.core.machine.runs import concurrency, initiators, untrusted
@@ -35,18 +36,18 @@ PAUSED_BY_HAND: Final = "somebody paused it"
 _ONCE: Final = "it was to run once, and did"
 
 _OF_DEFINITION = """
-SELECT name, id, is_enabled, paused_reason, owner, spec, action, start_node, sha256 FROM schedule
+SELECT name, id, is_enabled, paused_reason, owner, known_by, spec, action, start_node, sha256 FROM schedule
 WHERE project = ? AND definition = ?
 """
 _INSERT = """
 INSERT INTO schedule (id, project, name, definition, owner, fence, is_enabled, paused_reason, decided_until,
-                      created_at, at, spec, action, start_node, sha256, source)
-VALUES (?, ?, ?, ?, ?, ?, ?, '', ?, ?, ?, ?, ?, ?, ?, ?)
+                      created_at, at, spec, action, start_node, sha256, source, known_by)
+VALUES (?, ?, ?, ?, ?, ?, ?, '', ?, ?, ?, ?, ?, ?, ?, ?, ?)
 """
 _CHANGE = """
 UPDATE schedule
 SET owner = ?, fence = ?, is_enabled = ?, paused_reason = ?, decided_until = MAX(decided_until, ?), at = ?, spec = ?,
-    action = ?, start_node = ?, sha256 = ?, source = ?
+    action = ?, start_node = ?, sha256 = ?, source = ?, known_by = ?
 WHERE id = ?
 """
 _ENABLE = """
@@ -108,7 +109,7 @@ def put(
     known = {row[0]: row[1:] for row in tx.db.execute(_OF_DEFINITION, (command.project, command.definition))}
     _refuse_too_many(tx, command, known.keys())
     what = (command.action, command.start_node, hashlib.sha256(command.source.encode()).hexdigest())
-    names = [new.name for new in command.schedules]
+    names, known_by = [new.name for new in command.schedules], known_by_column(command.known_by)
     for name, (schedule_id, *_) in known.items():
         if name not in names:
             drop(tx, schedule_id)
@@ -119,16 +120,16 @@ def put(
             former_id = removed_schedules.find(tx, command.project, own)
             schedule_id = former_id or new.id
             head = (schedule_id, command.project, new.name, command.definition, command.owner, tx.index, is_enabled)
-            tx.db.execute(_INSERT, (*head, command.since, tx.at, tx.at, spec, *what, command.source))
+            tx.db.execute(_INSERT, (*head, command.since, tx.at, tx.at, spec, *what, command.source, known_by))
             if former_id and removed_schedules.revive(tx, former_id) == PAUSED_BY_HAND:
                 tx.db.execute(_ENABLE, (tx.index, 0, PAUSED_BY_HAND, 0, tx.at, former_id))
             tx.schedules.append(schedule_id)
             continue
-        schedule_id, was_enabled, reason, maker, said, *was = row
+        schedule_id, was_enabled, reason, maker, was_known_by, said, *was = row
         is_enabled = 0 if reason == PAUSED_BY_HAND else is_enabled
         # Compared by value, since other versions of Pistage may write the same schedule differently.
         is_same = codec.from_json_or_none(Schedule, said) == new.schedule and was == [*what]
-        is_taken_over = owners.is_takeover(tx, maker, command.owner)
+        is_taken_over = owners.is_takeover(tx, maker, command.owner) or was_known_by != known_by
         if _times_of(said) != _times_of(spec):
             backfill_rows.stop(tx, schedule_id, "the cron expression or the time zone of its schedule was changed")
             if backfill_rows.has_intervals(tx.db):
@@ -138,7 +139,7 @@ def put(
             goes_on = was_enabled and _times_of(said) == _times_of(spec)
             since = 0 if goes_on else command.since
             state = (tx.index, is_enabled, reason if reason == PAUSED_BY_HAND else "", since, tx.at)
-            tx.db.execute(_CHANGE, (command.owner, *state, spec, *what, command.source, schedule_id))
+            tx.db.execute(_CHANGE, (command.owner, *state, spec, *what, command.source, known_by, schedule_id))
             tx.schedules.append(schedule_id)
     return {"names": names}
 
@@ -194,7 +195,7 @@ def hand_over(tx: Transaction, repository_id: str, owner: str) -> None:
 
 def hand_over_one(tx: Transaction, schedule_id: str, owner: str) -> None:
     """Transfer a schedule to a new owner, and resume it if it stopped because its owner lost the required role."""
-    sql = "UPDATE schedule SET owner = ? WHERE id = ? RETURNING paused_reason"
+    sql = "UPDATE schedule SET owner = ?, known_by = NULL WHERE id = ? RETURNING paused_reason"
     ((reason,),) = tx.db.execute(sql, (owner, schedule_id)).fetchall()
     if reason not in {"", PAUSED_BY_HAND, _ONCE}:
         tx.db.execute(_ENABLE, (tx.index, 1, "", tx.at, tx.at, schedule_id))
@@ -280,6 +281,7 @@ def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft]
         origin = Origin(
             project=known.project,
             owner=known.owner,
+            known_by=known_by_of(tx, known.project, *named),
             source=sources[one.plan] or known.source,
             trigger=trigger,
             schedule_id=known.id,

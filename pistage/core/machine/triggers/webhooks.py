@@ -78,6 +78,8 @@ def put(tx: Transaction, command: c.PutWebhook) -> dict[str, object]:
     _LIMIT.refuse_unless_room(tx, command.project, most=limits.WEBHOOKS_MAX)
     head = (command.id, command.project, command.name, command.owner, tx.index, tx.at, tx.at)
     tx.db.execute(_INSERT, (*head, spec, command.action, secret, command.source))
+    if command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
+        _note_who_knows(tx, command, command.id, is_renewed=True)
     return {"is_new": True}
 
 
@@ -90,10 +92,12 @@ def _note_who_knows(tx: Transaction, command: c.PutWebhook, webhook_id: str, *, 
     if command_version(tx.db) < versions.OFFBOARDING_SINCE:
         return
     owner, known_by = tx.db.execute("SELECT owner, known_by FROM webhook WHERE id = ?", (webhook_id,)).fetchone()
+    creators = command.known_by if command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE else ()
     if is_renewed:
-        known_by = codec.canonical_json(command.known_by) if command.known_by else None
-    elif owner != command.owner:
-        known_by = codec.canonical_json(sorted(set(rows.credential_holders(owner, known_by)) - {command.owner}))
+        known_by = rows.known_by_column(command.known_by)
+    elif owner != command.owner or creators:
+        holders = {*rows.credential_holders(owner, known_by), *creators}
+        known_by = codec.canonical_json(sorted(holders - {command.owner}))
     tx.db.execute("UPDATE webhook SET known_by = ? WHERE id = ?", (known_by, webhook_id))
 
 
@@ -136,17 +140,18 @@ def deliver(tx: Transaction, command: c.DeliverWebhook) -> dict[str, object]:
     earlier = tx.db.execute(_EARLIER, (command.webhook_id, keys, command.at)).fetchone()
     if earlier is not None:
         return {"run_id": earlier[0], "number": earlier[1], "is_new": False}
-    trigger = Trigger(kind=Starter.WEBHOOK, name=name)
+    trigger, holders = Trigger(kind=Starter.WEBHOOK, name=name), rows.credential_holders(owner, known_by)
     origin = Origin(
         project=project,
         owner=owner,
+        known_by=tuple(holders[1:]) if command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE else (),
         source=command.source or source,
         trigger=trigger,
         is_untrusted=command.is_untrusted,
         stranger=untrusted.of_pull_request(name, command.pull_request),
     )
     draft = draft_of(tx, command.plan)
-    for maker in rows.credential_holders(owner, known_by):
+    for maker in holders:
         draft = owners.fail_unless_authorized(tx, project, maker, draft, (DependentKind.WEBHOOK, name))
     ((run_id, number),) = make_runs(tx, origin, [(command.run_id, draft)])
     window_ms = codec.from_json(Webhook, spec).window_ms

@@ -68,6 +68,7 @@ class _Addition(Frozen):
     project: str
     name: str
     owner: str
+    known_by: tuple[str, ...]
     sent: RepositoryBody
     known: StoredRepository | None
     forge_id: str = ""  # the provider's id for the repository at the requested URL
@@ -151,7 +152,12 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             await self.watcher.refresh(known.id)  # checks whether it is gone from its old URL
         async with self._alone_with(project, name) as known:
             addition = _Addition(
-                project=project, name=name, owner=self.callers.owner_of(request), sent=sent, known=known
+                project=project,
+                name=name,
+                owner=self.callers.owner_of(request),
+                known_by=self.callers.known_by_of(request, self.replica.command_version),
+                sent=sent,
+                known=known,
             )
             added = await (self._add_by_url(addition) if sent.url else self._add_at_forge(addition))
             repository = await self._load(project, name)
@@ -275,7 +281,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             id=wire.new_id(), project=addition.project, owner=addition.owner, name=addition.name, repository=settings
         )
         forge_id = addition.forge_id if self.replica.command_version >= versions.PUSHES_SINCE else ""
-        command = replace(command, is_move=addition.is_move_to(settings), forge_id=forge_id)
+        command = replace(command, is_move=addition.is_move_to(settings), forge_id=forge_id, known_by=addition.known_by)
         if credentials is None:
             return str((await self.replica.propose(command)).value["id"])
         self.secrets.refuse_unless_ready(since=versions.REPOSITORIES_SINCE)

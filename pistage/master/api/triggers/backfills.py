@@ -84,6 +84,7 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
         if sent.dry_run:
             times = [days.local_time(one.nominal, one.recurrence.timezone) for one in periods]
             return http.answer(backfill_view(record) | {"times": times})
+        record = replace(record, known_by=self.callers.known_by_of(request, self.replica.command_version))
         outcome = await self.replica.propose(StartBackfill(backfill=record, fence=row["fence"]))
         return await self._answer(row["id"], status=201 if outcome.value["is_new"] else 200)
 

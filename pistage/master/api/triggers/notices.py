@@ -86,7 +86,13 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
         self._refuse_invalid(receiver := sent.receiver)
         if sent.format is None and not sent.body and self.replica.command_version >= versions.CHATS_SINCE:
             receiver = replace(receiver, format=await self._format_at(sent.url, project, name))
-        command = PutReceiver(project=project, owner=self.callers.owner_of(request), name=name, receiver=receiver)
+        command = PutReceiver(
+            project=project,
+            owner=self.callers.owner_of(request),
+            known_by=self.callers.known_by_of(request, self.replica.command_version),
+            name=name,
+            receiver=receiver,
+        )
         await self.credentials.put_receiver(command)
         async with self.replica.reader.snapshot() as snapshot:
             shown = await _view(snapshot, await notice_queries.receiver(snapshot, project, name))

@@ -123,6 +123,7 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
             id=wire.new_id(),
             project=project,
             owner=owner,
+            known_by=self.callers.known_by_of(request, self.replica.command_version),
             name=name,
             webhook=replace(webhook, **to_stored(webhook.parameters, is_exact=is_exact)),
             secret=secret_if_new if is_renewed else sent.secret,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from sqlite3 import Row
 from typing import Final
 
@@ -30,10 +31,12 @@ async def of_user(snapshot: Snapshot, name: str, now: int) -> list[Row]:
 async def stop_reason(snapshot: Snapshot, kind: DependentKind, project: str, name: str, *makers: str) -> str:
     """Return a message if a trigger or notification channel is disabled because a user lost access.
 
-    `makers` are the users that the trigger or channel depends on. Each must still exist and be an editor of the
-    project, and the result is "" if they all are. The Raft state machine applies the same rule.
+    `makers` are the users that the trigger or channel depends on, besides the creators of the API token that set it up.
+    Each must still exist and be an editor of the project, and the result is "" if they all are. The Raft state machine
+    applies the same rule.
     """
-    for maker in makers:
+    known_by = await snapshot.value(owners.KNOWN_BY[kind], (project, name)) if kind in owners.KNOWN_BY else None
+    for maker in (*makers, *json.loads(known_by or "[]")):
         ((was_user, is_editor),) = await snapshot.rows(_STANDING, (maker, project))
         if is_editor == 0 or (is_editor is None and was_user):
             return displayed(owners.stop_message(kind, name, maker, is_removed=is_editor is None))

@@ -17,6 +17,7 @@ from pistage.core import commands as c
 from pistage.core.access import Role, UserKind
 from pistage.core.repositories.settings import Repository
 from pistage.master.secrets.cluster_key import make_key_file
+from tests.support.master.approvals import decide, waiting
 from tests.support.master.audit import rows_of
 from tests.support.master.fakes import HELLO_YAML, Api, a_master, an_agent
 from tests.support.master.secrets.secret_requests import FEATURES, RELEASE, asked
@@ -177,3 +178,60 @@ async def test_running_task_of_a_removed_user_gets_no_secrets(api: Api) -> None:
         await api.call("DELETE", "/api/v1/users/ada")
         await api.call("PUT", "/api/v1/secrets/token", json={"value": "rotated"})
         assert await asked(api, assign) == "stale_fence"
+
+
+async def token_through_a_token(api: Api) -> tuple[UserApi, UserApi]:
+    """Return the admin ada, and a token of `ci` that was created with another one that she created."""
+    ada = await a_user(api, "ada", default="admin")
+    await a_user(api, "ci", kind=UserKind.SERVICE, default="admin")
+    return ada, await token_for_ci(api, await token_for_ci(api, ada))
+
+
+@pytest.mark.parametrize("how", ["submit", "batch", "retry", "schedule", "after"])
+async def test_creator_of_a_service_token_cannot_approve_its_runs(api: Api, how: str) -> None:
+    (ada, ci), bob = await token_through_a_token(api), await a_user(api, "bob", default="runner")
+    gated, number = "name: Gated\nimage: busybox\nrun: echo\napprove: true\n", 1
+    if how == "submit":
+        await ci.submit(gated)
+    elif how == "batch":
+        await ci.call("POST", "/api/v1/runs/batch", json={"definition": gated, "runs": [{}]})
+    elif how == "retry":
+        first, number = await api.submit(gated), 2
+        await api.call("POST", f"/api/v1/runs/{first['id']}/cancel")
+        await ci.call("POST", f"/api/v1/runs/{first['id']}/retry", json={})
+    elif how == "schedule":
+        await ci.call("PUT", "/api/v1/schedules/night", json={"definition": gated, "schedule": {"cron": "0 0 1 1 *"}})
+        await api.call("POST", "/api/v1/schedules/night/run")
+    else:
+        await ci.submit(gated + "after: {pipeline: First, state: ended}\n")
+        first = await api.submit("name: First\nrun: echo\n")
+        await api.call("POST", f"/api/v1/runs/{first['id']}/cancel")
+    run_id = (await newest(api, "Gated", number))["id"]
+    await waiting(ada, run_id)
+    assert [(await decide(who, run_id))[0] for who in (ada, bob)] == [403, 200]
+
+
+@pytest.mark.parametrize("transfer", ["", "?transfer_to=bob"])
+async def test_what_a_service_token_set_up_depends_on_its_creator(api: Api, transfer: str) -> None:
+    _, ci = await token_through_a_token(api)
+    await a_user(api, "bob", default="admin")
+    await deliveries.put(ci)
+    await ci.submit(NEXT)
+    run = await ci.submit(HELLO_YAML)
+    await ci.call("PUT", "/api/v1/schedules/night", json={"definition": HELLO_YAML, "schedule": {"cron": "0 0 1 1 *"}})
+    await ci.call("PUT", "/api/v1/notices/chat", json={"url": f"{api.url}/chat", "on": ["cancelled"]})
+    shop = Repository(url=f"{api.url}/shop.git")
+    await propose(
+        api, c.PutRepository(id="r1", project="default", owner="ci", known_by=("ada",), name="shop", repository=shop)
+    )
+    await propose(api, c.RenameUser(name="ada", new_name="lovelace"))
+    items = (await api.call("GET", "/api/v1/users/lovelace/dependents"))[1]["items"]
+    assert {one["kind"] for one in items} == {"repository", "schedule", "webhook", "after", "receiver", "run", "token"}
+    await api.call("DELETE", f"/api/v1/users/lovelace{transfer}")
+    stopped = ["lovelace, who was removed" in one["stopped"] for one in await listed(api)]
+    assert stopped == [not transfer] * 4 + [True]
+    ended = await api.ended(run["id"])
+    assert (ended["state"], [one["state"] for one in ended["notices"]]) == ("cancelled", ["given_up"])
+    first = await api.submit("name: First\nrun: echo\n")
+    await api.call("POST", f"/api/v1/runs/{first['id']}/cancel")
+    assert (await newest(api, "Next", 1))["state"] == ("queued" if transfer else "failed")

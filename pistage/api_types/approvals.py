@@ -25,6 +25,7 @@ class Approval(TypedDict, total=False):
     comment: str
     inputs: dict[str, str]  # the inputs that the approver supplied
     unknown_starter: str  # why it is not fully known who started the run; "" if that is known or does not matter
+    shortage: str  # that too few users can approve at present, with the remedy; "" if there are enough
     first_approver: str | None  # the first of two approvers; two are needed if it is unknown who started the run
 
 
@@ -41,7 +42,7 @@ class WaitingApproval(Approval, RunCaption, total=False):
     pushed_by: str | None  # Git provider login of the pusher, if a push triggered the run
     environment: str | None  # the environment that the task deploys to
     reason: str  # human-readable description of the required approvers
-    demands: dict[str, list[str]]  # the approvers that each of the task's secrets requires, by secret name
+    demands: dict[str, list[str]]  # required approvers, by secret name or `environment:NAME`
     may_approve: bool  # the caller may approve or reject
     refusal: str  # why the caller may not approve
     schema: dict[str, Any] | None  # JSON Schema of the approval's inputs, for a caller who may approve

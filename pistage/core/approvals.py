@@ -17,9 +17,14 @@ from pistage.value import Frozen
 APPROVERS: Final = "the name of a user, role:runner, role:editor, role:admin or group:GROUP"
 #: The environment variable that is set in every step of an approved task. Agents learn nothing else about an approval.
 APPROVED_BY: Final = "APPROVED_BY"
-_ROLE, _GROUP = "role:", "group:"
+#: The prefix of an approver that is a single sign-on group.
+GROUP: Final = "group:"
+#: The prefix of an environment's key in `demands`, whose other keys are the names of secrets.
+ENVIRONMENT: Final = "environment:"
+_ROLE: Final = "role:"
 _ROLES: Final = {_ROLE + role: role for role in Role if role.includes(Role.RUNNER)}
 _NAMED_MAX: Final = 10
+_ASK_ANOTHER: Final = "ask an approver who did not start the run, or stop it with pistage cancel"
 
 
 class ApprovalState(StrEnum):
@@ -72,7 +77,7 @@ class Approver(Frozen):
 
     def is_among(self, by: Sequence[str]) -> bool:
         """Return whether this user is one of the permitted approvers in `by`, by name, role or group."""
-        names = {self.name, *self.former_names, *(_GROUP + group for group in self.groups)}
+        names = {self.name, *self.former_names, *(GROUP + group for group in self.groups)}
         return not names.union(word for word, role in _ROLES.items() if self.has(role)).isdisjoint(by)
 
 
@@ -95,22 +100,24 @@ def refusal_of(
 ) -> PistageError | None:
     """Return the error that explains why `who` may not approve or reject a task, or None if they may.
 
-    Two things restrict the approvers: the pipeline file, and any secrets of the task that require approval by certain
-    users. `demands` maps the name of each such secret to those users.
+    Two things restrict the approvers: the pipeline file, and the task's secrets and environment if they require
+    approval by certain users. `demands` maps each such secret or environment to those users.
 
     In a cluster without human users, a caller with the cluster token is exempt from the pipeline file's restriction,
-    but not from those of the secrets.
+    but not from the `demands`.
     """
-    if (has_people or who.name not in {CLUSTER, LOCAL}) and (refusal := _refusal_by_definition(who, terms)) is not None:
+    is_exempt = not has_people and who.name in {CLUSTER, LOCAL}
+    if not is_exempt and (refusal := _refusal_by_definition(who, terms, has_demands=bool(demands))) is not None:
         return refusal
     unmet = next((name for name, by in demands.items() if not satisfies_approved_by(who, terms, by)), None)
     if unmet is None:
         return None
     hint = "ask one of them" if has_people else "the cluster has no users yet; add one with pistage user add NAME"
+    hint = _ASK_ANOTHER if who.is_named_in(terms.starters) and has_people else hint
     return PistageError(Code.FORBIDDEN, _stored_demand_text(unmet, demands[unmet]), hint=hint)
 
 
-def _refusal_by_definition(who: Approver, terms: ApprovalTerms) -> PistageError | None:
+def _refusal_by_definition(who: Approver, terms: ApprovalTerms, *, has_demands: bool) -> PistageError | None:
     # Do not edit these messages: they are part of the state digest that masters compare. `core.wording` rewords them
     # for display.
     if not who.is_person:
@@ -127,15 +134,16 @@ def _refusal_by_definition(who: Approver, terms: ApprovalTerms) -> PistageError 
             f"{who.name} started this run or one that led to it, or had a shell there, so somebody else must decide"
         )
         hint = "stop it with pistage cancel; to let users approve their own runs, set `self: true` in `approve`"
+        hint = _ASK_ANOTHER if has_demands else hint
     else:
         return None
     return PistageError(Code.FORBIDDEN, message, hint=hint)
 
 
 def satisfies_approved_by(who: Approver, terms: ApprovalTerms, approved_by: Sequence[str]) -> bool:
-    """Return whether an approval by `who` unlocks a secret that requires approval by certain users.
+    """Return whether an approval by `who` unlocks a secret or environment that has its own approvers.
 
-    `approved_by` lists the approvers that the secret accepts. `who` must be a human user who matches that list and did
+    `approved_by` lists the approvers that its rule accepts. `who` must be a human user who matches that list and did
     not cause the run. The pipeline file's own approval settings, `by` and `self`, have no effect on this check.
     """
     return who.is_person and not who.is_named_in(terms.starters) and who.is_among(approved_by)
@@ -151,12 +159,20 @@ def describe_secret_requirement(secret: str, approved_by: Sequence[str]) -> str:
     return displayed(_stored_demand_text(secret, approved_by))
 
 
+def describe_demander(key: str) -> str:
+    """Name the secret or environment that a key of `demands` stands for."""
+    return f"the {'environment' if key.startswith(ENVIRONMENT) else 'secret'} {key.removeprefix(ENVIRONMENT)!r}"
+
+
 def _stored_demand_text(secret: str, approved_by: Sequence[str]) -> str:
-    """Return the sentence that the state machine stores to explain whose approval a secret requires.
+    """Return the sentence that the state machine stores to explain whose approval a secret or environment requires.
 
     All masters must produce the same text, so its wording cannot change. `describe_secret_requirement` returns the
     wording for display.
     """
+    if secret.startswith(ENVIRONMENT):
+        whom = f"{_one_of(approved_by)}, excluding users who started the run"
+        return f"{describe_demander(secret)} requires approval by {whom}"
     return f"the secret {secret!r} demands an approval by {_one_of(approved_by)}, other than who started the run"
 
 
@@ -177,8 +193,8 @@ def is_approver(text: str) -> bool:
     """Return whether `text` is a valid entry of `by`: a user name, `role:ROLE` or `group:GROUP`."""
     if text.startswith(_ROLE):
         return text in _ROLES
-    if text.startswith(_GROUP):
-        group = text.removeprefix(_GROUP)
+    if text.startswith(GROUP):
+        group = text.removeprefix(GROUP)
         return 0 < len(group) <= limits.NAME_CHARS_MAX and group.isprintable() and group == group.strip()
     try:
         check_user_name(text)

@@ -34,7 +34,7 @@ class CheckedTask(NamedTuple):
     has_begun: bool  # has acquired its environment's lock
     is_rollback: bool
     approval: str | None  # the approval's state, once it has been requested
-    is_gated: bool  # a deployment with `approve`
+    is_gated: bool  # a deployment with `approve`, or to an environment with approvers
     is_superseded: bool = False
     has_bad_leg: bool = False  # a matrix that cannot succeed because of one of its jobs
 

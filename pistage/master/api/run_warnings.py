@@ -1,4 +1,4 @@
-"""Warnings about secrets, notification channels and pipelines that a pipeline file refers to but that do not exist.
+"""Warnings about missing secrets, approvers, notification channels and pipelines that a pipeline file refers to.
 
 These are not errors, because the missing resource may be created before it is needed.
 """
@@ -17,11 +17,12 @@ from pistage.core.notices import Notify
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.secrets import SecretRule
 from pistage.errors import closest_match
+from pistage.master.api.views.approver_warnings import IN_PIPELINE, unknown_approvers
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.planner import finding_view
 from pistage.master.secrets.attempt_secrets import ASK_FOR_APPROVAL, ISOLATE, repositories_text
 from pistage.master.secrets.guarded_code import hint_for_code
-from pistage.master.state.queries import action_queries, notice_queries, secret_queries
+from pistage.master.state.queries import action_queries, approval_queries, notice_queries, secret_queries
 
 
 async def without_missing_secrets(replica: Replica, planned: PlanningResult, project: str) -> PlanningResult:
@@ -41,7 +42,11 @@ async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str)
     does not exist or needs an approval.
     """
     asking = {
-        (use.name, use.shared, task.approval is not None): (plan.name, task.name, plan.git and plan.git.repository)
+        (use.name, use.shared, task.approval is not None, task.deploys): (
+            plan.name,
+            task.name,
+            plan.git and plan.git.repository,
+        )
         for plan in plans
         for task in plan.tasks
         if task.skip_reason is None
@@ -52,15 +57,16 @@ async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str)
         return []
     async with replica.reader.single() as snapshot:
         rules = await secret_queries.rules(snapshot, project)
+        guarded = await approval_queries.guarded_environments(snapshot, project)
     warnings = {}
-    for (name, shared, has_approval), (pipeline, task, repository) in asking.items():
+    for (name, shared, has_approval, deploys), (pipeline, task, repository) in asking.items():
         if name not in rules:
             message = f"there is no secret {name!r}, so the task {task!r} will fail"
             warnings[name] = ("no-secret", message, f"set it before the task starts: pistage secret set {name}")
         elif not repository and (rule := codec.from_json(SecretRule, rules[name])).repositories:
             message = f"{repositories_text(name, rule)}, so the task {task!r} will fail"
             warnings[name] = ("no-secret", message, "push the commit; submitted runs never get this secret")
-        elif not has_approval and (by := codec.from_json(SecretRule, rules[name]).approved_by):
+        elif not (has_approval or deploys in guarded) and (by := codec.from_json(SecretRule, rules[name]).approved_by):
             message = (
                 f"{describe_secret_requirement(name, by)}, but the task {task!r} requests no approval, so it will fail"
             )
@@ -72,6 +78,15 @@ async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str)
         finding_view(Finding(severity="warning", code=code, path="secrets", message=message, hint=hint))
         for code, message, hint in warnings.values()
     ]
+
+
+async def missing_approvers(replica: Replica, plans: Iterable[Plan], project: str) -> list[FindingAnswer]:
+    """Warn about the entries of `approve.by` in `plans` that match no user who can approve."""
+    named = [one for plan in plans for task in plan.tasks if task.approval for one in task.approval.by]
+    if not named:
+        return []
+    async with replica.reader.single() as snapshot:
+        return await unknown_approvers(snapshot, project, named, IN_PIPELINE)
 
 
 async def missing_receivers(replica: Replica, notify: Sequence[Notify], project: str) -> Sequence[FindingAnswer]:

@@ -99,8 +99,8 @@ def _owner_of(waiting: Any) -> str:
 def _approvers_of(waiting: Any) -> str:
     """Format who may approve a task.
 
-    The pipeline and each secret that the task uses can have a list of approvers. An approver must be on all of these
-    lists.
+    The pipeline, the environment and each secret that the task uses can have a list of approvers. An approver must be
+    on all of these lists.
     """
     lists = dict.fromkeys(", ".join(by) for by in (waiting["by"], *waiting.get("demands", {}).values()) if by)
     return " and ".join(f"({one})" if len(lists) > 1 else one for one in lists) or "role:runner"
@@ -108,7 +108,8 @@ def _approvers_of(waiting: Any) -> str:
 
 def _message_of(waiting: Any) -> str:
     first = waiting.get("first_approver")
-    remarks = (waiting.get("debugged") and "debugged", waiting.get("unknown_starter"), first and f"approved by {first}")
+    remarks = [waiting.get("debugged") and "debugged", waiting.get("unknown_starter"), first and f"approved by {first}"]
+    remarks.append(waiting.get("shortage"))
     return "".join(f"({one}) " for one in remarks if one) + str(waiting["message"])
 
 

@@ -9,20 +9,34 @@ from typing import Final, NamedTuple
 
 from pistage.core import codec, limits
 from pistage.core.access import UserKind
-from pistage.core.approvals import ApprovalState, ApprovalTerms, approve_command, needs_second_person, waiting_text
-from pistage.core.commands import versions
+from pistage.core.approvals import (
+    ENVIRONMENT,
+    ApprovalState,
+    ApprovalTerms,
+    Approver,
+    approve_command,
+    needs_second_person,
+    satisfies_approved_by,
+    waiting_text,
+)
+from pistage.core.commands import RetryRun, versions
 from pistage.core.machine import notices
+from pistage.core.machine.access.rows import known_by_column
+from pistage.core.machine.deployments import WAITING
+from pistage.core.machine.environment_approvers import APPROVERS, ENVIRONMENT_DEMAND
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import APPROVAL_POSITION
-from pistage.core.machine.runs import secret_versions
+from pistage.core.machine.runs import approver_pools, secret_versions
 from pistage.core.machine.runs.debug_marks import load_mark
 from pistage.core.machine.runs.initiators import Starters, causes_of, note_causes, starters_of
 from pistage.core.machine.strictness import is_strict
+from pistage.core.missing_approvers import ApproverPool
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.plan import Task
 from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.secrets import SecretRule
+from pistage.core.repositories.pushes import Causes
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
 from pistage.value import replace
@@ -34,7 +48,16 @@ RULES: Final = """
 SELECT name, rule FROM secret WHERE project = ? AND name IN (SELECT value FROM json_each(?)) ORDER BY name
 """
 _STATE: Final = "SELECT state FROM approval WHERE run_id = ? AND position = ?"
-_SPEC: Final = """SELECT spec FROM task WHERE run_id = ? AND position = ? AND instr(spec, '"approval":{')"""
+_SPEC: Final = """
+SELECT spec FROM task WHERE run_id = ? AND position = ? AND (instr(spec, '"approval":{') OR instr(spec, '"deploys":"'))
+"""
+# The environment's rule applies until the deployment takes the lock.
+_APPROVERS: Final = f"""
+SELECT {APPROVERS} FROM deployment WHERE run_id = ? AND position = ? AND (state IN {WAITING} OR state = 'planned')
+"""
+_REQUEST: Final = """
+SELECT state, COALESCE(environment_approvers, '[]'), approver FROM approval WHERE run_id = ? AND position = ?
+"""
 _MAY_FAIL: Final = "SELECT COALESCE(leg_of, position) FROM task WHERE run_id = ? AND position = ? AND may_fail"
 _RUN: Final = "SELECT project, name, number FROM run WHERE id = ?"
 #: SQL from FROM onwards: the approvals in `:state` of all runs for the same fork commit as `:run_id`.
@@ -53,10 +76,15 @@ SELECT one.id, position, run.project, :task, approval.state, asked_at, until, de
 """
 _LATE: Final = "SELECT late FROM task_values WHERE run_id = ? AND position = ?"
 _ASK: Final = """
-INSERT INTO approval (run_id, position, project, task, state, asked_at, until, comment, message, terms, inputs)
-VALUES (?, ?, ?, ?, 'waiting', ?, ?, '', ?, ?, '{}')
+INSERT INTO approval (run_id, position, project, task, state, asked_at, until, comment, message, terms, inputs,
+                      environment_approvers)
+VALUES (?, ?, ?, ?, 'waiting', ?, ?, '', ?, ?, '{}', ?)
 """
 _ASKED: Final = "SELECT project, state, terms, first_approver FROM approval WHERE run_id = ? AND position = ?"
+# Subjects an approval that older masters requested to the environment's rule.
+_COVER: Final = """
+UPDATE approval SET environment_approvers = COALESCE(environment_approvers, '[]') WHERE run_id = ? AND position = ?
+"""
 _REVIEW: Final = "UPDATE approval SET terms = ?, unknown_starter = ? WHERE run_id = ? AND position = ?"
 _IN_FORCE: Final = """
 SELECT run.id, position, task, causes FROM run JOIN approval ON approval.run_id = run.id
@@ -79,25 +107,61 @@ class ApprovalReview(NamedTuple):
     starters: Starters
     takes_two: bool
     reason: str
+    demands: dict[str, tuple[str, ...]]
 
 
 def hold_back(tx: Transaction, key: TaskKey, first: TaskKey) -> bool:
     """Return whether the task `key`, which is otherwise ready to run, must wait for approval.
 
-    The first call requests the approval. The message for approvers may be a template that is evaluated during the run.
-    The evaluated text is then read from `first`, which is `key` itself or, for a matrix, the job that would be queued
-    first.
+    The task needs approval if it has `approve`, or deploys to an environment with approvers. The first call requests
+    the approval. A later call replaces or drops a request that does not meet the environment's current rule.
+
+    The message for approvers may be a template that is evaluated during the run. The evaluated text is then read from
+    `first`, which is `key` itself or, for a matrix, the job that would be queued first.
     """
-    if (known := tx.db.execute(_STATE, key.id).fetchone()) is not None:
-        return bool(known[0] != ApprovalState.APPROVED)
+    approvers, change = _environment_approvers(tx.db, key.id), ""
+    if (known := tx.db.execute(_REQUEST, key.id).fetchone()) is not None:
+        if approvers is None or not (change := _outdated_by(tx, key, approvers, known)):
+            return bool(known[0] != ApprovalState.APPROVED)
+        change = "; ".join(filter(None, (change, secret_versions.change_of(tx.db, key))))
+        tx.db.execute(_FORGET, key.id).fetchall()
     task = _planned(tx.db, key.id)
-    if task is None or task.approval is None:
+    if task is None or (task.approval is None and not approvers):
         return False
+    approval = task.approval or Approval()
     same = {"run_id": key.run_id, "task": key.name, "state": ApprovalState.APPROVED}
-    if task.approval.is_of_fork and tx.db.execute(_TAKE_OVER, same).rowcount:
+    if approval.is_of_fork and tx.db.execute(_TAKE_OVER, same).rowcount:
         return False
-    _ask(tx, key, task, task.approval, _late_message(tx.db, task, first) or task.approval.message)
+    message = _late_message(tx.db, task, first) or approval.message
+    _ask(tx, key, task, approval, f"Asked again: {change}. {message}".strip() if change else message)
     return True
+
+
+def _environment_approvers(db: sqlite3.Connection, task_id: tuple[str, int]) -> tuple[str, ...] | None:
+    """Return the approvers of the environment that a task has yet to deploy to, or None if there is no such task."""
+    row = db.execute(_APPROVERS, task_id).fetchone()
+    is_known = row is not None and command_version(db) >= versions.ENVIRONMENT_RULES_SINCE
+    return tuple(json.loads(row[0])) if is_known else None
+
+
+def _outdated_by(
+    tx: Transaction, key: TaskKey, approvers: tuple[str, ...], request: tuple[str, str, str | None]
+) -> str:
+    """Explain why a deployment's approval request does not meet the rule of its environment, or return "" if it does.
+
+    `approvers` are the environment's current approvers, and `request` is a row of the `_REQUEST` query.
+    """
+    state, asked_of, approver = request
+    change = "" if set(approvers) == set(json.loads(asked_of)) else "the approvers of the environment have changed"
+    if state == ApprovalState.WAITING:
+        return change
+    if state != ApprovalState.APPROVED or not approvers:
+        return ""
+    tx.db.execute(_COVER, key.id)
+    who, now = codec.from_json_or_none(Approver, approver or ""), review(tx, key)
+    if who is None or not satisfies_approved_by(who, now.terms, approvers):
+        return change or "the approver turned out to have started the run"
+    return change if now.takes_two else ""  # the first of two approvers was checked against the earlier rule
 
 
 def ask_again(tx: Transaction, key: TaskKey, change: str) -> None:
@@ -107,16 +171,17 @@ def ask_again(tx: Transaction, key: TaskKey, change: str) -> None:
     """
     [(message,)] = tx.db.execute(_FORGET, key.id).fetchall()
     task = _planned(tx.db, key.id)
-    if task is None or task.approval is None:
+    if task is None:
         raise PistageError(Code.CONFLICT, f"{change}, and the plan of the task is damaged", hint="cancel the run")
-    _ask(tx, key, task, task.approval, f"Asked again: {change}. {message}".strip())
+    _ask(tx, key, task, task.approval or Approval(), f"Asked again: {change}. {message}".strip())
 
 
 def ask_admin(tx: Transaction, key: TaskKey, message: str, *, by: tuple[str, ...] = ("role:admin",)) -> None:
-    """Make a task wait until any project admin confirms that the task may proceed.
+    """Make a task wait until one of the users in `by`, by default a project admin, confirms that it may proceed.
 
     The request shows `message`, and replaces any existing approval request of the task. Unlike an approval that the
-    pipeline file requires, this confirmation gives the task no access to secrets.
+    pipeline file requires, this confirmation gives the task no access to secrets. The approvers of the task's
+    environment do not apply to it.
     """
     tx.db.execute(_FORGET, key.id).fetchall()
     _ask(tx, key, None, Approval(by=by, allows_self=True), message)
@@ -133,7 +198,7 @@ def may_fail_unapproved(db: sqlite3.Connection, key: TaskKey) -> bool:
     if (known := db.execute(_STATE, asker).fetchone()) is not None:
         return bool(known[0] != ApprovalState.APPROVED)
     task = _planned(db, asker)
-    return task is not None and task.approval is not None
+    return task is not None and (task.approval is not None or bool(_environment_approvers(db, asker)))
 
 
 def _planned(db: sqlite3.Connection, task_id: tuple[str, int]) -> Task | None:
@@ -160,9 +225,13 @@ def _ask(tx: Transaction, key: TaskKey, task: Task | None, approval: Approval, m
     )
     message = shortened(message, limits.APPROVAL_TEXT_CHARS_MAX)
     times = (tx.at, tx.at + round(1000 * approval.timeout_s))
-    tx.db.execute(_ASK, (*key.id, project, key.name, *times, message, codec.to_json(ApprovalTerms, terms)))
+    approvers = None if task is None else _environment_approvers(tx.db, key.id)
+    rules = (codec.to_json(ApprovalTerms, terms), None if approvers is None else codec.canonical_json(approvers))
+    tx.db.execute(_ASK, (*key.id, project, key.name, *times, message, *rules))
     secret_versions.record_secret_versions(tx.db, key)
-    reason = review(tx, key).reason
+    asked = review(tx, key)
+    is_explained = command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE  # every master must store the same event
+    reason = "; ".join(filter(None, (asked.reason, shortage_of(tx, project, asked) if is_explained else "")))
     command = approve_command(project, pipeline, number, key.name)
     tx.record(key.run_id, "approval_asked", task=key.name, reason=reason, message=message, command=command)
     notices.approval_asked(tx, key)
@@ -179,7 +248,7 @@ def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
     note_causes(tx, key.run_id, causes_of(tx.db, key.run_id))
     starters = starters_of(tx.db, key.run_id, at=tx.at, is_of_fork=terms.is_of_fork)
     terms = replace(terms, starters=tuple(sorted(starters.names.union(terms.starters))))
-    demands, are_there_people = load_demands(tx.db, project, terms), has_people(tx.db)
+    demands, are_there_people = demands_of(tx.db, key, project, terms), has_people(tx.db)
     if not (are_there_people and needs_second_person(terms, demands)):
         starters = Starters(starters.names)
     tx.db.execute(_REVIEW, (codec.to_json(ApprovalTerms, terms), starters.unknown, *key.id))
@@ -190,7 +259,15 @@ def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
         reason = shortened(f"{reason}; {remark}", limits.REASON_CHARS_MAX)
     if state == ApprovalState.WAITING:
         tx.db.execute("UPDATE task SET reason = ? WHERE run_id = ? AND position = ?", (reason, *key.id))
-    return ApprovalReview(terms, starters, takes_two, reason)
+    return ApprovalReview(terms, starters, takes_two, reason, demands)
+
+
+def shortage_of(tx: Transaction, project: str, asked: ApprovalReview) -> str:
+    """Explain that too few users can give an approval at present, and what to do. Return "" if there are enough."""
+    named = json.dumps([one for by in (asked.terms.by, *asked.demands.values()) for one in by])
+    users = approver_pools.approvers_in(tx.db.execute(approver_pools.USERS, (project, named, tx.at)).fetchall())
+    pool = ApproverPool(project=project, users=users, has_people=has_people(tx.db))
+    return pool.shortage_for(asked.terms, asked.demands, takes_two=asked.takes_two)
 
 
 def review_all(tx: Transaction, project: str, repository_id: str, refs: Collection[str]) -> None:
@@ -220,6 +297,19 @@ def withdraw(tx: Transaction, key: TaskKey) -> None:
     tx.db.execute(_WITHDRAW, (tx.at, *key.id))
 
 
+def note_retry(tx: Transaction, command: RetryRun) -> None:
+    """Record who started a retry or a rollback.
+
+    A retry inherits the starters of the original run. A rollback has only the user who asked for it, because it repeats
+    a release that was already approved.
+    """
+    tx.db.execute("UPDATE run SET known_by = ? WHERE id = ?", (known_by_column(command.known_by), command.run_id))
+    if command.rolls_back and command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
+        note_causes(tx, command.run_id, Causes())  # without a record, the pushers of the commit would count
+    else:
+        inherit_starters(tx, command.run_id, command.retry_of)
+
+
 def inherit_starters(tx: Transaction, run_id: str, earlier_id: str) -> None:
     """Make the users who caused the run `earlier_id` also count as having caused the new run `run_id`.
 
@@ -237,6 +327,16 @@ def inherit_starters(tx: Transaction, run_id: str, earlier_id: str) -> None:
 def has_people(db: sqlite3.Connection) -> bool:
     """Return whether the cluster has a human user, as opposed to only service accounts."""
     return bool(db.execute(HAS_PEOPLE).fetchone()[0])
+
+
+def demands_of(db: sqlite3.Connection, key: TaskKey, project: str, terms: ApprovalTerms) -> dict[str, tuple[str, ...]]:
+    """Return whose approval the secrets and the environment of a task require, according to their current rules."""
+    return load_demands(db, project, terms) | environment_demand_in(db.execute(ENVIRONMENT_DEMAND, key.id).fetchall())
+
+
+def environment_demand_in(rows: Iterable[Iterable[str]]) -> dict[str, tuple[str, ...]]:
+    """Convert the result of the `ENVIRONMENT_DEMAND` query to `demands`."""
+    return {ENVIRONMENT + name: by for name, text in rows if (by := tuple(json.loads(text)))}
 
 
 def load_demands(db: sqlite3.Connection, project: str, terms: ApprovalTerms) -> dict[str, tuple[str, ...]]:

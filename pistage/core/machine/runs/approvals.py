@@ -77,7 +77,7 @@ def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
     if command_version(tx.db) >= versions.PUSHES_SINCE:
         review = approval_requests.review(tx, task)
         asked = asked._replace(terms=codec.to_json(ApprovalTerms, review.terms))
-    who = _stored(_approver(tx, command, asked))
+    who = _stored(_approver(tx, command, asked, review))
     if command.is_approved and (change := secret_versions.change_of(tx.db, task)):
         approval_requests.ask_again(tx, task, change)
         return {"is_new": False, "change": change, "audited": {"asked_again": change}}
@@ -132,7 +132,9 @@ def _refuse_unless_open(asked: _Asked, task: str, at: int) -> None:
         raise PistageError(Code.CONFLICT, f"the time to approve the task {task!r} is over", hint=_AGAIN)
 
 
-def _approver(tx: Transaction, command: c.DecideApproval, asked: _Asked) -> Approver:
+def _approver(
+    tx: Transaction, command: c.DecideApproval, asked: _Asked, review: approval_requests.ApprovalReview | None
+) -> Approver:
     """Look up the role and groups of the caller who is approving or rejecting a task, and return them.
 
     Raise PistageError `forbidden` if the caller may not make this decision.
@@ -140,8 +142,11 @@ def _approver(tx: Transaction, command: c.DecideApproval, asked: _Asked) -> Appr
     account = as_approver(account_of(tx.db, command.owner), is_strict=is_strict(tx.db, asked.project), at=tx.at)
     who = approver_of(command.owner, account, asked.project, command.role_max)
     terms: ApprovalTerms = codec.from_json(ApprovalTerms, asked.terms)
-    demands = approval_requests.load_demands(tx.db, asked.project, terms)
+    demands = approval_requests.demands_of(
+        tx.db, TaskKey(command.run_id, asked.position, command.task), asked.project, terms
+    )
     if (refusal := refusal_of(who, terms, demands, has_people=approval_requests.has_people(tx.db))) is not None:
+        refusal.hint = (review and approval_requests.shortage_of(tx, asked.project, review)) or refusal.hint
         raise refusal
     return who
 

@@ -19,6 +19,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from pistage.core.commands import versions
+from pistage.core.machine.environment_approvers import APPROVERS
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.unaccepted_actions import UNACCEPTED, influencing_actions
 from pistage.core.plans.secrets import secret_uses_of
@@ -42,7 +43,8 @@ SELECT run.project, run.name, run.is_untrusted, COALESCE(run.stranger, 'run ' ||
   (SELECT decided_by FROM approval
    WHERE approval.run_id = run.id AND approval.position = COALESCE(task.leg_of, task.position)),
   IIF(run.repository_id IS NULL AND EXISTS (
-    SELECT 1 FROM task AS one WHERE one.run_id = run.id AND instr(one.spec, '"approval":{{')), run.source, NULL),
+    SELECT 1 FROM task AS one WHERE one.run_id = run.id AND instr(one.spec, '"approval":{{')
+    UNION ALL SELECT 1 FROM deployment WHERE deployment.run_id = run.id AND {APPROVERS} != '[]'), run.source, NULL),
   IIF(run.identity IS {_ACTION}, NULL, run.id)
 FROM task JOIN run ON run.id = task.run_id
 """

@@ -64,8 +64,8 @@ class ApprovalHandlers(ClientHandlers, kw_only=False):
             project = self.callers.project_of(request)
             found = await approval_queries.waiting(snapshot, project, _cursor_in(request), limit + 1, run_id=run_id)
             rows = found[:limit]
-            secrets = {name for row in rows for name in _terms_of(row).secrets}
-            demands = await approval_queries.demands(snapshot, project, secrets)
+            demands = [await approval_queries.demands_of(snapshot, row) for row in rows]
+            shortages = await approval_queries.shortages(snapshot, rows)
             has_people = await approval_queries.has_people(snapshot)
             heads = await runs.runs_of(snapshot, sorted({row["run_id"] for row in rows}))
             applied_index = await snapshot.applied_index()
@@ -74,7 +74,7 @@ class ApprovalHandlers(ClientHandlers, kw_only=False):
         account = as_approver(self.directory.accounts.get(name), is_strict=is_strict, at=self.replica.now_ms())
         who = approver_of(name, account, project, self._role_of(request, project))
         # Use a thread, because this compiles patterns.
-        items = await asyncio.to_thread(_listed, rows, heads, who, demands, has_people=has_people)
+        items = await asyncio.to_thread(_listed, rows, heads, who, demands, shortages, has_people=has_people)
         cursor = f"{rows[-1]['run_id']}-{rows[-1]['position']}" if len(found) > limit else None
         return http.answer({"items": items, "next": cursor, "applied_index": applied_index})
 
@@ -132,27 +132,27 @@ def _listed(
     rows: Iterable[Row],
     heads: Mapping[str, RunHead],
     who: Approver,
-    demands: Mapping[str, Sequence[str]],
+    demands: Iterable[Mapping[str, Sequence[str]]],
+    shortages: Mapping[tuple[str, int], str],
     *,
     has_people: bool,
 ) -> list[WaitingApproval]:
     items: list[WaitingApproval] = []
-    for row in rows:
-        terms = _terms_of(row)
-        own = {name: demands[name] for name in terms.secrets if name in demands}
+    for row, own in zip(rows, demands, strict=True):
+        terms, view = _terms_of(row), approval_queries.approval_view(row, shortages[row["run_id"], row["position"]])
         refusal = refusal_of(who, terms, own, has_people=has_people)
         schema = None if refusal else schema_of(row["task"], "", declared_inputs(row["declared"] or "{}"))
         git = heads[row["run_id"]]["git"]
         opened_by, pushed_by = _people_at_forge(heads[row["run_id"]])
         items.append(
             {
-                **approval_queries.approval_view(row),
+                **view,
                 **run_queries.caption_view(row),
                 "run_id": row["run_id"],
                 "name": row["name"],
                 "number": row["number"],
                 "owner": row["owner"],
-                "reason": displayed(row["reason"]),
+                "reason": approval_queries.with_shortage(displayed(row["reason"]), view),
                 "environment": row["environment"],
                 "demands": {name: list(by) for name, by in own.items()},
                 "debugged": run_queries.debugged_view(row["debugged"]),

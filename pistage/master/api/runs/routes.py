@@ -43,7 +43,12 @@ from pistage.master.api.masters import Masters
 from pistage.master.api.pagination import limit_in, page
 from pistage.master.api.query_checks import refuse_in_body
 from pistage.master.api.repositories.pipelines import fetch_commit
-from pistage.master.api.run_warnings import missing_receivers, missing_secrets, without_missing_secrets
+from pistage.master.api.run_warnings import (
+    missing_approvers,
+    missing_receivers,
+    missing_secrets,
+    without_missing_secrets,
+)
 from pistage.master.api.runs.lists import last_runs, list_runs, run_filter_in
 from pistage.master.api.runs.scripts import parse_script, script_finding_view, without_lines
 from pistage.master.api.triggers.setup import may_have_triggers, set_up_triggers
@@ -77,6 +82,7 @@ class _RunRequest(Frozen):
 
     project: str
     owner: str
+    known_by: tuple[str, ...]
     body: bytes
     key: str | None
     sha256: str
@@ -223,7 +229,13 @@ class RunHandlers(Mutable, kw_only=False):
         if not (is_now or submission.is_of_working_tree) and may_have_triggers(submission):
             may_replace = by is not None and not http.is_set(by, "create_only")
             triggers = await set_up_triggers(
-                self.replica, self.planner, submission, sent.project, sent.owner, may_replace=may_replace
+                self.replica,
+                self.planner,
+                submission,
+                sent.project,
+                sent.owner,
+                may_replace=may_replace,
+                known_by=sent.known_by,
             )
             if triggers is not None:
                 return http.answer(triggers, status=201)
@@ -236,6 +248,7 @@ class RunHandlers(Mutable, kw_only=False):
             run_id=wire.new_id(),
             project=sent.project,
             owner=sent.owner,
+            known_by=sent.known_by,
             plan=planned.plan,
             source=source,
             request_key=sent.key,
@@ -247,6 +260,7 @@ class RunHandlers(Mutable, kw_only=False):
         outcome = await self.replica.propose(command)
         warnings = [view(finding) for finding in planned.findings]
         warnings += await missing_secrets(self.replica, [planned.plan], sent.project)
+        warnings += await missing_approvers(self.replica, [planned.plan], sent.project)
         warnings += await missing_receivers(self.replica, planned.plan.notify, sent.project)
         status = 201 if outcome.value["is_new"] else 200
         return await self._answer_run(str(outcome.value["run_id"]), warnings, status=status)
@@ -273,6 +287,7 @@ class RunHandlers(Mutable, kw_only=False):
         command = SubmitRuns(
             project=sent.project,
             owner=sent.owner,
+            known_by=sent.known_by,
             plans=batch.plans,
             runs=tuple(NewRun(run_id=wire.new_id(), plan=number) for number in batch.plan_of),
             source=batch.source,
@@ -282,6 +297,7 @@ class RunHandlers(Mutable, kw_only=False):
         outcome = await self.replica.propose(command)
         warnings = [finding_view(finding) for finding in batch.findings]
         warnings += await missing_secrets(self.replica, batch.plans, sent.project)
+        warnings += await missing_approvers(self.replica, batch.plans, sent.project)
         status = 201 if outcome.value["is_new"] else 200
         return await self._answer_batch(outcome.value["items"], warnings, status=status)
 
@@ -313,6 +329,7 @@ class RunHandlers(Mutable, kw_only=False):
             run_id=wire.new_id(),
             retry_of=run_id,
             owner=sent.owner,
+            known_by=sent.known_by,
             kept=kept,
             hold_s=wanted.hold_s,
             request_key=sent.key,
@@ -329,6 +346,7 @@ class RunHandlers(Mutable, kw_only=False):
         return _RunRequest(
             project=project,
             owner=owner,
+            known_by=self.callers.known_by_of(request, self.replica.command_version),
             body=body,
             key=None if key is None else f"{project}/{owner}/{key}",
             # `kind` distinguishes routes: the same body sent to another route is a different request.

@@ -25,6 +25,7 @@ from pistage.master.api.views import runs
 from pistage.master.api.views.background_steps import background_steps
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import hold_queries, reuse_queries, run_queries, task_queries
+from pistage.master.state.queries.approval_queries import with_shortage
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
@@ -56,8 +57,9 @@ class WhyHandlers(ClientHandlers, kw_only=False):
                 tasks.append(self._task(task, facts, in_background.get(task["position"], [])))
                 await asyncio.sleep(0)  # each task checks every agent, so yield to other requests
             await _name_runs(snapshot, tasks, head["project"])
+            warnings = await runs.warnings_of(snapshot, head)
         shown = Why(tasks=tasks, more=len(chosen) - len(tasks), applied_index=head["applied_index"])
-        return http.answer({**runs.run_head(head), **shown, "warnings": runs.warnings_view(head)})
+        return http.answer({**runs.run_head(head), **shown, "warnings": warnings})
 
     def _task(self, row: Row, facts: _RunFacts, in_background: list[str]) -> ExplainedTask:
         attempts = facts.attempts.get(row["position"], [])
@@ -68,7 +70,7 @@ class WhyHandlers(ClientHandlers, kw_only=False):
         return {
             "name": row["name"],
             "state": state,
-            "reason": displayed(row["reason"]) or _reason_of_leg(row, facts),
+            "reason": with_shortage(displayed(row["reason"]) or _reason_of_leg(row, facts), approval),
             "kept_from": row["kept_from"],
             "reuse": facts.reuses.get(row["position"]),
             "retry_limits": json.loads(row["retry_limits"] or "{}"),

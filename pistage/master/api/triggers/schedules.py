@@ -22,7 +22,7 @@ from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import limit_in, paginated_response
 from pistage.master.api.query_checks import refuse_in_body
-from pistage.master.api.run_warnings import missing_receivers, missing_secrets
+from pistage.master.api.run_warnings import missing_approvers, missing_receivers, missing_secrets
 from pistage.master.api.triggers.replacements import load_trigger_changes
 from pistage.master.api.triggers.setup import new_schedule
 from pistage.master.api.views.triggers import (
@@ -142,6 +142,7 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
         command = PutSchedules(
             project=project,
             owner=owner,
+            known_by=self.callers.known_by_of(request, self.replica.command_version),
             since=wire.now_ms(),
             definition=f"{name}{STANDALONE_SCHEDULE_SUFFIX}",
             schedules=(new_schedule(self.replica, name, schedule, {}),),
@@ -155,6 +156,7 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
         if (dropped := dropped_times(schedule, planned.plan.concurrency)) is not None:
             warnings.append(_warning(DROPS_TIMES, *dropped, path="schedule.catch_up"))
         warnings += await missing_secrets(self.replica, [planned.plan], project)
+        warnings += await missing_approvers(self.replica, [planned.plan], project)
         warnings += await missing_receivers(self.replica, planned.plan.notify, project)
         return http.answer(
             await show_schedule(self.replica, project, name) | {"warnings": warnings, "changes": changes}

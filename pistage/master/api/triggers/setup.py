@@ -14,7 +14,7 @@ from pistage.core.definition import Finding, Lint
 from pistage.core.trigger_settings import AfterRule, problem_of_stored
 from pistage.core.values.parameters import to_stored
 from pistage.errors import Code, PistageError
-from pistage.master.api.run_warnings import missing_receivers, missing_secrets, unknown_pipelines
+from pistage.master.api.run_warnings import missing_approvers, missing_receivers, missing_secrets, unknown_pipelines
 from pistage.master.api.triggers.replacements import load_trigger_changes
 from pistage.master.api.views.triggers import show_rule, show_schedule
 from pistage.master.consensus.replica import Replica
@@ -29,7 +29,14 @@ def may_have_triggers(submission: Submission) -> bool:
 
 
 async def set_up_triggers(
-    replica: Replica, planner: Planner, submission: Submission, project: str, owner: str, *, may_replace: bool = True
+    replica: Replica,
+    planner: Planner,
+    submission: Submission,
+    project: str,
+    owner: str,
+    *,
+    may_replace: bool = True,
+    known_by: tuple[str, ...] = (),
 ) -> TriggersSet | None:
     """Replace a pipeline's triggers with the ones in the submitted file. Returns None if the file declares none.
 
@@ -46,6 +53,7 @@ async def set_up_triggers(
         since=wire.now_ms(),
         project=project,
         owner=owner,
+        known_by=known_by,
         definition=found.name,
         schedules=tuple(
             new_schedule(replica, name, one, submission.parameters) for name, one in found.schedules.items()
@@ -58,7 +66,13 @@ async def set_up_triggers(
         stored = to_stored(submission.parameters, is_exact=replica.command_version > versions.FIRST)
         rule = AfterRule(afters=tuple(found.afters), **stored)
         put_after = PutAfter(
-            id=wire.new_id(), project=project, owner=owner, definition=found.name, rule=rule, source=submission.text
+            id=wire.new_id(),
+            project=project,
+            owner=owner,
+            known_by=known_by,
+            definition=found.name,
+            rule=rule,
+            source=submission.text,
         )
     changes = await load_trigger_changes(replica, put, put_after)
     if changes and not may_replace:
@@ -106,6 +120,7 @@ async def _check(
         plans.append(planned.plan)
     warnings = [finding_view(finding) for finding in found.findings]
     warnings += await missing_secrets(replica, plans, project)
+    warnings += await missing_approvers(replica, plans, project)
     warnings += await missing_receivers(replica, plans[0].notify, project)
     warnings += await unknown_pipelines(replica, [one.pipeline for one in found.afters], project, "after")
     return warnings + _overridden(submission.parameters, found.schedules)

@@ -38,6 +38,7 @@ from pistage.core.plans.shared_parameters import plan_for_display, with_shared_p
 from pistage.core.usage import StepLoad, StepUsage, usage_hint
 from pistage.core.wording import displayed
 from pistage.master.api import anonymous_fields
+from pistage.master.api.views.approver_warnings import IN_PIPELINE, unknown_approvers
 from pistage.master.api.views.background_steps import background_steps
 from pistage.master.api.views.git import git_view
 from pistage.master.planning.planner import finding_view
@@ -137,15 +138,23 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
     for task, row_of_task in zip(tasks, rows, strict=True):
         task["reuse"] = reuses.get(row_of_task["position"])
         task["approval"] = approvals.get(row_of_task["position"])
+        task["reason"] = approval_queries.with_shortage(task["reason"], task["approval"])
         task["background_steps"] = in_background.get(row_of_task["position"], [])
         task["tests"] = tests.get(task["name"])
     with_titles = await run_queries.run_titles(snapshot, (task["waiting"] for task in tasks), row["project"])
     for task in tasks:
         task["waiting"] = with_titles(task["waiting"])
     notices = await notices_of(snapshot, run_id) if approvals or State(row["state"]).is_terminal else []
-    body = Run(tasks=tasks, notices=notices, warnings=warnings_view(row), applied_index=row["applied_index"])
+    warnings = await warnings_of(snapshot, row)
+    body = Run(tasks=tasks, notices=notices, warnings=warnings, applied_index=row["applied_index"])
     caption = run_queries.caption_view(row, _former_caption(rows) if row["caption"] is None else None)
     return {**run_head(row), **caption, "git": git_view(row["git"], with_message=True), **body}
+
+
+async def warnings_of(snapshot: Snapshot, head: Row) -> list[Finding]:
+    """Return the stored warnings of a run, and warnings about the unknown approvers of its pending tasks."""
+    named = [] if State(head["state"]).is_terminal else await approval_queries.named_approvers(snapshot, head["id"])
+    return [*warnings_view(head), *await unknown_approvers(snapshot, head["project"], named, IN_PIPELINE)]
 
 
 def warnings_view(head: Row) -> list[Finding]:
@@ -187,7 +196,8 @@ def hide_from_visitor(run: dict[str, Any]) -> None:
 async def approvals_of(snapshot: Snapshot, run_id: str) -> dict[int, Approval]:
     """Return the approvals that were requested in a run, by task position."""
     rows = await approval_queries.of_run(snapshot, run_id)
-    return {position: approval_queries.approval_view(row) for position, row in rows.items()}
+    shortages = await approval_queries.shortages(snapshot, rows.values())
+    return {at: approval_queries.approval_view(row, shortages.get((run_id, at), "")) for at, row in rows.items()}
 
 
 def is_waiting(approval: Approval | None) -> bool:

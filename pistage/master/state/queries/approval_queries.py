@@ -9,10 +9,13 @@ from typing import Final
 
 from pistage.api_types.approvals import Approval
 from pistage.core import codec
-from pistage.core.approvals import ApprovalTerms, approve_command
-from pistage.core.machine.runs import secret_versions
-from pistage.core.machine.runs.approval_requests import HAS_PEOPLE, RULES, demands_in
+from pistage.core.approvals import ApprovalState, ApprovalTerms, approve_command
+from pistage.core.machine.environment_approvers import ENVIRONMENT_DEMAND
+from pistage.core.machine.runs import approver_pools, secret_versions
+from pistage.core.machine.runs.approval_requests import HAS_PEOPLE, RULES, demands_in, environment_demand_in
 from pistage.core.machine.runs.matrix import ORIGINAL_TASK
+from pistage.core.machine.strictness import strict_sql
+from pistage.core.missing_approvers import ApproverPool
 from pistage.core.plans import approvals
 from pistage.core.plans.plan import Task
 from pistage.core.repositories.pushes import Causes
@@ -21,11 +24,13 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.run_queries import CAPTION_COLUMNS
 from pistage.master.state.timestamps import rfc3339
 from pistage.value import replace
+from pistage.wire import now_ms
 
-_COLUMNS: Final = """
+_COLUMNS: Final = f"""
 approval.run_id, approval.position, approval.project, approval.task, approval.state, approval.asked_at, approval.until,
 approval.decided_at, approval.decided_by, approval.comment, approval.message, approval.terms, approval.inputs,
-approval.unknown_starter, approval.first_approver, task.reason, run.name, run.number, run.owner, run.debugged
+approval.unknown_starter, approval.first_approver, task.reason, run.name, run.number, run.owner, run.debugged,
+approval.unknown_starter != '' AND {strict_sql("approval.project")} AS takes_two
 """
 _WITH_TASK: Final = """
 approval JOIN run ON run.id = approval.run_id
@@ -36,7 +41,9 @@ JOIN task ON task.run_id = approval.run_id AND task.position = approval.position
 _IS_CONFIRMING: Final = "deployment.state IS 'confirming'"
 _DEPLOYMENT: Final = "LEFT JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = task.position"
 _PLANNED: Final = f"""
-SELECT spec, {_IS_CONFIRMING} FROM task {_DEPLOYMENT} WHERE task.run_id = ? AND name = ? AND leg_of IS NULL
+SELECT spec, {_IS_CONFIRMING}, approval.state FROM task {_DEPLOYMENT}
+LEFT JOIN approval ON approval.run_id = task.run_id AND approval.position = task.position
+WHERE task.run_id = ? AND name = ? AND leg_of IS NULL
 """
 _WAITING: Final = f"""
 SELECT {_COLUMNS}, {CAPTION_COLUMNS}, deployment.environment,
@@ -62,6 +69,12 @@ _CAUSES: Final = """
 SELECT causes, repository_id FROM run JOIN approval ON approval.run_id = run.id
 WHERE run.id = ? AND task = ? AND approval.state = 'waiting' AND NOT json_extract(terms, '$.is_of_fork')
 """
+_NAMED: Final = """
+SELECT DISTINCT entry.value
+FROM task, json_each(IIF(json_valid(task.spec), task.spec, '{}'), '$.approval.by') AS entry
+WHERE task.run_id = ? AND task.state = 'pending' AND task.late_state IS NOT NULL
+"""
+_GUARDED: Final = "SELECT name FROM environment WHERE project = ? AND json_array_length(rule, '$.approved_by')"
 _OVERDUE: Final = """
 SELECT run_id, position FROM approval WHERE state = 'waiting' AND until <= ? ORDER BY until, run_id, position LIMIT ?
 """
@@ -93,7 +106,8 @@ async def planned_task(snapshot: Snapshot, run_id: str, name: str) -> Task | Non
     if (row := await snapshot.row(_PLANNED, (run_id, name))) is None:
         return None
     task: Task = codec.from_json(Task, row[0])
-    return replace(task, approval=approvals.Approval()) if row[1] else task
+    is_of_environment = row[1] or (row[2] is not None and task.approval is None)
+    return replace(task, approval=approvals.Approval()) if is_of_environment else task
 
 
 async def given_to(snapshot: Snapshot, run_id: str, task: str) -> Row | None:
@@ -134,13 +148,58 @@ async def demands(snapshot: Snapshot, project: str, secrets: Iterable[str]) -> d
     return demands_in(await snapshot.rows(RULES, (project, json.dumps(sorted(secrets)))))
 
 
+async def demands_of(snapshot: Snapshot, row: Row) -> dict[str, tuple[str, ...]]:
+    """Return whose approval the secrets and the environment of a task require, given the task's approval."""
+    of_secrets = await demands(snapshot, row["project"], codec.from_json(ApprovalTerms, row["terms"]).secrets)
+    return of_secrets | environment_demand_in(await snapshot.rows(ENVIRONMENT_DEMAND, (row["run_id"], row["position"])))
+
+
+async def pool(snapshot: Snapshot, project: str, named: Iterable[str]) -> ApproverPool:
+    """Return the users who have a role in a project or are `named`."""
+    rows = await snapshot.rows(approver_pools.USERS, (project, json.dumps(list(named)), now_ms()))
+    return ApproverPool(project=project, users=approver_pools.approvers_in(rows), has_people=await has_people(snapshot))
+
+
+async def shortages(snapshot: Snapshot, rows: Iterable[Row]) -> dict[tuple[str, int], str]:
+    """Explain which of a project's pending approvals too few users can give, keyed by run id and task position.
+
+    The result is not stored, because it changes with users, roles and rules.
+    """
+    asked = [
+        (row, codec.from_json(ApprovalTerms, row["terms"]), await demands_of(snapshot, row))
+        for row in rows
+        if row["state"] == ApprovalState.WAITING
+    ]
+    if not asked:
+        return {}
+    named = {one for _, terms, own in asked for by in (terms.by, *own.values()) for one in by}
+    users = await pool(snapshot, asked[0][0]["project"], named)
+    return {
+        (row["run_id"], row["position"]): users.shortage_for(terms, own, takes_two=bool(row["takes_two"]))
+        for row, terms, own in asked
+    }
+
+
+async def named_approvers(snapshot: Snapshot, run_id: str) -> list[str]:
+    """Return the entries of `approve.by` in the tasks of a run that have not started."""
+    return [row[0] for row in await snapshot.rows(_NAMED, (run_id,))]
+
+
+async def guarded_environments(snapshot: Snapshot, project: str) -> set[str]:
+    """Return the names of a project's environments that have approvers."""
+    return {name for (name,) in await snapshot.rows(_GUARDED, (project,))}
+
+
 async def has_people(snapshot: Snapshot) -> bool:
     """Return whether the cluster has a human user, as opposed to only service accounts."""
     return bool(await snapshot.value(HAS_PEOPLE))
 
 
-def approval_view(row: Row) -> Approval:
-    """Convert an approval row to its JSON form for API responses and notifications."""
+def approval_view(row: Row, shortage: str = "") -> Approval:
+    """Convert an approval row to its JSON form for API responses and notifications.
+
+    `shortage` is the approval's entry in the result of `shortages`.
+    """
     terms: ApprovalTerms = codec.from_json(ApprovalTerms, row["terms"])
     return {
         "task": row["task"],
@@ -149,6 +208,7 @@ def approval_view(row: Row) -> Approval:
         "decided_by": row["decided_by"],
         "comment": row["comment"],
         "unknown_starter": displayed(row["unknown_starter"]),
+        "shortage": shortage,
         "first_approver": row["first_approver"],
         "asked_at": rfc3339(row["asked_at"]),
         "until": rfc3339(row["until"]),
@@ -159,3 +219,8 @@ def approval_view(row: Row) -> Approval:
         "inputs": json.loads(row["inputs"]),
         "command": approve_command(row["project"], row["name"], row["number"], row["task"]),
     }
+
+
+def with_shortage(reason: str, approval: Approval | None) -> str:
+    """Return a task's displayed `reason`, followed by the remedy if nobody can approve the task."""
+    return "; ".join(filter(None, (reason, approval["shortage"] if approval else "")))

@@ -128,7 +128,7 @@ def _assignment(row: Row) -> wire.Assign:
     # Send the resolved agent labels, because the agent may use them to select a Kubernetes pod template.
     if any(one.kind is LateKind.AGENT for one in _task_from(row["spec"]).late):
         task = replace(task, constraints=demands.from_json(row["demand"]).constraints)
-    if task.approval is not None:
+    if row["decided_by"] is not None:
         task = as_approved(task, variables_of(row["decided_by"], json.loads(row["inputs"])))
     if task.hold_s and row["is_never_held"]:
         task = replace(task, hold_s=0)

@@ -96,7 +96,9 @@ async def notice(snapshot: Snapshot, key: Key) -> Notice | None:
     try:
         told = await _told(snapshot, key[0], row) if row["missed"] is None else _told_of_missed(row)
         if row["approval"] is not None:
-            told = _with_approval(told, await approval_queries.approval(snapshot, key[0], row["approval"]))
+            asked = await approval_queries.approval(snapshot, key[0], row["approval"])
+            shortages = await approval_queries.shortages(snapshot, [] if asked is None else [asked])
+            told = _with_approval(told, asked, "".join(shortages.values()))
         return replace(found, receiver=_receiver(row), told=told)
     except PistageError as error:
         log.error("run=%s notice=%d cannot be read: %s", *key, error.message)
@@ -193,11 +195,11 @@ def _told_of_missed(row: Row) -> NoticeContent:
     )
 
 
-def _with_approval(told: NoticeContent, row: Row | None) -> NoticeContent:
+def _with_approval(told: NoticeContent, row: Row | None, shortage: str) -> NoticeContent:
     """Turn the content of a notification about a run into a request to approve one of the run's tasks.
 
     `row` is the pending approval. Message templates written for finished runs display the run's `reason` field, so the
-    approval request is also described in that field.
+    approval request is also described in that field, as is a `shortage` of approvers.
     """
     if row is None:
         raise PistageError(Code.INTERNAL, "its approval request does not exist")
@@ -205,7 +207,7 @@ def _with_approval(told: NoticeContent, row: Row | None) -> NoticeContent:
     asked = {key: view[key] for key in ("task", "by", "command", "asked_at", "until")}
     asked["message"] = _printable(view["message"], limits.APPROVAL_TEXT_CHARS_MAX)
     after = "" if (mark := mark_in(row["debugged"])) is None else f", after {displayed(mark.text)}"
-    reason = f"task {asked['task']!r} waits for an approval{after}: {asked['command']}"
+    reason = f"task {asked['task']!r} waits for an approval{after}: {asked['command']}{shortage and '; '}{shortage}"
     return replace(told, event=APPROVAL_ASKED, run={**told.run, "reason": reason}, approval=asked)
 
 
@@ -261,6 +263,6 @@ async def first_in_clear(snapshot: Snapshot) -> Row | None:
 
 
 _IN_CLEAR: Final = """
-SELECT project, owner, name, spec FROM receiver
+SELECT project, owner, known_by, name, spec FROM receiver
 WHERE json_valid(spec) AND json_extract(spec, '$.kept_as') IS NULL ORDER BY project, name LIMIT 1
 """

@@ -14,6 +14,7 @@ import pytest
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core.access import UserKind
+from pistage.core.repositories.environments import EnvironmentRule
 from pistage.master.secrets.cluster_key import make_key_file
 from tests.support.core.machine.cluster import DONE
 from tests.support.master.approvals import decide, waiting
@@ -23,7 +24,7 @@ from tests.support.master.files.bundles import store_bundle
 from tests.support.master.repositories import a_pull_request, a_push, a_repository, a_run_of
 from tests.support.master.secrets.secret_requests import FEATURES, RELEASE, asked
 from tests.support.master.three_masters import three_masters
-from tests.support.master.users import UserApi, a_project, a_token, a_user
+from tests.support.master.users import UserApi, a_project, a_token, a_user, propose
 from tests.support.waiting import until
 
 GATED = HELLO_YAML + "approve: true\n"
@@ -263,3 +264,45 @@ async def test_approval_shows_who_pushed_or_opened_the_pull_request(api: Api) ->
     own = (await api.submit(GATED))["id"]
     items = [await waiting(api, run_id) for run_id in (fork, push, own)]
     assert [(one["opened_by"], one["pushed_by"]) for one in items] == [("bob", None), (None, "ada"), (None, None)]
+
+
+async def test_run_says_that_nobody_can_approve_until_the_approver_is_added(api: Api) -> None:
+    ada = await a_user(api, "ada", default="admin")
+    run = await ada.submit(HELLO_YAML + "approve: {by: [ada, bob]}\n")
+    assert [(one["code"], "'bob'" in one["message"]) for one in run["warnings"]] == [("no-approver", True)]
+    path, remedy = f"/api/v1/runs/{run['id']}", "pistage member add bob --role runner --project default"
+
+    async def told() -> list[bool]:
+        item = await waiting(ada, run["id"])
+        shown, why = [(await ada.call("GET", one))[1] for one in (path, f"{path}/why")]
+        reasons = (item["reason"], shown["tasks"][0]["reason"], why["tasks"][0]["reason"])
+        return [*(remedy in reason for reason in reasons), bool(shown["warnings"]), bool(why["warnings"])]
+
+    assert all(await told())
+    assert remedy in (await decide(ada, run["id"]))[1]["hint"]
+    async with api.master.context.replica.reader.single() as snapshot:
+        assert remedy in await snapshot.value("SELECT fields FROM event WHERE kind = 'approval_asked'")
+    bob = await a_user(api, "bob", default="runner")
+    assert not any(await told())
+    assert (await decide(bob, run["id"]))[0] == 200
+
+
+async def test_unknown_approver_of_a_secret_is_a_warning(api: Api) -> None:
+    await a_user(api, "alice", default="runner")
+    approvers = ["alice", "alicce", "role:admin", "group:ops"]
+    _, secret = await api.call("PUT", TOKEN, json={"value": "long-enough", "approved_by": approvers})
+    hints = [one["hint"] for one in secret["warnings"]]
+    assert hints == ["did you mean 'alice'?", "its members become known when they log in"]
+
+
+async def test_environment_approval_reaches_the_list_and_the_steps(api: Api) -> None:
+    ada, bob = await a_user(api, "ada", default="admin"), await a_user(api, "bob", default="runner")
+    rule = EnvironmentRule(approved_by=("ada", "bob"))
+    await propose(api, c.PutEnvironment(project="default", name="production", rule=rule))
+    run_id = (await ada.submit(HELLO_YAML + "deploys: production\n"))["id"]
+    item = await waiting(ada, run_id)
+    assert (item["may_approve"], item["demands"]) == (False, {"environment:production": ["ada", "bob"]})
+    assert "the environment 'production' requires approval by ada or bob" in item["reason"]
+    assert (await decide(bob, run_id))[0] == 200
+    async with an_agent(api, **FEATURES) as (agent, _):
+        assert next((await agent.receive(wire.Assign)).task.steps()).env == {"APPROVED_BY": "bob"}

@@ -1,0 +1,41 @@
+"""Warnings about approvers that match no user. They are not errors, because the user may be added or log in later."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from pistage.api_types.common import Finding as FindingAnswer
+from pistage.core.access import Role
+from pistage.core.approvals import GROUP
+from pistage.core.definition import Finding
+from pistage.errors import closest_match
+from pistage.master.planning.planner import finding_view
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import approval_queries
+
+#: The `path` of a warning about an approver in a pipeline file.
+IN_PIPELINE: Final = "approve.by"
+
+
+async def unknown_approvers(snapshot: Snapshot, project: str, by: Iterable[str], path: str) -> list[FindingAnswer]:
+    """Return a warning for each user or group in `by` that matches no person with the runner role in `project`."""
+    if not (named := [one for one in dict.fromkeys(by) if not one.startswith("role:")]):
+        return []
+    pool = await approval_queries.pool(snapshot, project, ())
+    if path == IN_PIPELINE and not pool.has_people:  # the cluster token approves, whatever the file says
+        return []
+    people = [who for who in pool.users if who.is_person and who.has(Role.RUNNER)]
+    known = {one for who in people for one in (who.name, *who.former_names, *(GROUP + name for name in who.groups))}
+    return [finding_view(_warning(one, known, project, path)) for one in named if one not in known]
+
+
+def _warning(approver: str, known: set[str], project: str, path: str) -> Finding:
+    if approver.startswith(GROUP):
+        why, hint = "no runner of the project is in that group", "its members become known when they log in"
+    else:
+        why = "no person of that name is a runner of the project"
+        hint = f"if the name is right: pistage member add {approver} --role runner --project {project}"
+    near = closest_match(approver, known)
+    message, hint = f"unknown approver {approver!r}: {why}", f"did you mean {near!r}?" if near else hint
+    return Finding(severity="warning", code="no-approver", message=message, hint=hint, path=path)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TypedDict
+from typing import NotRequired, TypedDict
+
+from pistage.api_types.common import Finding
 
 
 class SuspendedBinding(TypedDict, total=False):
@@ -33,6 +35,7 @@ class ShownSecret(TypedDict, total=False):
     branches: list[str]  # `branches` and `tags` are patterns
     tags: list[str]
     suspended: list[SuspendedBinding]
+    warnings: NotRequired[list[Finding]]  # about unknown approvers, in the response to a change
 
 
 class SealedAnew(TypedDict, total=False):

@@ -12,7 +12,7 @@ from pistage.cli import completion
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.connection import call_cluster, connected
-from pistage.cli.screen import stdio
+from pistage.cli.screen import findings, stdio
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -161,6 +161,8 @@ def set_secret(
         body["value"] = value = _prompted(name)
         secret = call_cluster(config, lambda client: client.put_secret(name, body), may_found=True)
     stdio.print_message(f"{name}: version {secret['version']}, for {_users(secret)}")
+    for finding in secret.get("warnings") or []:
+        stdio.print_message(findings.line(finding, name), fg="yellow")
     if value is not None and len(value.strip()) < limits.MASK_CHARS_MIN:
         least = limits.MASK_CHARS_MIN
         stdio.print_message(

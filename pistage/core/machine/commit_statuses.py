@@ -13,6 +13,7 @@ from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.commands import versions
 from pistage.core.machine.changed_subjects import Subject
+from pistage.core.machine.environment_approvers import IS_GATED
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.model import State
@@ -25,13 +26,13 @@ from pistage.core.repositories.statuses import context_of, rank_of, source_ref_o
 IS_AT_HEAD: Final = """EXISTS (SELECT 1 FROM head WHERE (head.repository_id, head.ref, head.commit_id)
   = (commit_status.repository_id, commit_status.ref, commit_status.commit_id))"""
 #: Selects the `CheckedTask` fields of a run's tasks. A matrix task represents all of its jobs.
-CHECKED_TASKS: Final = """
+CHECKED_TASKS: Final = f"""
 SELECT task.name, task.state, task.reason, task.needs, task.may_fail,
   task.is_skip_planned = 1 AND task.reason GLOB 'no changed file *',
   task.attempts > 0 OR task.legs_max IS NOT NULL AND EXISTS (
     SELECT 1 FROM task AS leg WHERE leg.run_id = task.run_id AND leg.leg_of = task.position AND leg.attempts > 0),
   deployment.environment, deployment.begun_at IS NOT NULL, deployment.is_rollback, approval.state,
-  IIF(deployment.environment IS NOT NULL AND json_valid(task.spec), json_type(task.spec, '$.approval') = 'object', 0),
+  {IS_GATED},
   deployment.state IS 'superseded', task.legs_max IS NOT NULL AND EXISTS (
     SELECT 1 FROM task AS leg WHERE leg.run_id = task.run_id AND leg.leg_of = task.position
     AND (leg.state = 'cancelled' OR leg.state IN ('failed', 'lost') AND leg.may_fail IS NULL))

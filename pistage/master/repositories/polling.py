@@ -310,6 +310,8 @@ class RepositoryPoller:
         command = MoveHeads(repository_id=repository.id, fence=repository.fence, cause=cause, moves=event.moves)
         try:
             moves = await self._planned(repository, reader, event)
+            if self._parts.replica.command_version >= versions.ENVIRONMENT_RULES_SINCE:
+                moves = [await reader.with_commits(move) for move in moves]
             await self._parts.replica.propose(replace(command, moves=tuple(moves)))
         except PistageError as refusal:
             if refusal.code not in _OF_THE_COMMIT:

@@ -23,6 +23,7 @@ log = logging.getLogger(__name__)
 _ASK_S: Final = 10.0  # timeout of a provider request while an approver waits
 _ASK_AGAIN_S: Final = 1.0
 _PAGES_MAX: Final = 5  # history pages to read for pushes that are not on the first page
+_BATCH_COMMITS: Final = 15  # from this size on, the merges of a push may not all be on the first page
 
 
 class PushTracker:
@@ -80,7 +81,7 @@ class PushTracker:
         told = list(beside)
         for is_merges in (False, True):
             try:
-                told += await (at_forge.fetch_merges() if is_merges else at_forge.fetch_pushes(pages))
+                told += await (at_forge.fetch_merges(pages) if is_merges else at_forge.fetch_pushes(pages))
             except PistageError as problem:
                 log.debug("repository=%s its history cannot be read: %s", repository_id, problem)
         if new := tuple(one for one in dict.fromkeys(told) if one not in self._noted):
@@ -103,7 +104,8 @@ async def ask_who_pushed(replica: Replica, remotes: Remotes, run_id: str, task: 
         if repository is None or (pages and replica.now_ms() >= causes.awaited_until):
             return
         await asyncio.sleep(_ASK_AGAIN_S if pages else 0)
-        pages = 1 if pages or causes.is_traced else _PAGES_MAX
+        is_batch = any(len(span.commits or ()) >= _BATCH_COMMITS for span in causes.spans)
+        pages = 1 if pages or (causes.is_traced and not is_batch) else _PAGES_MAX
         with suppress(TimeoutError, PistageError):
             async with asyncio.timeout(_ASK_S):
                 at_forge = await remotes.at_forge(repository)

@@ -154,5 +154,6 @@ class Credentials:
             return PutWebhook(**given, webhook=spec, secret_if_new="", known_by=known_by)
         if receiver is not None:
             given = {key: receiver[key] for key in ("project", "owner", "name")}
-            return PutReceiver(**given, receiver=codec.from_json(Receiver, receiver["spec"]))
+            known_by = tuple(json.loads(receiver["known_by"] or "[]"))
+            return PutReceiver(**given, receiver=codec.from_json(Receiver, receiver["spec"]), known_by=known_by)
         return None

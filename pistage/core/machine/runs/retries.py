@@ -127,7 +127,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     tx.db.execute(_COPY_LEGS, about)
     _set_hold(tx, command)
     debug_marks.copy_to_retry(tx, command)
-    approval_requests.inherit_starters(tx, command.run_id, command.retry_of)
+    approval_requests.note_retry(tx, command)
     tx.record(command.run_id, "run_submitted", name=name, number=number, owner=command.owner, retry_of=command.retry_of)
     commit_statuses.claim(tx, origin.project, command.run_id, plan.git, is_retry=True, retry=command)
     task_results.note_run(tx, command.run_id, draft.plan, retry_of=command.retry_of)

@@ -32,6 +32,7 @@ from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import paginated_response
+from pistage.master.api.views.approver_warnings import unknown_approvers
 from pistage.master.audit.recorder import AuditRecorder
 from pistage.master.audit.secret_access import handout_entries, refusal_noted
 from pistage.master.consensus.replica import Replica
@@ -201,7 +202,9 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
 
         is_renewal = bool(of_repositories) and self.callers.may(request, Permission.ADMIN)
         await self.secrets.put(project, name, value, changed, self.callers.owner_of(request), is_renewal=is_renewal)
-        return http.answer(await self._shown(project, name))
+        async with self.replica.reader.single() as snapshot:
+            warnings = await unknown_approvers(snapshot, project, approved_by or (), "approved_by")
+        return http.answer(await self._shown(project, name) | ({"warnings": warnings} if warnings else {}))
 
     async def _rule_of_repositories(self, sent: SecretBody, project: str) -> dict[str, Any]:
         """Validate which repositories, branches and tags a request allows to use a secret.

@@ -187,6 +187,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             retry_of=target["run_id"],
             owner=owner,
             kept=kept_when_rolling_back(ended.tasks, target["task"], ended.title, keeps_failures=keeps_failures),
+            known_by=self.callers.known_by_of(request, self.replica.command_version),
             rolls_back=name,
             request_key=key,
             request_sha256=digest.hexdigest(),

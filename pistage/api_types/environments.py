@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TypedDict
 
+from pistage.api_types.common import Finding
+
 
 class Deployment(TypedDict, total=False):
     """A deployment to an environment, performed by a task that has the `deploys` key."""
@@ -65,6 +67,7 @@ class ShownEnvironment(Environment, total=False):
 
     history: list[Deployment]  # ordered by run, newest first
     rollback_to: Deployment | None  # the deployment that a rollback would repeat
+    warnings: list[Finding]  # about unknown approvers, in the response to a change of the rule
 
 
 class DeployedCommit(TypedDict, total=False):

@@ -13,7 +13,7 @@ from pistage.cli.arguments.suggested_commands import with_project
 from pistage.cli.connection import connect, connected
 from pistage.cli.follow_options import add_follow_options, require_detachable
 from pistage.cli.process import signals
-from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen import findings, stdio, terminal
 from pistage.client import Client, all_items
 from pistage.core.repositories.environments import EnvironmentRule
 
@@ -138,6 +138,8 @@ async def set_environment(
         raise click.UsageError("give either --repo, with any --branch, --tag and --approved-by, or --no-rule")
     shown = await client.put_environment(name, is_shared=is_shared, repository=repository, **rule)
     stdio.print_message(_rule_line(shown))
+    for finding in shown.get("warnings") or []:
+        stdio.print_message(findings.line(finding, name), fg="yellow")
     stdio.print_result(shown, fmt=fmt)
 
 

@@ -44,6 +44,7 @@ OF_SETTING: Final = (
     "action.owner",
     "forge.owner",
     "backfill.owner",
+    "environment.frozen_by",
 )
 #: The columns that record who performed an action, or was asked to. Some are JSON lists.
 OF_HISTORY: Final = (

@@ -28,6 +28,7 @@ from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers, run_response
 from pistage.master.api.idempotency import idempotency_key
 from pistage.master.api.pagination import paginated_response
+from pistage.master.api.views.approver_warnings import unknown_approvers
 from pistage.master.api.views.runs import WhyWaiting
 from pistage.master.repositories.watcher import Watcher
 from pistage.master.state.database import Snapshot
@@ -74,10 +75,12 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
     async def show(self, request: web.Request) -> web.Response:
         return await self._answer(request, _repository_in(request))
 
-    async def _answer(self, request: web.Request, repository: str) -> web.Response:
+    async def _answer(self, request: web.Request, repository: str, approvers: tuple[str, ...] = ()) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             project, name = self.callers.project_of(request), request.match_info["name"]
-            return http.answer(await environment_queries.shown(snapshot, project, name, repository))
+            shown = await environment_queries.shown(snapshot, project, name, repository)
+            warnings = await unknown_approvers(snapshot, project, approvers, "approved_by")
+        return http.answer(shown | {"warnings": warnings})
 
     @Route(
         "PUT",
@@ -106,7 +109,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             raise PistageError(Code.INVALID, message, hint="name it with --repo")
         command = PutEnvironment(project=project, name=name, rule=rule, repository=repository, is_shared=sent.shared)
         await self.replica.propose(command)
-        return await self._answer(request, repository or next(iter(rule.repositories), ""))
+        return await self._answer(request, repository or next(iter(rule.repositories), ""), rule.approved_by)
 
     @Route("DELETE", _ONE, Permission.ADMIN, By.LEADER, query="repository", answers={204: None})
     @summary("Delete an environment with its rule and history. 409 while a deployment to it is waiting or running.")

@@ -103,6 +103,7 @@ async def shown(snapshot: Snapshot, project: str, name: str, repository: str = "
         **await environment_view(snapshot, row),
         "history": [_view(one) for one in await snapshot.rows(_HISTORY, (project, name, row["scope"]))],
         "rollback_to": optional_view(await previous_success(snapshot, project, name, row["scope"])),
+        "warnings": [],
     }
 
 

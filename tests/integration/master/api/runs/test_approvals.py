@@ -15,6 +15,7 @@ from pistage import wire
 from pistage.core import commands as c
 from pistage.core.access import UserKind
 from pistage.core.repositories.environments import EnvironmentRule
+from pistage.core.repositories.settings import Repository
 from pistage.master.secrets.cluster_key import make_key_file
 from tests.support.core.machine.cluster import DONE
 from tests.support.master.approvals import decide, waiting
@@ -306,3 +307,22 @@ async def test_environment_approval_reaches_the_list_and_the_steps(api: Api) -> 
     assert (await decide(bob, run_id))[0] == 200
     async with an_agent(api, **FEATURES) as (agent, _):
         assert next((await agent.receive(wire.Assign)).task.steps()).env == {"APPROVED_BY": "bob"}
+
+
+async def test_unknown_approver_of_an_environment_is_a_warning(api: Api) -> None:
+    shop = Repository(url=f"{api.url}/shop.git")
+    await propose(api, c.PutRepository(id="r1", project="default", owner="cluster", name="shop", repository=shop))
+    rule = {"repositories": ["shop"], "approved_by": ["ops"]}
+    _, shown = await api.call("PUT", "/api/v1/environments/production", json=rule)
+    assert [one["code"] for one in shown["warnings"]] == ["no-approver"]
+    await a_user(api, "ops", default="runner")
+    assert (await api.call("PUT", "/api/v1/environments/production", json=rule))[1]["warnings"] == []
+
+
+async def test_notification_says_that_nobody_can_approve(api: Api) -> None:
+    ada = await a_user(api, "ada", default="admin")
+    async with a_receiver() as receiver:
+        await ada.call("PUT", "/api/v1/notices/chat", json={"url": receiver.url, "on": ["approval"]})
+        await ada.submit(GATED)
+        await receiver.until(len)
+    assert "nobody can approve it yet" in json.loads(receiver.got[0].body)["run"]["reason"]

@@ -849,6 +849,19 @@ CREATE TABLE suspension (
   PRIMARY KEY (project, secret, repository_id, branch)
 ) WITHOUT ROWID;
 
+-- Branches whose names may have been reused. A row remains after its renewal.
+CREATE TABLE branch_suspension (
+  repository_id TEXT NOT NULL,
+  branch TEXT NOT NULL, -- '' for the whole repository
+  former_id TEXT NOT NULL, -- the commit before an unconfirmed move; '' for a deletion
+  commit_id TEXT NOT NULL, -- the commit after that move
+  reason TEXT NOT NULL,
+  trusted_until INTEGER NOT NULL, -- commits that arrived up to this time belong to the original branch
+  at INTEGER NOT NULL,
+  renewed_at INTEGER,
+  PRIMARY KEY (repository_id, branch, former_id)
+) WITHOUT ROWID;
+
 -- The latest ref updates of each repository, and webhook deliveries that updated no ref.
 CREATE TABLE repository_event (
   repository_id TEXT NOT NULL,

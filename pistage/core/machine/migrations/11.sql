@@ -3,6 +3,17 @@ ALTER TABLE task_key ADD COLUMN files_key TEXT NOT NULL DEFAULT '';
 ALTER TABLE task_key ADD COLUMN patterns TEXT NOT NULL DEFAULT '[]';
 ALTER TABLE task_result ADD COLUMN files_key TEXT NOT NULL DEFAULT '';
 CREATE INDEX task_result_by_files ON task_result (files_key) WHERE files_key != '';
+CREATE TABLE branch_suspension (
+  repository_id TEXT NOT NULL,
+  branch TEXT NOT NULL,
+  former_id TEXT NOT NULL,
+  commit_id TEXT NOT NULL,
+  reason TEXT NOT NULL,
+  trusted_until INTEGER NOT NULL,
+  at INTEGER NOT NULL,
+  renewed_at INTEGER,
+  PRIMARY KEY (repository_id, branch, former_id)
+) WITHOUT ROWID;
 CREATE TABLE last_pass (
   repository_id TEXT NOT NULL,
   ref TEXT NOT NULL,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, NotRequired, TypedDict
 
 from pistage.api_types.runs import RunGit, RunHead, ShownPullRequest
-from pistage.api_types.secrets import SuspendedBinding
+from pistage.api_types.secrets import SuspendedBinding, SuspendedBranch
 
 
 class BranchBadge(TypedDict, total=False):
@@ -87,6 +87,7 @@ class RepositoryState(TypedDict, total=False):
     problem: str  # why the last attempt to read it failed
     forge_id: str  # the repository's id at the Git provider; "" until the provider reports it
     suspended: list[SuspendedBinding]
+    suspended_branches: list[SuspendedBranch]
     unposted: list[UnpostedStatus]  # the five newest commit statuses that the Git provider has not accepted
     head: RepositoryHead | None
 

@@ -19,6 +19,13 @@ class SuspendedBinding(TypedDict, total=False):
     reason: str
 
 
+class SuspendedBranch(TypedDict, total=False):
+    """A branch whose name may have been reused. It gets no identity tokens, and satisfies no rule that names it."""
+
+    branch: str  # "" for the whole repository
+    reason: str
+
+
 class ShownSecret(TypedDict, total=False):
     """A secret's metadata and the restrictions on its use, without its value."""
 

@@ -31,6 +31,12 @@ class ForgeBody(Body):
     authority: _Authority = ""
 
 
+class RenewalBody(Body):
+    """The suspended branch to renew. Without a branch, the suspension of the whole repository ends."""
+
+    branch: Annotated[OneLine, Meta(max_length=_URL_CHARS_MAX)] = ""
+
+
 class RepositoryBody(Body):
     """A request to add a Git repository to a project, or to update the repository's settings.
 

@@ -160,6 +160,10 @@ class TriggerCalls(Calls):
         """Delete a repository and its webhook at the Git provider. Its runs are retained."""
         return cast("RemovedRepository", await self._ask_through_forge("DELETE", f"/repositories/{quoted(name)}"))
 
+    async def renew_branch(self, repository: str, branch: str = "") -> None:
+        """End the suspension of a branch, or of the whole repository if `branch` is ""."""
+        await self._post(f"/repositories/{quoted(repository)}/renew", {"branch": branch})
+
     async def _ask_through_forge(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Any:
         sent, headers = None if body is None else dumps(body).encode(), {"Content-Type": "application/json"}
         request = Request(method=method, path=API + path, headers=headers, body=sent, is_slow=True)

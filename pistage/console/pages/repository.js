@@ -77,6 +77,8 @@ export function open({ path: [, name] }, frame) {
         h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)), h('div', { class: 'actions' },
           link(address('runs', { repository: name }), 'View runs', { class: 'button' }), link(address('start'), 'Start a run', { class: 'button main' }))),
         problemOf(repository), stopped(repository),
+        repository.suspended_branches?.map((/** @type {{branch: string, reason: string}} */ { branch, reason }) => h('p', { class: 'is-failed' },
+          h('bdi', {}, `${branch ? `The branch ${branch}` : 'The repository'} is suspended: ${reason}. An admin can renew it with `), h('code', {}, 'pistage repo renew'))),
         repository.suspended?.map((/** @type {{secret: string, reason: string}} */ { secret, reason }) => h('p', { class: 'is-failed' }, h('bdi', {}, `The secret ${secret} is suspended: ${reason}`))),
         repository.unposted.map(unposted),
         headPart('Branches', 'branch', 'Branch', head ? [head, ...others] : others),

@@ -109,11 +109,13 @@ from pistage.core.commands.repositories import (
     IdentifyRepository,
     IdentityCommand,
     MoveHeads,
+    NoteMoves,
     NotePushes,
     NoteRepository,
     PutForge,
     PutRepository,
     RecordStatus,
+    RenewBranch,
     RepositoryCommand,
     SetupCommand,
 )

@@ -9,7 +9,7 @@ from pistage.core.cron.schedules import Schedule
 from pistage.core.field_versions import Since
 from pistage.core.plans.secrets import DataKey, SealedSecret
 from pistage.core.repositories.commits import StoredCommit
-from pistage.core.repositories.pushes import Push
+from pistage.core.repositories.pushes import Push, RefSpan
 from pistage.core.repositories.ref_updates import HeadMove
 from pistage.core.repositories.settings import Forge, Repository
 from pistage.value import Frozen, Tagged
@@ -189,7 +189,23 @@ class NotePushes(Tagged, tag="note_pushes", since=5):
     pushes: tuple[Push, ...]
 
 
-IdentityCommand = IdentifyRepository | NotePushes
+class NoteMoves(Tagged, tag="note_moves", since=6):
+    """Record that a poll found branches moved. Those whose moves no recorded pushes explain become unconfirmed."""
+
+    at: int = 0
+    repository_id: str
+    moves: tuple[RefSpan, ...]
+
+
+class RenewBranch(Tagged, tag="renew_branch", since=6):
+    """End the suspension of a branch, or of the whole repository if `branch` is ""."""
+
+    at: int = 0
+    repository_id: str
+    branch: str
+
+
+IdentityCommand = IdentifyRepository | NotePushes | NoteMoves | RenewBranch
 SetupCommand = PutForge | DeleteForge | PutRepository | DeleteRepository
 HeadCommand = MoveHeads | BeginHeads | NoteRepository
 RepositoryCommand = SetupCommand | HeadCommand | IdentityCommand | FollowSchedules | RecordStatus

@@ -41,6 +41,7 @@ SHOWN: Final = {
     "forge": "spec.kind spec.url spec.authority spec.app_id spec.has_clone_token",
     "environment": "rule.repositories rule.repository_ids rule.branches rule.tags rule.approved_by freeze_reason",
     "suspension": "reason renewed_at",
+    "branch_suspension": "reason renewed_at",
     "repository": """id owner forge_id spec.url spec.forge spec.path spec.poll_s spec.forks spec.untrusted_branches
         spec.untrusted_authors spec.authority standing""",
     "agent": "name is_draining info.labels info.runtimes info.refuses_untrusted info.refuses",
@@ -56,6 +57,7 @@ _LABELS: Final = {
     "member": "project || IIF(is_by_group, ' by group', '')",
     "schedule": "name",
     "suspension": "'suspension ' || repository_id || ' ' || branch",
+    "branch_suspension": "'suspension ' || repository_id || ' ' || branch",
 }
 _NAMED: Final = "WHERE project = {project} AND name = {name}"
 _OF_SUBJECT: Final = "WHERE user = (SELECT name FROM user WHERE subject = {subject})"
@@ -74,7 +76,10 @@ _ROWS: Final[dict[tuple[type, ...], tuple[str, ...]]] = {
     (c.PutSecret,): (
         "secret WHERE project = {secret.project} AND name = {secret.name}",
         "suspension WHERE project = {secret.project} AND secret = {secret.name}",
+        "branch_suspension WHERE renewed_at AND repository_id IN"
+        " (SELECT id FROM repository WHERE project = {secret.project}) ORDER BY renewed_at",
     ),
+    (c.RenewBranch,): ("branch_suspension WHERE repository_id = {repository_id} AND branch = {branch} ORDER BY at",),
     (c.DeleteSecret,): (f"secret {_NAMED}",),
     (c.PutAction, c.AcceptAction, c.DeleteAction): (f"action {_NAMED} ORDER BY version DESC LIMIT 1",),
     (c.PutQueue,): ("queue WHERE name = {queue.name}",),

@@ -41,9 +41,14 @@ def carry_out(
     """Apply a command that stores, re-encrypts or deletes secrets."""
     match command:
         case c.PutSecret():
+            key = (command.secret.project, command.secret.name)
+            suspended = suspensions.branches_of(tx, *key)
             _set(tx, command)
             if command.is_renewal:
-                suspensions.renew(tx, command.secret.project, command.secret.name)
+                suspensions.renew(tx, *key)
+                # Only repeating a binding vouches for a branch. Adding or dropping one does not.
+                for repository_id, branch in sorted(suspended & suspensions.branches_of(tx, *key)):
+                    suspensions.renew_branch(tx, repository_id, branch)
         case c.DeleteSecret():
             if not delete(tx, command.project, command.name):
                 raise PistageError(Code.NOT_FOUND, f"no secret {command.name!r}", hint="see pistage secret ls")

@@ -1,18 +1,32 @@
-"""Withholds bound secrets from a branch or repository whose name may have been reused.
+"""Suspends a branch or repository whose name may have been reused, until an admin renews it.
 
-A bound secret is restricted to certain repositories or branches, by name. A branch that was deleted and created again
-may belong to someone else, so its access to the secret is suspended. This applies only if the secret names the exact
-branch. A branch pattern is meant to cover all matching branches, including new ones.
+A branch that was deleted and created again may belong to someone else. A suspended branch gets no identity tokens, and
+does not satisfy the rules of secrets and environments that name it exactly. A branch pattern is meant to cover all
+matching branches, including new ones.
+
+A move that the Git provider's history does not explain may hide such a deletion. It suspends the branch too, until the
+history explains it.
+
+Earlier command versions suspend each bound secret instead, in the table `suspension`.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
+from pistage.core.commands import versions
 from pistage.core.machine.audited_settings import detail_of
+from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.plans.git import BRANCHES
+from pistage.core.repositories.pushes import RefSpan
+from pistage.errors import Code, PistageError
 
+#: SQL condition: whether the rule of `secret` depends on the repository or branch of `branch_suspension`.
+NAMES_BRANCH: Final = """
+repository_id IN (SELECT value FROM json_each(IIF(json_valid(rule), rule, '{}'), '$.repository_ids'))
+AND (branch = '' OR branch IN (SELECT value FROM json_each(IIF(json_valid(rule), rule, '{}'), '$.branches')))
+"""
 _SUSPEND: Final = """
 INSERT INTO suspension (project, secret, repository_id, branch, reason)
 SELECT project, name, :id, :branch, :reason FROM secret
@@ -21,31 +35,98 @@ WHERE project = (SELECT project FROM repository WHERE id = :id) AND json_valid(r
   AND (:branch = '' OR :branch IN (SELECT value FROM json_each(rule, '$.branches')))
 ON CONFLICT (project, secret, repository_id, branch) DO UPDATE SET reason = :reason, renewed_at = NULL
 """
-_SUSPENDED: Final = """
-SELECT project, secret FROM suspension
-WHERE project = (SELECT project FROM repository WHERE id = :id)
-  AND repository_id = :id AND branch = :branch AND renewed_at IS NULL
+_OPEN: Final = "repository_id = :id AND branch = :branch AND renewed_at IS NULL"
+_SUSPENDED: Final = f"""
+SELECT project, secret FROM suspension WHERE project = (SELECT project FROM repository WHERE id = :id) AND {_OPEN}
+UNION SELECT project, name FROM secret, branch_suspension
+WHERE project = (SELECT project FROM repository WHERE id = :id) AND {_OPEN} AND former_id = '' AND {NAMES_BRANCH}
+"""
+_SUSPEND_BRANCH: Final = """
+INSERT INTO branch_suspension (repository_id, branch, former_id, commit_id, reason, trusted_until, at)
+VALUES (:id, :branch, :before, :after, :reason, MIN(:until, COALESCE(
+  (SELECT at FROM head WHERE repository_id = :id AND ref = 'refs/heads/' || :branch), :until)), :at)
+ON CONFLICT (repository_id, branch, former_id) DO UPDATE SET commit_id = :after, reason = :reason,
+  trusted_until = MIN(trusted_until, excluded.trusted_until), at = :at, renewed_at = NULL
+"""
+_EXTEND: Final = f"UPDATE branch_suspension SET commit_id = :after WHERE {_OPEN} AND former_id != ''"
+_UNCONFIRMED: Final = """
+SELECT branch, former_id, commit_id FROM branch_suspension
+WHERE repository_id = ? AND former_id != '' AND renewed_at IS NULL ORDER BY branch
+"""
+_CONFIRM: Final = "DELETE FROM branch_suspension WHERE repository_id = ? AND branch = ? AND former_id = ?"
+_IS_EXPLAINED: Final = """
+WITH RECURSIVE earlier (id) AS (
+  SELECT former_id FROM push WHERE repository_id = ?1 AND ref = ?2 AND commit_id = ?4
+  UNION SELECT former_id FROM earlier JOIN push ON repository_id = ?1 AND ref = ?2 AND commit_id = earlier.id)
+SELECT 1 FROM earlier WHERE id = ?3
+"""
+_OF_SECRET: Final = f"""
+SELECT repository_id, branch FROM secret, branch_suspension
+WHERE project = ? AND name = ? AND renewed_at IS NULL AND {NAMES_BRANCH}
 """
 _RENEW: Final = "UPDATE suspension SET renewed_at = ? WHERE project = ? AND secret = ? AND renewed_at IS NULL"
 
 
-def suspend(tx: Transaction, repository_id: str, ref: str, reason: str) -> None:
-    """Withhold the secrets that are restricted to the branch `ref`, because the branch name may have been reused.
+def suspend(tx: Transaction, repository_id: str, ref: str, reason: str, trusted_until: int = 0) -> None:
+    """Suspend the branch `ref`, or the whole repository if `ref` is "", because its name may have been reused.
 
-    Runs of that branch stop receiving those secrets. If `ref` is "", the secrets that are restricted to the whole
-    repository are withheld instead. Each affected secret gets an audit log entry.
+    Commits that arrived up to the time `trusted_until` are known to belong to the original branch. Each affected secret
+    gets an audit log entry.
     """
     if not ref or ref.startswith(BRANCHES):
         given = {"id": repository_id, "branch": ref.removeprefix(BRANCHES), "reason": reason}
         before = set(tx.db.execute(_SUSPENDED, given))
-        tx.db.execute(_SUSPEND, given)
+        if command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
+            tx.db.execute(_SUSPEND_BRANCH, given | {"before": "", "after": "", "until": trusted_until, "at": tx.at})
+        else:
+            tx.db.execute(_SUSPEND, given)
         for project, secret in sorted(set(tx.db.execute(_SUSPENDED, given)) - before):
             tx.decide("secrets.suspend", project, secret, repository_id=repository_id, reason=detail_of(reason))
 
 
-def renew(tx: Transaction, project: str, secret: str) -> None:
-    """Give a secret again to the repositories and branches that lost access because their name may have been reused.
+def note_move(tx: Transaction, repository_id: str, move: RefSpan) -> None:
+    """Suspend a branch that is about to move, unless the recorded pushes explain the move.
 
-    The records of the lost access are retained, so that retrying the run of an earlier commit cannot expose the secret.
+    If an earlier move is still unconfirmed, the pushes must explain both.
     """
+    branch = move.ref.removeprefix(BRANCHES)
+    given = {"id": repository_id, "branch": branch, "before": move.before, "after": move.after}
+    is_explained = _is_explained(tx, repository_id, branch, move.before, move.after)
+    if not is_explained and not tx.db.execute(_EXTEND, given).rowcount:
+        reason = f"the Git provider reports no push that moved branch {branch} from commit {move.before[:7]}"
+        tx.db.execute(_SUSPEND_BRANCH, given | {"reason": reason, "until": tx.at - 1, "at": tx.at})
+
+
+def confirm_moves(tx: Transaction, repository_id: str) -> None:
+    """End the suspensions for unconfirmed moves that the recorded pushes explain."""
+    for branch, before, after in tx.db.execute(_UNCONFIRMED, (repository_id,)).fetchall():
+        if _is_explained(tx, repository_id, branch, before, after):
+            tx.db.execute(_CONFIRM, (repository_id, branch, before))
+
+
+def branches_of(tx: Transaction, project: str, secret: str) -> set[tuple[str, str]]:
+    """Return the suspended branches that a secret's rule names, each as a repository id and a branch name."""
+    return set(tx.db.execute(_OF_SECRET, (project, secret)))
+
+
+def renew_branch(tx: Transaction, repository_id: str, branch: str) -> None:
+    """End the suspension of a branch, or of the whole repository if `branch` is "".
+
+    The records are retained, so that retrying the run of an earlier commit cannot expose a secret. Raises PistageError
+    `not_found` if there is no such suspension.
+    """
+    given = {"id": repository_id, "branch": branch, "at": tx.at}
+    updates = [f"UPDATE {table} SET renewed_at = :at WHERE {_OPEN}" for table in ("branch_suspension", "suspension")]
+    if not sum(tx.db.execute(update, given).rowcount for update in updates):
+        message = f"branch {branch} is not suspended" if branch else "the repository as a whole is not suspended"
+        raise PistageError(Code.NOT_FOUND, message, hint="pistage repo show lists the branches to renew with --branch")
+
+
+def renew(tx: Transaction, project: str, secret: str) -> None:
+    """End the suspensions that an earlier command version recorded for one secret. The records are retained."""
     tx.db.execute(_RENEW, (tx.at, project, secret))
+
+
+def _is_explained(tx: Transaction, repository_id: str, branch: str, before: str, after: str) -> bool:
+    """Return whether an unbroken chain of recorded pushes moved a branch from the commit `before` to `after`."""
+    return tx.db.execute(_IS_EXPLAINED, (repository_id, BRANCHES + branch, before, after)).fetchone() is not None

@@ -27,7 +27,7 @@ class Push(Frozen):
     - "" in place of a commit means that the ref does not exist.
     - `is_author` means that the account opened the pull request which contained the commit. Another account may have
       pushed or merged the commit.
-    - `at` is the time when the ref was deleted, by the provider's clock. The field is set only for deletions that were
+    - `at` is the time when the ref was created or deleted, by the provider's clock. The field is set only if that was
       read from the provider's history rather than from a webhook.
     """
 

@@ -17,7 +17,7 @@ from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS
 from pistage.core.repositories.advertisement import read_advertisement
 from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.comparison import ObservedHead, RepositoryEvent, events_between, heads_of, move_to
-from pistage.core.repositories.pushes import Push
+from pistage.core.repositories.pushes import Push, RefSpan
 from pistage.core.repositories.settings import ForkRule
 from pistage.core.repositories.untrusted import UntrustedRules
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
@@ -34,7 +34,7 @@ from pistage.master.repositories.path_filters import PathFilter
 from pistage.master.repositories.push_attribution import PushTracker
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.state.queries.access import project_queries
-from pistage.master.state.queries.repositories import repository_queries
+from pistage.master.state.queries.repositories import repository_queries, suspension_queries
 from pistage.value import Frozen, field, replace
 from pistage.wire.git import GitRemote
 
@@ -107,10 +107,11 @@ class RepositoryPoller:
             if asked is not None:
                 reader = await self._with_pushers(repository, reader, sight, is_confirmed=doubt is None)
             has_moved = await self._compare(repository, reader, cause)
-            self._compared, self.is_behind = saw if doubt is None else None, has_moved and asked is not None
+            self._compared = saw if doubt is None else None
+            self.is_behind = (has_moved or self.is_behind) and asked is not None
         elif self.is_behind and asked is not None:
-            self.is_behind = False
-            await self._witness.hear(repository.id, asked)
+            self.is_behind = False  # also if the request raises
+            self.is_behind = await self._witness.catch_up(repository.id, asked)
         if (problem := sight.problem or doubt) is not None:
             raise problem
         return has_moved
@@ -170,9 +171,18 @@ class RepositoryPoller:
                 await repository_queries.pusher_of(snapshot, repository.id, ref, head.commit, known.get(ref, ""))
                 for ref, head in moved.items()
             ]
-        if is_confirmed and (None in next_pushers or not repository.has_heads):
+            self.is_behind = await suspension_queries.last_unconfirmed_at(snapshot, repository.id) > 0
+        if is_confirmed and (None in next_pushers or self.is_behind or not repository.has_heads):
             authors = [replace(one, after=moved[one.ref].commit) for one in sight.authors if one.ref in moved]
             await self._witness.hear(repository.id, sight.at_forge, beside=authors)
+        await self._witness.note_moves(
+            repository.id,
+            [
+                RefSpan(ref=ref, before=known[ref], after=head.commit)
+                for (ref, head), pusher in zip(moved.items(), next_pushers, strict=True)
+                if pusher is None and ref in known and ref.startswith(BRANCHES)
+            ],
+        )
         async with self._parts.replica.reader.snapshot() as snapshot:
             senders = {
                 ref: await repository_queries.pusher_of(snapshot, repository.id, ref, head.commit)

@@ -8,15 +8,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from pistage.core.commands import IdentifyRepository, NotePushes, versions
+from pistage.core.commands import IdentifyRepository, NoteMoves, NotePushes, versions
 from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRepository
-from pistage.core.repositories.pushes import Push
+from pistage.core.repositories.pushes import Push, RefSpan
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.remotes import Remotes
+from pistage.master.secrets.suspended_branches import MOVE_WAIT_MS
 from pistage.master.state.queries import approval_queries
-from pistage.master.state.queries.repositories import repository_queries
+from pistage.master.state.queries.repositories import repository_queries, suspension_queries
 
 log = logging.getLogger(__name__)
 
@@ -87,6 +88,25 @@ class PushTracker:
         if new := tuple(one for one in dict.fromkeys(told) if one not in self._noted):
             await self._replica.propose(NotePushes(repository_id=repository_id, pushes=new))
         self._noted = frozenset(told)
+
+    async def note_moves(self, repository_id: str, moves: Sequence[RefSpan]) -> None:
+        """Record moves of branches for which no push was known, before their runs are created.
+
+        Each such branch is unconfirmed unless, or until, the provider's history explains the move.
+        """
+        if moves and self._replica.command_version >= versions.ENVIRONMENT_RULES_SINCE:
+            await self._replica.propose(NoteMoves(repository_id=repository_id, moves=tuple(moves)))
+
+    async def catch_up(self, repository_id: str, at_forge: ForgeRepository) -> bool:
+        """Read the provider's history again, further back if a move is unconfirmed.
+
+        Return whether to repeat this soon, because tasks may be waiting for that move.
+        """
+        async with self._replica.reader.single() as snapshot:
+            at = await suspension_queries.last_unconfirmed_at(snapshot, repository_id)
+        is_awaited = self._replica.now_ms() < at + MOVE_WAIT_MS
+        await self.hear(repository_id, at_forge, pages=_PAGES_MAX if is_awaited else 1)
+        return is_awaited
 
 
 async def ask_who_pushed(replica: Replica, remotes: Remotes, run_id: str, task: str) -> None:

@@ -24,16 +24,15 @@ from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import StepSecret
 from pistage.core.plans.secrets import ID_TOKEN, KEPT_PASSWORD, SECRET_GIVEN, SecretRule, secret_uses_of
 from pistage.core.repositories.ref_rules import is_among, ref_options, ref_text, refs_text
-from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.master.secrets import guarded_code, shell_rule
 from pistage.master.secrets.guarded_code import hint_for_code
 from pistage.master.secrets.id_tokens import CLAIMS_OF_COMMIT, IdTokenSigner
 from pistage.master.secrets.requesting_actions import actions_requesting
 from pistage.master.secrets.store import SecretStore
+from pistage.master.secrets.suspended_branches import refuse_if_suspended
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries, attempt_queries, secret_queries
-from pistage.master.state.queries.repositories import suspension_queries
 from pistage.value import Frozen, Hidden, replace
 from pistage.wire.secrets import SecretsRequest
 
@@ -183,6 +182,8 @@ async def _claims(snapshot: Snapshot, row: Row, use: StepSecret) -> dict[str, An
         reason = "runs that are marked untrusted get no identity tokens"
         raise PistageError(Code.FORBIDDEN, reason, hint="run this step in a trusted run")
     project, pipeline = row["project"], row["name"]
+    if row["repository_id"] is not None:
+        await refuse_if_suspended(snapshot, row, f"the identity of {ref_text(row['ref'])} in {row['repository']}")
     action = await guarded_code.action_for_token(snapshot, row, use)
     return {
         "sub": f"project:{project}:action:{action}" if action else f"project:{project}:pipeline:{pipeline}",
@@ -227,7 +228,9 @@ def auths_in(task: Mapping[str, Any]) -> list[dict[str, Any]]:
 async def _refuse_unless_allowed(snapshot: Snapshot, row: Row, use: StepSecret, rule: SecretRule) -> None:
     if rule.repositories:
         _refuse_unless_of_repository(use.name, rule, row)
-        await _refuse_if_suspended(snapshot, use.name, rule, row)
+        what = f"the binding of the secret {use.name!r} to {row['repository']}"
+        remedy = _binding(use.name, rule.repositories)
+        await refuse_if_suspended(snapshot, row, what, rule.branches, secret=use.name, remedy=remedy)
     elif row["is_strict"] and row["repository_id"] is not None and not use.name.startswith(SECRET_GIVEN):
         reason = f"project {row['project']} is strict, and the secret {use.name!r} is not bound to {row['repository']}"
         refs = ref_options(row["ref"])
@@ -312,19 +315,6 @@ def _refuse_unless_same_repository(row: Row) -> None:
     if row["standing"] == RepositoryStanding.UNCONFIRMED:
         reason = f"the Git provider has not confirmed that {row['repository']} is still the same repository"
         raise PistageError(Code.UNAVAILABLE, reason, hint="retry once its API answers; see pistage repo show")
-
-
-async def _refuse_if_suspended(snapshot: Snapshot, name: str, rule: SecretRule, row: Row) -> None:
-    for branch, why, renewed_at in await suspension_queries.blocking_suspensions(snapshot, row["run_id"], name):
-        others = [one for one in rule.branches if one != branch]
-        if branch and (branch not in rule.branches or is_among(row["ref"], others, ())):
-            continue  # the run's access to the secret does not depend on the suspended branch
-        reason = f"the binding of the secret {name!r} to {row['repository']}"
-        if renewed_at is not None:
-            reason += f" was suspended, since {displayed(why)}, and this commit is older than its renewal"
-            raise PistageError(Code.FORBIDDEN, reason, hint="push a new commit")
-        hint = f"an admin must check that it is protected, then renew it: {_binding(name, rule.repositories)}"
-        raise PistageError(Code.FORBIDDEN, f"{reason} is suspended, since {displayed(why)}", hint=hint)
 
 
 def _binding(name: str, repositories: Sequence[str], *refs: str) -> str:

@@ -59,7 +59,7 @@ class Deploys:
             body = await answer.read()
         await self.agent.accept(assign)
         await self.agent.finish(assign)
-        return unpack_fields(GivenSecrets, body).values["key"] if answer.ok else body.decode()
+        return next(iter(unpack_fields(GivenSecrets, body).values.values())) if answer.ok else body.decode()
 
     async def deploy(self, branch: str = "main") -> str:
         """Push, and return the secret or rejection that the task receives."""
@@ -73,7 +73,7 @@ async def some_deploys(
 ) -> AsyncIterator[Deploys]:
     async with (
         a_forge(kind, directory / "forge") as forge,
-        a_master_of(forge, directory) as api,
+        a_master_of(forge, directory, issuer="https://ci.example.org") as api,
         an_agent(api, **FEATURES) as (agent, _),
     ):
         await forge.add_repository(PATH)

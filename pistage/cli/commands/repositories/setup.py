@@ -1,4 +1,4 @@
-"""The `repo add|rm` commands, which connect a Git repository by webhook or polling, and remove it."""
+"""The `repo add|renew|rm` commands, which connect a Git repository, end its suspensions, and remove it."""
 
 from __future__ import annotations
 
@@ -165,6 +165,26 @@ def _say_files(added: AddedRepository) -> None:
             stdio.print_message(f"{file['path']}: ok")
     if added["files"] and added["is_new"]:
         stdio.print_message("the next push starts runs")
+
+
+@click.command(
+    "renew",
+    help="""Give a suspended branch its secrets, environments and identity tokens again.
+
+    A branch is suspended if its name may have been reused. Check first that it is protected, and review its latest
+    commit.
+    """,
+)
+@click.argument("name", shell_complete=completion.complete_repository)
+@click.option(
+    "--branch", default="", metavar="BRANCH", help="The branch. Omit it if the whole repository is suspended."
+)
+@stdio.result_option
+@connected()
+async def renew_branch(client: Client, *, name: str, branch: str, fmt: str = "table") -> None:
+    await client.renew_branch(name, branch)
+    stdio.print_message(terminal.one_line(f"{name}: renewed{branch and f' branch {branch}'}"))
+    stdio.print_result({"repository": name, "branch": branch}, fmt=fmt)
 
 
 @click.command(

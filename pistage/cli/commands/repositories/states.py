@@ -71,6 +71,9 @@ def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
         yield terminal.styled(f"  problem  {line(problem)}", fg="red")
     for status in repository["unposted"]:
         yield terminal.styled(f"  status   {line(_unposted(status))}", fg="red" if status["is_given_up"] else "yellow")
+    for branch in repository.get("suspended_branches", ()):
+        text = f"  renew    {branch['branch'] or 'the repository'} is suspended: {branch['reason']}"
+        yield terminal.styled(line(f"{text} (see pistage repo renew --help)"), fg="red")
     for one in repository.get("suspended", ()):
         yield terminal.styled(line(f"  secret   {one['secret']} is suspended: {one['reason']}"), fg="red")
     if head:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
-from typing import Final
+from typing import Final, assert_never
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
+from pistage.core.commands import versions
 from pistage.core.machine import deployments, suspensions, task_results
 from pistage.core.machine.changed_subjects import Subject
+from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRepository, repository_with_id
 from pistage.core.machine.runs import approval_requests, artifacts_and_caches
@@ -36,6 +38,16 @@ _IS_NEWS: Final = f"""
 SELECT 1 FROM head WHERE repository_id = ?1 AND ref = ?2 AND at <= ?3 + {_CLOCKS_DIFFER_MS} AND NOT EXISTS (
   SELECT 1 FROM push WHERE repository_id = ?1 AND ref = ?2 AND commit_id = '' AND at >= ?3 - {_CLOCKS_DIFFER_MS})
 """
+# Selects a row if the ref was known well before the time ?3, and its creation at the commit ?4 is not recorded yet.
+_IS_RECREATED: Final = f"""
+SELECT 1 FROM (
+  SELECT at FROM head WHERE repository_id = ?1 AND ref = ?2
+  UNION ALL SELECT trusted_until FROM branch_suspension
+  WHERE repository_id = ?1 AND 'refs/heads/' || branch = ?2 AND former_id != '' AND renewed_at IS NULL)
+WHERE at < ?3 - {_CLOCKS_DIFFER_MS} AND NOT EXISTS (
+  SELECT 1 FROM push WHERE repository_id = ?1 AND ref = ?2 AND former_id = ''
+  AND (commit_id = ?4 OR commit_id = '' AND at >= ?3 - {_CLOCKS_DIFFER_MS}))
+"""
 _DELETED: Final = """
 INSERT INTO push (repository_id, ref, commit_id, former_id, account, is_author, at) VALUES (?1, ?2, '', '', '', 0, ?3)
 ON CONFLICT (repository_id, ref, commit_id, former_id, account, is_author) DO UPDATE SET at = MAX(at, ?3)
@@ -43,30 +55,37 @@ ON CONFLICT (repository_id, ref, commit_id, former_id, account, is_author) DO UP
 
 
 def carry_out(tx: Transaction, command: c.IdentityCommand) -> dict[str, object]:
-    """Record a repository's id at its Git provider, or the pushes that the provider reported."""
+    """Record a repository's id at its Git provider, the pushes and moves of its refs, or the renewal of a branch."""
     repository = repository_with_id(tx, command.repository_id)
     tx.subjects.append(Subject("repository", repository.project, repository.name))
-    if isinstance(command, c.IdentifyRepository):
-        return {"standing": _identify(tx, repository, command)}
-    if refs := {push.ref for push in command.pushes if _note(tx, repository, push)}:
-        approval_requests.review_all(tx, repository.project, repository.id, refs)
-    tx.db.execute(_FORGET, (repository.id, limits.REPOSITORY_PUSHES_KEPT))
+    match command:
+        case c.IdentifyRepository():
+            return {"standing": _identify(tx, repository, command)}
+        case c.NotePushes():
+            if refs := {push.ref for push in command.pushes if _note(tx, repository, push)}:
+                approval_requests.review_all(tx, repository.project, repository.id, refs)
+                suspensions.confirm_moves(tx, repository.id)
+            tx.db.execute(_FORGET, (repository.id, limits.REPOSITORY_PUSHES_KEPT))
+        case c.NoteMoves():
+            for move in command.moves:
+                suspensions.note_move(tx, repository.id, move)
+        case c.RenewBranch():
+            suspensions.renew_branch(tx, repository.id, command.branch)
+        case _:
+            assert_never(command)
     return {}
 
 
 def note_deletion(tx: Transaction, repository: StoredRepository, ref: str, at: int | None = None) -> None:
     """Record that a Git ref was deleted, so that a new ref with the same name inherits nothing.
 
-    Runs of that name stop receiving the secrets that were restricted to the ref. The ref's caches and reusable task
-    results are invalidated.
+    A branch is suspended. The ref's caches and reusable task results are invalidated.
 
     Pass the deletion time `at` if the deletion was found in the Git provider's history. Such a deletion invalidates
     nothing if it is already known, or happened before the ref's current commit arrived.
     """
     if at is None or tx.db.execute(_IS_NEWS, (repository.id, ref, at)).fetchone() is not None:
-        suspensions.suspend(tx, repository.id, ref, f"{ref_text(ref)} was deleted or renamed")
-        task_results.forget_reusable(tx, repository.id, ref)
-        artifacts_and_caches.remove_caches_of(tx, repository.project, repository.id, ref)
+        _disinherit(tx, repository, ref, at)
     tx.db.execute(_DELETED, (repository.id, ref, tx.at if at is None else at))
 
 
@@ -79,6 +98,20 @@ def note_default_branch(tx: Transaction, repository: StoredRepository, name: str
     former = repository.default_branch
     if former and name not in {"", former} and not tx.db.execute(_HEAD_AT, (repository.id, BRANCHES + name)).fetchone():
         note_deletion(tx, repository, BRANCHES + former)
+
+
+def _disinherit(tx: Transaction, repository: StoredRepository, ref: str, at: int | None) -> None:
+    trusted_until = tx.at - 1 if at is None else at - _CLOCKS_DIFFER_MS
+    suspensions.suspend(tx, repository.id, ref, f"{ref_text(ref)} was deleted or renamed", trusted_until)
+    task_results.forget_reusable(tx, repository.id, ref)
+    artifacts_and_caches.remove_caches_of(tx, repository.project, repository.id, ref)
+
+
+def _note_creation(tx: Transaction, repository: StoredRepository, push: Push, at: int) -> None:
+    """Infer a deletion that the Git provider does not report, from the creation of a branch that existed already."""
+    if tx.db.execute(_IS_RECREATED, (repository.id, push.ref, min(at, tx.at), push.after)).fetchone() is not None:
+        _disinherit(tx, repository, push.ref, at)
+        tx.db.execute(_DELETED, (repository.id, push.ref, at))
 
 
 def _identify(tx: Transaction, repository: StoredRepository, command: c.IdentifyRepository) -> RepositoryStanding:
@@ -109,6 +142,8 @@ def _note(tx: Transaction, repository: StoredRepository, push: Push) -> bool:
     if not push.after:
         note_deletion(tx, repository, push.ref, push.at)
         return False
+    if not push.before and push.at is not None and command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
+        _note_creation(tx, repository, push, push.at)
     row = (repository.id, push.ref, push.after, push.before, codec.to_json(ForgeAccount, push.account))
     is_new = tx.db.execute(_ADD, (*row, push.is_author, tx.at)).rowcount > 0
     if is_new and not push.is_author:

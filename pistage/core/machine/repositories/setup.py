@@ -36,6 +36,7 @@ _IDENTIFY: Final = "UPDATE repository SET forge_id = ?, standing = 'same' WHERE 
 _ROWS_OF_REPOSITORY: Final = (
     "DELETE FROM push WHERE repository_id = ?",
     "DELETE FROM suspension WHERE repository_id = ?",
+    "DELETE FROM branch_suspension WHERE repository_id = ?",
     "DELETE FROM commit_status WHERE repository_id = ?",
     "DELETE FROM task_result WHERE repository_id = ?",
     "DELETE FROM last_pass WHERE repository_id = ?",

@@ -1,4 +1,4 @@
-"""API routes that add, update and remove repositories.
+"""API routes that add, update, renew and remove repositories.
 
 When a repository is added, its webhook is tested. If the test request does not arrive, the masters poll the repository
 instead. It therefore works immediately, even if the Git provider cannot reach the masters.
@@ -17,10 +17,10 @@ from aiohttp import web
 
 from pistage import wire
 from pistage.api_types.forges import AddedHook, AddedRepository, LintedFile, RemovedRepository
-from pistage.api_types.requests.forges import RepositoryBody
+from pistage.api_types.requests.forges import RenewalBody, RepositoryBody
 from pistage.config.services import MasterConfig
 from pistage.core import codec
-from pistage.core.commands import DeleteRepository, PutRepository, versions
+from pistage.core.commands import DeleteRepository, PutRepository, RenewBranch, versions
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.machine.repositories.setup import refuse_other_address
 from pistage.core.plans.secrets import SECRET_OF_REPOSITORY
@@ -112,7 +112,7 @@ class _Addition(Frozen):
 
 
 class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
-    """The routes under /api/v1/repositories that add, update and remove repositories."""
+    """The routes under /api/v1/repositories that add, update, renew and remove repositories."""
 
     settings: MasterConfig
     replica: Replica
@@ -179,6 +179,20 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             warnings = [] if known is None else await self._remove_hook(known)
             await self.replica.propose(DeleteRepository(project=project, name=name))
         return http.answer(RemovedRepository(warnings=warnings))
+
+    @Route(
+        "POST", "/api/v1/repositories/{name}/renew", Permission.ADMIN, By.LEADER, body=RenewalBody, answers={204: None}
+    )
+    @summary("""Renew a suspended branch, or without {"branch"} a suspended repository, so that it gets its secrets,
+    environments and identity tokens again.""")
+    async def renew(self, request: web.Request) -> web.Response:
+        project, name = self.callers.project_of(request), request.match_info["name"]
+        sent = await bodies.read(request, RenewalBody, expected='{"branch": "main"}')
+        async with self._alone_with(project, name) as known:
+            if known is None:
+                raise PistageError(Code.NOT_FOUND, f"no repository {name[:100]!r}", hint="pistage repo ls lists them")
+            await self.replica.propose(RenewBranch(repository_id=known.id, branch=sent.branch))
+        return web.Response(status=204)
 
     @asynccontextmanager
     async def _alone_with(self, project: str, name: str) -> AsyncIterator[StoredRepository | None]:

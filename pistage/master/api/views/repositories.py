@@ -77,6 +77,7 @@ class RepositoryView(Frozen, kw_only=False):
             "problem": row["problem"],
             "forge_id": row["forge_id"],
             "suspended": await suspension_queries.suspended(self.snapshot, row["project"], repository=row["name"]),
+            "suspended_branches": await suspension_queries.suspended_branches(self.snapshot, row["id"]),
             "unposted": [_unposted(status, row["status_scope"]) for status in unposted],
             "head": None if head is None else (await self.heads([head]))[0],
         }

@@ -176,13 +176,16 @@ def _pushes_in(feed: Sequence[_Activity]) -> Iterator[Push]:
             continue
         ref = one.ref_name if one.ref_name.startswith("refs/") else BRANCHES + one.ref_name
         push = Push(ref=ref, after="", account=user.account)
+        at = round(1000 * one.created.timestamp())
         if one.op_type == "delete_branch":
-            yield replace(push, at=round(1000 * one.created.timestamp()))
+            yield replace(push, at=at)
         elif one.op_type == "commit_repo" and not one.content:
             creators[ref] = user
-        elif one.op_type in {"commit_repo", "push_tag"}:
+        elif one.op_type in {"commit_repo", "push_tag", "mirror_sync_push"}:
             with suppress(InvalidValueError):
                 pushed = _Pushed.model_validate_json(one.content)
                 compared = pushed.compare_url.rpartition("/compare/")[2].partition("...")[0]
+                # The sync of a mirror explains a move, but its user did not push.
+                push = replace(push, after=pushed.head.sha, is_author=one.op_type == "mirror_sync_push")
                 is_new = creators.pop(ref, None) == user
-                yield replace(push, before="" if is_new else commit_in(compared or UNTOLD), after=pushed.head.sha)
+                yield replace(push, before="", at=at) if is_new else replace(push, before=commit_in(compared or UNTOLD))

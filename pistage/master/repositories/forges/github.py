@@ -69,9 +69,9 @@ class _Activity(Model):
 
     @property
     def push(self) -> Push:
-        after, account = commit_in(self.after), (self.actor or ForgeUser()).account
-        at = None if after else round(1000 * self.timestamp.timestamp())
-        return Push(ref=self.ref, before=commit_in(self.before), after=after, account=account, at=at)
+        before, after, account = commit_in(self.before), commit_in(self.after), (self.actor or ForgeUser()).account
+        at = None if before and after else round(1000 * self.timestamp.timestamp())
+        return Push(ref=self.ref, before=before, after=after, account=account, at=at)
 
 
 def api_url_of(url: str) -> str:

@@ -70,8 +70,9 @@ class _Event(Model):
         if (pushed := self.push_data) is None or pushed.ref is None:
             return []
         ref, after = (TAGS if pushed.ref_type == "tag" else BRANCHES) + pushed.ref, commit_in(pushed.commit_to)
-        account, at = (self.author or ForgeUser()).account, None if after else round(1000 * self.created_at.timestamp())
-        return [Push(ref=ref, before=commit_in(pushed.commit_from), after=after, account=account, at=at)]
+        before, account = commit_in(pushed.commit_from), (self.author or ForgeUser()).account
+        at = None if before and after else round(1000 * self.created_at.timestamp())
+        return [Push(ref=ref, before=before, after=after, account=account, at=at)]
 
 
 class _Merge(ForgeItem):

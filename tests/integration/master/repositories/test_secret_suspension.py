@@ -1,7 +1,7 @@
-"""Tests that a secret restricted to a repository or branch is withheld when that name may have been reused.
+"""Tests that a repository or branch loses its secrets and identity tokens when its name may have been reused.
 
-For example, the branch was deleted and recreated. Such a bound secret is suspended until an admin binds or renews it
-again. The tests use a fake GitHub or GitLab.
+For example, the branch was deleted and recreated. It is then suspended until an admin renews it. The tests use a fake
+GitHub or GitLab.
 """
 
 import asyncio
@@ -12,9 +12,10 @@ from aiohttp import web
 
 from pistage.core import commands as c
 from pistage.errors import PistageError
+from pistage.master.secrets import suspended_branches
 from pistage.master.state.queries.repositories import repository_queries
 from tests.support.chaos.cluster import until
-from tests.support.forges.deploys import PATH, RULE, VALUE, Deploys, some_deploys
+from tests.support.forges.deploys import DEPLOY, PATH, RULE, VALUE, Deploys, some_deploys
 from tests.support.forges.github import FakeGitHub
 from tests.support.forges.gitlab import FakeGitLab
 from tests.support.forges.servers import be_patient, route_of
@@ -22,6 +23,8 @@ from tests.support.forges.site import FakeForge
 from tests.support.master.users import a_user, propose
 
 AT_FORGE = {"forge": "git", "path": PATH, "poll_s": 3600}
+TOKEN = DEPLOY.replace("secrets: {KEY: key}", "id_tokens: {T: {audience: cloud}}")
+JWT = "eyJ"
 
 
 @pytest.fixture(autouse=True)
@@ -42,6 +45,10 @@ async def retry(ci: Deploys, run_id: str) -> str:
 
     await until(is_made, 120)
     return await ci.given()
+
+
+async def renew(ci: Deploys, branch: str) -> int:
+    return (await ci.api.call("POST", route_of(PATH) + "/renew", json={"branch": branch}))[0]
 
 
 async def down(_: web.Request) -> web.Response:
@@ -173,3 +180,76 @@ async def test_secrets_are_suspended_if_the_default_branch_changes_to_an_unknown
         await asyncio.to_thread(ci.forge.repositories[PATH].tree.git, "symbolic-ref", "HEAD", "refs/heads/trunk")
         await ci.look()
         assert await suspended(ci) == ([] if is_known else ["branch main was deleted or renamed"])
+
+
+async def test_recreated_branch_gets_no_identity_token_until_an_admin_renews_it(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=TOKEN) as ci:
+        await ci.run_of(await ci.push("live"))
+        await ci.forge.delete_branch(PATH, "live")
+        await ci.look()
+        assert (await ci.given()).startswith(JWT), "the run of the original branch keeps its token"
+        assert (await ci.shown())["suspended_branches"] == []
+
+        foreign = await ci.run_of(await ci.push("live"))
+        assert f"pistage repo renew {PATH} --branch live" in await ci.given()
+        assert "the identity of branch live in shop/prices is suspended" in await ci.deploy("live")
+        assert [one["branch"] for one in (await ci.shown())["suspended_branches"]] == ["live"]
+        assert (await ci.deploy()).startswith(JWT)
+
+        editor = await a_user(ci.api, "eve", default="editor")
+        assert (await editor.call("POST", route_of(PATH) + "/renew", json={"branch": "live"}))[0] == 403
+        assert [await renew(ci, one) for one in ("", "main", "live", "live")] == [404, 404, 204, 404]
+        assert (await ci.deploy("live")).startswith(JWT)
+        assert "older than its renewal" in await retry(ci, foreign["id"])
+        rows = (await ci.api.call("GET", "/api/v1/audit?action=repositories.renew"))[1]["items"]
+        assert any(f"after.suspension {ci.id} live.renewed_at" in row["details"] for row in rows)
+
+
+async def test_only_repeating_a_binding_renews_its_branch(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=TOKEN) as ci:
+        await ci.set_secret(branches=["live"])
+        assert (await ci.deploy("live")).startswith(JWT)
+        await ci.forge.delete_branch(PATH, "live")
+        await ci.set_secret(branches=["trunk"])
+        assert "is suspended" in await ci.deploy("live")
+        await ci.set_secret(branches=["live"])
+        assert await suspended(ci) == ["branch live was deleted or renamed"]
+        await ci.set_secret(repositories=[PATH])
+        assert (await ci.deploy("live")).startswith(JWT)
+
+
+@pytest.mark.parametrize("kind", [FakeGitHub, FakeGitLab])
+async def test_polled_move_is_unconfirmed_until_the_history_explains_it(
+    tmp_path: Path, kind: type[FakeForge], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(suspended_branches, "MOVE_WAIT_MS", 3_600_000)
+    async with some_deploys(tmp_path, kind, is_polled=True) as ci:
+        history, is_hidden = ci.forge.repositories[PATH].history, True
+
+        async def lagging(request: web.Request) -> web.Response | None:
+            return web.json_response([]) if is_hidden and request.path.endswith(("/activity", "/events")) else None
+
+        await ci.run_of(await ci.push())
+        ci.forge.interfere = lagging
+        await ci.run_of(await ci.push())
+        assert await ci.given() == VALUE, "the earlier run is not affected"
+        assert "is unconfirmed, since the Git provider reports no push that moved branch main" in await ci.given()
+
+        missing, is_hidden = history.pop(), False
+        monkeypatch.setattr(suspended_branches, "MOVE_WAIT_MS", -3_600_000)
+        assert "is suspended" in await ci.deploy(), "a later push does not explain it"
+        assert len(await suspended(ci)) == 1
+        history.insert(-1, missing)
+        assert (await ci.deploy(), await suspended(ci)) == (VALUE, [])
+
+
+async def test_admin_can_renew_a_move_that_is_never_explained(tmp_path: Path) -> None:
+    async def private(request: web.Request) -> web.Response | None:
+        return web.json_response([]) if request.path.endswith("/activity") else None
+
+    async with some_deploys(tmp_path, is_polled=True) as ci:
+        ci.forge.interfere = private
+        run = await ci.run_of(await ci.push())
+        assert "reports no push" in await ci.given()
+        assert await renew(ci, "main") == 204
+        assert await retry(ci, run["id"]) == VALUE

@@ -30,7 +30,7 @@ OTHER_COMMANDS = """
     FireSchedules DeliverWebhook FireAfters MoveHeads BeginHeads NoteRepository FollowSchedules RecordStatus RecordTry
     LoseAgent PauseLosses RefreshCredentials NameAgent AdoptAdmissions RemoveArtifacts UseCaches RemoveCaches
     DecideDeployments RecordTraced
-    IdentifyRepository NotePushes SealAnew KeepGiven ForgetGiven ReplaceTexts ForgetLog
+    IdentifyRepository NotePushes NoteMoves SealAnew KeepGiven ForgetGiven ReplaceTexts ForgetLog
 """
 OTHER_TABLES = """
     meta master former_user login login_link data_key request pipeline removed_project project_stored audit
@@ -72,6 +72,7 @@ OTHER = {
     "environment": "is_known home_id scope created_index frozen_by rule.owns_subject",
     "repository": "forge default_branch has_heads problem is_lost is_restored status_scope spec.hook_id",
     "suspension": "secret repository_id branch",
+    "branch_suspension": "repository_id branch former_id commit_id trusted_until",
     "agent": """id incarnation epoch state reason drain_until cpus_milli memory_bytes gpus slots info.id info.name
         info.incarnation info.version info.capacity info.languages info.installs info.is_ephemeral info.features
         info.ignores_images info.lease_s""",

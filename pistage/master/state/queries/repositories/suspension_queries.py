@@ -1,4 +1,4 @@
-"""Queries for suspended secret bindings.
+"""Queries for suspended branches and repositories, and for the secret bindings that depend on them.
 
 A binding allows a repository or branch to use a secret. It is suspended, for example, when a different repository takes
 the same name, and then has no effect until an admin renews it.
@@ -9,33 +9,68 @@ from __future__ import annotations
 from sqlite3 import Row
 from typing import Final
 
-from pistage.api_types.secrets import SuspendedBinding
+from pistage.api_types.secrets import SuspendedBinding, SuspendedBranch
+from pistage.core.machine.suspensions import NAMES_BRANCH
 from pistage.core.wording import displayed
 from pistage.master.state.database import Snapshot
 
-_SUSPENDED: Final = """
+# A deletion takes precedence over an unconfirmed move of the same branch.
+_IS_LISTED: Final = """
+renewed_at IS NULL AND NOT EXISTS (
+  SELECT 1 FROM branch_suspension AS other WHERE other.repository_id = listed.repository_id
+  AND other.branch = listed.branch AND other.former_id < listed.former_id AND other.renewed_at IS NULL)
+"""
+_SUSPENDED: Final = f"""
 SELECT secret, repository, branch, reason FROM (
   SELECT secret.name AS secret, named.value AS repository, '' AS branch, CASE
     WHEN repository.id IS NULL THEN 'it was removed'
     WHEN NOT instr(rule, repository.id) THEN 'it was removed and added again'
     WHEN standing = 'replaced' THEN 'another repository has its address' END AS reason
-  FROM secret, json_each(IIF(json_valid(rule), rule, '{}'), '$.repositories') AS named
+  FROM secret, json_each(IIF(json_valid(rule), rule, '{{}}'), '$.repositories') AS named
   LEFT JOIN repository ON repository.project = secret.project AND repository.name = named.value
   WHERE secret.project = ?1 AND secret.name BETWEEN ?2 AND ?3
   UNION ALL
   SELECT secret, repository.name, branch, reason FROM suspension JOIN repository ON repository.id = repository_id
-  WHERE suspension.project = ?1 AND secret BETWEEN ?2 AND ?3 AND renewed_at IS NULL)
+  WHERE suspension.project = ?1 AND secret BETWEEN ?2 AND ?3 AND renewed_at IS NULL
+  UNION ALL
+  SELECT secret.name, repository.name, branch, reason FROM secret, branch_suspension AS listed
+  JOIN repository ON repository.id = repository_id
+  WHERE secret.project = ?1 AND secret.name BETWEEN ?2 AND ?3 AND {NAMES_BRANCH} AND {_IS_LISTED})
 WHERE reason IS NOT NULL AND repository = COALESCE(?4, repository) ORDER BY secret, repository, branch
 """
-# A renewed binding still excludes commits from before the renewal, because they may come from an impostor who had taken
-# the name. A commit that the ref still points to is exempt.
-_BARRING: Final = """
-SELECT branch, suspension.reason, renewed_at FROM run JOIN suspension ON suspension.project = run.project
-  AND suspension.repository_id = run.repository_id AND (branch = '' OR 'refs/heads/' || branch = git_ref)
-WHERE run.id = ? AND secret = ? AND (renewed_at IS NULL OR (
-  COALESCE(json_extract(run.causes, '$.at'), created_at) < renewed_at AND NOT EXISTS (
-    SELECT 1 FROM head WHERE head.repository_id = run.repository_id AND ref = git_ref AND commit_id = git_commit)))
+_BRANCHES: Final = f"""
+SELECT branch, reason FROM branch_suspension AS listed WHERE repository_id = ?1 AND {_IS_LISTED}
+AND (branch = '' OR EXISTS (SELECT 1 FROM head WHERE head.repository_id = ?1 AND ref = 'refs/heads/' || branch))
 ORDER BY branch
+"""
+_OF_RUN: Final = """
+one.repository_id = run.repository_id AND branch IN ('', IIF(git_ref GLOB 'refs/heads/*', substr(git_ref, 12), ''))
+"""
+# When the commit of a run reached its branch, or NULL. A run that does not record this has the time of an earlier run.
+_ARRIVED: Final = """
+COALESCE(NULLIF(json_extract(run.causes, '$.at'), 0), (
+  SELECT NULLIF(MAX(json_extract(other.causes, '$.at')), 0) FROM run AS other
+  WHERE other.project = run.project AND other.git_commit = run.git_commit
+  AND other.repository_id = run.repository_id AND other.git_ref = run.git_ref))
+"""
+# A renewal still excludes commits from before it, because they may come from an impostor who had taken the name. A
+# commit that the ref still points to is exempt.
+_IS_BARRING: Final = f"""
+(renewed_at IS NULL OR COALESCE({_ARRIVED}, json_extract(run.causes, '$.at'), created_at) < renewed_at AND NOT EXISTS (
+  SELECT 1 FROM head WHERE head.repository_id = run.repository_id AND ref = git_ref AND commit_id = git_commit))
+"""
+_BARRING: Final = f"""
+SELECT branch, one.reason, renewed_at, former_id != '' AS is_move, one.at,
+  COALESCE({_ARRIVED}, created_at) <= trusted_until AS is_earlier
+FROM run JOIN branch_suspension AS one ON {_OF_RUN} WHERE run.id = ?1 AND {_IS_BARRING}
+UNION ALL
+SELECT branch, one.reason, renewed_at, 0, 0, 0
+FROM run JOIN suspension AS one ON one.project = run.project AND secret = ?2 AND {_OF_RUN}
+WHERE run.id = ?1 AND {_IS_BARRING}
+ORDER BY branch, is_move, renewed_at
+"""
+_UNCONFIRMED_AT: Final = """
+SELECT COALESCE(MAX(at), 0) FROM branch_suspension WHERE repository_id = ? AND former_id != '' AND renewed_at IS NULL
 """
 
 
@@ -58,10 +93,21 @@ async def suspended(
     ]
 
 
-async def blocking_suspensions(snapshot: Snapshot, run_id: str, secret: str) -> list[Row]:
-    """Return the suspensions that prevent a run from using `secret`.
+async def suspended_branches(snapshot: Snapshot, repository_id: str) -> list[SuspendedBranch]:
+    """List the suspended branches that exist in a repository. The name "" stands for the whole repository."""
+    rows = await snapshot.rows(_BRANCHES, (repository_id,))
+    return [{"branch": branch, "reason": displayed(reason)} for branch, reason in rows]
 
-    A suspension blocks the access of a repository or branch to a secret. Suspensions of the whole repository come
-    first.
+
+async def blocking_suspensions(snapshot: Snapshot, run_id: str, secret: str) -> list[Row]:
+    """Return the suspensions of a run's repository and branch, including those recorded only for `secret`.
+
+    Suspensions of the whole repository come first. `is_move` marks an unconfirmed move, and `is_earlier` means that the
+    run's commit arrived before the name can have been reused.
     """
     return await snapshot.rows(_BARRING, (run_id, secret))
+
+
+async def last_unconfirmed_at(snapshot: Snapshot, repository_id: str) -> int:
+    """Return when a branch of a repository last became unconfirmed, or 0 if none is."""
+    return int(await snapshot.value(_UNCONFIRMED_AT, (repository_id,)))

@@ -41,6 +41,7 @@ class ShownSecret(TypedDict, total=False):
     repositories: list[str]
     branches: list[str]  # `branches` and `tags` are patterns
     tags: list[str]
+    environments: list[str]
     suspended: list[SuspendedBinding]
     warnings: NotRequired[list[Finding]]  # about unknown approvers, in the response to a change
 

@@ -26,6 +26,7 @@ class SecretBody(Body):
     repositories: Annotated[list[_Name], Meta(max_length=limits.SECRET_RULE_ITEMS_MAX)] | None = None
     branches: Annotated[list[_Name], Meta(max_length=limits.SECRET_RULE_ITEMS_MAX)] | None = None
     tags: Annotated[list[_Name], Meta(max_length=limits.SECRET_RULE_ITEMS_MAX)] | None = None
+    environments: Annotated[list[_Name], Meta(max_length=limits.SECRET_RULE_ITEMS_MAX)] | None = None
 
 
 class RegistryLoginBody(Body):

@@ -59,6 +59,9 @@ def _users(secret: Any) -> str:
     if repositories := secret.get("repositories"):
         refs = refs_text(secret["branches"], secret["tags"])
         runs = f"{runs + ' in' if secret['actions'] else 'runs of'} {' or '.join(repositories)}{refs and f' ({refs})'}"
+    if environments := secret.get("environments"):
+        deployments = f"deployments to {' or '.join(environments)}"
+        runs = f"{deployments}, by {runs}" if repositories or secret["actions"] else deployments
     agents = f" on {', '.join(secret['agents'])}" if secret["agents"] else ""
     approved = f", if approved by {' or '.join(secret['approved_by'])}" if secret.get("approved_by") else ""
     suspended = "".join(f"; suspended for {one['repository']}: {one['reason']}" for one in secret.get("suspended", ()))
@@ -86,6 +89,14 @@ def _users(secret: Any) -> str:
     help="External source that the masters read on demand: file:NAME, env:NAME or vault:MOUNT/PATH#FIELD. Cluster"
     " administrators only.",
 )
+@click.option(
+    "--environment",
+    "environments",
+    multiple=True,
+    metavar="ENVIRONMENT",
+    help="Restrict to deployments that meet this environment's rule; repeatable. Add --repo if several have the name.",
+)
+@click.option("--no-environment", is_flag=True, help="Remove the environment restriction.")
 @click.option(
     "--action",
     "actions",
@@ -134,6 +145,8 @@ def set_secret(
     untrusted: bool | None,
     approved_by: tuple[str, ...] = (),
     no_approval: bool = False,
+    environments: tuple[str, ...] = (),
+    no_environment: bool = False,
     config: Config[ClientConfig],
     fmt: str = "table",
     **of_repositories: Any,
@@ -142,12 +155,15 @@ def set_secret(
         raise click.UsageError("--everywhere cannot be used with --action or --agent")
     if no_approval and approved_by:
         raise click.UsageError("--no-approval cannot be used with --approved-by")
+    if no_environment and environments:
+        raise click.UsageError("--no-environment cannot be used with --environment")
     if source is not None and file is not None:
         raise click.UsageError("--from cannot be used with --file")
     body: dict[str, Any] = {} if untrusted is None else {"untrusted": untrusted}
     body |= {"actions": list(actions)} if actions or everywhere else {}
     body |= {"agents": list(agents)} if agents or everywhere else {}
     body |= {"approved_by": list(approved_by)} if approved_by or no_approval else {}
+    body |= {"environments": list(environments)} if environments or no_environment else {}
     body |= _rule_of_repositories(**of_repositories)
     value = None if source is not None else _value(name, file, is_needed=not body)
     body |= {"source": source} if source is not None else {}

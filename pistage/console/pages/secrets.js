@@ -58,13 +58,14 @@ const row = (secret, change, remove) => h('tr', { key: secret.name },
 const renew = ({ name, repositories }, change) => confirm(inText`Renew ${name}`, 'The secret becomes available to the repositories and branches that currently have these names. Make sure that they are protected.',
   'Renew secret', () => change('PUT', name, { repositories }, inText`Renewed ${name}`))
 
-const hasRule = (secret) => secret.untrusted || secret.source || [secret.actions, secret.agents, secret.approved_by, secret.repositories].some((part) => part?.length)
+const hasRule = (secret) => secret.untrusted || secret.source || [secret.actions, secret.agents, secret.approved_by, secret.repositories, secret.environments].some((part) => part?.length)
 
 // Who may use it, in words.
-function users({ actions, agents, untrusted, approved_by: approvers = [], repositories = [], branches = [], tags = [] }) {
+function users({ actions, agents, untrusted, approved_by: approvers = [], repositories = [], branches = [], tags = [], environments = [] }) {
   const each = (names, view) => names.flatMap((name, at) => [at > 0 && ', ', view(name)])
   return [
-    actions.length ? ['steps of ', each(actions, (name) => link(address(['actions', name]), name))] : 'all runs',
+    environments.length > 0 && ['deployments to ', each(environments, (name) => h('span', { class: 'label' }, name)), actions.length > 0 && ', '],
+    actions.length ? ['steps of ', each(actions, (name) => link(address(['actions', name]), name))] : !environments.length && 'all runs',
     repositories.length > 0 && [' in ', each(repositories, (name) => h('span', { class: 'label' }, name))],
     branches.length > 0 && [' on branch ', each(branches, (pattern) => h('span', { class: 'label' }, pattern))],
     tags.length > 0 && [branches.length ? ' or tag ' : ' on tag ', each(tags, (pattern) => h('span', { class: 'label' }, pattern))],
@@ -89,7 +90,7 @@ function edit(secret, change) {
     // Left out while it says nothing: older masters do not know the key.
     if (approvers?.value.trim() || (approvers && secret?.approved_by?.length)) body.approved_by = linesOf(approvers.value)
     // Only what was changed: a new value must not bind the secret to a repository that was added again under its name.
-    for (const key of may('admin') ? ['repositories', 'branches', 'tags'] : []) {
+    for (const key of may('admin') ? ['environments', 'repositories', 'branches', 'tags'] : []) {
       const items = linesOf(event.target.elements[key].value)
       if (items.join('\n') !== (secret?.[key] ?? []).join('\n')) body[key] = items
     }
@@ -105,6 +106,7 @@ function edit(secret, change) {
       placeholder: secret && may('admin') ? 'leave empty to keep the current value' : null,
     })),
     may('admin') ? [
+      lines('environments', 'Restrict to deployments to environments (one per line)', secret?.environments, 'such as production'),
       lines('actions', 'Restrict to actions (one per line)', secret?.actions, 'all runs'),
       lines('repositories', 'Restrict to repositories (one per line)', secret?.repositories, 'such as shop/prices'),
       lines('branches', 'Restrict to branches of these repositories (one per line)', secret?.branches, 'such as main or release/*'),

@@ -30,7 +30,8 @@ SHOWN: Final = {
     "token": "id user project role ends_at owner known_by",
     "project": "is_public is_strict uses_shared_agents runs cpus_milli memory_bytes gpus stored_bytes",
     "secret": """version rule.actions rule.agents rule.allows_untrusted rule.source rule.approved_by rule.repositories
-        rule.repository_ids rule.branches rule.tags value_index""",
+        rule.repository_ids rule.branches rule.tags value_index"""
+    + " rule.environments rule.environment_ids",
     "action": "version sha256 owner is_accepted allows_untrusted",
     "queue": "priority run_limit placing allows_untrusted",
     "retention": "age_ms bytes_max runs_max history_age_ms history_runs_max",

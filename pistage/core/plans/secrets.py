@@ -41,6 +41,8 @@ class SecretRule(Frozen):
     - `repositories`: only runs of these repositories get the secret. They are matched by `repository_ids`, which were
       resolved when the rule was set.
     - `branches` and `tags`: only runs of the refs that match these patterns get the secret.
+    - `environments`: only deployments that meet the rule of one of these environments get the secret. They are matched
+      by `environment_ids`, which were resolved when the rule was set.
     """
 
     actions: tuple[str, ...] = ()
@@ -52,6 +54,13 @@ class SecretRule(Frozen):
     repository_ids: tuple[str, ...] = ()
     branches: Annotated[tuple[str, ...], Since(4)] = ()
     tags: Annotated[tuple[str, ...], Since(4)] = ()
+    environments: Annotated[tuple[str, ...], Since(6)] = ()
+    environment_ids: Annotated[tuple[str, ...], Since(6)] = ()
+
+    @property
+    def needs_repository(self) -> bool:
+        """Return whether only runs of certain repositories get the secret, by its own rule or an environment's."""
+        return bool(self.repositories or self.environments)
 
 
 class DataKey(Frozen):

@@ -43,7 +43,7 @@ async def load_open_defaults(snapshot: Snapshot, project: str) -> list[OpenDefau
 
 def _of_secrets(rules: Mapping[str, SecretRule], users: Mapping[str, Collection[str]]) -> Iterator[OpenDefault]:
     for name, rule in rules.items():
-        if not rule.repositories:
+        if not rule.needs_repository:
             effect = "runs of repositories do not get it; no recent run requested it"
             if using := sorted(users.get(name, ())):
                 options = shlex.join(word for one in using for word in ("--repo", one))

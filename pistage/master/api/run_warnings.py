@@ -21,6 +21,7 @@ from pistage.master.api.views.approver_warnings import IN_PIPELINE, unknown_appr
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.planner import finding_view
 from pistage.master.secrets.attempt_secrets import ASK_FOR_APPROVAL, ISOLATE, repositories_text
+from pistage.master.secrets.environment_grants import environments_text
 from pistage.master.secrets.guarded_code import hint_for_code
 from pistage.master.state.queries import action_queries, approval_queries, notice_queries, secret_queries
 
@@ -29,11 +30,11 @@ async def without_missing_secrets(replica: Replica, planned: PlanningResult, pro
     """Return a plan in which steps with unavailable secrets are skipped, with a warning about the skips.
 
     This is for runs of a local working tree. A secret is unavailable to such a run if the secret does not exist or is
-    restricted to certain repositories.
+    restricted to certain repositories or environments.
     """
     async with replica.reader.single() as snapshot:
         rules = await secret_queries.rules(snapshot, project)
-    reserved = {name for name, rule in rules.items() if codec.from_json(SecretRule, rule).repositories}
+    reserved = {name for name, rule in rules.items() if codec.from_json(SecretRule, rule).needs_repository}
     return skip_steps_without_secrets(planned, rules.keys() - reserved, reserved)
 
 
@@ -66,7 +67,13 @@ async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str)
         elif not repository and (rule := codec.from_json(SecretRule, rules[name])).repositories:
             message = f"{repositories_text(name, rule)}, so the task {task!r} will fail"
             warnings[name] = ("no-secret", message, "push the commit; submitted runs never get this secret")
-        elif not (has_approval or deploys in guarded) and (by := codec.from_json(SecretRule, rules[name]).approved_by):
+        elif (rule := codec.from_json(SecretRule, rules[name])).environments and not (
+            repository and deploys in rule.environments
+        ):
+            message = f"{environments_text(name, rule)} from a repository, so the task {task!r} will fail"
+            hint = f"write `deploys: {rule.environments[0]}` in it, and push the commit"
+            warnings[name] = ("no-secret", message, hint)
+        elif not (has_approval or deploys in guarded) and (by := rule.approved_by):
             message = (
                 f"{describe_secret_requirement(name, by)}, but the task {task!r} requests no approval, so it will fail"
             )

@@ -71,6 +71,7 @@ _SHOWN: Final = {
     "rule.repositories": "repositories",
     "rule.branches": "branches",
     "rule.tags": "tags",
+    "rule.environments": "environments",
     "branch": "branch",
     "rule.allows_untrusted": "untrusted",
     "allows_untrusted": "untrusted",

@@ -55,8 +55,8 @@ def describe_reverted_changes(db: sqlite3.Connection) -> Iterator[str]:
     if projects := effects.public_projects:
         yield f"- anybody can read these projects, even if they were made private since: {_listed(projects)}"
     yield (
-        "- secrets, actions, triggers, notification channels, pins and retention are as they were "
-        "then: repeat later changes"
+        "- secrets, environments, branch suspensions, actions, triggers, notification channels, pins and "
+        "retention are as they were then: repeat later changes"
     )
     if number := meta.counted_from(db):
         yield f"runs, and versions of actions and secrets, are numbered from {number + 1}"

@@ -1,8 +1,8 @@
 """Authorizes an attempt's access to secrets and identity tokens, and enforces the rules of bound secrets.
 
 An attempt receives only the secrets that its steps use, and only if each secret's rule allows it. A rule can restrict a
-secret to repositories, refs, actions, agents and approvals, and decides whether untrusted runs get it. Strict projects
-add further requirements.
+secret to environments, repositories, refs, actions, agents and approvals, and decides whether untrusted runs get it.
+Strict projects add further requirements.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from pistage import wire
 from pistage.core import codec
-from pistage.core.approvals import ApprovalTerms, Approver, describe_secret_requirement, satisfies_approved_by
+from pistage.core.approvals import describe_secret_requirement
 from pistage.core.demand import constraint_text, is_met
 from pistage.core.machine.repositories.rows import RepositoryStanding
 from pistage.core.model import AgentInfo
@@ -25,7 +25,8 @@ from pistage.core.plans.plan import StepSecret
 from pistage.core.plans.secrets import ID_TOKEN, KEPT_PASSWORD, SECRET_GIVEN, SecretRule, secret_uses_of
 from pistage.core.repositories.ref_rules import is_among, ref_options, ref_text, refs_text
 from pistage.errors import Code, PistageError
-from pistage.master.secrets import guarded_code, shell_rule
+from pistage.master.secrets import environment_grants, guarded_code, shell_rule
+from pistage.master.secrets.environment_grants import DeploymentTarget
 from pistage.master.secrets.guarded_code import hint_for_code
 from pistage.master.secrets.id_tokens import CLAIMS_OF_COMMIT, IdTokenSigner
 from pistage.master.secrets.requesting_actions import actions_requesting
@@ -85,9 +86,10 @@ async def secrets_for(
     every = [one for one in secret_uses_of(task, row["late"]) if only in {None, one.name}]
     if every:
         _refuse_unless_same_repository(row)
+    target = await environment_grants.load_target(snapshot, row) if task.get("deploys") else None
     await shell_rule.refuse_if_debugged(snapshot, row, every)
     for use in (one for one in every if one.name.startswith(ID_TOKEN)):
-        claims = await _claims(snapshot, row, use) | {"agent": row["agent_name"]}
+        claims = await _claims(snapshot, row, target, use) | {"agent": row["agent_name"]}
         values[use.name] = signer.sign(use.name.removeprefix(ID_TOKEN), claims, wire.now_ms() // 1000)
     uses = [one for one in every if not one.name.startswith(ID_TOKEN)]
     passwords = _passwords_of(task)
@@ -102,7 +104,7 @@ async def secrets_for(
     for use in uses:
         if (secret := known.get(use.name)) is None:
             raise _missing(use.name)
-        await _refuse_unless_allowed(snapshot, row, use, secret.rule)
+        await _refuse_unless_allowed(snapshot, row, target, use, secret.rule)
         if secret.rule.source:
             places[use.name] = secret.rule.source
         else:
@@ -121,7 +123,8 @@ async def refuse_unless_for_task(
     Restrictions to particular agents are ignored, since there is no agent yet.
     """
     row = await attempt_queries.unplaced_task(snapshot, run_id, position)
-    await _refuse_unless_usable(snapshot, row, secret_uses_of(json.loads(row["spec"]), row["late"]), rules)
+    uses = secret_uses_of(json.loads(row["spec"]), row["late"])
+    await _refuse_unless_usable(snapshot, row, await environment_grants.load_target(snapshot, row), uses, rules)
 
 
 async def refuse_unless_grantable(snapshot: Snapshot, run_id: str, position: int) -> None:
@@ -129,6 +132,8 @@ async def refuse_unless_grantable(snapshot: Snapshot, run_id: str, position: int
 
     Raises the PistageError that `secrets_for` would raise later, with the code `unavailable` if the cause is temporary.
     It ignores what is not known yet: the agent, the environment's lock, and an approval that is still to come.
+
+    It also rejects a suspended branch that the environment's rule names, even if the task uses no secret.
     """
     row = await attempt_queries.unplaced_task(snapshot, run_id, position)
     task = json.loads(row["spec"])
@@ -139,15 +144,24 @@ async def refuse_unless_grantable(snapshot: Snapshot, run_id: str, position: int
     rules: dict[str, SecretRule] = {name: codec.from_json(SecretRule, one["rule"]) for name, one in stored.items()}
     if lost := [one for one in passwords if one not in rules]:
         raise _missing(lost[0])
-    if await approval_queries.given_to(snapshot, run_id, row["task_name"]) is not None:
+    approvers: tuple[str, ...] = ()
+    if (target := await environment_grants.load_target(snapshot, row)) is not None:
+        await environment_grants.refuse_if_branch_suspended(snapshot, row, target)
+        approvers = target.rule.approved_by  # the deployment will wait for them, and then for the lock
+        target = replace(target, has_lock=True, rule=replace(target.rule, approved_by=()))
+    if environment_grants.is_approved(await approval_queries.given_to(snapshot, run_id, row["task_name"]), approvers):
         await guarded_code.refuse_unless_as_approved(snapshot, row)
-    elif task.get("approval"):
+    elif approvers or task.get("approval"):
         rules = {name: replace(rule, approved_by=()) for name, rule in rules.items()}
-    await _refuse_unless_usable(snapshot, row, uses, rules)
+    await _refuse_unless_usable(snapshot, row, target, uses, rules)
 
 
 async def _refuse_unless_usable(
-    snapshot: Snapshot, row: Row, uses: Sequence[StepSecret], rules: Mapping[str, SecretRule]
+    snapshot: Snapshot,
+    row: Row,
+    target: DeploymentTarget | None,
+    uses: Sequence[StepSecret],
+    rules: Mapping[str, SecretRule],
 ) -> None:
     """Apply the checks of `secrets_for` to a task that has no agent yet."""
     if uses:
@@ -155,11 +169,11 @@ async def _refuse_unless_usable(
     await shell_rule.refuse_if_debugged(snapshot, row, uses)
     for use in uses:
         if use.name.startswith(ID_TOKEN):
-            await _claims(snapshot, row, use)
+            await _claims(snapshot, row, target, use)
         elif use.name not in rules:
             raise _missing(use.name)
         else:
-            await _refuse_unless_allowed(snapshot, row, use, replace(rules[use.name], agents=()))
+            await _refuse_unless_allowed(snapshot, row, target, use, replace(rules[use.name], agents=()))
 
 
 def _passwords_of(task: Mapping[str, Any]) -> list[str]:
@@ -173,8 +187,8 @@ def _missing(name: str) -> PistageError:
     return PistageError(Code.NOT_FOUND, f"there is no secret {name!r}", hint=f"set it with `pistage secret set {name}`")
 
 
-async def _claims(snapshot: Snapshot, row: Row, use: StepSecret) -> dict[str, Any]:
-    """Return the claims of a step's identity token: where it runs, and its registered action, if any.
+async def _claims(snapshot: Snapshot, row: Row, target: DeploymentTarget | None, use: StepSecret) -> dict[str, Any]:
+    """Return the claims of a step's identity token: where it runs, and its registered action and environment, if any.
 
     Raises PistageError `forbidden` for an untrusted run.
     """
@@ -185,7 +199,7 @@ async def _claims(snapshot: Snapshot, row: Row, use: StepSecret) -> dict[str, An
     if row["repository_id"] is not None:
         await refuse_if_suspended(snapshot, row, f"the identity of {ref_text(row['ref'])} in {row['repository']}")
     action = await guarded_code.action_for_token(snapshot, row, use)
-    return {
+    claims = {
         "sub": f"project:{project}:action:{action}" if action else f"project:{project}:pipeline:{pipeline}",
         "jti": wire.new_id(),
         "project": project,
@@ -194,7 +208,14 @@ async def _claims(snapshot: Snapshot, row: Row, use: StepSecret) -> dict[str, An
         "run_id": row["run_id"],
         "run_number": row["number"],
         "task": row["task_name"],
+        "environment": "",
     } | (dict.fromkeys(CLAIMS_OF_COMMIT, "") if row["repository_id"] is None else _claims_of_commit(row))
+    if target is None or not target.rule.repositories:  # without a rule, nobody has vouched for the environment
+        return claims
+    await environment_grants.refuse_unless_admitted(snapshot, row, target, "this identity token")
+    return (
+        claims | {"environment": target.name} | ({"sub": target.subject(project)} if target.rule.owns_subject else {})
+    )
 
 
 def _claims_of_commit(row: Row) -> dict[str, str]:
@@ -225,13 +246,17 @@ def auths_in(task: Mapping[str, Any]) -> list[dict[str, Any]]:
     return [one["auth"] for one in (*task["contexts"], *task["services"]) if one.get("auth")]
 
 
-async def _refuse_unless_allowed(snapshot: Snapshot, row: Row, use: StepSecret, rule: SecretRule) -> None:
+async def _refuse_unless_allowed(
+    snapshot: Snapshot, row: Row, target: DeploymentTarget | None, use: StepSecret, rule: SecretRule
+) -> None:
+    if rule.environments:
+        await environment_grants.refuse_unless_owned(snapshot, row, target, use.name, rule)
     if rule.repositories:
         _refuse_unless_of_repository(use.name, rule, row)
         what = f"the binding of the secret {use.name!r} to {row['repository']}"
         remedy = _binding(use.name, rule.repositories)
         await refuse_if_suspended(snapshot, row, what, rule.branches, secret=use.name, remedy=remedy)
-    elif row["is_strict"] and row["repository_id"] is not None and not use.name.startswith(SECRET_GIVEN):
+    elif row["is_strict"] and row["repository_id"] and not rule.environments and not use.name.startswith(SECRET_GIVEN):
         reason = f"project {row['project']} is strict, and the secret {use.name!r} is not bound to {row['repository']}"
         refs = ref_options(row["ref"])
         hint = f"an admin can allow it: `{_binding(use.name, [row['repository']], *refs)}`" if refs else _SKIP
@@ -245,9 +270,9 @@ async def _refuse_unless_allowed(snapshot: Snapshot, row: Row, use: StepSecret, 
         _refuse_unless_asked_by(rule.actions, use, await actions_requesting(snapshot, row, use))
     await guarded_code.refuse_unless_guarded(snapshot, row, use, rule)
     if rule.approved_by:
-        _refuse_unless_approved(
-            use.name, rule, await approval_queries.given_to(snapshot, row["run_id"], row["task_name"])
-        )
+        approval = await approval_queries.given_to(snapshot, row["run_id"], row["task_name"])
+        reason = describe_secret_requirement(use.name, rule.approved_by)
+        environment_grants.refuse_unless_approved(approval, rule.approved_by, reason, ASK_FOR_APPROVAL)
 
 
 def how_to_run_trusted(row: Row) -> str:
@@ -321,22 +346,6 @@ def _binding(name: str, repositories: Sequence[str], *refs: str) -> str:
     return (
         f"pistage secret set {name} {shlex.join([*(word for one in repositories for word in ('--repo', one)), *refs])}"
     )
-
-
-def _refuse_unless_approved(name: str, rule: SecretRule, approval: Row | None) -> None:
-    """Check that a task has been approved by someone whose approval the secret's access rule requires.
-
-    Raises PistageError `forbidden` if not. The secret's current rule applies, but the approver's roles and groups are
-    those from the time of the approval.
-    """
-    reason = describe_secret_requirement(name, rule.approved_by)
-    if approval is None:
-        raise PistageError(Code.FORBIDDEN, f"{reason}, and this task has none", hint=ASK_FOR_APPROVAL)
-    who: Approver = codec.from_json(Approver, approval["approver"])
-    if not satisfies_approved_by(who, codec.from_json(ApprovalTerms, approval["terms"]), rule.approved_by):
-        raise PistageError(
-            Code.FORBIDDEN, f"{reason}, and {who.name} gave it", hint="pistage retry requests approval again"
-        )
 
 
 def _refuse_unless_asked_by(actions: Sequence[str], use: StepSecret, askers: Mapping[str, bool]) -> None:

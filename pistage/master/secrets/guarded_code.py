@@ -28,14 +28,15 @@ async def refuse_unless_guarded(snapshot: Snapshot, attempt: Row, use: StepSecre
     review. A task is denied the secret if a version that no admin has accepted can influence the task. Without this
     check, an editor alone could choose the code that runs with the secret.
 
-    Only secrets that are restricted to certain repositories or actions are checked.
+    Only secrets that are restricted to certain repositories, environments or actions are checked.
     """
-    if not rule.repositories and not rule.actions:
+    if not rule.needs_repository and not rule.actions:
         return
     askers = await actions_requesting(snapshot, attempt, use) if rule.actions else {}
     name = use.action if use.action in rule.actions and askers.get(use.action) else ""
     name = name or next((one for one in rule.actions if askers.get(one)), "")
-    if action := await _unaccepted(snapshot, attempt, name, is_isolated=not rule.repositories and name == use.action):
+    is_isolated = not rule.needs_repository and name == use.action
+    if action := await _unaccepted(snapshot, attempt, name, is_isolated=is_isolated):
         raise await _refusal(snapshot, attempt["project"], f"the bound secret {use.name!r}", *action)
 
 

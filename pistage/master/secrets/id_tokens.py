@@ -44,6 +44,7 @@ _CLAIMS: Final = (
     "run_number",
     "task",
     "agent",
+    "environment",
     *CLAIMS_OF_COMMIT,
 )
 

@@ -94,5 +94,6 @@ async def _closed_to(
         return f"the secret {use.name!r} as it was before a change"
     rule: SecretRule = codec.from_json(SecretRule, known["rule"])
     bonds = {"an action": rule.actions, "a repository": rule.repositories, "an approval": rule.approved_by}
+    bonds["an environment"] = rule.environments
     bound_to = " and ".join(name for name, bond in bonds.items() if bond)
     return bound_to and f"the secret {use.name!r}, which is bound to {bound_to}"

@@ -37,6 +37,7 @@ from pistage.master.audit.recorder import AuditRecorder
 from pistage.master.audit.secret_access import handout_entries, refusal_noted
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.planner import Planner
+from pistage.master.secrets import environment_grants
 from pistage.master.secrets.attempt_secrets import secrets_for
 from pistage.master.secrets.id_tokens import DISCOVERY_PATH, KEYS_PATH, IdTokenSigner
 from pistage.master.secrets.sources import SecretSources
@@ -62,7 +63,8 @@ from pistage.wire.stored_files import pack_fields, unpack_fields
 
 _EXPECTED: Final = (
     '{"value": text, or "source": "vault:a/b#c", "actions": [names], "agents": ["zone=prod"], "untrusted": false,'
-    ' "approved_by": ["role:admin"], "repositories": [names], "branches": ["main"], "tags": ["v*"]}'
+    ' "approved_by": ["role:admin"], "repositories": [names], "branches": ["main"], "tags": ["v*"],'
+    ' "environments": ["production"]}'
 )
 _IS_ELSEWHERE: Final = b""  # the stored value of a secret that has an external source
 _AUDITED_AT_ONCE: Final = 2_000  # audit entries per request; the remaining attempts send their own requests
@@ -164,8 +166,9 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
 
     @Route("PUT", "/api/v1/secrets/{name}", Permission.KEEPER, By.LEADER, body=SecretBody, answers={200: ShownSecret})
     @summary("""Set a secret: {"value", "source", "actions", "agents", "untrusted", "approved_by", "repositories",
-    "branches", "tags"}. An omitted key stays unchanged. `repositories`, `branches` and `tags` restrict it to
-    matching runs; an admin who sends one of the three reactivates a suspended secret. Instead of a `value`, a
+    "branches", "tags", "environments"}. An omitted key stays unchanged. `environments` restricts it to deployments
+    that meet the rule of one of these environments. `repositories`, `branches` and `tags` restrict it to
+    matching runs; an admin who sends one of the three renews its suspended branches. Instead of a `value`, a
     cluster administrator can set a `source` that the masters read for each step: "vault:team/app#token". `actions`
     restricts it to steps of these registered actions, `agents` to agents with these labels, and `approved_by` to
     tasks that one of these users approved. With `untrusted`, untrusted runs get it too. Only an admin can change
@@ -184,6 +187,8 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         agents = None if sent.agents is None else tuple(map(_constraint, sent.agents))
         approved_by = None if sent.approved_by is None else tuple(dict.fromkeys(map(_approver, sent.approved_by)))
         of_repositories = await self._rule_of_repositories(sent, project)
+        async with self.replica.reader.single() as snapshot:
+            environments = await secret_queries.environments(snapshot, project, sent.environments or ())
 
         def changed(rule: SecretRule) -> SecretRule:
             new = replace(
@@ -195,6 +200,8 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
                 approved_by=rule.approved_by if approved_by is None else approved_by,
                 **of_repositories,
             )
+            if sent.environments is not None:
+                new = environment_grants.bound_to(new, tuple(dict.fromkeys(sent.environments)), environments)
             check_change_of_rule(self.callers, request, rule, new)
             if (new.branches or new.tags) and not new.repositories:
                 raise PistageError(Code.INVALID, "branches and tags require a repository", hint="name it: --repo")
@@ -328,6 +335,7 @@ def _view(row: Row) -> ShownSecret:
         "repositories": list(rule.repositories),
         "branches": list(rule.branches),
         "tags": list(rule.tags),
+        "environments": list(rule.environments),
     }
 
 

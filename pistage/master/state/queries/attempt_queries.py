@@ -174,7 +174,7 @@ WHERE attempt.agent_id = ? AND attempt.state IN ('queued', 'running') ORDER BY a
 """
 _OF_TASK: Final = f"""
 run.id AS run_id, run.name, run.number, run.project, run.is_untrusted, task.name AS task_name, run.debugged,
-  task.cleanup_until, {strict_sql("run.project")} AS is_strict,
+  task.position, task.cleanup_until, {strict_sql("run.project")} AS is_strict,
   run.repository_id, run.repository, run.git_ref AS ref, run.git_commit AS "commit",
   EXISTS (SELECT 1 FROM repository WHERE id = run.repository_id) AS has_repository,
   (SELECT standing FROM repository WHERE id = run.repository_id) AS standing,

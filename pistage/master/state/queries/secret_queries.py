@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from pistage.core.commands import TextOf
 from pistage.core.machine import SOURCE_COLUMNS
+from pistage.core.machine.environment_scopes import IDENTITY
 from pistage.core.plans.secrets import SECRET_GIVEN, SECRET_OF_REGISTRY
 from pistage.master.state.checksums import open_read_only
 from pistage.master.state.database import Snapshot, connect_reader
@@ -40,6 +41,11 @@ async def listed_secret(snapshot: Snapshot, project: str, name: str) -> Row | No
 async def rules(snapshot: Snapshot, project: str) -> dict[str, str]:
     """Return the `SecretRule` of each secret in a project as JSON, keyed by name."""
     return {row["name"]: row["rule"] for row in await snapshot.rows(f"{_SECRETS} WHERE project = ?", (project,))}
+
+
+async def environments(snapshot: Snapshot, project: str, names: Iterable[str]) -> list[Row]:
+    """Return the name, scope, identity and rule of each environment with one of the `names`, to bind a secret to it."""
+    return await snapshot.rows(_ENVIRONMENTS, (project, json.dumps(list(names))))
 
 
 async def registries(snapshot: Snapshot, project: str, after: str, count: int) -> list[Row]:
@@ -153,6 +159,10 @@ def texts_with_passwords(db: sqlite3.Connection, of: TextOf, after: int) -> Iter
     return db.execute(sql, (after, sign))
 
 
+_ENVIRONMENTS: Final = f"""
+SELECT name, scope, {IDENTITY} AS identity, rule FROM environment
+WHERE project = ? AND name IN (SELECT value FROM json_each(?)) ORDER BY name, scope
+"""
 _DATA_KEYS: Final = "SELECT id, wrapped, wrapped_by FROM data_key"
 _SEALED: Final = """
 SELECT name, version, data_key, rule, sealed FROM secret

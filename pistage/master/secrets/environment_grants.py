@@ -1,0 +1,154 @@
+"""Decides whether a task gets what an environment owns: its secrets and the subject of its identity tokens.
+
+The environment's current rule applies, so neither the pipeline file nor the age of a commit can weaken it.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from sqlite3 import Row
+from typing import Final
+
+from pistage.core import codec
+from pistage.core.approvals import ApprovalTerms, Approver, satisfies_approved_by
+from pistage.core.machine.environment_scopes import OF_TASK
+from pistage.core.plans.secrets import SecretRule
+from pistage.core.repositories.environments import SHARED, SUBMITTED, DeploymentState, EnvironmentRule
+from pistage.core.repositories.ref_rules import ref_text
+from pistage.errors import Code, PistageError
+from pistage.master.secrets.suspended_branches import refuse_if_suspended
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import approval_queries
+from pistage.value import Frozen, replace
+
+_ASK_AGAIN: Final = "pistage retry requests approval again"
+
+
+class DeploymentTarget(Frozen):
+    """The environment that a task deploys to, with its current rule."""
+
+    name: str
+    scope: str
+    identity: str
+    rule: EnvironmentRule
+    has_lock: bool
+
+    def subject(self, project: str) -> str:
+        """Return the `sub` claim of the environment. It names the repository unless the project shares it."""
+        owner = "" if self.scope == SHARED else f":repository:{_escaped(self.scope)}"
+        return f"project:{project}{owner}:environment:{_escaped(self.name)}"
+
+
+async def load_target(snapshot: Snapshot, task: Row) -> DeploymentTarget | None:
+    """Return the environment that a task or matrix job deploys to, or None."""
+    if (row := await snapshot.row(OF_TASK, (task["run_id"], task["position"]))) is None:
+        return None
+    return DeploymentTarget(
+        name=row["name"],
+        scope=row["scope"],
+        identity=row["identity"],
+        rule=codec.from_json(EnvironmentRule, row["rule"]),
+        has_lock=row["state"] == DeploymentState.RUNNING,
+    )
+
+
+def bound_to(rule: SecretRule, names: Sequence[str], known: Sequence[Row]) -> SecretRule:
+    """Bind a secret's rule to the environments `names`, among the `known` rows of `secret_queries.environments`.
+
+    The rule's repositories select among environments with the same name. Raises PistageError `invalid` if one does not
+    exist or has no rule, and `conflict` if a name is ambiguous.
+    """
+    identities = []
+    for name in names:
+        rows = {row["scope"]: row for row in known if row["name"] == name}
+        scopes = [scope for scope in rows if not rule.repositories or scope in {SHARED, *rule.repositories}]
+        if not scopes:
+            owners = " or ".join(rule.repositories)
+            hint = f"create it first: {_rule_command(name, next(iter(rule.repositories), None))}"
+            raise PistageError(Code.INVALID, f"there is no environment {name!r}{owners and f' of {owners}'}", hint=hint)
+        if len(scopes) > 1 and not rule.repositories:
+            message = f"several repositories have an environment {name!r}, such as {scopes[0]} and {scopes[1]}"
+            raise PistageError(Code.CONFLICT, message, hint="select one with --repo")
+        for scope in scopes:
+            if not codec.from_json(EnvironmentRule, rows[scope]["rule"]).repositories:
+                message = f"the environment {name!r} has no rule, so it would not protect the secret"
+                raise PistageError(Code.INVALID, message, hint=f"set one first: {_rule_command(name, scope)}")
+            identities.append(rows[scope]["identity"])
+    return replace(rule, environments=tuple(names), environment_ids=tuple(identities))
+
+
+def environments_text(name: str, rule: SecretRule) -> str:
+    """Describe which environments own a secret, for an error message."""
+    return f"the secret {name!r} is only for tasks that deploy to {' or '.join(rule.environments)}"
+
+
+async def refuse_unless_owned(
+    snapshot: Snapshot, task: Row, target: DeploymentTarget | None, name: str, rule: SecretRule
+) -> None:
+    """Raise PistageError `forbidden` unless a task is an admitted deployment to an environment of the secret `name`."""
+    if target is None or target.name not in rule.environments:
+        why = "this task does not"
+        hint = f"use it only in a task with `deploys: {rule.environments[0]}`; an older commit may lack that"
+    elif target.identity not in rule.environment_ids:
+        why = f"this is another {target.name}: it belongs to another repository, or was removed and created again"
+        hint = "use a secret of this environment, or ask an admin to repeat `pistage secret set --environment`"
+    elif not target.rule.repositories:
+        why = "that environment has no rule"
+        hint = f"an admin can set one: {_rule_command(target.name, task['repository'])}"
+    else:
+        await refuse_unless_admitted(snapshot, task, target, f"the secret {name!r}")
+        return
+    raise PistageError(Code.FORBIDDEN, f"{environments_text(name, rule)}, and {why}", hint=hint)
+
+
+async def refuse_unless_admitted(snapshot: Snapshot, task: Row, target: DeploymentTarget, what: str) -> None:
+    """Raise PistageError unless a task meets the rule of its environment and holds the lock, so that it gets `what`."""
+    reason, rule = f"{what} belongs to the environment {target.name!r}", target.rule
+    if not (task["has_repository"] and rule.allows(task["repository_id"], task["ref"] or "")):
+        own = f"{ref_text(task['ref'])} of {task['repository']}" if task["has_repository"] else "no current repository"
+        message = f"{reason}, which is for {rule.text}, and this run is for {own}"
+        raise PistageError(Code.FORBIDDEN, message, hint="deploy from there")
+    await refuse_if_branch_suspended(snapshot, task, target)
+    if not target.has_lock:
+        raise PistageError(Code.FORBIDDEN, f"{reason}, and this task does not hold its lock", hint="retry the run")
+    if rule.approved_by:
+        approval = await approval_queries.given_to(snapshot, task["run_id"], task["task_name"])
+        whom = f"{' or '.join(rule.approved_by)}, excluding users who started the run"
+        refuse_unless_approved(approval, rule.approved_by, f"{reason}, which requires approval by {whom}", _ASK_AGAIN)
+
+
+async def refuse_if_branch_suspended(snapshot: Snapshot, task: Row, target: DeploymentTarget) -> None:
+    """Raise PistageError if the rule of an environment allows a run only by the name of a suspended branch."""
+    if target.rule.repositories:
+        what = f"the access of {task['repository']} to the environment {target.name!r}"
+        await refuse_if_suspended(snapshot, task, what, target.rule.branches)
+
+
+def is_approved(approval: Row | None, approved_by: tuple[str, ...]) -> bool:
+    """Return whether a task's approval, if any, satisfies the current approvers of a secret or an environment.
+
+    The approver's roles and groups are those from the time of the approval.
+    """
+    if approval is None:
+        return False
+    who, terms = codec.from_json(Approver, approval["approver"]), codec.from_json(ApprovalTerms, approval["terms"])
+    return not approved_by or satisfies_approved_by(who, terms, approved_by)
+
+
+def refuse_unless_approved(approval: Row | None, approved_by: tuple[str, ...], reason: str, hint: str) -> None:
+    """Raise PistageError `forbidden` unless `is_approved`. `hint` is the remedy for a task without any approval."""
+    if approval is None:
+        raise PistageError(Code.FORBIDDEN, f"{reason}, and this task has none", hint=hint)
+    if not is_approved(approval, approved_by):
+        who: Approver = codec.from_json(Approver, approval["approver"])
+        raise PistageError(Code.FORBIDDEN, f"{reason}, and {who.name} gave it", hint=_ASK_AGAIN)
+
+
+def _rule_command(environment: str, repository: str | None) -> str:
+    owner = "REPOSITORY" if repository in {None, SHARED, SUBMITTED} else repository
+    return f"pistage environment set {shlex.quote(environment)} --repo {owner} --branch main"
+
+
+def _escaped(name: str) -> str:
+    return name.replace("%", "%25").replace(":", "%3A")

@@ -1,0 +1,189 @@
+"""Tests that only an admitted deployment gets the secrets and the token subject of its environment."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import jwt
+import pytest
+
+from pistage.core.repositories.environments import EnvironmentRule
+from pistage.errors import PistageError
+from pistage.master.secrets import environment_grants
+from pistage.master.secrets.attempt_secrets import refuse_unless_for_task, refuse_unless_grantable
+from pistage.master.secrets.environment_grants import DeploymentTarget, load_target
+from pistage.value import replace
+from tests.support.chaos.cluster import until
+from tests.support.forges.deploys import FILE, PATH, RULE, VALUE, Deploys, some_deploys
+from tests.support.forges.servers import be_patient
+from tests.support.master.repositories import a_repository
+from tests.support.master.users import a_user
+
+HEAD = "on: push\nimage: busybox\ncheckout: false\ntasks:\n  ship:\n    run: x\n    retry: 0\n"
+KEY, TOKEN = "    secrets: {KEY: key}\n", "    id_tokens: {T: {audience: cloud}}\n"
+DEPLOYS, APPROVE = "    deploys: production\n", "    approve: true\n"
+
+
+@pytest.fixture(autouse=True)
+def patience(monkeypatch: pytest.MonkeyPatch) -> None:
+    be_patient(monkeypatch)
+
+
+async def set_rule(ci: Deploys, name: str = "production", **body: Any) -> None:
+    status, answer = await ci.api.call("PUT", f"/api/v1/environments/{name}", json=RULE | body)
+    assert status in {200, 201}, answer
+
+
+@asynccontextmanager
+async def a_production(directory: Path, task: str) -> AsyncIterator[Deploys]:
+    """Start a master whose secret is bound only to `production`, which allows `main`."""
+    async with some_deploys(directory, text=HEAD + task) as ci:
+        await set_rule(ci)
+        shown = await ci.set_secret(environments=["production"], repositories=[], branches=[])
+        assert shown["environments"] == ["production"]
+        yield ci
+
+
+async def run_with(ci: Deploys, task: str) -> str:
+    await ci.run_of(await ci.push(files={FILE: HEAD + task}))
+    return await ci.given()
+
+
+async def waits_in(ci: Deploys, run: dict[str, Any], state: str) -> None:
+    async def is_there() -> bool:
+        async with ci.api.master.context.replica.reader.single() as snapshot:
+            return bool(await snapshot.value("SELECT state FROM deployment WHERE run_id = ?", (run["id"],)) == state)
+
+    await until(is_there, 120)
+
+
+async def early_refusal(ci: Deploys, run: dict[str, Any]) -> str:
+    async with ci.api.master.context.replica.reader.snapshot() as snapshot:
+        try:
+            await refuse_unless_grantable(snapshot, run["id"], 0)
+        except PistageError as refusal:
+            return refusal.message
+    return ""
+
+
+def claims_in(token: str) -> tuple[str, str]:
+    claims = jwt.decode(token, options={"verify_signature": False})
+    return claims["sub"], claims["environment"]
+
+
+async def test_only_a_deployment_to_the_environment_gets_its_secret(tmp_path: Path) -> None:
+    async with a_production(tmp_path, KEY + DEPLOYS) as ci:
+        assert (await ci.api.call("PUT", "/api/v1/projects/default", json={"is_strict": True}))[0] == 200
+        assert await ci.deploy() == VALUE
+        assert await run_with(ci, KEY + DEPLOYS + "    matrix: {zone: [a]}\n") == VALUE
+        assert "only for tasks that deploy to production, and this task does not" in await run_with(ci, KEY)
+        submitted = await ci.api.submit("name: CI\nimage: busybox\nrun: x\nsecrets: {KEY: key}\n")
+        assert "so the task 'main' will fail" in submitted["warnings"][0]["message"]
+        assert "this task does not" in await ci.given()
+
+
+@pytest.mark.parametrize("use", [KEY, TOKEN])
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ({"branches": ["live"]}, "which is for branch live of shop/prices, and this run is for branch main"),
+        ({"approved_by": ["ops"]}, "requires approval by ops, excluding users who started the run, and this task has"),
+    ],
+)
+async def test_current_rule_applies_after_the_lock_was_taken(
+    tmp_path: Path, use: str, change: dict[str, Any], expected: str
+) -> None:
+    async with a_production(tmp_path, use + DEPLOYS) as ci:
+        await waits_in(ci, await ci.run_of(await ci.push()), "running")
+        await set_rule(ci, **change)
+        assert expected in await ci.given()
+
+
+@pytest.mark.parametrize("approve", [APPROVE, ""])
+async def test_approval_must_be_by_a_current_approver(tmp_path: Path, approve: str) -> None:
+    async with a_production(tmp_path, KEY + DEPLOYS + approve) as ci:
+        await ci.set_secret(approved_by=["ops"])
+        ops = await a_user(ci.api, "ops", default="runner")
+        await set_rule(ci, approved_by=["ops"])
+        for approvers, expected in ((["ops"], VALUE), (["role:admin"], "and ops gave it")):
+            run = await ci.run_of(await ci.push())
+            await waits_in(ci, run, "asking")
+            assert await early_refusal(ci, run) == "", "the approval and the lock are still to come"
+            async with ci.api.master.context.replica.reader.snapshot() as snapshot:
+                secret = await ci.api.master.context.secrets.read(snapshot, "default", "key")
+                with pytest.raises(PistageError, match="does not hold its lock"):  # so no result is reused either
+                    await refuse_unless_for_task(snapshot, run["id"], 0, {"key": secret.rule})
+            assert (await ops.call("POST", f"/api/v1/runs/{run['id']}/approve", json={"task": "ship"}))[0] == 200
+            await waits_in(ci, run, "running")
+            await set_rule(ci, approved_by=approvers)
+            assert expected in await ci.given()
+
+
+async def test_recreated_environment_does_not_inherit_the_secret(tmp_path: Path) -> None:
+    async with a_production(tmp_path, KEY + DEPLOYS + APPROVE) as ci:
+        assert (await ci.api.call("DELETE", "/api/v1/environments/production"))[0] == 204
+        await set_rule(ci)
+        run = await ci.run_of(await ci.push())
+        assert "or was removed and created again" in await early_refusal(ci, run)
+        editor = await a_user(ci.api, "eve", default="editor")
+        assert (await editor.call("PUT", "/api/v1/secrets/key", json={"environments": ["production"]}))[0] == 403
+        await ci.set_secret(environments=["production"])
+        assert await early_refusal(ci, run) == ""
+
+
+async def test_binding_needs_one_environment_with_a_rule(tmp_path: Path) -> None:
+    async def refusal(**body: Any) -> str:
+        status, answer = await ci.api.call("PUT", "/api/v1/secrets/key", json=body)
+        assert status in {400, 409, 422}, answer
+        return str(answer)
+
+    async with a_production(tmp_path, KEY + DEPLOYS + APPROVE) as ci:
+        assert "pistage environment set staging --repo" in await refusal(environments=["staging"])
+        await set_rule(ci, "staging", repositories=[], branches=[])
+        assert "has no rule" in await refusal(environments=["staging"])
+        await a_repository(ci.api, "shop/other")
+        await set_rule(ci, repositories=["shop/other"])
+        assert "several repositories have an environment" in await refusal(environments=["production"])
+        await ci.set_secret(environments=["production"], repositories=["shop/other"])
+        await ci.set_secret(repositories=[])
+        assert "it belongs to another repository" in await early_refusal(ci, await ci.run_of(await ci.push()))
+        rows = (await ci.api.call("GET", "/api/v1/audit?action=secrets.set"))[1]["items"]
+        assert any(row["details"].get("after.environments") == "production" for row in rows)
+
+
+async def test_suspended_branch_does_not_satisfy_the_rule(tmp_path: Path) -> None:
+    async with a_production(tmp_path, DEPLOYS + APPROVE) as ci:
+        await set_rule(ci, branches=["live"])
+        first = await ci.run_of(await ci.push("live"))
+        await ci.forge.delete_branch(PATH, "live")
+        await ci.look()
+        second = await ci.run_of(await ci.push("live"))
+        assert await early_refusal(ci, first) == ""
+        assert "to the environment 'production' is suspended, since branch live" in await early_refusal(ci, second)
+
+
+async def test_only_a_deployment_gets_the_subject_of_its_environment(tmp_path: Path) -> None:
+    async with a_production(tmp_path, TOKEN + DEPLOYS) as ci:
+        of_branch = (f"project:default:repository:{PATH}:ref:refs/heads/main", "")
+        own = f"project:default:repository:{PATH}:environment:production"
+        assert claims_in(await ci.deploy()) == (own, "production")
+        assert claims_in(await run_with(ci, TOKEN)) == of_branch
+        assert claims_in(await run_with(ci, TOKEN + "    deploys: staging\n")) == of_branch
+
+
+async def test_environment_of_an_earlier_release_keeps_the_subject_of_the_branch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def as_released(snapshot: Any, task: Any) -> DeploymentTarget:
+        target = await load_target(snapshot, task)
+        return replace(target, rule=replace(target.rule, owns_subject=False))
+
+    monkeypatch.setattr(environment_grants, "load_target", as_released)
+    async with a_production(tmp_path, TOKEN + DEPLOYS) as ci:
+        assert claims_in(await ci.deploy()) == (f"project:default:repository:{PATH}:ref:refs/heads/main", "production")
+
+
+def test_subject_of_a_shared_environment_cannot_imitate_another() -> None:
+    target = DeploymentTarget(name="a:b%3A", scope="", identity="", rule=EnvironmentRule(), has_lock=True)
+    assert target.subject("shop") == "project:shop:environment:a%3Ab%253A"

@@ -62,6 +62,13 @@ class AddedRepository(TypedDict, total=False):
     warnings: list[str]
 
 
+class RenewedBranch(TypedDict, total=False):
+    """A branch whose suspension has ended. `branch` is "" for the whole repository."""
+
+    repository: str
+    branch: str
+
+
 class RemovedRepository(TypedDict, total=False):
     """The result of removing a repository, with warnings about any cleanup that is left to do."""
 

@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 from aiohttp import web
 
 from pistage import wire
-from pistage.api_types.forges import AddedHook, AddedRepository, LintedFile, RemovedRepository
+from pistage.api_types.forges import AddedHook, AddedRepository, LintedFile, RemovedRepository, RenewedBranch
 from pistage.api_types.requests.forges import RenewalBody, RepositoryBody
 from pistage.config.services import MasterConfig
 from pistage.core import codec
@@ -181,7 +181,12 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         return http.answer(RemovedRepository(warnings=warnings))
 
     @Route(
-        "POST", "/api/v1/repositories/{name}/renew", Permission.ADMIN, By.LEADER, body=RenewalBody, answers={204: None}
+        "POST",
+        "/api/v1/repositories/{name}/renew",
+        Permission.ADMIN,
+        By.LEADER,
+        body=RenewalBody,
+        answers={200: RenewedBranch},
     )
     @summary("""Renew a suspended branch, or without {"branch"} a suspended repository, so that it gets its secrets,
     environments and identity tokens again.""")
@@ -192,7 +197,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             if known is None:
                 raise PistageError(Code.NOT_FOUND, f"no repository {name[:100]!r}", hint="pistage repo ls lists them")
             await self.replica.propose(RenewBranch(repository_id=known.id, branch=sent.branch))
-        return web.Response(status=204)
+        return http.answer(RenewedBranch(repository=name, branch=sent.branch))
 
     @asynccontextmanager
     async def _alone_with(self, project: str, name: str) -> AsyncIterator[StoredRepository | None]:

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
+from pistage.client import Client
 from pistage.core import commands as c
 from pistage.errors import PistageError
 from pistage.master.secrets import suspended_branches
@@ -20,6 +21,7 @@ from tests.support.forges.github import FakeGitHub
 from tests.support.forges.gitlab import FakeGitLab
 from tests.support.forges.servers import be_patient, route_of
 from tests.support.forges.site import FakeForge
+from tests.support.master import fakes
 from tests.support.master.users import a_user, propose
 
 AT_FORGE = {"forge": "git", "path": PATH, "poll_s": 3600}
@@ -198,7 +200,7 @@ async def test_recreated_branch_gets_no_identity_token_until_an_admin_renews_it(
 
         editor = await a_user(ci.api, "eve", default="editor")
         assert (await editor.call("POST", route_of(PATH) + "/renew", json={"branch": "live"}))[0] == 403
-        assert [await renew(ci, one) for one in ("", "main", "live", "live")] == [404, 404, 204, 404]
+        assert [await renew(ci, one) for one in ("", "main", "live", "live")] == [404, 404, 200, 404]
         assert (await ci.deploy("live")).startswith(JWT)
         assert "older than its renewal" in await retry(ci, foreign["id"])
         rows = (await ci.api.call("GET", "/api/v1/audit?action=repositories.renew"))[1]["items"]
@@ -251,5 +253,6 @@ async def test_admin_can_renew_a_move_that_is_never_explained(tmp_path: Path) ->
         ci.forge.interfere = private
         run = await ci.run_of(await ci.push())
         assert "reports no push" in await ci.given()
-        assert await renew(ci, "main") == 204
+        async with Client([ci.api.url], fakes.TOKEN) as client:
+            await client.renew_branch(PATH, "main")
         assert await retry(ci, run["id"]) == VALUE

@@ -13,7 +13,9 @@ from pathlib import Path
 from jsonschema import Draft202012Validator
 
 from pistage import wire
+from pistage.core.commands import NoteMoves
 from pistage.core.model import Feature
+from pistage.core.repositories.pushes import RefSpan
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.secrets.id_tokens import DISCOVERY_PATH, KEYS_PATH
 from pistage.wire.invitations import JOIN_PATH, parse_join_token
@@ -296,7 +298,10 @@ async def set_what_starts_and_tells(api: CheckedApi, receiver: str) -> None:
 
 
 async def look_at_a_repository(api: CheckedApi, plain: Api) -> None:
-    await a_repository(plain, "seen")
+    repository_id = await a_repository(plain, "seen")
+    move = RefSpan(ref="refs/heads/moved", before="a" * 40, after="b" * 40)
+    await plain.master.context.replica.propose(NoteMoves(repository_id=repository_id, moves=(move,)))
+    await ask(api, "POST", "/api/v1/repositories/seen/renew", json={"branch": "moved"})
     run_id = await a_run_of(plain, a_push(repository="seen"), HELLO_YAML)
     await a_run_of(plain, replace(a_pull_request(), repository="seen"), HELLO_YAML)
     shown = await ask(api, "GET", "/api/v1/repositories/seen?branch=main")

@@ -56,7 +56,6 @@ CREATE TABLE former_schedule (
   paused_reason TEXT NOT NULL
 ) WITHOUT ROWID;
 CREATE INDEX former_schedule_by_project ON former_schedule (project, at, id);
-<<<<<<< HEAD
 ALTER TABLE environment RENAME TO old_environment;
 CREATE TABLE environment (
   project TEXT NOT NULL,
@@ -89,11 +88,9 @@ CREATE INDEX deployment_by_state ON deployment (state, project, environment, sco
 CREATE INDEX deployment_stale ON deployment (project, environment, scope) WHERE is_stale;
 CREATE INDEX deployment_kept ON deployment (project, environment, scope) WHERE is_kept;
 CREATE INDEX deployment_tested ON deployment (project, environment, scope) WHERE tests IS NOT NULL;
-=======
 ALTER TABLE run ADD COLUMN known_by TEXT;
 ALTER TABLE repository ADD COLUMN known_by TEXT;
 ALTER TABLE schedule ADD COLUMN known_by TEXT;
 ALTER TABLE after_rule ADD COLUMN known_by TEXT;
 ALTER TABLE receiver ADD COLUMN known_by TEXT;
 ALTER TABLE approval ADD COLUMN environment_approvers TEXT;
->>>>>>> e64a05a9 (Add the columns and limits for starters and environment approvers)

@@ -29,14 +29,13 @@ from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import APPROVAL_POSITION
 from pistage.core.machine.runs import approver_pools, secret_versions
 from pistage.core.machine.runs.debug_marks import load_mark
-from pistage.core.machine.runs.initiators import Starters, causes_of, note_causes, starters_of
+from pistage.core.machine.runs.initiators import Starters, causes_of, note_causes, starters_of, starters_of_rollback
 from pistage.core.machine.strictness import is_strict
 from pistage.core.missing_approvers import ApproverPool
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.plan import Task
 from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.secrets import SecretRule
-from pistage.core.repositories.pushes import Causes
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
 from pistage.value import replace
@@ -246,7 +245,9 @@ def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
     project, state, text, first = tx.db.execute(_ASKED, key.id).fetchone()
     terms: ApprovalTerms = codec.from_json(ApprovalTerms, text)
     note_causes(tx, key.run_id, causes_of(tx.db, key.run_id))
-    starters = starters_of(tx.db, key.run_id, at=tx.at, is_of_fork=terms.is_of_fork)
+    starters = starters_of_rollback(tx.db, key.id) or starters_of(
+        tx.db, key.run_id, at=tx.at, is_of_fork=terms.is_of_fork
+    )
     terms = replace(terms, starters=tuple(sorted(starters.names.union(terms.starters))))
     demands, are_there_people = demands_of(tx.db, key, project, terms), has_people(tx.db)
     if not (are_there_people and needs_second_person(terms, demands)):
@@ -298,16 +299,9 @@ def withdraw(tx: Transaction, key: TaskKey) -> None:
 
 
 def note_retry(tx: Transaction, command: RetryRun) -> None:
-    """Record who started a retry or a rollback.
-
-    A retry inherits the starters of the original run. A rollback has only the user who asked for it, because it repeats
-    a release that was already approved.
-    """
+    """Record who started a retry or a rollback, besides the starters of the original run."""
     tx.db.execute("UPDATE run SET known_by = ? WHERE id = ?", (known_by_column(command.known_by), command.run_id))
-    if command.rolls_back and command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
-        note_causes(tx, command.run_id, Causes())  # without a record, the pushers of the commit would count
-    else:
-        inherit_starters(tx, command.run_id, command.retry_of)
+    inherit_starters(tx, command.run_id, command.retry_of)
 
 
 def inherit_starters(tx: Transaction, run_id: str, earlier_id: str) -> None:

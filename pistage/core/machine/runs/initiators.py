@@ -32,6 +32,17 @@ _SCHEDULE: Final = """
 SELECT schedule.owner, schedule.known_by, schedule.causes, run.repository_id, git_ref, git_commit
 FROM run JOIN schedule ON schedule.project = run.project WHERE run.id = ? AND schedule.name = ?
 """
+# Follows the retries of a rollback back to the run that asked for it, whose deployment has its own id as its age.
+_ROLLBACK: Final = """
+WITH RECURSIVE chain (retry_of, owner, known_by, is_first) AS (
+  SELECT retry_of, owner, known_by, age = deployment.id FROM run
+  JOIN deployment ON run_id = run.id AND is_rollback WHERE run.id = ?1
+  UNION SELECT run.retry_of, run.owner, run.known_by, age = deployment.id FROM chain
+  JOIN run ON run.id = chain.retry_of AND NOT is_first JOIN deployment ON run_id = run.id AND is_rollback
+)
+SELECT owner, known_by FROM chain WHERE EXISTS (
+  SELECT 1 FROM chain JOIN task ON run_id = retry_of WHERE is_first AND position = ?2 AND state = 'succeeded')
+"""
 _ADD_MAKER: Final = "UPDATE run SET earlier_owners = ? WHERE id = ? AND (owner != ? OR ?)"
 
 
@@ -77,6 +88,15 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
     guessed = (users_of(db, forge_url=causes.forge_url, account_id=None, login=one) for one in aliases)
     found = frozenset(names - {""}).union(*(_users_of(db, causes, one) for one in accounts), *guessed)
     return Starters(found, unknown, 0 if is_of_fork else causes.awaited_until)
+
+
+def starters_of_rollback(db: sqlite3.Connection, task_id: tuple[str, int]) -> Starters | None:
+    """Return the users who asked for a rollback, if a task of it only repeats what has succeeded in the original run.
+
+    Return None for any other task. Its approval may never have been given, so the original starters still count.
+    """
+    rows = db.execute(_ROLLBACK, task_id).fetchall() if command_version(db) >= versions.ENVIRONMENT_RULES_SINCE else []
+    return Starters(frozenset(name for row in rows for name in credential_holders(*row))) if rows else None
 
 
 def causes_of(db: sqlite3.Connection, run_id: str) -> Causes | None:

@@ -14,6 +14,7 @@ from pistage.core.plans.approvals import Approval
 from pistage.core.plans.runtime_expressions import Matrix
 from pistage.core.repositories.approval_gates import CheckedTask, check_without_gates
 from pistage.core.repositories.environments import EnvironmentRule
+from pistage.core.trigger_settings import After, AfterRule
 from pistage.errors import PistageError
 from tests.support.core.machine.cluster import DONE
 from tests.support.core.machine.deployments import DeployingCluster
@@ -45,13 +46,13 @@ async def start(shop: DeployingCluster, run_id: str = "r1", **fields: Any) -> No
     await shop.lead()
 
 
-async def approves(shop: DeployingCluster, user: str, run_id: str = "r1") -> bool:
+async def approves(shop: DeployingCluster, user: str, run_id: str = "r1", task: str = "ship") -> bool:
     try:
         await shop.propose(
-            c.DecideApproval(run_id=run_id, task="ship", owner=user, role_max=Role.ADMIN, is_approved=True)
+            c.DecideApproval(run_id=run_id, task=task, owner=user, role_max=Role.ADMIN, is_approved=True)
         )
     except PistageError as refusal:
-        assert refusal.http_status == 403 and "self: true" not in (refusal.hint or "")
+        assert refusal.http_status == 403 and (task != "ship" or "self: true" not in (refusal.hint or ""))
         return False
     await shop.lead()
     return True
@@ -134,6 +135,54 @@ async def test_rollback_asks_again_and_excludes_only_who_asked_for_it(shop: Depl
     await shop.propose(c.RetryRun(run_id="r2", retry_of="r1", owner="ada", known_by=("bob",), rolls_back="production"))
     await shop.lead()
     assert [await approves(shop, user, "r2") for user in ("ada", "bob", "o")] == [False, False, True]
+
+
+@pytest.mark.parametrize("was_approved", [False, True])
+async def test_rollback_lets_the_original_starter_approve_only_what_ran_before(
+    shop: DeployingCluster, was_approved: bool
+) -> None:
+    shop.submit(a_plan(SHIP, replace(a_task("publish", needs=("ship",)), approval=Approval())))
+    await shop.lead()
+    shop.run_to("ship", DONE)
+    await shop.lead()
+    decision = c.DecideApproval(run_id="r1", task="publish", owner="bob", role_max=Role.ADMIN, is_approved=was_approved)
+    await shop.propose(decision)
+    if was_approved:
+        shop.run_to("publish", DONE)
+    await shop.propose(c.RetryRun(run_id="r2", retry_of="r1", owner="ada", rolls_back="production"))
+    await shop.lead()
+    shop.run_to("ship", DONE, "r2")
+    await shop.lead()
+    assert [await approves(shop, user, "r2", "publish") for user in ("ada", "o")] == [False, was_approved]
+
+
+async def test_run_after_a_rollback_excludes_the_starters_of_the_release(shop: DeployingCluster) -> None:
+    await start(shop)
+    shop.run_to("ship", DONE)
+    rule = AfterRule(afters=(After(pipeline=a_plan(SHIP).name),))
+    await shop.propose(c.PutAfter(id="a", project="default", owner="cy", definition="Next", rule=rule, source=""))
+    fence = shop.index
+    await shop.propose(c.RetryRun(run_id="r2", retry_of="r1", owner="ada", rolls_back="production"))
+    await shop.lead()
+    shop.run_to("ship", DONE, "r2")
+    plan = replace(a_plan(replace(a_task("publish"), approval=Approval())), name="Next")
+    await shop.propose(
+        c.FireAfters(after_id="a", fence=fence, plan=plan, fires=(c.AfterFire(after_run="r2", run_id="r3"),))
+    )
+    await shop.lead()
+    assert [await approves(shop, user, "r3", "publish") for user in ("o", "ada", "bob")] == [False, False, True]
+
+
+async def test_second_rollback_does_not_exclude_who_asked_for_the_first(shop: DeployingCluster) -> None:
+    await start(shop)
+    shop.run_to("ship", DONE)
+    await shop.propose(c.RetryRun(run_id="r2", retry_of="r1", owner="ada", rolls_back="production"))
+    await shop.lead()
+    shop.run_to("ship", DONE, "r2")
+    await require(shop, "ada", "bob")
+    await shop.propose(c.RetryRun(run_id="r3", retry_of="r2", owner="bob", rolls_back="production"))
+    await shop.lead()
+    assert [await approves(shop, user, "r3") for user in ("bob", "ada")] == [False, True]
 
 
 async def test_check_passes_while_the_deployment_waits(shop: DeployingCluster) -> None:

@@ -125,6 +125,7 @@ class MarkDebugged(Tagged, tag="mark_debugged", since=4):
     owner: str
     agent_id: str
     command: str = ""
+    known_by: KnownBy = ()
 
 
 class SetRunPriority(Tagged, tag="set_run_priority"):

@@ -29,7 +29,8 @@ def mark(tx: Transaction, command: c.MarkDebugged) -> dict[str, object]:
     """
     if tx.db.execute(_LIVE, (command.attempt_id, command.run_id)).fetchone() is None:
         raise PistageError(Code.CONFLICT, f"the task {command.task!r} has just ended", hint="see pistage why")
-    if not add_debugger(tx, command.owner, run_id=command.run_id, task=command.task, step=command.step):
+    people = (command.owner, *command.known_by)
+    if not all(add_debugger(tx, one, run_id=command.run_id, task=command.task, step=command.step) for one in people):
         raise PistageError(Code.CONFLICT, f"{limits.DEBUGGERS_MAX} people have had a shell in this run: no more may")
     return {}
 

@@ -88,7 +88,7 @@ class ShellHandlers(Mutable, kw_only=False):
         shell = RequestedShell(order=order, user=caller.name, credential=caller.credential, **where)
         self.shell_relay.add(shell)
         try:
-            await self._mark(shell, attempt)
+            await self._mark(shell, attempt, self.callers.known_by_of(request, self.replica.command_version))
         except BaseException:
             self.shell_relay.drop(shell)
             raise
@@ -116,7 +116,7 @@ class ShellHandlers(Mutable, kw_only=False):
             raise PistageError(Code.UNAVAILABLE, message, hint="try again when it is back")
         return attempt
 
-    async def _mark(self, shell: RequestedShell, attempt: Row) -> None:
+    async def _mark(self, shell: RequestedShell, attempt: Row, known_by: tuple[str, ...]) -> None:
         """Record that a debug shell was opened in a run, then check again that the shell is allowed.
 
         Between the first check and the recording, another task may have started and received secrets that the shell
@@ -129,6 +129,7 @@ class ShellHandlers(Mutable, kw_only=False):
                 attempt_id=shell.order.attempt_id,
                 step=shell.order.step,
                 owner=shell.user,
+                known_by=known_by,
                 agent_id=shell.agent_id,
                 command=printable(shlex.join(shell.order.command)),
             )

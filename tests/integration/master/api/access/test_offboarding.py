@@ -15,11 +15,13 @@ import pytest
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core.access import Role, UserKind
+from pistage.core.model import Feature
 from pistage.core.repositories.settings import Repository
 from pistage.master.secrets.cluster_key import make_key_file
 from tests.support.master.approvals import decide, waiting
 from tests.support.master.audit import rows_of
 from tests.support.master.fakes import HELLO_YAML, Api, a_master, an_agent
+from tests.support.master.holds import key_of
 from tests.support.master.secrets.secret_requests import FEATURES, RELEASE, asked
 from tests.support.master.triggers import deliveries
 from tests.support.master.users import UserApi, a_user, propose
@@ -187,7 +189,7 @@ async def token_through_a_token(api: Api) -> tuple[UserApi, UserApi]:
     return ada, await token_for_ci(api, await token_for_ci(api, ada))
 
 
-@pytest.mark.parametrize("how", ["submit", "batch", "retry", "schedule", "after"])
+@pytest.mark.parametrize("how", ["submit", "batch", "retry", "schedule", "backfill", "webhook", "after"])
 async def test_creator_of_a_service_token_cannot_approve_its_runs(api: Api, how: str) -> None:
     (ada, ci), bob = await token_through_a_token(api), await a_user(api, "bob", default="runner")
     gated, number = "name: Gated\nimage: busybox\nrun: echo\napprove: true\n", 1
@@ -202,6 +204,12 @@ async def test_creator_of_a_service_token_cannot_approve_its_runs(api: Api, how:
     elif how == "schedule":
         await ci.call("PUT", "/api/v1/schedules/night", json={"definition": gated, "schedule": {"cron": "0 0 1 1 *"}})
         await api.call("POST", "/api/v1/schedules/night/run")
+    elif how == "backfill":
+        await api.call("PUT", "/api/v1/schedules/night", json={"definition": gated, "schedule": {"cron": "0 0 1 1 *"}})
+        await ci.call("POST", "/api/v1/schedules/night/backfill", json={"from": "2020-01-01", "to": "2020-01-01"})
+    elif how == "webhook":
+        await deliveries.put(ci, definition=gated, inputs={})
+        await deliveries.send(api)
     else:
         await ci.submit(gated + "after: {pipeline: First, state: ended}\n")
         first = await api.submit("name: First\nrun: echo\n")
@@ -209,6 +217,18 @@ async def test_creator_of_a_service_token_cannot_approve_its_runs(api: Api, how:
     run_id = (await newest(api, "Gated", number))["id"]
     await waiting(ada, run_id)
     assert [(await decide(who, run_id))[0] for who in (ada, bob)] == [403, 200]
+
+
+async def test_creator_of_a_service_token_cannot_approve_after_a_shell_with_it(api: Api) -> None:
+    (ada, ci), bob = await token_through_a_token(api), await a_user(api, "bob", default="runner")
+    async with an_agent(api, features=tuple(Feature)) as (agent, _):
+        run = await api.submit("name: Gated\nimage: busybox\ntasks: {build: {run: x}, ship: {approve: true, run: x}}\n")
+        await agent.accept(assign := await agent.receive(wire.Assign))
+        await agent.report(c.StepStarted(**key_of(assign), step=next(iter(assign.task.steps())).id, container=""))
+        status, said = await ci.call("POST", f"/api/v1/runs/{run['id']}/shells", json={"task": "build"})
+        assert status == 201, said
+        await waiting(ada, run["id"])
+        assert [(await decide(who, run["id"], task="ship"))[0] for who in (ada, bob)] == [403, 200]
 
 
 @pytest.mark.parametrize("transfer", ["", "?transfer_to=bob"])

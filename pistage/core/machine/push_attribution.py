@@ -14,6 +14,12 @@ from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, PullRequest
 from pistage.core.repositories.pushes import UNTOLD, Causes, ForgeAccount, RefSpan
 from pistage.value import replace
 
+#: Selects the login that last pushed, given a repository id, a ref, its new commit, and its former commit or NULL.
+PUSHER: Final = """
+SELECT json_extract(account, '$.login') FROM push
+WHERE repository_id = ? AND ref = ? AND commit_id = ? AND former_id = COALESCE(?, former_id) AND NOT is_author
+ORDER BY at DESC, account LIMIT 1
+"""
 _SPANS_MAX: Final = 20  # ref updates to track while their pushes are unreported; older ones are recorded as a gap
 _STEPS_MAX: Final = 500  # commits to follow when tracing the pushes of one ref update
 _FORGE_URL: Final = """

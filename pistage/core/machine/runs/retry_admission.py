@@ -9,6 +9,7 @@ from pistage.core import commands as c
 from pistage.core.commands import versions
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.push_attribution import PUSHER
 from pistage.core.machine.runs.submissions import Draft, Origin, admit, draft_of
 from pistage.core.machine.schedule_history import schedule_results
 from pistage.core.machine.strictness import is_strict
@@ -42,9 +43,7 @@ def admit_retry(tx: Transaction, command: c.RetryRun, head: Plan) -> tuple[Origi
         settings: Repository = codec.from_json(Repository, row[0])
         _refuse_closed_fork(origin, head.git, settings.forks)
         rules = UntrustedRules.of(settings, is_strict=is_strict(tx.db, origin.project))
-        if head.git.event is GitEvent.MANUAL:  # its `sender` started the run, and says nothing about the author
-            rules = UntrustedRules(branches=rules.branches)
-        git = rules.marked(head.git)
+        git = _marked(tx, origin, head.git, rules)
         origin, head = replace(origin, is_untrusted=origin.is_untrusted or git.is_untrusted), replace(head, git=git)
     schedule_results.refuse_if_running(tx, head.scheduled)
     origin, ((_, draft),) = admit(tx, origin, [(command.retry_of, draft_of(tx, head))])
@@ -73,6 +72,14 @@ def _origin_of(tx: Transaction, command: c.RetryRun) -> Origin:
         needs_approval=bool(needs_approval),
         repository_id=repository_id,
     )
+
+
+def _marked(tx: Transaction, origin: Origin, git: GitFacts, rules: UntrustedRules) -> GitFacts:
+    """Apply the rules for untrusted runs to a Git context, with the account that pushed its commit."""
+    if git.event is not GitEvent.MANUAL:
+        return rules.marked(git)
+    (pusher,) = tx.db.execute(PUSHER, (origin.repository_id, git.ref, git.commit, None)).fetchone() or ("",)
+    return replace(rules.marked(replace(git, sender=pusher or "")), sender=git.sender)  # `sender` started the run
 
 
 def _refuse_closed_fork(origin: Origin, git: GitFacts, forks: ForkRule) -> None:

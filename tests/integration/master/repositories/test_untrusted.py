@@ -11,6 +11,7 @@ import pytest
 
 from pistage.core import commands as c
 from pistage.core.changes import QueueSettings
+from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.core.repositories.settings import ForgeKind, ForkRule, Repository
 from tests.support.git.commit_statuses import Checked, a_checked
 from tests.support.git.watched import FILE, a_file
@@ -106,16 +107,23 @@ async def test_retry_is_untrusted_once_its_branch_is(tmp_path: Path, is_strict: 
         assert rows == [(None, 0, "deploys"), (None, 0, "deploys"), (1, 1, "default")]
 
 
-async def test_retry_of_a_manual_run_does_not_mistake_its_starter_for_an_unknown_pusher(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("pusher", "is_untrusted"), [("ada", False), ("intern", True), ("", True)])
+async def test_retry_of_a_manual_run_is_as_trusted_as_a_new_one(
+    tmp_path: Path, pusher: str, is_untrusted: bool
+) -> None:
     async with a_checked(tmp_path, a_file("{manual: true}")) as ci:
-        ci.watched.tree.git("branch", "topic")
-        body = {"pipeline": FILE, "branch": "topic"}
-        assert (await ci.watched.api.call("POST", "/api/v1/repositories/shop%2Fprices/runs", json=body))[0] == 201
+        ci.watched.tree.git("switch", "-c", "topic")
+        push = Push(ref="refs/heads/topic", after=ci.watched.tree.commit(), account=ForgeAccount(login=pusher))
+        ci.watched.forge.pushes = [push] if pusher else []
+        await ci.work()
+        path, body = "/api/v1/repositories/shop%2Fprices/runs", {"pipeline": FILE, "branch": "topic"}
+        assert not (await ci.watched.api.call("POST", path, json=body))[1]["is_untrusted"]
         await ci.work()
         await configure(ci, untrusted_authors=("intern",))
-        assert not (await ci.on_run("POST", 1, "/retry"))["is_untrusted"]
-        await configure(ci, untrusted_branches=("topic",))
-        assert (await ci.on_run("POST", 1, "/retry"))["is_untrusted"]
+        _, new = await ci.watched.api.call("POST", path, json=body)
+        again = await ci.on_run("POST", 1, "/retry")
+        assert again["is_untrusted"] == new["is_untrusted"] == is_untrusted
+        assert again["git"]["sender"] == new["git"]["sender"]
 
 
 async def test_trusted_run_ignores_results_from_an_untrusted_branch(tmp_path: Path) -> None:

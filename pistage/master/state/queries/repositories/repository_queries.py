@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from pistage.core import codec
+from pistage.core.machine.push_attribution import PUSHER
 from pistage.core.machine.repositories.rows import COLUMNS, StoredRepository
 from pistage.core.plans.git import PullRequest
 from pistage.core.repositories.comparison import ObservedHead
@@ -13,11 +14,6 @@ from pistage.master.state.database import Snapshot
 _ALL: Final = f"SELECT {COLUMNS} FROM repository"
 _PULL_REQUESTS: Final = """
 SELECT ref, commit_id, pull_request FROM head WHERE repository_id = ? AND pull_request IS NOT NULL ORDER BY ref
-"""
-_PUSHER: Final = """
-SELECT json_extract(account, '$.login') FROM push
-WHERE repository_id = ? AND ref = ? AND commit_id = ? AND former_id = COALESCE(?, former_id) AND NOT is_author
-ORDER BY at DESC, account LIMIT 1
 """
 _PAST: Final = """
 SELECT COUNT(*) > 0 OR EXISTS (SELECT 1 FROM repository_event WHERE repository_id = ?1 AND ref = ?2 AND commit_id = ?3),
@@ -63,7 +59,7 @@ async def pusher_of(
 
     If `before` is given, the push must have moved the ref from the commit `before`.
     """
-    login: str | None = await snapshot.value(_PUSHER, (repository_id, ref, commit, before))
+    login: str | None = await snapshot.value(PUSHER, (repository_id, ref, commit, before))
     return login
 
 

@@ -72,7 +72,13 @@ class PushTracker:
         )
 
     async def hear(
-        self, repository_id: str, at_forge: ForgeRepository, *, pages: int = 1, beside: Sequence[Push] = ()
+        self,
+        repository_id: str,
+        at_forge: ForgeRepository,
+        *,
+        pages: int = 1,
+        merge_pages: int = 1,
+        beside: Sequence[Push] = (),
     ) -> None:
         """Fetch the latest pushes and merges from the Git provider, and record which users made them.
 
@@ -82,7 +88,7 @@ class PushTracker:
         told = list(beside)
         for is_merges in (False, True):
             try:
-                told += await (at_forge.fetch_merges(pages) if is_merges else at_forge.fetch_pushes(pages))
+                told += await (at_forge.fetch_merges(merge_pages) if is_merges else at_forge.fetch_pushes(pages))
             except PistageError as problem:
                 log.debug("repository=%s its history cannot be read: %s", repository_id, problem)
         if new := tuple(one for one in dict.fromkeys(told) if one not in self._noted):
@@ -130,7 +136,7 @@ async def ask_who_pushed(replica: Replica, remotes: Remotes, run_id: str, task: 
             async with asyncio.timeout(_ASK_S):
                 at_forge = await remotes.at_forge(repository)
                 if at_forge is not None and await witness.identify(repository, at_forge) is None:
-                    await witness.hear(repository.id, at_forge, pages=pages)
+                    await witness.hear(repository.id, at_forge, pages=pages, merge_pages=pages)
 
 
 def replaced_error(repository: StoredRepository) -> PistageError:

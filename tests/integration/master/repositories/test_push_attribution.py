@@ -19,6 +19,7 @@ from pistage.core.access import Role, UserKind
 from pistage.core.plans.git import PULL_REQUESTS
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.errors import PistageError
+from pistage.master.repositories import push_attribution
 from tests.support.chaos.cluster import until
 from tests.support.forges.deploys import DEPLOY, FILE, PATH, VALUE, Deploys, some_deploys
 from tests.support.forges.github import FakeGitHub, FakeGitHubForApp
@@ -294,6 +295,41 @@ async def test_no_author_or_merger_of_a_batch_can_approve_its_push(tmp_path: Pat
         run = await ci.run_of(last)
         ci.forge.interfere = merged
         assert await answers(run["id"], ada, bob, cy, dan) == [403, 403, 403, 200]
+
+
+async def test_author_in_a_large_batch_is_found_on_a_later_page(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def merged(request: web.Request) -> web.Response | None:
+        if request.query.get("state") != "closed":
+            return None
+        pull = {"base": {"ref": "main"}, "merged_at": "2026-01-01T00:00:00Z", "user": {"login": "ada"}}
+        others = [{}] * int(request.query["per_page"])
+        return web.json_response(others if request.query["page"] == "1" else [pull | {"merge_commit_sha": first}])
+
+    monkeypatch.setattr(push_attribution, "_BATCH_COMMITS", 1)
+    async with some_deploys(tmp_path, text=GATED, is_polled=True) as ci:
+        ada, bob, _, _ = await people(ci.api)
+        first, last = await push_batch(ci, "robot")
+        run = await ci.run_of(last)
+        ci.forge.interfere = merged
+        assert await answers(run["id"], ada, bob) == [403, 200]
+
+
+async def test_batch_that_replaces_commits_counts_its_own_authors(tmp_path: Path) -> None:
+    async def merged(request: web.Request) -> web.Response | None:
+        pull = {"base": {"ref": "main"}, "merged_at": "2026-01-01T00:00:00Z"}
+        closed = [pull | {"merge_commit_sha": at, "user": {"login": by}} for at, by in ((first, "ada"), (gone, "bob"))]
+        return web.json_response(closed) if request.query.get("state") == "closed" else None
+
+    async with some_deploys(tmp_path, text=GATED, is_polled=True) as ci:
+        ada, bob, _, _ = await people(ci.api)
+        await ci.run_of(gone := await ci.push(by="robot"))
+        ci.forge.repositories[PATH].tree.git("update-ref", "refs/heads/main", f"{gone}^")
+        first, last = await push_batch(ci, "robot")
+        run = await ci.run_of(last)
+        ci.forge.interfere = merged
+        assert await answers(run["id"], ada, bob) == [403, 200]
 
 
 async def push_batch(ci: Deploys, by: str) -> tuple[str, str]:

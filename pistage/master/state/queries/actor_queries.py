@@ -33,6 +33,13 @@ SELECT login FROM (
   UNION ALL SELECT login, 0, at FROM link WHERE account_id NOT IN (SELECT account_id FROM sso)
 ) WHERE login != '' ORDER BY is_reported DESC, at DESC, login LIMIT 1
 """
+# Only a cluster administrator chooses the name of a local user. The link of any user can contradict it.
+_IS_NAMESAKE: Final = """
+SELECT 1 FROM user WHERE name = ?1 AND kind = 'local' AND NOT EXISTS (
+  SELECT 1 FROM linked_account WHERE provider = ?2 AND (user = ?1 OR login = ?1 OR account_id != '' AND account_id IN (
+    SELECT json_extract(account, '$.id') FROM push
+    WHERE repository_id = ?3 AND json_valid(account) AND lower(json_extract(account, '$.login')) = ?1)))
+"""
 _ACTOR: Final = """
 WITH RECURSIVE chain (id, retry_of) AS (
   SELECT id, retry_of FROM run WHERE id = ?
@@ -48,14 +55,16 @@ FROM chain JOIN run ON run.id = chain.id
 async def login_of(snapshot: Snapshot, project: str, repository: str, user: str) -> str:
     """Return the name of `user` as an actor in the runs of a repository, or `user` itself if `repository` is "".
 
-    Only a linked account gives a user a login. A user name that equals a login proves nothing.
+    A linked account gives a user their login. Without one, only the name of a local user counts as a login, because
+    users can influence the names that come from single sign-on.
     """
     if not repository:
         return user
-    if (forge := await snapshot.row(_FORGE, (project, repository))) is None:
-        return user + _NO_LOGIN
-    asked = (user, provider_of(forge["url"]), forge["id"])
-    return str(await snapshot.value(_LOGIN, asked) or user + _NO_LOGIN)
+    repository_id, url = await snapshot.row(_FORGE, (project, repository)) or ("", "")
+    asked = (user, provider_of(url), repository_id)
+    if login := url and await snapshot.value(_LOGIN, asked):
+        return str(login)
+    return user if await snapshot.value(_IS_NAMESAKE, asked) else user + _NO_LOGIN
 
 
 async def actor_of(snapshot: Snapshot, run_id: str) -> str:

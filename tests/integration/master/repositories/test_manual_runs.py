@@ -14,6 +14,7 @@ from pistage import wire
 from pistage.agent.attempt.env_vars import step_environment
 from pistage.core import commands as c
 from pistage.core import limits
+from pistage.core.access import UserKind
 from pistage.core.commands import versions
 from pistage.core.model import Feature
 from pistage.core.plans.git import GitEvent
@@ -24,6 +25,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.repositories import watch
 from pistage.master.repositories.mirror import MasterMirror
 from pistage.master.state.queries.actor_queries import actor_of
+from tests.support.chaos.cluster import until
 from tests.support.git.commit_statuses import a_checked
 from tests.support.git.watched import FILE, Watched, a_watched
 from tests.support.master.audit import rows_of
@@ -292,8 +294,31 @@ async def test_actor_of_a_manual_run_is_the_linked_login_of_its_starter(tmp_path
             "lovelace": ("ada", "queued"),
             "countess": ("ada", "queued"),
             "nick": ("nick[pistage]", "skipped"),
-            "abroad": ("abroad[pistage]", "skipped"),
+            "abroad": ("abroad", "skipped"),
         }
+
+
+@pytest.mark.parametrize(
+    ("kind", "links", "actor"),
+    [
+        (UserKind.LOCAL, {}, "ada"),
+        (UserKind.SERVICE, {}, "ada[pistage]"),
+        (UserKind.LOCAL, {"ada": "8"}, "ada[pistage]"),
+        (UserKind.LOCAL, {"lovelace": "7"}, "ada[pistage]"),
+    ],
+)
+async def test_name_of_a_local_user_is_their_login_unless_a_link_contradicts_it(
+    tmp_path: Path, kind: UserKind, links: dict[str, str], actor: str
+) -> None:
+    async with a_watched(tmp_path, FOR_ADA) as watched:
+        account = ForgeAccount(login="ada", id="7")
+        watched.forge.pushes = [Push(ref="refs/heads/main", after=watched.tree.commit(), account=account)]
+        await watched.look()
+        ada = await a_user(watched.api, "ada", kind=kind, default="runner")
+        await a_user(watched.api, "lovelace")
+        for user, account_id in links.items():
+            await propose(watched.api, c.LinkAccount(user=user, provider=watched.server.url, account_id=account_id))
+        assert await actor_and_state(ada) == (actor, "queued" if actor == "ada" else "skipped")
 
 
 async def test_retry_keeps_the_actor_and_has_its_own_triggering_actor(tmp_path: Path) -> None:
@@ -305,15 +330,24 @@ async def test_retry_keeps_the_actor_and_has_its_own_triggering_actor(tmp_path: 
         async with an_agent(watched.api, features=tuple(Feature)) as (agent, _):
             assign = await agent.receive(wire.Assign)
         variables = step_environment(assign, next(iter(assign.task.steps())), "a", now_ms=0)
-        assert variables["GITHUB_ACTOR"] == variables["PISTAGE_GIT_SENDER"] == "rita[pistage]"
-        assert variables["GITHUB_TRIGGERING_ACTOR"] == "bob[pistage]"
+        assert variables["GITHUB_ACTOR"] == variables["PISTAGE_GIT_SENDER"] == "rita"
+        assert variables["GITHUB_TRIGGERING_ACTOR"] == "bob"
         async with watched.api.master.context.replica.reader.single() as snapshot:
-            assert await actor_of(snapshot, run["id"]) == "rita[pistage]"
+            assert await actor_of(snapshot, run["id"]) == "rita"
 
 
 async def test_user_who_runs_a_schedule_is_the_actor(tmp_path: Path) -> None:
     async with a_watched(tmp_path, HEAD + "schedule: '0 3 1 1 *'\nuses: {a: {deploys: staging, run: x}}\n") as watched:
         rita = await a_user(watched.api, "rita", default="runner")
         _, run = await rita.call("POST", "/api/v1/schedules/shop%2Fprices%2Fci/run")
-        assert run["git"]["sender"] == "rita[pistage]"
+        assert run["git"]["sender"] == "rita"
         assert await watched.rows("SELECT started_by FROM deployment") == [("rita",)]
+
+
+async def test_user_who_starts_a_backfill_is_the_actor(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, HEAD + "schedule: '0 3 1 1 *'\nrun: x\n") as watched:
+        rita, days = await a_user(watched.api, "rita", default="runner"), {"from": "2020-01-01", "to": "2020-01-01"}
+        assert (await rita.call("POST", "/api/v1/schedules/shop%2Fprices%2Fci/backfill", json=days))[0] == 201
+        assert await until(lambda: watched.rows("SELECT json_extract(plan, '$.git.sender') FROM run"), 120) == [
+            ("rita",)
+        ]

@@ -113,6 +113,15 @@ async def test_one_project_cannot_fill_the_whole_inbox(tmp_path: Path, monkeypat
     assert inbox.count == 1
 
 
+async def test_lone_project_can_fill_the_whole_inbox(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "DELIVERIES_KEPT_BYTES_MAX", 8 * len(pack_accepted(a_delivery(1))))
+    inbox = WebhookInbox(tmp_path, is_lone=lambda project: project == "shop")
+    for number in range(8):
+        await inbox.keep(a_delivery(number), "shop")
+    with pytest.raises(PistageError, match="the inbox is full"):
+        await inbox.keep(a_delivery(8), "shop")
+
+
 async def test_delivery_received_while_there_is_no_leader_starts_its_run_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

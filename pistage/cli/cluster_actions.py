@@ -1,8 +1,9 @@
-"""Looks up a cluster's registered actions, for commands that also work without a cluster."""
+"""Looks up a cluster's registered actions and approvers, for commands that also work without a cluster."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+import json
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from pistage.cli.connection import find
@@ -13,6 +14,7 @@ from pistage.client.sockets import SocketNetwork
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
+    from pistage.api_types.common import Finding
     from pistage.cli.connection import Target
     from pistage.config.client import ClientConfig
     from pistage.config.layers import Config
@@ -37,11 +39,19 @@ def with_cluster_actions(config: Config[ClientConfig], here: Catalogue) -> Catal
     return Catalogue(lambda name: cluster.action(name) or here(name), lambda: {*here.names(), *cluster.names()})
 
 
-class _Cluster:
-    """Fetches actions from a cluster. After the first failed request, it behaves as if the cluster had no actions."""
+def approver_warnings(config: Config[ClientConfig], approvers: Sequence[str]) -> list[Finding]:
+    """Ask the configured or running cluster which entries of `approve.by` match no user. Only the entries are sent."""
+    if not approvers or (found := run_blocking(find(config))) is None:
+        return []
+    cluster = _Cluster(found, config.settings.project, "approvers")
+    return [warning for approver in approvers for warning in cluster.warnings_about(approver)]
 
-    def __init__(self, target: Target, project: str | None) -> None:
-        self._target, self._project = target, project
+
+class _Cluster:
+    """Fetches `what` from a cluster. After the first failed request, it behaves as if the cluster had none."""
+
+    def __init__(self, target: Target, project: str | None, what: str = "actions") -> None:
+        self._target, self._project, self._what = target, project, what
         self._is_silent = False
 
     def action(self, name: str) -> ActionText | None:
@@ -62,6 +72,11 @@ class _Cluster:
         told = self._ask(lambda client: client.fetch_actions())
         return () if told is None else [str(action["name"]) for action in told["items"]]
 
+    def warnings_about(self, approver: str) -> list[Finding]:
+        text = json.dumps({"name": "lint", "run": "true", "approve": {"by": [approver]}})
+        told = self._ask(lambda client: client.lint({"definition": text}))
+        return [] if told is None else [one for one in told["findings"] if one["code"] == "no-approver"]
+
     def _ask(self, question: Callable[[Client], Awaitable[T]]) -> T | None:
         if self._is_silent:
             return None
@@ -70,7 +85,7 @@ class _Cluster:
         except PistageError as error:
             if error.code is not Code.NOT_FOUND:
                 self._is_silent = True
-                stdio.print_message(f"cannot fetch the cluster's actions: {error}", fg="yellow")
+                stdio.print_message(f"cannot fetch the cluster's {self._what}: {error}", fg="yellow")
             return None
 
     async def _answer(self, question: Callable[[Client], Awaitable[T]]) -> T:

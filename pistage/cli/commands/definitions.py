@@ -41,7 +41,7 @@ _LATER: Final = "  (evaluated at run time)"
 
     Exits with 2 for errors, and with 0 if there are only warnings. If the syntax had to be repaired, the repaired text
     is printed. Actions are looked up in --actions, or else in the configured cluster or a running `pistage dev`. An
-    unknown action is a warning.
+    unknown action is a warning, and so is an approver that this cluster does not know.
     """,
 )
 @click.argument("files", nargs=-1, metavar="[FILE]...")
@@ -52,10 +52,14 @@ def lint_verb(*, files: tuple[str, ...], actions: Path | None, fmt: str, config:
     files = files or _files_of_tree()
     look_up = pipeline_files.local_actions(actions)
     if actions is None:
-        from pistage.cli.cluster_actions import with_cluster_actions
+        from pistage.cli.cluster_actions import approver_warnings, with_cluster_actions
 
         look_up = with_cluster_actions(config, look_up)
-    reports = [_report(file, _checked(file, look_up, is_alone=len(files) == 1)) for file in files]
+    reports = []
+    for file in files:
+        reports.append(_report(file, checked := _checked(file, look_up, is_alone=len(files) == 1)))
+        if actions is None:
+            reports[-1]["findings"] += approver_warnings(config, checked.approvers)
     if fmt == "table":
         for report in reports:
             _print_lint(report)

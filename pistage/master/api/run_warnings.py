@@ -90,6 +90,11 @@ async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str)
 async def missing_approvers(replica: Replica, plans: Iterable[Plan], project: str) -> list[FindingAnswer]:
     """Warn about the entries of `approve.by` in `plans` that match no user who can approve."""
     named = [one for plan in plans for task in plan.tasks if task.approval for one in task.approval.by]
+    return await missing_among(replica, named, project)
+
+
+async def missing_among(replica: Replica, named: Sequence[str], project: str) -> list[FindingAnswer]:
+    """Warn about the entries of `approve.by` in `named` that match no user who can approve."""
     if not named:
         return []
     async with replica.reader.single() as snapshot:

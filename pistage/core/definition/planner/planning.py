@@ -119,6 +119,7 @@ class Lint(Frozen):
     images_missing: tuple[str, ...] = ()
     actions_missing: tuple[str, ...] = ()
     has_calls: bool = False  # the file calls a registered or predefined action
+    approvers: tuple[str, ...] = ()  # the entries of `approve.by`
     schedules: Schedules = field(default_factory=dict)
     afters: tuple[After, ...] = ()
     events: Events | None = None
@@ -245,6 +246,7 @@ def lint(
         images_missing=tuple(dict.fromkeys(planner.images_missing)),
         actions_missing=tuple(sorted(planner.library.missing)),
         has_calls=bool(planner.library.pins),
+        approvers=planner.approvers,
         schedules=planner.schedules,
         afters=planner.afters,
         events=planner.events,
@@ -303,6 +305,7 @@ class _Planner:
         self.events: Events | None = None
         self.paths: Mapping[str, NameFilter] = {}
         self.caption: Caption | None = None
+        self.approvers: tuple[str, ...] = ()
 
     def plan(
         self, text: str | bytes, parameters: Mapping[str, object], start_node: str | None, names: Collection[str] = ()
@@ -466,6 +469,7 @@ class _Planner:
         self, root: MapNode, report: DocumentReport, parts: PlanParts, start_node: str | None
     ) -> Plan | None:
         self.schedules, self.paths, self.caption = parts.schedules, parts.paths, parts.caption
+        self.approvers = tuple(dict.fromkeys(one for task in parts.tasks if task.approval for one in task.approval.by))
         start, at = (with_plain_spaces(start_node), NOT_IN_THE_DOCUMENT) if start_node is not None else _start_of(parts)
         dialect: Literal["pistages", "pipeline"] = "pistages" if self.dialect == "pistages" else "pipeline"
         fields = _plan_fields(root, report, dialect)

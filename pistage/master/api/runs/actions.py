@@ -31,7 +31,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.api import dependents
 from pistage.master.api.declaration import DEFINITION, JSON, YAML, By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
-from pistage.master.api.run_warnings import missing_secrets, without_missing_secrets
+from pistage.master.api.run_warnings import missing_among, missing_secrets, without_missing_secrets
 from pistage.master.api.views.runs import plan_view
 from pistage.master.planning.planner import Planner, Submission, document_in, finding_view, parse_submission
 from pistage.master.secrets.secret_inputs import SecretInputStore
@@ -103,7 +103,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         )
         answered = {"name": name, "version": outcome.value["version"], "is_new": outcome.value["is_new"]}
         answered["is_accepted"] = await self._is_accepted(project, name, int(str(answered["version"])))
-        warnings = [finding_view(finding) for finding in found.findings]
+        warnings = [*map(finding_view, found.findings), *await missing_among(self.replica, found.approvers, project)]
         return http.answer(answered | {"warnings": warnings}, status=201 if outcome.value["is_new"] else 200)
 
     @Route(
@@ -275,7 +275,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         project = self.callers.project_of(request)
         submission = parse_submission(await http.read_body(request), request.content_type)
         found = await self.planner.lint(submission, project)
-        findings = [finding_view(finding) for finding in found.findings]
+        findings = [*map(finding_view, found.findings), *await missing_among(self.replica, found.approvers, project)]
         if found.is_ok and found.has_calls:
             with suppress(PistageError):  # for example, a required parameter is missing
                 warnings = await missing_secrets(

@@ -33,7 +33,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import paginated_response
-from pistage.master.api.run_warnings import missing_receivers
+from pistage.master.api.run_warnings import missing_among, missing_receivers
 from pistage.master.api.views.triggers import run_reference
 from pistage.master.planning.planner import Planner, Submission, finding_view
 from pistage.master.secrets.credentials import Credentials
@@ -196,7 +196,8 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
         elif lacking := sorted(set(found.parameters_needed) - given.keys()):
             raise _refusal(f"the parameter {lacking[0]!r} has no value", "map it in 'inputs', or give it in 'with'", [])
         _, notify = await asyncio.to_thread(name_and_notify, text or "")
-        return [*map(finding_view, found.findings), *await missing_receivers(self.replica, notify, project)]
+        warnings = [*map(finding_view, found.findings), *await missing_among(self.replica, found.approvers, project)]
+        return [*warnings, *await missing_receivers(self.replica, notify, project)]
 
     async def _shown(self, project: str, name: str) -> WebhookAnswer:
         async with self.replica.reader.snapshot() as snapshot:

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from pistage import wire
+from pistage.cli.root import execute
 from pistage.core import commands as c
 from pistage.core.access import UserKind
 from pistage.core.repositories.environments import EnvironmentRule
@@ -286,6 +287,35 @@ async def test_run_says_that_nobody_can_approve_until_the_approver_is_added(api:
     bob = await a_user(api, "bob", default="runner")
     assert not any(await told())
     assert (await decide(bob, run["id"]))[0] == 200
+
+
+MISSPELLED = "name: Ship\nimage: busybox\napprove: {by: [alice, alicce]}\nrun: echo {{ .version }}\n"
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body", "key"),
+    [
+        ("POST", "lint", {"data": MISSPELLED}, "findings"),
+        ("PUT", "actions/Ship", {"data": MISSPELLED}, "warnings"),
+        ("PUT", "webhooks/ship", {"json": {"definition": MISSPELLED, "with": {"version": "1"}}}, "warnings"),
+    ],
+)
+async def test_unknown_approver_is_a_warning_where_the_file_is_sent(
+    api: Api, method: str, path: str, body: dict[str, Any], key: str
+) -> None:
+    await a_user(api, "alice", default="runner")
+    _, said = await api.call(method, f"/api/v1/{path}", **body)
+    assert [one["hint"] for one in said[key] if one["code"] == "no-approver"] == ["did you mean 'alice'?"]
+
+
+async def test_lint_command_asks_the_cluster_about_approvers(
+    api: Api, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    alice = await a_user(api, "alice", default="runner")
+    (file := tmp_path / "ship.yaml").write_text(MISSPELLED)
+    monkeypatch.setenv("PISTAGE_TOKEN", alice.token)
+    assert await asyncio.to_thread(execute, ["lint", str(file), "--server", api.url]) == 0
+    assert capsys.readouterr().out.count("unknown approver") == 1
 
 
 async def test_unknown_approver_of_a_secret_is_a_warning(api: Api) -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from pistage.core import commands as c
 from pistage.core.access import Role, UserKind
+from pistage.core.machine.cluster import restores
 from pistage.core.machine.commit_statuses import CHECKED_TASKS
 from pistage.core.model import State
 from pistage.core.plans.approvals import Approval
@@ -123,6 +124,19 @@ async def test_confirmation_is_not_the_approval(shop: DeployingCluster) -> None:
     await start(shop)
     assert await approves(shop, "o"), "any admin confirms"
     assert (requests(shop), shop.states()["ship"]) == (["waiting"], "pending")
+    assert [await approves(shop, user) for user in ("bob", "ada")] == [False, True]
+    assert shop.states()["ship"] == "queued"
+
+
+async def test_restore_drops_an_approval_that_was_not_used_yet(shop: DeployingCluster) -> None:
+    await start(shop, "holder")
+    await require(shop, "ada")
+    await start(shop)
+    assert await approves(shop, "ada")
+    shop.index += 1
+    restores.cancel_unfinished(shop.db, shop.index, shop.now, is_all=False)
+    await shop.lead()
+    assert await approves(shop, "bob"), "any admin confirms"
     assert [await approves(shop, user) for user in ("bob", "ada")] == [False, True]
     assert shop.states()["ship"] == "queued"
 

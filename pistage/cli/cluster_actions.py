@@ -36,7 +36,11 @@ def with_cluster_actions(config: Config[ClientConfig], here: Catalogue) -> Catal
     if found is None:
         return here
     cluster = _Cluster(found, config.settings.project)
-    return Catalogue(lambda name: cluster.action(name) or here(name), lambda: {*here.names(), *cluster.names()})
+    return Catalogue(
+        lambda name: cluster.action(name) or here(name),
+        lambda: {*here.names(), *cluster.names()},
+        knows_acceptance=False,
+    )
 
 
 def approver_warnings(config: Config[ClientConfig], approvers: Sequence[str]) -> list[Finding]:

@@ -196,7 +196,7 @@ def local_actions(directory: Path | None) -> Catalogue:
         sha256 = hashlib.sha256(text.encode()).hexdigest()
         return ActionText(name=name, text=text, version=0, sha256=sha256, is_predefined=is_predefined)
 
-    return Catalogue(look_up, texts.keys)
+    return Catalogue(look_up, texts.keys, knows_acceptance=False)
 
 
 def _documents_below(directory: Path) -> Iterator[Path]:

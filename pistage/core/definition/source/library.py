@@ -44,6 +44,7 @@ class Catalogue(Frozen, kw_only=False):
     look_up: Actions
     names: Callable[[], Iterable[str]]
     advice: str = ""  # hint for an unknown name
+    knows_acceptance: bool = True  # false if no result ever has `is_accepted`
 
     def __call__(self, name: str) -> ActionText | None:
         return self.look_up(name)
@@ -141,6 +142,8 @@ class Library(Mutable, kw_only=False):
 
     def is_root_accepted(self) -> bool:
         """Return whether the root file is the latest version of a registered action, and an admin accepted it."""
+        if isinstance(self.actions, Catalogue) and not self.actions.knows_acceptance:
+            return False  # a failed lookup would print warnings
         if self._is_root_accepted is None:
             own = None if self.actions is None or self.is_of_repository else self.actions(self.root_name)
             self._is_root_accepted = own is not None and own.is_accepted and own.text == self.root_text

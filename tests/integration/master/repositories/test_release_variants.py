@@ -1,0 +1,170 @@
+"""Tests of rollbacks, deployment tests and scopes together with `paths`, outputs, schedules and other repositories."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pistage import wire
+from pistage.core import commands as c
+from pistage.core import limits
+from pistage.core.repositories.settings import Repository
+from tests.support.chaos.cluster import until
+from tests.support.core.machine.cluster import DONE
+from tests.support.git.commit_statuses import Checked, a_checked
+from tests.support.master.users import propose
+
+HEAD = "on: {push: main}\nimage: alpine\ntasks:\n"
+SHIP = HEAD + "  ship: {deploys: production, run: ./deploy}\n"
+PRODUCTION = "/api/v1/environments/production"
+SCHEDULE = "/api/v1/schedules/shop%2Fprices%2Fci"
+
+
+@pytest.fixture(autouse=True)
+def _no_wait_for_the_pusher(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 0)
+
+
+async def call(ci: Checked, method: str, below: str = "", **body: Any) -> Any:
+    status, answer = await ci.watched.api.call(method, PRODUCTION + below, json=body or None)
+    assert status < 300, answer
+    return answer
+
+
+async def roll_back(ci: Checked) -> None:
+    await call(ci, "POST", "/rollback")
+    assert await ci.work() == ["ship"]
+
+
+async def decided(ci: Checked, number: int) -> str:
+    """Wait for the leader's decision on the first deployment of a run, and return its state."""
+    sql = f"SELECT state FROM deployment WHERE number = {number} AND state NOT IN ('planned', 'due', 'kept')"
+    return str((await until(lambda: ci.watched.rows(sql + " ORDER BY id"), 60))[0][0])
+
+
+async def push_with_output(ci: Checked, files: dict[str, str], image: str) -> list[str]:
+    """Push, let `build` write the output `image`, and return the other tasks that ran."""
+    ci.watched.tree.commit(files, "Change")
+    await ci.watched.look()
+    await ci.agent.accept(build := await ci.agent.receive(wire.Assign))
+    key = {"at": wire.now_ms(), "attempt_id": build.attempt_id, "fence": build.fence}
+    await ci.agent.report(c.Finished(**key, result=DONE, outputs=f'{{"image": "{image}"}}'))
+    return await ci.work()
+
+
+async def test_a_deployment_that_reads_only_outputs_is_identified_by_them(tmp_path: Path) -> None:
+    ship = "{needs: build, deploys: production, checkout: false, env: {I: '{{ .needs.build.outputs.image }}'}, run: x}"
+    async with a_checked(tmp_path, HEAD + f"  build: {{outputs: [image], run: x}}\n  ship: {ship}\n") as ci:
+        for files, image in (({"v": "good"}, "good"), ({"v": "bad"}, "bad"), ({"README": "words"}, "bad")):
+            assert await push_with_output(ci, files, image) == ["ship"]
+        assert (await call(ci, "GET"))["rollback_to"]["number"] == 1
+        await roll_back(ci)
+        assert await push_with_output(ci, {"README": "more words"}, "bad") == []
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        HEAD + "  ship: {deploys: production, paths: [v], run: ./deploy $PISTAGE_GIT_COMMIT}\n",
+        HEAD + "  ship: {deploys: production, paths: [v], env: {TAG: '{{ .git.commit }}'}, run: ./deploy}\n",
+        SHIP.replace("{push: main}", "{push: main, paths: [v]}"),
+    ],
+    ids=["variable", "expression", "paths-of-the-file"],
+)
+async def test_a_push_that_paths_would_skip_does_not_undo_a_rollback(tmp_path: Path, text: str) -> None:
+    async with a_checked(tmp_path, text) as ci:
+        ran = [await ci.push(files) for files in ({"v": "good"}, {"v": "bad"}, {"README": "words"})]
+        assert ran == [["ship"], ["ship"], []]
+        await roll_back(ci)
+        assert await ci.push({"README": "more words"}) == []
+
+
+async def test_a_release_that_broke_outside_its_paths_stays_rolled_back(tmp_path: Path) -> None:
+    text = SHIP.replace("run:", "paths: [v], run:") + "schedule: '0 3 1 1 *'\n"
+    async with a_checked(tmp_path, text) as ci:
+        await ci.push({"v": "1", "deploy": "good"})
+        assert await ci.push({"deploy": "bad"}) == []
+        await ci.watched.api.call("POST", SCHEDULE + "/run")
+        assert await ci.work() == ["ship"]
+        await roll_back(ci)
+        assert await ci.push({}) == []  # exactly the contents that were rolled back
+
+
+async def test_retrying_a_flaky_test_does_not_undo_a_rollback(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP.replace("run:", "needs: unit, run:") + "  unit: {run: x}\n") as ci:
+        await ci.push({"v": "good"})
+        await ci.push({"v": "bad"})
+        await roll_back(ci)
+        assert await ci.push({}, fails=["unit"]) == ["unit"]
+        await ci.on_run("POST", 4, "/retry")
+        assert await ci.work() == ["unit"]
+
+
+async def test_a_test_of_a_skipped_deployment_holds_the_lock(tmp_path: Path) -> None:
+    text = HEAD + (
+        "  staging: {deploys: staging, paths: [v], run: x}\n"
+        "  smoke: {needs: staging, run: x}\n"
+        "  ship: {needs: smoke, deploys: production, paths: [v], run: x}\n"
+    )
+    async with a_checked(tmp_path, text) as ci:
+        assert await ci.push({"v": "broken"}, fails=["smoke"]) == ["smoke", "staging"]
+        ci.watched.tree.commit({"README": "words"}, "Change")
+        await ci.watched.look()
+        await ci.agent.accept(smoke := await ci.agent.receive(wire.Assign))
+        assert smoke.task.name == "smoke"
+        ci.watched.tree.commit({"v": "fixed"}, "Fix")
+        await ci.watched.look()
+        assert await decided(ci, 3) == "queued"  # otherwise `smoke` passes against the fix, and promotes "broken"
+
+
+async def test_a_backport_asks_even_if_its_task_has_deployed_before(tmp_path: Path) -> None:
+    hotfix = SHIP.replace("{push: main}", "{tag: true}")
+    async with a_checked(tmp_path, SHIP) as ci:
+        tree = ci.watched.tree
+        await call(ci, "PUT", repositories=["shop/prices"])
+        await ci.push({"v": "1.4.0", ".pistage/hotfix.yaml": hotfix})
+        tree.git("tag", "v1.4.0")
+        assert await ci.work() == ["ship"]
+        await ci.push({"v": "1.5.0"}, message="Add the tax")
+        tree.git("checkout", "--detach", "HEAD~")
+        tree.commit({"v": "1.4.1"}, "Backport a fix")
+        tree.git("tag", "v1.4.1")
+        await ci.watched.look()
+        sql = "SELECT state FROM deployment WHERE ref = 'refs/tags/v1.4.1' AND state NOT IN ('planned', 'due')"
+        assert await until(lambda: ci.watched.rows(sql), 60) == [("confirming",)]
+
+
+async def replace_repository(ci: Checked, name: str) -> None:
+    api, url = ci.watched.api, ci.watched.forge.remote.url
+    await propose(api, c.DeleteRepository(project="default", name="shop/prices"))
+    repository = Repository(url=url, forge="git", path=name)
+    put = c.PutRepository(project="default", owner="cluster", id=wire.new_id(), name=name, repository=repository)
+    ci.watched.id = (await propose(api, put))["id"]
+    await ci.watched.look()
+
+
+async def test_a_repository_takes_over_an_environment_without_a_rule(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP) as ci:
+        await ci.push({"v": "1"})
+        await replace_repository(ci, "shop/tariffs")
+        assert await ci.push({"v": "2"}) == ["ship"], await ci.watched.rows("SELECT scope, reason FROM deployment")
+
+
+async def test_a_refused_deployment_does_not_take_over_an_environment(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP.replace("main", "true")) as ci:
+        await ci.push({"v": "1"})
+        await replace_repository(ci, "shop/other")
+        ci.watched.tree.git("checkout", "-b", "topic")
+        assert await ci.push({"v": "2"}) == []
+        assert (await call(ci, "GET"))["scope"] == "shop/prices"
+
+
+async def test_sharing_does_not_take_the_environment_of_a_third_repository(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP) as ci:
+        await call(ci, "PUT", repositories=["shop/prices"])
+        for name in ("blog/site", "blog/feed"):
+            repository = Repository(url=f"{ci.watched.server.url}/{name}")
+            about = {"project": "default", "owner": "cluster", "id": wire.new_id()}
+            await propose(ci.watched.api, c.PutRepository(**about, name=name, repository=repository))
+        status, _ = await ci.watched.api.call("PUT", PRODUCTION, json={"repositories": ["blog/site", "blog/feed"]})
+        assert status == 409  # the environment keeps its identity, and so the secrets of shop/prices

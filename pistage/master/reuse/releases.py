@@ -12,8 +12,10 @@ import json
 from typing import Final
 
 from pistage.core import codec
+from pistage.core.definition.templates.runtime_expressions import NEEDS, paths_read_by
 from pistage.core.plans.plan import Plan, Task
 from pistage.core.plans.resolved_tasks import texts_of
+from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.reuse.keys import TaskInputs, key_of
 from pistage.core.reuse.obstacles import absent_variables
 from pistage.core.values.parameters import loads
@@ -27,6 +29,7 @@ from pistage.master.state.queries.repositories.deployment_queries import Deploym
 from pistage.value import replace
 
 _ALL: Final = ("**",)
+_GIVEN: Final = frozenset({LateKind.ENV, LateKind.PARAMETER, LateKind.IMAGE})
 
 
 async def contents_of(replica: Replica, digests: ContentDigests, case: DeploymentCase) -> tuple[str, str]:
@@ -50,9 +53,10 @@ async def _digests_of(replica: Replica, digests: ContentDigests, case: Deploymen
         head = (await reuse_queries.run(snapshot, case.run_id))["plan"]
         jobs = await asyncio.to_thread(list, map(resolved_task, rows))
         received = [await file_queries.files_at_start(snapshot, case.run_id, job) for job in jobs]
-    if not jobs or (jobs[0].approval is not None and jobs[0].approval.inputs):  # the approver chooses some contents
-        return None
-    has_inputs = any(received) or (jobs[0].checkout is not None and case.stored is not None)
+    if not jobs or (jobs[0].approval is not None and json.loads(jobs[0].approval.inputs)):
+        return None  # the approver chooses some contents
+    has_checkout = jobs[0].checkout is not None and case.stored is not None
+    has_inputs = any(received) or has_checkout or _receives_outputs(codec.from_json(Task, rows[0]["spec"]))
     needs_commit = not has_inputs or any(map(_has_unknown_inputs, jobs))
     if case.stored is None and (needs_commit or (jobs[0].checkout is not None and case.own.commit)):
         return None
@@ -67,10 +71,16 @@ async def _digests_of(replica: Replica, digests: ContentDigests, case: Deploymen
         )
         keys.append((await asyncio.to_thread(key_of, inputs)).key)
     whole = watched = ""
-    if jobs[0].checkout is not None and case.stored is not None:
+    if has_checkout and case.stored is not None:
         paths = next((one.paths for one in codec.from_json(Plan, head).fingerprints if one.task == case.own.task), ())
         whole, watched = await digests.of_commit(case.stored, case.own.commit, [_ALL, paths or _ALL])
     return _hashed([*keys, whole]), _hashed([*keys, watched])
+
+
+def _receives_outputs(task: Task) -> bool:
+    """Return whether the steps of an unresolved task get an output of another task, such as the digest of an image."""
+    given = (one.text for one in task.late if one.kind in _GIVEN)
+    return any(path[0] == NEEDS for text in given for path in paths_read_by(text))
 
 
 def _has_unknown_inputs(task: Task) -> bool:

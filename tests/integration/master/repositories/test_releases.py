@@ -60,6 +60,30 @@ async def test_each_commit_is_a_release_if_the_task_receives_no_files(tmp_path: 
         assert (await call(ci, "GET"))["rollback_to"]["number"] == 2
 
 
+async def test_outputs_identify_the_release_of_a_task_that_receives_no_files(tmp_path: Path) -> None:
+    text = HEAD + "  build: {run: x, outputs: {digest: {default: good}}}\n"
+    text += "  ship: {needs: build, deploys: production, checkout: false, run: x,\n"
+    text += "         env: {IMAGE: '{{ .needs.build.outputs.digest }}'}}\n"
+    async with a_checked(tmp_path, text) as ci:
+        for files in ({"v": "1"}, {".pistage/ci.yaml": text.replace("good", "bad")}, {"README": "words"}):
+            assert await ci.push(files) == ["build", "ship"]
+        assert [one["release"] for one in (await call(ci, "GET"))["history"]] == [2, 2, 1]
+
+
+@pytest.mark.parametrize(("approve", "releases"), [("true", [1, 1]), ("{inputs: {share: {default: a}}}", [2, 1])])
+async def test_only_the_inputs_of_an_approval_make_each_run_a_release(
+    tmp_path: Path, approve: str, releases: list[int]
+) -> None:
+    async with a_checked(tmp_path, SHIP.replace("run:", f"approve: {approve}, run:")) as ci:
+        for number, files in enumerate(({"v": "1"}, {}), 1):
+            ci.watched.tree.commit(files, "Change")
+            await ci.watched.look()
+            await waiting(ci.watched.api, (await ci.on_run("GET", number))["id"])
+            await ci.on_run("POST", number, "/approve", task="ship")
+            assert await ci.work() == ["ship"]
+        assert [one["release"] for one in (await call(ci, "GET"))["history"]] == releases
+
+
 @pytest.mark.parametrize("saving", ["paths: [smoke.sh]", "reuse: {paths: [smoke.sh]}"])
 async def test_indirect_tests_of_a_deployment_always_run(tmp_path: Path, saving: str) -> None:
     text = SHIP + f"  warm: {{needs: ship, run: x, {saving}}}\n  smoke: {{needs: warm, run: x, {saving}}}\n"

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 
 from pistage.core.model import State
+from pistage.core.plans.dependents import all_needs_of
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, replace
 
@@ -112,11 +113,7 @@ def _with_upstream(tasks: Sequence[RetryCandidate], names: set[str]) -> set[str]
     for task in tasks:
         if task.leg_of is not None:
             needs[task.leg_of].append(task.name)
-    before, waiting = set(names), list(names)
-    while waiting:
-        waiting += (new := set(needs.get(waiting.pop(), ())) - before)
-        before |= new
-    return before
+    return all_needs_of(names, needs)
 
 
 def _run_again(tasks: Sequence[RetryCandidate], begun: Sequence[str]) -> set[str]:

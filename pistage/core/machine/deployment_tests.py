@@ -7,50 +7,83 @@ such as an approval, does not block the environment. It is superseded when the n
 from __future__ import annotations
 
 import json
-from typing import Final
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
 
-from pistage.core import codec
 from pistage.core.machine.environment_scopes import HERE, EnvironmentKey, is_scoped
 from pistage.core.machine.outcome import TaskKey, Transaction
-from pistage.core.plans.dependents import dependents_of
+from pistage.core.plans.dependents import all_needs_of, dependents_of
 from pistage.core.plans.deployment_tests import tests_of
 from pistage.core.plans.plan import When
+from pistage.core.repositories.environments import DeploymentState
 
+#: The reason for cancelling a test of a new run, if the run does not repeat the deployment.
+ALREADY_REPLACED: Final = "superseded: the deployment that this task tests has been replaced; start a new run"
 #: SQL condition: `task` tests `deployment`. A matrix job counts as its matrix.
 IS_TEST: Final = """
-task.run_id = deployment.run_id
-AND COALESCE(task.leg_of, task.position) IN (SELECT value FROM json_each(deployment.tests))
+task.run_id = deployment.run_id AND instr(deployment.tests, ',' || COALESCE(task.leg_of, task.position) || ',')
 """
 #: SQL expression: whether the tests of `deployment` hold the lock. The tests of a run that has not started do not,
 #: because that run may be waiting for the run that wants the lock.
 IS_BEING_TESTED: Final = f"""
 (deployment.tests IS NOT NULL AND EXISTS (
   SELECT 1 FROM run AS tester JOIN task ON task.run_id = tester.id
-  WHERE tester.id = deployment.run_id AND tester.state = 'running' AND {IS_TEST}
-  AND (task.state IN ('queued', 'running') OR task.state = 'pending' AND 'due' IN (late_state, reuse_state))))
+  WHERE tester.id = deployment.run_id AND tester.state = 'running'
+  AND (task.state IN ('queued', 'running') OR task.state = 'pending' AND 'due' IN (late_state, reuse_state))
+  AND {IS_TEST}))
 """
 _TASKS: Final = """
-SELECT name, position, needs, run_when, environment IS NOT NULL FROM task LEFT JOIN deployment USING (run_id, position)
-WHERE run_id = ? AND leg_of IS NULL
+SELECT name, position, needs, run_when, deployment.state, task.finished_at IS NULL
+FROM task LEFT JOIN deployment USING (run_id, position) WHERE run_id = ? AND leg_of IS NULL ORDER BY position
 """
+_HAS_KEPT: Final = "SELECT 1 FROM deployment WHERE run_id = ? AND +state = 'kept'"
 _UNFINISHED: Final = f"""
 SELECT task.run_id, task.position, task.name FROM deployment JOIN task ON {IS_TEST}
 WHERE {{}} AND tests IS NOT NULL AND leg_of IS NULL AND task.finished_at IS NULL ORDER BY task.run_id, task.position
 """
 
 
+class _Task(NamedTuple):
+    name: str
+    position: int
+    needs: str
+    when: str
+    deployment_state: str | None
+    is_unfinished: bool
+
+
 def record(tx: Transaction, key: TaskKey) -> str | None:
-    """Store which tasks test a deployment that is in its environment. Return their positions as JSON, if any."""
+    """Store which tasks test a deployment that has taken the lock. Return the stored text, if there are any."""
     if not is_scoped(tx.db):
         return None
-    rows = tx.db.execute(_TASKS, (key.run_id,)).fetchall()
-    needs = {name: json.loads(text) for name, _, text, _, _ in rows}
-    deployments = {name for name, *_, deploys in rows if deploys}
+    return _record(tx, key, *_load(tx, key.run_id))
+
+
+def record_for_kept(tx: Transaction, run_id: str) -> list[TaskKey]:
+    """Store the tests of the deployments that a new run relies on without repeating them.
+
+    Return those deployments, unless all their tests have finished.
+    """
+    if not is_scoped(tx.db) or not tx.db.execute(_HAS_KEPT, (run_id,)).fetchone():
+        return []
+    tasks, needs = _load(tx, run_id)
+    before = all_needs_of([one.name for one in tasks if one.is_unfinished], needs)
+    kept = (one for one in tasks if one.deployment_state == DeploymentState.KEPT and one.name in before)
+    return [key for one in kept if _record(tx, key := TaskKey(run_id, one.position, one.name), tasks, needs)]
+
+
+def _load(tx: Transaction, run_id: str) -> tuple[list[_Task], dict[str, list[str]]]:
+    tasks = [_Task(*row) for row in tx.db.execute(_TASKS, (run_id,)).fetchall()]
+    return tasks, {one.name: json.loads(one.needs) for one in tasks}
+
+
+def _record(tx: Transaction, key: TaskKey, tasks: Sequence[_Task], needs: Mapping[str, Sequence[str]]) -> str | None:
+    deployments = {one.name for one in tasks if one.deployment_state}
     tests = tests_of(key.name, needs, deployments)
-    # A final report or cleanup often needs all deployments of a run. It belongs to the last one.
-    later = dependents_of(dependents_of([key.name], needs) & deployments, needs)
-    tests -= {name for name, _, _, when, _ in rows if name in later and when != When.SUCCESS}
-    text = codec.canonical_json(sorted(position for name, position, *_ in rows if name in tests)) if tests else None
+    if reports := {one.name for one in tasks if one.when != When.SUCCESS} & tests:
+        # A final report or cleanup often needs all deployments of a run. It belongs to the last one.
+        tests -= reports & dependents_of(dependents_of([key.name], needs) & deployments, needs)
+    text = "".join(f",{one.position}" for one in tasks if one.name in tests) + "," if tests else None
     tx.db.execute("UPDATE deployment SET tests = ? WHERE run_id = ? AND position = ?", (text, *key.id))
     return text
 

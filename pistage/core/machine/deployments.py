@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import sqlite3
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from pistage.core import commands as c
@@ -112,27 +112,43 @@ UPDATE deployment SET is_kept = begun IN (
   GROUP BY release ORDER BY 1 DESC LIMIT {limits.RELEASES_KEPT})
 WHERE {HERE} AND (is_kept OR begun = ?4)
 """
+# Selects each task's current release and the targets of two rollbacks. `_KEEP` alone would drop these if other tasks
+# deploy more often, or after many rollbacks.
+_TARGETS: Final = f"""
+SELECT last FROM (
+  SELECT MAX(begun) AS last, ROW_NUMBER() OVER (PARTITION BY pipeline, task ORDER BY MAX(begun) DESC) AS rank
+  FROM deployment WHERE {HERE} AND (is_kept OR begun = ?4) AND NOT EXISTS (
+    SELECT 1 FROM deployment AS next WHERE (next.project, next.environment, next.scope) = (?1, ?2, ?3)
+    AND next.begun = deployment.begun + 1 AND next.is_rollback)
+  GROUP BY pipeline, task, release)
+WHERE rank <= 3 ORDER BY last DESC LIMIT {4 * limits.RELEASES_KEPT}
+"""
 # Newer deployments that wait for the lock are excluded, because they are checked when their turn comes.
 _COMPARE_AGAIN: Final = f"""
-UPDATE deployment SET is_stale = 1 WHERE {HERE} AND state IN {WAITING} AND (state != 'queued' OR age < ?4)
+UPDATE deployment SET is_stale = 1 WHERE {HERE} AND state IN {WAITING}
+AND (state != 'queued' OR age < ?4 OR is_rollback AND ?5)
 """
 _OF_ATTEMPT: Final = """
 SELECT project, environment, scope, age FROM attempt JOIN task USING (run_id, position)
 JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = COALESCE(task.leg_of, task.position)
 WHERE attempt.id = ? AND (SELECT COUNT(*) FROM step WHERE attempt_id = attempt.id AND started_at IS NOT NULL) = 1
 """
-_CARRIED_OVER: Final = f"""
-SELECT position, task, environment, EXISTS (
-  SELECT 1 FROM task WHERE task.run_id = own.run_id AND own.position IN (task.position, leg_of) AND {IS_REPLACED})
-FROM deployment AS own WHERE run_id = ? AND state = 'kept' ORDER BY position
+_IS_TASK_REPLACED: Final = f"""
+SELECT 1 FROM task AS own JOIN task ON task.run_id = own.run_id AND own.position IN (task.position, task.leg_of)
+WHERE own.run_id = ? AND own.name = ? AND {IS_REPLACED}
 """
+_IS_SKIPPED: Final = "SELECT 1 FROM task WHERE run_id = ? AND position = ? AND is_skip_planned = 1"
 _DEPLOYING: Final = f"""
-SELECT task.position FROM deployment JOIN task ON task.run_id = deployment.run_id
-WHERE deployment.run_id = ?1 AND deployment.state = 'running'
-AND EXISTS (SELECT 1 FROM task AS job WHERE job.run_id = ?1 AND deployment.position IN (job.position, job.leg_of)
-            AND job.attempts > 0)
-AND (deployment.position IN (task.position, task.leg_of)
-     OR {deployment_tests.IS_TEST} AND NOT instr(task.spec, '"approval":{{'))
+SELECT position, tests FROM deployment WHERE run_id = ?1
+AND ({deployment_tests.IS_BEING_TESTED} OR state = 'running'
+  AND EXISTS (SELECT 1 FROM task WHERE run_id = ?1 AND deployment.position IN (position, leg_of) AND attempts > 0))
+"""
+_UNFINISHED_TASKS: Final = """
+SELECT position, COALESCE(leg_of, position), instr(spec, '"approval":{') FROM task
+WHERE run_id = ? AND finished_at IS NULL ORDER BY position
+"""
+_IS_ROLLING_BACK: Final = f"""
+SELECT 1 FROM deployment WHERE run_id = ? AND is_rollback AND (+state IN {WAITING} OR +state IN ('planned', 'running'))
 """
 _FORGET: Final = f"""
 DELETE FROM deployment WHERE run_id = ? AND (begun IS NULL OR begun <= {LAST_STARTED} - {limits.DEPLOYMENTS_KEPT})
@@ -154,13 +170,15 @@ _AFTER_RESTORE: Final = (
 def note_run(tx: Transaction, run_id: str, plan: Plan) -> None:
     """Create a deployment record for each task of a new run that deploys to an environment.
 
-    Tasks that the plan skips get no record. Each environment orders its deployments by age, and the new records become
-    the newest.
+    Each environment orders its deployments by age, and the new records become the newest. A task that the plan skips
+    gets no record, unless `paths` skips it because an earlier run has deployed it.
     """
+    kept = {one.task for one in plan.fingerprints if one.relies_on and environment_scopes.is_scoped(tx.db)}
     for position, task in enumerate(plan.tasks):
-        if task.deploys is not None and task.skip_reason is None:
+        if task.deploys is not None and (task.skip_reason is None or task.name in kept):
             about = {"run_id": run_id, "position": position, "task": task.name, "environment": task.deploys}
-            tx.db.execute(_ADD, _FIRST | about | {"state": DeploymentState.PLANNED})
+            state = DeploymentState.KEPT if task.name in kept else DeploymentState.PLANNED
+            tx.db.execute(_ADD, _FIRST | about | {"state": state})
             environment_scopes.assign(tx, (run_id, position))
             note_pusher(tx, run_id, plan.git.sender if plan.git else "")
 
@@ -190,7 +208,7 @@ def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, li
     rollback, others = None, []
     for row in rows:
         key, is_target = TaskKey(command.run_id, row["position"], row["task"]), row["environment"] == target
-        is_kept = key.name in command.kept
+        is_kept = key.name in command.kept or tx.db.execute(_IS_SKIPPED, key.id).fetchone() is not None
         state = DeploymentState.KEPT if is_kept else DeploymentState.PLANNED
         age = None if command.rolls_back and is_target else row["age"]
         new = {"run_id": key.run_id, "state": state, "age": age, "is_rollback": is_target}
@@ -205,21 +223,33 @@ def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, li
     return rollback, others
 
 
-def tie_tests_to_kept(tx: Transaction, run_id: str) -> Iterator[tuple[list[TaskKey], str]]:
-    """Tie the tests of a retry to the deployments that it carries over.
+def tie_tests_to_kept(tx: Transaction, run_id: str, plan: Plan) -> list[TaskKey]:
+    """Tie the tests of a new run to the deployments that it carries over from a retried run, or skips with `paths`.
 
-    For each deployment that has been replaced meanwhile, yield the tests to cancel and the reason.
+    Return the unfinished tests whose deployment has already been replaced. The caller must keep them from running.
     """
-    for position, task, environment, is_replaced in tx.db.execute(_CARRIED_OVER, (run_id,)).fetchall():
-        key = TaskKey(run_id, position, task)
-        if deployment_tests.record(tx, key) and is_replaced:
-            yield deployment_tests.unfinished(tx, key), deployment_tests.superseded_text(environment, "a later run")
+    origins, stale = {one.task: one.relies_on for one in plan.fingerprints}, set[TaskKey]()
+    for key in deployment_tests.record_for_kept(tx, run_id):
+        if tx.db.execute(_IS_TASK_REPLACED, (origins.get(key.name) or run_id, key.name)).fetchone():
+            stale.update(deployment_tests.unfinished(tx, key))
+            tx.db.execute("UPDATE deployment SET tests = NULL WHERE run_id = ? AND position = ?", key.id)
+    return sorted(stale, key=lambda one: one.position)
 
 
-def running_with_tests(tx: Transaction, run_id: str) -> set[int]:
-    """Return the positions of a run's tasks that are deploying now, and of their tests that need no approval."""
-    rows = tx.db.execute(_DEPLOYING, (run_id,)).fetchall() if environment_scopes.is_scoped(tx.db) else []
-    return {position for (position,) in rows}
+def uninterruptible_tasks(tx: Transaction, run_id: str) -> set[int]:
+    """Return the positions of the tasks that only a person may cancel.
+
+    These are the tasks of a rollback, and the running deployments with their tests, unless a test needs an approval.
+    """
+    if not environment_scopes.is_scoped(tx.db):
+        return set()
+    holders = tx.db.execute(_DEPLOYING, (run_id,)).fetchall()
+    is_rollback = tx.db.execute(_IS_ROLLING_BACK, (run_id,)).fetchone() is not None
+    tasks = tx.db.execute(_UNFINISHED_TASKS, (run_id,)).fetchall() if holders or is_rollback else []
+    tests = {int(one) for _, text in holders for one in (text or "").split(",") if one}
+    tests -= {position for position, _, needs_approval in tasks if needs_approval}
+    spared = tests | {position for position, _ in holders}
+    return {position for position, planned, _ in tasks if is_rollback or planned in spared}
 
 
 def _refuse_unless_rollback(tx: Transaction, command: c.RetryRun, target: dict[str, object]) -> None:
@@ -277,7 +307,7 @@ def set_wait_reason(tx: Transaction, key: TaskKey, reason: str) -> None:
 
 def compare_again(tx: Transaction, place: Sequence[str], age: int) -> None:
     """Ask the leader which waiting deployments the holder of an environment's lock, whose age is `age`, supersedes."""
-    tx.has_due_tasks |= tx.db.execute(_COMPARE_AGAIN, (*place, age)).rowcount > 0
+    tx.has_due_tasks |= tx.db.execute(_COMPARE_AGAIN, (*place, age, environment_scopes.is_scoped(tx.db))).rowcount > 0
 
 
 def has_started(db: sqlite3.Connection, key: TaskKey) -> bool:
@@ -309,7 +339,7 @@ def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reas
         if begun is not None:
             tx.has_due_tasks = True
             if state is State.SUCCEEDED:
-                tx.db.execute(_KEEP, (*place, begun))
+                _keep_releases(tx, place, begun)
             has_run = state is State.SUCCEEDED or has_started(tx.db, key)
             if not has_run and tx.db.execute(_TAKE_BACK, (*place, tx.index)).rowcount:
                 tx.db.execute(
@@ -317,6 +347,15 @@ def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reas
                 )
             if environment_scopes.is_scoped(tx.db):
                 compare_again(tx, place, age)
+
+
+def _keep_releases(tx: Transaction, place: Sequence[str], begun: int) -> None:
+    """Update which runs retention must keep for rollbacks, after the deployment with the number `begun` succeeded."""
+    targets = tx.db.execute(_TARGETS, (*place, begun)).fetchall() if environment_scopes.is_scoped(tx.db) else []
+    tx.db.execute(_KEEP, (*place, begun))
+    tx.db.executemany(
+        f"UPDATE deployment SET is_kept = 1 WHERE {HERE} AND begun = ?4", [(*place, *one) for one in targets]
+    )
 
 
 def forget_run(tx: Transaction, run_id: str) -> None:

@@ -38,7 +38,7 @@ JOIN environment ON {OF_DEPLOYMENT} WHERE task.run_id = ? AND task.position = ?
 #: Selects the scopes in which a project has an environment with a given name.
 SCOPES: Final = "SELECT scope FROM environment WHERE project = ? AND name = ? ORDER BY scope"
 _ORPHAN: Final = """
-SELECT scope, rule FROM environment WHERE project = ?1 AND name = ?2
+SELECT scope, rule, home_id FROM environment WHERE project = ?1 AND name = ?2
 AND NOT EXISTS (SELECT 1 FROM repository WHERE repository.project = ?1 AND repository.name = scope)
 ORDER BY fence DESC, scope LIMIT 1
 """
@@ -81,7 +81,7 @@ def assign(tx: Transaction, task_id: tuple[str, int], *, may_adopt: bool = False
 
     That is the repository's own environment, or else the shared one. An environment without a repository is used too,
     so that its history and rule still apply after a repository was renamed. With `may_adopt`, the repository becomes
-    its owner, unless it has a rule.
+    its owner, unless it has a rule or a default branch has deployed there.
 
     A run without a repository uses any environment with that name, whose rule then decides.
     """
@@ -92,7 +92,7 @@ def assign(tx: Transaction, task_id: tuple[str, int], *, may_adopt: bool = False
     wanted = (repository, SHARED) if repository else (SHARED, old, *scopes)
     scope = next((one for one in wanted if one in scopes), repository or SUBMITTED)
     if scope not in scopes and (orphan := tx.db.execute(_ORPHAN, (project, name)).fetchone()) is not None:
-        if may_adopt and not codec.from_json(EnvironmentRule, orphan[1]).repositories:
+        if may_adopt and orphan[2] is None and not codec.from_json(EnvironmentRule, orphan[1]).repositories:
             _move(tx, EnvironmentKey(project, name, orphan[0]), scope, is_new_owner=True)
         else:
             scope = orphan[0]
@@ -121,6 +121,9 @@ def prepare_for_rule(
             hint = f"keep one, and remove the others: pistage environment rm {shlex.quote(name)} --repo REPOSITORY"
             raise PistageError(Code.CONFLICT, message, hint=hint)
         key, source = EnvironmentKey(project, name), scopes[0] if scopes else SHARED
+        if repositories and source not in {SHARED, SUBMITTED, *repositories}:
+            hint = f"add it with --repo, choose another name, or remove it: pistage environment rm {shlex.quote(name)}"
+            raise PistageError(Code.CONFLICT, f"{name!r} belongs to {source}, which the rule leaves out", hint=hint)
     elif not repositories:
         return find(tx.db, project, name) if scopes else EnvironmentKey(project, name, SUBMITTED)
     elif repositories[0] in scopes or (SHARED in scopes and is_shared is None):

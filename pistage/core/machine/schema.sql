@@ -479,7 +479,7 @@ CREATE TABLE deployment (
   scope TEXT NOT NULL DEFAULT '', -- the scope of its environment
   contents TEXT NOT NULL DEFAULT '', -- digest of what its task receives; empty if unknown
   watched_contents TEXT NOT NULL DEFAULT '', -- like `contents`, with only the files in the task's `paths`
-  tests TEXT -- JSON list of the positions of the tasks that test it; NULL once it is replaced
+  tests TEXT -- the positions of the tasks that test it, as in ",1,2,"; NULL once it is replaced
 );
 CREATE UNIQUE INDEX deployment_by_run ON deployment (run_id, position);
 CREATE INDEX deployment_by_environment ON deployment (project, environment, scope, id);

@@ -1,4 +1,4 @@
-"""Finds the downstream tasks in a dependency graph."""
+"""Finds the downstream and upstream tasks in a dependency graph."""
 
 from __future__ import annotations
 
@@ -23,4 +23,14 @@ def dependents_of(
         new = {name for name in next_of.get(waiting.pop(), ()) if name not in found and may_pass(name)}
         found |= new
         waiting += new
+    return found
+
+
+def all_needs_of(names: Iterable[str], needs: Mapping[str, Sequence[str]]) -> set[str]:
+    """Return the tasks in `names`, and all tasks that they depend on, directly or indirectly."""
+    found = set(names)
+    waiting = list(found)
+    while waiting:
+        waiting += (new := set(needs.get(waiting.pop(), ())) - found)
+        found |= new
     return found

@@ -35,7 +35,7 @@ class DeploymentState(StrEnum):
     RUNNING = auto()  # holds the environment's lock
     SUPERSEDED = auto()
     REFUSED = auto()
-    KEPT = auto()  # carried over by a retry that did not repeat it
+    KEPT = auto()  # not repeated: carried over by a retry, or skipped by `paths`
 
 
 class EnvironmentRule(Frozen):

@@ -27,7 +27,8 @@ class OrderedDeployment(Frozen):
     ref: str = ""
     file: str = ""  # the name of its pipeline, without the repository
     task: str = ""
-    release: int = 0
+    release: int = 0  # the `age` of its first deployment, or a later number
+    contents: str = ""  # a digest of what it receives apart from its checkout, a dot, and a digest of everything
     watched_contents: str = ""
     has_succeeded: bool = False
     run_id: str = ""
@@ -35,6 +36,10 @@ class OrderedDeployment(Frozen):
     def has_task_of(self, other: OrderedDeployment) -> bool:
         """Return whether the same task made both deployments. Different tasks may deploy different parts."""
         return (self.repository, self.file, self.task) == (other.repository, other.file, other.task)
+
+    def has_inputs_of(self, other: OrderedDeployment) -> bool:
+        """Return whether two releases are known to be equal, apart from their commits and checked-out files."""
+        return "." in self.contents and self.contents.partition(".")[0] == other.contents.partition(".")[0]
 
 
 def rolled_back(history: Sequence[OrderedDeployment]) -> dict[int, OrderedDeployment]:
@@ -49,7 +54,7 @@ def rolled_back(history: Sequence[OrderedDeployment]) -> dict[int, OrderedDeploy
         found.pop(one.release, None)
         if one.is_rollback:
             target = max((index for index, old in enumerate(ordinary) if old.release == one.release), default=-1)
-            later = ordinary[target + 1 :]
+            later = ordinary[target + 1 :] if target >= 0 else [old for old in ordinary if old.age > one.release]
             found |= {old.release: old for old in [old for old in later if old.has_task_of(one)] or later}
         else:
             ordinary.append(one)
@@ -81,7 +86,8 @@ def rejected_as(own: OrderedDeployment, history: Sequence[OrderedDeployment]) ->
     never rolled back do not count.
     """
     rejected = rolled_back(history)
-    equal = [one for one in history if one.watched_contents and one.watched_contents == own.watched_contents]
+    equal = [one for one in history if one.contents and one.contents == own.contents]
+    equal += (one for one in history if one.watched_contents and one.watched_contents == own.watched_contents)
     if equal:
         return rejected.get(equal[0].release)
     return next(

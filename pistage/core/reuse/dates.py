@@ -23,5 +23,12 @@ def date_variables(task: Task, time: ScheduledTime | None, git: GitFacts | None)
     is_of_schedule = bool(time.previous) if git is None else git.event is GitEvent.SCHEDULE
     if is_of_schedule or time.nominal is not None or time.is_backfill:
         return time.variables
+    return mentioned_dates(task, time)
+
+
+def mentioned_dates(task: Task, time: ScheduledTime | None) -> dict[str, str]:
+    """Select the date variables that the steps of a task mention."""
+    if time is None:
+        return {}
     texts = [text for step in task.steps() for text in texts_in(step)]
     return {name: value for name, value in time.variables.items() if any(name in text for text in texts)}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -18,6 +19,8 @@ from pistage.master.secrets.attempt_secrets import refuse_unless_grantable
 from pistage.master.state.queries.repositories import deployment_queries
 from pistage.master.state.queries.repositories.deployment_queries import DeploymentCase
 from pistage.value import replace
+
+log = logging.getLogger(__name__)
 
 _RETRY_S: Final = 5.0
 
@@ -69,11 +72,22 @@ class Deployer:
             cases = await deployment_queries.due_cases(snapshot, *place)
         repositories = {one.repository_id: one.stored for one in cases if one.stored is not None}
         ancestries = {key: self._ancestry_of(one) for key, one in repositories.items()}
-        verdicts = [await self._verdict_of(one, ancestries.get(one.repository_id)) for one in cases]
+        verdicts = [await self._safe_verdict_of(one, ancestries.get(one.repository_id)) for one in cases]
         news = tuple(new for new, case in zip(verdicts, cases, strict=True) if not new.problem or not case.has_problem)
         if news:
             await self._replica.propose(DecideDeployments(verdicts=news))
         return bool(news), any(one.problem for one in verdicts)
+
+    async def _safe_verdict_of(self, case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
+        """Refuse a deployment whose state cannot be read, since an exception would crash each leader in turn."""
+        try:
+            return await self._verdict_of(case, ancestry)
+        except PistageError:
+            raise
+        except Exception as bug:
+            log.exception("run=%s cannot decide on the deployment of task %d", case.run_id, case.position)
+            refusal = f"the deployment could not be checked: {type(bug).__name__}"
+            return DeploymentVerdict(run_id=case.run_id, position=case.position, fence=case.fence, refusal=refusal)
 
     async def _verdict_of(self, case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
         """Decide on a deployment from its rule and the history, then check its grants and identify its release."""
@@ -99,7 +113,9 @@ class Deployer:
         except PistageError as problem:
             text = f"waits until its files can be read, to identify its release: {problem}"
             return replace(verdict, problem=text[: limits.REASON_CHARS_MAX])
-        verdict = await verdict_of(replace(case, own=replace(case.own, watched_contents=watched)), ancestry)
+        verdict = await verdict_of(
+            replace(case, own=replace(case.own, contents=contents, watched_contents=watched)), ancestry
+        )
         return replace(verdict, contents=contents, watched_contents=watched)
 
     async def _refusal_of_grants(self, case: DeploymentCase) -> PistageError | None:

@@ -11,7 +11,7 @@ from pistage.core.commands import DeploymentVerdict
 from pistage.core.plans.git import BRANCHES, TAGS
 from pistage.core.repositories.environments import SHARED
 from pistage.core.repositories.ref_rules import ref_options, ref_text
-from pistage.core.repositories.releases import OrderedDeployment, rejected_as
+from pistage.core.repositories.releases import OrderedDeployment, rejected_as, rolled_back
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
 from pistage.master.state.queries.repositories.deployment_queries import DeploymentCase
@@ -34,6 +34,9 @@ class Ancestry(Protocol):
 
     async def committed_at(self, commit: str) -> int:
         """Return the committer date in milliseconds UTC. Raises the same errors as `is_ancestor`."""
+
+    async def changed_paths(self, since: str, commit: str) -> tuple[str, ...] | None:
+        """Return the paths that differ between two commits, or None if that is unknown."""
 
     async def dropped_commits(self, deployed: str, commit: str, head: str, count: int) -> list[tuple[str, str, str]]:
         """Return the id, author and subject of up to `count` commits in both `deployed` and `head`, but not `commit`.
@@ -60,7 +63,7 @@ async def verdict_of(case: DeploymentCase, ancestry: Ancestry | None) -> Deploym
         why, doubt, question = await _superseded_by(case, rivals, ancestry)
         if why:
             return replace(verdict, superseded=f"superseded in {case.environment!r} by {why}")
-        if not (case.own.is_rollback or case.is_by_person) and (rejected := rejected_as(case.own, rivals)):
+        if not (case.own.is_rollback or case.is_by_person) and (rejected := await _rejected_as(case, rivals, ancestry)):
             return replace(verdict, superseded=_rolled_back_text(case, rejected))
         if not doubt and ancestry is not None:
             question = f"{question} {await _dropped_text(case, rivals, ancestry)}".strip()
@@ -96,6 +99,9 @@ def _refusal_of(case: DeploymentCase, *, is_protected: bool) -> str:
     if case.scope == SHARED and case.repository_id and len(users) == 1 and case.own.repository not in users:
         command = _set_command(case, ["--no-shared", *([] if case.rule.repositories else ["--repo", users[0]])])
         return f"{refusal} to give each repository its own with {command}"
+    if case.repository_id and case.scope not in {SHARED, case.own.repository} and not case.rule.repositories:
+        command = _set_command(case, ["--repo", case.own.repository or "", "--branch", case.default_branch])
+        return f"{refusal} to hand it over with {command}"
     return f"{refusal} to allow it with {_allowing_command(case)}"
 
 
@@ -124,34 +130,57 @@ def _set_command(case: DeploymentCase, more: Sequence[str]) -> str:
     return f"`pistage environment set {shlex.quote(case.environment)} {options}`"
 
 
+async def _rejected_as(
+    case: DeploymentCase, rivals: Sequence[OrderedDeployment], ancestry: Ancestry | None
+) -> OrderedDeployment | None:
+    """Return the rolled-back deployment that a deployment would bring back, or None.
+
+    Any commit changes the checkout of a task. So while a rollback is deployed, a release also counts as the rolled-back
+    one if only its checkout differs, and only in files that the rolled-back release had not changed.
+    """
+    own = case.own
+    if (found := rejected_as(own, rivals)) is not None or ancestry is None:
+        return found
+    rollback = next((one for one in rivals if one.has_task_of(own)), None)
+    if rollback is None or not rollback.is_rollback:
+        return None
+    suspects = (one for one in rolled_back(rivals).values() if one.has_task_of(own) and one.age > rollback.release)
+    if (first := min(suspects, key=lambda one: one.age, default=None)) is None or not first.has_inputs_of(own):
+        return None
+    faulty = await ancestry.changed_paths(rollback.commit, first.commit)
+    since = await ancestry.changed_paths(first.commit, own.commit) if faulty else None
+    return first if since is not None and set(faulty or ()).isdisjoint(since) else None
+
+
 def _rolled_back_text(case: DeploymentCase, rejected: OrderedDeployment) -> str:
     return (
         f"superseded in {case.environment!r} by the rollback of {rejected.title}, whose release this would deploy"
-        " again; push a fix, or use pistage retry on this run to deploy it anyway"
+        " again; push a fix, or use pistage retry --failed on this run to deploy it anyway"
     )
 
 
 async def _dropped_text(case: DeploymentCase, rivals: Sequence[OrderedDeployment], ancestry: Ancestry) -> str:
-    """List the deployed commits that a deployment would drop although the default branch has them, or return ""."""
-    own = case.own
-    of_repository = [one for one in rivals if one.repository == own.repository]
-    current = next((one for one in of_repository if one.has_task_of(own)), None) or next(iter(of_repository), None)
-    if (
-        own.is_rollback
-        or current is None
-        or case.default_head is None
-        or own.commit in {current.commit, case.default_head}
-    ):
+    """List the deployed commits that a deployment would drop although the default branch has them, or return "".
+
+    The repository's latest deployment is checked, and the task's own, which may be of another part.
+    """
+    own, head = case.own, case.default_head
+    if own.is_rollback or head is None or own.commit == head:
         return ""
-    try:
-        commits = await ancestry.dropped_commits(current.commit, own.commit, case.default_head, _LISTED_MAX + 1)
-    except PistageError as problem:
-        if problem.code is not Code.NOT_FOUND:
-            raise
-        return f"It cannot be compared with the deployment of {current.title}: {problem.message}."
-    listed = "; ".join(f"{one[:7]} {shortened(subject, 60)}" for one, _, subject in commits[:_LISTED_MAX])
-    text = f"It drops commits of {case.default_branch} that {current.title} has deployed: {listed}"
-    return f"{text}{'; and more' if len(commits) > _LISTED_MAX else ''}." if commits else ""
+    earlier = [one for one in rivals if one.repository == own.repository]
+    latest = [*earlier[:1], *[one for one in earlier if one.has_task_of(own)][:1]]
+    for deployed, title in {one.commit: one.title for one in latest if one.commit != own.commit}.items():
+        try:
+            commits = await ancestry.dropped_commits(deployed, own.commit, head, _LISTED_MAX + 1)
+        except PistageError as problem:
+            if problem.code is not Code.NOT_FOUND:
+                raise
+            return f"It cannot be compared with the deployment of {title}: {problem.message}."
+        if commits:
+            listed = "; ".join(f"{one[:7]} {shortened(subject, 60)}" for one, _, subject in commits[:_LISTED_MAX])
+            more = "; and more" if len(commits) > _LISTED_MAX else ""
+            return f"It drops commits of {case.default_branch} that {title} has deployed: {listed}{more}."
+    return ""
 
 
 async def _as_named_now(case: DeploymentCase, ancestry: Ancestry | None) -> list[OrderedDeployment]:

@@ -21,6 +21,7 @@ from pistage.git.user_git import run_git_in_tree
 from pistage.master.files.bundle_reader import BundleReader
 from pistage.master.repositories.history import CommitHistory
 from pistage.value import Frozen
+from pistage.wire import StoredFiles
 from pistage.wire.bundles import BundleEntry
 
 Patterns = tuple[str, ...]
@@ -128,6 +129,13 @@ class ContentDigests:
                 digest.update(await asyncio.to_thread(_without_times, await self._bundles.entries(root, number)))
             self._recent.keep(bundle, known := digest.hexdigest(), 0)
         return known
+
+    async def of_artifacts(self, stored: Iterable[StoredFiles]) -> dict[str, str]:
+        """Return the digests of the artifacts that a task receives, by destination directory."""
+        found: dict[str, str] = {}
+        for one in stored:  # several artifacts may share one directory
+            found[one.directory] = found.get(one.directory, "") + await self.of_bundle(one.bundle)
+        return found
 
     async def refuse_unless_whole(self, bundles: Iterable[str]) -> None:
         """Check that these artifacts are still stored completely, without reading their file contents.

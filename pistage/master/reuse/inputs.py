@@ -122,9 +122,7 @@ class KeyMaker:
         async with self._replica.reader.snapshot() as snapshot:
             secrets = await _secret_versions(snapshot, run, due["position"], task)
             stored = await file_queries.files_at_start(snapshot, run["id"], task)
-        files, artifacts = await self._files_of(task), dict[str, str]()
-        for one in stored:  # several artifacts may share one directory
-            artifacts[one.directory] = artifacts.get(one.directory, "") + await self._contents.of_bundle(one.bundle)
+        files, artifacts = await self._files_of(task), await self._contents.of_artifacts(stored)
         owner = self._run.owners[due["position"]]
         inputs = TaskInputs(
             scope=(owner.project, owner.pipeline, owner.action, owner.repository_id, str(self._run.git is None)),

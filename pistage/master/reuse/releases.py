@@ -9,13 +9,17 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
+from collections.abc import Iterable
 from typing import Final
 
 from pistage.core import codec
+from pistage.core.definition.planner.path_filters import mask_commit
 from pistage.core.definition.templates.runtime_expressions import NEEDS, paths_read_by
+from pistage.core.plans.fingerprints import WHOLE_FILE
 from pistage.core.plans.plan import Plan, Task
 from pistage.core.plans.resolved_tasks import texts_of
 from pistage.core.plans.runtime_expressions import LateKind
+from pistage.core.reuse.dates import mentioned_dates
 from pistage.core.reuse.keys import TaskInputs, key_of
 from pistage.core.reuse.obstacles import absent_variables
 from pistage.core.values.parameters import loads
@@ -33,7 +37,7 @@ _GIVEN: Final = frozenset({LateKind.ENV, LateKind.PARAMETER, LateKind.IMAGE})
 
 
 async def contents_of(replica: Replica, digests: ContentDigests, case: DeploymentCase) -> tuple[str, str]:
-    """Return the digest of a waiting deployment's release, and the same digest with only the files in its `paths`.
+    """Return the digest of a waiting deployment's release, and a digest that ignores what its `paths` ignores.
 
     If the contents cannot be known, the digests identify the run and its retries. Raises PistageError if the cause is
     temporary.
@@ -50,31 +54,45 @@ async def contents_of(replica: Replica, digests: ContentDigests, case: Deploymen
 async def _digests_of(replica: Replica, digests: ContentDigests, case: DeploymentCase) -> tuple[str, str] | None:
     async with replica.reader.snapshot() as snapshot:
         rows = await deployment_queries.jobs_of(snapshot, case)
-        head = (await reuse_queries.run(snapshot, case.run_id))["plan"]
+        plan: Plan = codec.from_json(Plan, (await reuse_queries.run(snapshot, case.run_id))["plan"])
         jobs = await asyncio.to_thread(list, map(resolved_task, rows))
         received = [await file_queries.files_at_start(snapshot, case.run_id, job) for job in jobs]
     if not jobs or (jobs[0].approval is not None and json.loads(jobs[0].approval.inputs)):
         return None  # the approver chooses some contents
-    has_checkout = jobs[0].checkout is not None and case.stored is not None
-    has_inputs = any(received) or has_checkout or _receives_outputs(codec.from_json(Task, rows[0]["spec"]))
-    needs_commit = not has_inputs or any(map(_has_unknown_inputs, jobs))
-    if case.stored is None and (needs_commit or (jobs[0].checkout is not None and case.own.commit)):
+    commit, has_outputs = case.own.commit, _receives_outputs(codec.from_json(Task, rows[0]["spec"]))
+    has_checkout, has_volumes = jobs[0].checkout is not None, any(one.mounts for one in jobs[0].containers)
+    has_inputs = any(received) or has_outputs or (has_checkout and case.stored is not None)
+    needs_commit = not has_inputs or has_volumes or any(any(absent_variables(step)) for step in jobs[0].steps())
+    if case.stored is None and (needs_commit or (has_checkout and commit)):
         return None
-    keys = [case.own.commit] if needs_commit else []
-    for row, job, stored in zip(rows, jobs, received, strict=True):
-        artifacts = dict[str, str]()
-        for one in stored:  # several artifacts may share one directory
-            artifacts[one.directory] = artifacts.get(one.directory, "") + await digests.of_bundle(one.bundle)
-        matrix = texts_of(loads(row["matrix"] or "{}"))
-        inputs = TaskInputs(
-            scope=(case.own.file,), task=replace(job, approval=None), matrix=matrix, artifacts=artifacts
+    inputs = [
+        TaskInputs(
+            scope=(case.own.file,),
+            task=replace(job, approval=None),
+            matrix=texts_of(loads(row["matrix"] or "{}")),
+            artifacts=await digests.of_artifacts(stored),
+            dates=mentioned_dates(job, plan.scheduled),
         )
-        keys.append((await asyncio.to_thread(key_of, inputs)).key)
+        for row, job, stored in zip(rows, jobs, received, strict=True)
+    ]
+    filters = {one.task: one.paths for one in plan.fingerprints}
+    paths = filters.get(case.own.task) or filters.get(WHOLE_FILE)
     whole = watched = ""
-    if has_checkout and case.stored is not None:
-        paths = next((one.paths for one in codec.from_json(Plan, head).fingerprints if one.task == case.own.task), ())
-        whole, watched = await digests.of_commit(case.stored, case.own.commit, [_ALL, paths or _ALL])
-    return _hashed([*keys, whole]), _hashed([*keys, watched])
+    if case.stored is not None and (has_checkout or paths):
+        whole, watched = await digests.of_commit(case.stored, commit, [_ALL, paths or _ALL])
+    own_commit = commit if needs_commit else ""
+    masked = await asyncio.to_thread(_hashed, (_without_commit(one, commit) for one in inputs))
+    exact = await asyncio.to_thread(_hashed, inputs, own_commit)
+    contents = f"{masked}.{_hashed((), exact, whole if has_checkout else '')}"
+    # With outputs or volumes, the commit may be the only sign that a producer has changed.
+    return contents, _hashed((), exact if has_outputs or has_volumes else masked, watched) if paths else contents
+
+
+def _without_commit(inputs: TaskInputs, commit: str) -> TaskInputs:
+    """Remove the commit id from a task's definition, as `paths` does when it compares two runs."""
+    if not commit:
+        return inputs
+    return replace(inputs, task=codec.from_json(Task, mask_commit(codec.to_json(Task, inputs.task), commit, "1")))
 
 
 def _receives_outputs(task: Task) -> bool:
@@ -83,10 +101,5 @@ def _receives_outputs(task: Task) -> bool:
     return any(path[0] == NEEDS for text in given for path in paths_read_by(text))
 
 
-def _has_unknown_inputs(task: Task) -> bool:
-    """Return whether a task reads a volume, or a variable of its run such as the commit id."""
-    return any(one.mounts for one in task.containers) or any(any(absent_variables(step)) for step in task.steps())
-
-
-def _hashed(parts: list[str]) -> str:
-    return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:32]
+def _hashed(inputs: Iterable[TaskInputs], *more: str) -> str:
+    return hashlib.sha256(json.dumps([*(key_of(one).key for one in inputs), *more]).encode()).hexdigest()[:32]

@@ -94,7 +94,7 @@ def _commit_of(deployment: Any) -> str:
 def _rule_line(shown: Any) -> str:
     text = "no rule; once a default branch has deployed here, only that branch and its tags may deploy"
     if shown["rule"] is not None:
-        text = f"only {EnvironmentRule(**shown['rule']).text} may deploy"
+        text = f"only {EnvironmentRule(**shown['rule']).text} may deploy".replace("only any", "any")
     approvers = " or ".join(shown.get("approved_by", ()))
     return terminal.one_line(f"{shown['name']}: {text}{approvers and f', if approved by {approvers}'}")
 

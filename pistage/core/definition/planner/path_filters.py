@@ -217,12 +217,15 @@ def _digest(plan: Plan, task: Task, *paths: NameFilter | None) -> str:
         *(codec.to_json(Network, one) for one in plan.networks if _joins(task, one.name)),
         codec.canonical_json([one and one.patterns for one in paths]),
     )
-    return _hashed(
-        re.sub(
-            f"{re.escape(commit[:_SHORT_COMMIT_CHARS])}[0-9a-f]*",
-            lambda found: f"\0{len(found[0])}\0" if commit.startswith(found[0]) else found[0],
-            "\n".join(definition),
-        )
+    return _hashed(mask_commit("\n".join(definition), commit))
+
+
+def mask_commit(text: str, commit: str, mark: str = "\0") -> str:
+    """Replace each full or abbreviated occurrence of a commit id in `text` with its length between two `mark`s."""
+    return re.sub(
+        f"{re.escape(commit[:_SHORT_COMMIT_CHARS])}[0-9a-f]*",
+        lambda found: f"{mark}{len(found[0])}{mark}" if commit.startswith(found[0]) else found[0],
+        text,
     )
 
 

@@ -7,6 +7,7 @@ from typing import Final
 from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.machine import environment_scopes, meta
+from pistage.core.machine.deployment_tests import IS_BEING_TESTED
 from pistage.core.machine.deployments import WAITING
 from pistage.core.machine.environment_scopes import HERE, NAMED, EnvironmentKey
 from pistage.core.machine.outcome import Transaction
@@ -21,8 +22,8 @@ INSERT INTO environment (project, name, scope, fence, is_known, rule, created_in
 """
 _REPOSITORY: Final = "SELECT id FROM repository WHERE project = ? AND name = ?"
 _IN_USE: Final = f"""
-SELECT pipeline || '#' || number FROM deployment WHERE {HERE} AND (state IN {WAITING} OR state = 'running')
-ORDER BY id LIMIT 1
+SELECT pipeline || '#' || number FROM deployment
+WHERE {HERE} AND (state IN {WAITING} OR state = 'running' OR {IS_BEING_TESTED}) ORDER BY id LIMIT 1
 """
 
 

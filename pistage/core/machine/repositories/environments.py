@@ -23,12 +23,16 @@ from pistage.core.plans.dependents import dependents_of
 from pistage.core.repositories.environments import DeploymentState
 from pistage.core.values.nodes import shortened
 
-#: SQL expression: whether `run` may be unable to start, because the run `own` has its slot in a concurrency group, a
-#: queue or the project's quota.
-WAITS_FOR_SLOT: Final = """
-(run.state = 'queued' AND own.state = 'running' AND (run.concurrency IS NOT NULL AND run.concurrency IS own.concurrency
-  OR EXISTS (SELECT 1 FROM queue WHERE queue.name = run.queue AND run.queue = own.queue AND run_limit IS NOT NULL)
-  OR EXISTS (SELECT 1 FROM project WHERE project.name = run.project AND runs IS NOT NULL)))
+_RUNNING: Final = "SELECT COUNT(*) FROM run AS other WHERE other.state = 'running'"
+#: SQL expression: whether `run` cannot start, because the run `own` and others fill its concurrency group, its queue or
+#: the project's quota.
+WAITS_FOR_SLOT: Final = f"""
+(run.state = 'queued' AND own.state = 'running' AND COALESCE(
+  run.concurrency = own.concurrency AND run.concurrency_limit <= ({_RUNNING} AND other.concurrency = run.concurrency)
+  OR EXISTS (SELECT 1 FROM queue WHERE queue.name = run.queue AND run.queue = own.queue AND run_limit IS NOT NULL
+             AND run_limit <= ({_RUNNING} AND other.project = run.project AND other.queue = run.queue))
+  OR EXISTS (SELECT 1 FROM project WHERE project.name = run.project AND runs IS NOT NULL
+             AND runs <= ({_RUNNING} AND other.project = run.project)), 0))
 """
 _SELECT: Final = """
 SELECT run_id, position, task, deployment.project, environment, scope, deployment.state, age, confirmed_fence,
@@ -38,7 +42,7 @@ FROM deployment LEFT JOIN run ON run.id = run_id
 """
 _STALE_OR_QUEUED: Final = f"{_SELECT} WHERE run_id = ? AND position = ? AND (is_stale OR deployment.state = 'queued')"
 _LAST: Final = f"{_SELECT} WHERE {HERE} AND begun IS NOT NULL ORDER BY begun DESC LIMIT 1"
-_TESTED: Final = f"{_SELECT} WHERE {HERE} AND {deployment_tests.IS_BEING_TESTED} ORDER BY deployment.id LIMIT 1"
+_TESTED: Final = f"{_SELECT} WHERE {HERE} AND {deployment_tests.IS_BEING_TESTED} ORDER BY deployment.id"
 _SET: Final = "UPDATE deployment SET state = ?, is_stale = ?, problem = ? WHERE run_id = ? AND position = ?"
 _SET_CONTENTS: Final = "UPDATE deployment SET contents = ?, watched_contents = ? WHERE run_id = ? AND position = ?"
 _BEGIN: Final = f"""
@@ -128,6 +132,10 @@ def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
         tx.db.execute(_SET, (own.state if is_asking else _wait(tx, own, _lock_text(last)), False, "", *own.key.id))
     elif verdict.superseded:
         _stop(tx, own.key, DeploymentState.SUPERSEDED, verdict.superseded)
+    elif last is not None and _blocks_rollback(tx, last, own):
+        _stop(
+            tx, own.key, DeploymentState.SUPERSEDED, f"superseded in {own.environment!r} by the rollback {last.title}"
+        )
     elif verdict.problem:
         tx.db.execute(_SET, (own.state, True, verdict.problem, *own.key.id))
         if own.state in {DeploymentState.DUE, DeploymentState.QUEUED}:
@@ -141,6 +149,12 @@ def _may_yet_withdraw(tx: Transaction, last: _Deployment, own: _Deployment) -> b
     """Return whether `last` holds the lock but may still end without a step, and must not supersede `own` yet."""
     is_idle = last.state == DeploymentState.RUNNING and not deployments.has_started(tx.db, last.key)
     return is_idle and is_scoped(tx.db) and not _waits_for_slot(tx, last, own)
+
+
+def _blocks_rollback(tx: Transaction, last: _Deployment, own: _Deployment) -> bool:
+    """Return whether a rollback has the lock, but cannot start while the run of `own` waits."""
+    is_holding = last.is_rollback and last.state == DeploymentState.RUNNING
+    return bool(is_holding) and is_scoped(tx.db) and _waits_for_slot(tx, last, own)
 
 
 def _waits_for_slot(tx: Transaction, holder: _Deployment, own: _Deployment) -> bool:
@@ -177,12 +191,22 @@ def _advance(
             _stop(tx, last.key, DeploymentState.SUPERSEDED, f"superseded in {own.environment!r} by {own.title}")
             states.settle(tx, last.run_id)
         return DeploymentState.QUEUED
+    if own.is_rollback:
+        _cancel_tests(tx, own)
     if (tested := _load(tx, _TESTED, own.place)) is not None:
         return _wait(tx, own, _lock_text(tested))
     _take_lock(tx, own, is_protected=verdict.is_protected, is_frozen=bool(freeze_reason))
     if not is_matrix:
         states.queue_task(tx, key)
     return DeploymentState.RUNNING
+
+
+def _cancel_tests(tx: Transaction, rollback: _Deployment) -> None:
+    """Cancel the tests that hold the lock, so that a rollback waits only until they have stopped."""
+    for tested in [_Deployment(*row) for row in tx.db.execute(_TESTED, rollback.place).fetchall()]:
+        positions = {one.position for one in deployment_tests.unfinished(tx, tested.key)}
+        reason = deployment_tests.superseded_text(rollback.environment, rollback.title)
+        cancellation.cancel_some(tx, tested.run_id, positions, reason)
 
 
 def _wait(tx: Transaction, own: _Deployment, reason: str) -> DeploymentState:
@@ -209,7 +233,9 @@ def _take_lock(tx: Transaction, own: _Deployment, *, is_protected: bool, is_froz
         cancellation.cancel_unstarted(tx, tests, deployment_tests.superseded_text(own.environment, own.title))
         states.settle(tx, run_id)
     tests_text = deployment_tests.record(tx, own.key)
-    if not is_frozen:  # otherwise the freeze remains the reason why they wait
+    if is_frozen:  # the freeze remains the reason why the others wait, but one of them may block this rollback
+        tx.db.execute(f"UPDATE deployment SET is_stale = 1 WHERE {HERE} AND state = 'queued'", own.place)
+    else:
         tx.db.execute(_NAME_HOLDER, (*own.place, _lock_text(own._replace(tests=tests_text))))
     deployments.set_wait_reason(tx, own.key, "")
     tx.has_due_tasks = True

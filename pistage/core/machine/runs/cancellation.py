@@ -65,8 +65,8 @@ def cancel(tx: Transaction, command: c.CancelRun) -> dict[str, object]:
 
 
 def cancel_outdated(tx: Transaction, run_id: str, reason: str) -> None:
-    """Cancel a run because a newer one replaces it. A running deployment and its tests are left to finish."""
-    if spared := deployments.running_with_tests(tx, run_id):
+    """Cancel a run because a newer one replaces it. Rollbacks, running deployments and their tests finish."""
+    if spared := deployments.uninterruptible_tasks(tx, run_id):
         _cancel_tasks(tx, run_id, reason, spared, is_final=False)
     else:
         cancel_now(tx, run_id, reason)
@@ -139,6 +139,13 @@ def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
         end_task(tx, key, state, State.CANCELLED, command.reason)
         settle(tx, command.run_id)
     return {"state": state, "is_new": True}
+
+
+def cancel_some(tx: Transaction, run_id: str, positions: Container[int | None], reason: str) -> None:
+    """Cancel some tasks of a run with their matrix jobs. Those with `when: always` get their grace period."""
+    rows = tx.db.execute(_OPEN_TASKS, (run_id,)).fetchall()
+    others = {position for position, *_, leg_of, _ in rows if position not in positions and leg_of not in positions}
+    _cancel_tasks(tx, run_id, reason, others, is_final=False)
 
 
 def cancel_unstarted(tx: Transaction, tasks: Sequence[TaskKey], reason: str) -> None:

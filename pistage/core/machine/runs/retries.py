@@ -8,7 +8,7 @@ import shlex
 from pistage.core import codec
 from pistage.core import commands as c
 from pistage.core import demand as demands
-from pistage.core.machine import commit_statuses, deployments, environment_scopes, task_results
+from pistage.core.machine import commit_statuses, deployment_tests, deployments, environment_scopes, task_results
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import ref_of
 from pistage.core.machine.runs import approval_requests, cancellation, concurrency, debug_marks, states
@@ -22,7 +22,7 @@ from pistage.core.machine.runs.submissions import (
 )
 from pistage.core.machine.schedule_history import schedule_results
 from pistage.core.model import Starter, State, Trigger
-from pistage.core.plans.dependents import dependents_of
+from pistage.core.plans.dependents import all_needs_of, dependents_of
 from pistage.core.plans.plan import Plan, Task
 from pistage.errors import Code, PistageError
 from pistage.value import replace
@@ -133,7 +133,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     task_results.note_run(tx, command.run_id, draft.plan, retry_of=command.retry_of)
     schedule_results.note_run(tx, command.run_id, plan, retry_of=command.retry_of)
     _keep(tx, command, f"kept from {name}#{old_number}")
-    _copy_deployments(tx, command)
+    _copy_deployments(tx, command, plan)
     states.settle(tx, command.run_id)
     concurrency.cancel_excess(
         tx, origin.group_space, [plan.concurrency], f"{name}#{number}", ref_of(plan, repository_id)
@@ -154,13 +154,15 @@ def _admitted_columns(origin: Origin, draft: Draft, original: Plan) -> dict[str,
     }
 
 
-def _copy_deployments(tx: Transaction, command: c.RetryRun) -> None:
+def _copy_deployments(tx: Transaction, command: c.RetryRun, plan: Plan) -> None:
     rollback, others = deployments.note_retry(tx, command)
-    if rollback is not None:
-        _skip_beside_rollback(tx, rollback, others)
+    stale = deployments.tie_tests_to_kept(tx, command.run_id, plan)
+    if rollback is None:
+        cancellation.cancel_unstarted(tx, stale, deployment_tests.ALREADY_REPLACED)
         return
-    for tests, reason in deployments.tie_tests_to_kept(tx, command.run_id):
-        cancellation.cancel_unstarted(tx, tests, reason)
+    needs = {name: json.loads(text) for name, text in tx.db.execute(_NEEDS, (command.run_id,))}
+    involved = all_needs_of(dependents_of([rollback.name], needs) | {rollback.name}, needs)
+    _skip_beside_rollback(tx, rollback, [*others, *(one for one in stale if one.name not in involved)])
 
 
 def _skip_beside_rollback(tx: Transaction, rollback: TaskKey, others: list[TaskKey]) -> None:

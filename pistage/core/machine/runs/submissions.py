@@ -14,13 +14,13 @@ from pistage.core import commands as c
 from pistage.core.changes import TaskQueued, WaitingTask
 from pistage.core.commands import versions
 from pistage.core.demand import demands_of
-from pistage.core.machine import commit_statuses, deployments, meta, notices, task_results
+from pistage.core.machine import commit_statuses, deployment_tests, deployments, meta, notices, task_results
 from pistage.core.machine.access.rows import known_by_column
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, Transaction
 from pistage.core.machine.repository_runs import ref_of, repository_id_of
+from pistage.core.machine.runs import cancellation, empty_runs, states, untrusted
 from pistage.core.machine.runs import concurrency as groups
-from pistage.core.machine.runs import empty_runs, untrusted
 from pistage.core.machine.runs.cache_owners import IDENTITY_IN_DOUBT, IDENTITY_OF_ACTION
 from pistage.core.machine.runs.dependencies import PendingTask, Transition, run_state, transitions_of
 from pistage.core.machine.runs.due_afters import mark_due_afters
@@ -209,6 +209,9 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
             tx.effects.append(ReleaseRun(run_id=run_id, agent_ids=()))
             schedule_results.run_ended(tx, run_id, draft.state, mark_due_afters(tx, run_id))
             notices.run_ended(tx, run_id)
+        elif draft.plan.fingerprints and (stale := deployments.tie_tests_to_kept(tx, run_id, draft.plan)):
+            cancellation.cancel_unstarted(tx, stale, deployment_tests.ALREADY_REPLACED)
+            states.settle(tx, run_id)
     if made:
         newest, ref = f"{made[-1][2].name}#{made[-1][1]}", ref_of(made[-1][2].plan, origin.repository_id)
         groups.cancel_excess(tx, origin.group_space, [draft.concurrency for _, draft in runs], newest, ref)

@@ -48,6 +48,9 @@ class Graph:
         dropped = self.reaches.get(deployed, set()) & self.reaches[head] - self.reaches[commit]
         return [(one, "ada", f"Change {one}") for one in sorted(dropped, reverse=True)[:count]]
 
+    async def changed_paths(self, since: str, commit: str) -> None:
+        """Report the changed files as unknown."""
+
     def is_older(self, one: OrderedDeployment, other: OrderedDeployment) -> bool:
         if one.is_rollback or (other.is_rollback and other.age > one.age):
             return one.age < other.age

@@ -40,11 +40,13 @@ UNION SELECT project, environment, scope FROM deployment AS turn WHERE {_HAS_TUR
 """
 _ORDERED: Final = """
 pipeline, deployment.number, age, is_rollback, is_protected, deployment.repository, commit_id, begun_at, ref, task,
-release, watched_contents, deployment.state, run_id
+release, contents, watched_contents, deployment.state, run_id
 """
 _CASES: Final = f"""
 SELECT {_ORDERED}, position, problem, deployment.repository_id, run.is_untrusted,
-  (json_extract(run.started_by, '$.kind') IN ('api', 'retry') OR run.git_event IS 'manual')
+  (json_extract(run.started_by, '$.kind') = 'api' OR run.git_event IS 'manual' OR EXISTS (
+    SELECT 1 FROM deployment AS earlier WHERE earlier.run_id = run.retry_of AND earlier.position = deployment.position
+    AND (earlier.begun IS NOT NULL OR +earlier.state = 'superseded')))
   AND NOT EXISTS (SELECT 1 FROM user WHERE user.name = run.owner AND kind = '{UserKind.SERVICE}') AS is_by_person
 FROM deployment JOIN run ON run.id = run_id WHERE deployment.id IN (
   SELECT id FROM deployment WHERE is_stale AND {HERE}
@@ -100,7 +102,7 @@ class DeploymentCase(Frozen):
     begun: tuple[OrderedDeployment, ...]  # the environment's started deployments, latest first
     known_since: int = 0  # `begun` may be missing deployments from before this time
     scope: str = SHARED
-    is_by_person: bool = False  # a person started or retried the run
+    is_by_person: bool = False  # a person started the run, or retried this very deployment
 
 
 async def due_environments(snapshot: Snapshot) -> list[EnvironmentKey]:
@@ -184,6 +186,7 @@ def _ordered(row: Row) -> OrderedDeployment:
         file=row["pipeline"].removeprefix(row["repository"] or ""),
         task=row["task"],
         release=row["release"],
+        contents=row["contents"],
         watched_contents=row["watched_contents"],
         has_succeeded=row["state"] == State.SUCCEEDED,
         run_id=row["run_id"],

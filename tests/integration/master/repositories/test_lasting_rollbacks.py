@@ -79,6 +79,16 @@ async def test_a_push_that_paths_would_skip_does_not_undo_a_rollback(tmp_path: P
         assert await ci.push({"README": "more words"}) == []
 
 
+@pytest.mark.parametrize("script", ["./deploy", "./deploy $PISTAGE_GIT_COMMIT", "'./deploy {{ .git.commit }}'"])
+async def test_a_rollback_stays_until_a_file_of_the_bad_change_is_edited(tmp_path: Path, script: str) -> None:
+    async with a_checked(tmp_path, SHIP.replace("./deploy", script)) as ci:
+        await ci.push({"v": "good"})
+        await ci.push({"v": "bad", "notes": "1"})
+        await roll_back(ci)
+        changes = ({"README": "words"}, {"v": "fixed"}, {"README": "more words"})
+        assert [await ci.push(files) for files in changes] == [[], ["ship"], ["ship"]]
+
+
 async def test_a_release_that_broke_outside_its_paths_stays_rolled_back(tmp_path: Path) -> None:
     text = SHIP.replace("run:", "paths: [v], run:") + "schedule: '0 3 1 1 *'\n"
     async with a_checked(tmp_path, text) as ci:
@@ -143,11 +153,16 @@ async def replace_repository(ci: Checked, name: str) -> None:
     await ci.watched.look()
 
 
-async def test_a_repository_takes_over_an_environment_without_a_rule(tmp_path: Path) -> None:
+async def test_a_repository_takes_over_an_environment_once_an_admin_sets_its_rule(tmp_path: Path) -> None:
     async with a_checked(tmp_path, SHIP) as ci:
         await ci.push({"v": "1"})
         await replace_repository(ci, "shop/tariffs")
-        assert await ci.push({"v": "2"}) == ["ship"], await ci.watched.rows("SELECT scope, reason FROM deployment")
+        assert await ci.push({"v": "2"}) == []
+        [(reason,)] = await ci.watched.rows("SELECT reason FROM deployment WHERE state = 'refused'")
+        assert reason.endswith("`pistage environment set production --repo shop/tariffs --branch main`")
+        shown = await call(ci, "PUT", repositories=["shop/tariffs"])
+        assert (shown["scope"], shown["current"]["repository"]) == ("shop/tariffs", "shop/prices")
+        assert await ci.push({"v": "3"}) == ["ship"]
 
 
 async def test_a_refused_deployment_does_not_take_over_an_environment(tmp_path: Path) -> None:

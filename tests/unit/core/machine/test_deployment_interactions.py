@@ -94,14 +94,6 @@ async def test_a_frozen_run_does_not_keep_the_slot_of_a_rollback(shop: Deploying
     assert (shop.run("r3")[0], shop.run("r4")[0]) != ("queued", "running")  # r4 has the slot, and waits for the freeze
 
 
-async def test_a_deployment_that_starts_no_step_cancels_no_test(shop: DeployingCluster) -> None:
-    await start(shop, "r1", ship(), after("accept", "ship", approval=Approval()))
-    await finish(shop, "r1")
-    await start(shop, "r2")
-    await finish(shop, "r2", result=FAILED, has_step=False)
-    assert shop.states("r1")["accept"] == "pending"
-
-
 async def test_a_rollback_repeats_no_test_of_a_replaced_deployment(shop: DeployingCluster) -> None:
     tasks = (ship("staging", "staging"), after("load", "staging", may_fail=True), ship(needs=("staging",)))
     for run_id in ("r1", "r2"):

@@ -857,10 +857,13 @@ CREATE TABLE branch_suspension (
   commit_id TEXT NOT NULL, -- the commit after that move
   reason TEXT NOT NULL,
   trusted_until INTEGER NOT NULL, -- commits that arrived up to this time belong to the original branch
+  is_named INTEGER NOT NULL, -- it was the default branch, or a rule named it exactly; 1 for the whole repository
   at INTEGER NOT NULL,
   renewed_at INTEGER,
   PRIMARY KEY (repository_id, branch, former_id)
 ) WITHOUT ROWID;
+CREATE INDEX unconfirmed_move ON branch_suspension (repository_id, branch, at)
+WHERE former_id != '' AND renewed_at IS NULL;
 
 -- The latest ref updates of each repository, and webhook deliveries that updated no ref.
 CREATE TABLE repository_event (

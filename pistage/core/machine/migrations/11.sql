@@ -10,10 +10,13 @@ CREATE TABLE branch_suspension (
   commit_id TEXT NOT NULL,
   reason TEXT NOT NULL,
   trusted_until INTEGER NOT NULL,
+  is_named INTEGER NOT NULL,
   at INTEGER NOT NULL,
   renewed_at INTEGER,
   PRIMARY KEY (repository_id, branch, former_id)
 ) WITHOUT ROWID;
+CREATE INDEX unconfirmed_move ON branch_suspension (repository_id, branch, at)
+WHERE former_id != '' AND renewed_at IS NULL;
 CREATE TABLE last_pass (
   repository_id TEXT NOT NULL,
   ref TEXT NOT NULL,

@@ -195,6 +195,7 @@ class NoteMoves(Tagged, tag="note_moves", since=6):
     at: int = 0
     repository_id: str
     moves: tuple[RefSpan, ...]
+    default_branch: str = ""  # according to the same poll
 
 
 class RenewBranch(Tagged, tag="renew_branch", since=6):

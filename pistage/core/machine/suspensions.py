@@ -1,8 +1,8 @@
 """Suspends a branch or repository whose name may have been reused, until an admin renews it.
 
-A branch that was deleted and created again may belong to someone else. A suspended branch gets no identity tokens, and
-does not satisfy the rules of secrets and environments that name it exactly. A branch pattern is meant to cover all
-matching branches, including new ones.
+A branch that was deleted and created again may belong to someone else. A suspended branch does not satisfy the rules
+of secrets, environments and cloud providers that name it exactly. A branch pattern is meant to cover all matching
+branches, including new ones.
 
 A move that the Git provider's history does not explain may hide such a deletion. It suspends the branch too, until the
 history explains it.
@@ -22,11 +22,14 @@ from pistage.core.plans.git import BRANCHES
 from pistage.core.repositories.pushes import RefSpan
 from pistage.errors import Code, PistageError
 
-#: SQL condition: whether the rule of `secret` depends on the repository or branch of `branch_suspension`.
+#: SQL condition: whether `rule`, of a secret or an environment, depends on `repository_id` and `branch` by name.
 NAMES_BRANCH: Final = """
 repository_id IN (SELECT value FROM json_each(IIF(json_valid(rule), rule, '{}'), '$.repository_ids'))
-AND (branch = '' OR branch IN (SELECT value FROM json_each(IIF(json_valid(rule), rule, '{}'), '$.branches')))
+AND branch IN (SELECT '' UNION ALL SELECT value FROM json_each(IIF(json_valid(rule), rule, '{}'), '$.branches'))
 """
+#: SQL table and condition that find the unconfirmed moves of the repository ?1, without reading its deletions.
+MOVES: Final = "branch_suspension INDEXED BY unconfirmed_move"
+IS_UNCONFIRMED: Final = "repository_id = ?1 AND former_id != '' AND renewed_at IS NULL"
 _SUSPEND: Final = """
 INSERT INTO suspension (project, secret, repository_id, branch, reason)
 SELECT project, name, :id, :branch, :reason FROM secret
@@ -41,24 +44,29 @@ SELECT project, secret FROM suspension WHERE project = (SELECT project FROM repo
 UNION SELECT project, name FROM secret, branch_suspension
 WHERE project = (SELECT project FROM repository WHERE id = :id) AND {_OPEN} AND former_id = '' AND {NAMES_BRANCH}
 """
-_SUSPEND_BRANCH: Final = """
-INSERT INTO branch_suspension (repository_id, branch, former_id, commit_id, reason, trusted_until, at)
+_IS_NAMED: Final = f"""
+SELECT branch IN ('', default_branch) OR EXISTS (
+  SELECT 1 FROM (SELECT project, rule FROM secret UNION ALL SELECT project, rule FROM environment) AS one
+  WHERE one.project = repository.project AND {NAMES_BRANCH})
+FROM repository JOIN (SELECT :id AS repository_id, :branch AS branch) ON id = repository_id
+"""
+_SUSPEND_BRANCH: Final = f"""
+INSERT INTO branch_suspension (repository_id, branch, former_id, commit_id, reason, trusted_until, is_named, at)
 VALUES (:id, :branch, :before, :after, :reason, MIN(:until, COALESCE(
-  (SELECT at FROM head WHERE repository_id = :id AND ref = 'refs/heads/' || :branch), :until)), :at)
+  (SELECT at FROM head WHERE repository_id = :id AND ref = 'refs/heads/' || :branch), :until)), ({_IS_NAMED}), :at)
 ON CONFLICT (repository_id, branch, former_id) DO UPDATE SET commit_id = :after, reason = :reason,
-  trusted_until = MIN(trusted_until, excluded.trusted_until), at = :at, renewed_at = NULL
+  trusted_until = MIN(trusted_until, excluded.trusted_until), is_named = MAX(is_named, excluded.is_named),
+  at = :at, renewed_at = NULL
 """
 _EXTEND: Final = f"UPDATE branch_suspension SET commit_id = :after WHERE {_OPEN} AND former_id != ''"
-_UNCONFIRMED: Final = """
-SELECT branch, former_id, commit_id FROM branch_suspension
-WHERE repository_id = ? AND former_id != '' AND renewed_at IS NULL ORDER BY branch
-"""
+_UNCONFIRMED: Final = f"SELECT branch, former_id, commit_id FROM {MOVES} WHERE {IS_UNCONFIRMED} ORDER BY branch"
+_AWAIT_AGAIN: Final = f"UPDATE {MOVES} SET at = ?2 WHERE {IS_UNCONFIRMED}"
 _CONFIRM: Final = "DELETE FROM branch_suspension WHERE repository_id = ? AND branch = ? AND former_id = ?"
-_IS_EXPLAINED: Final = """
+_EARLIER: Final = """
 WITH RECURSIVE earlier (id) AS (
-  SELECT former_id FROM push WHERE repository_id = ?1 AND ref = ?2 AND commit_id = ?4
+  SELECT former_id FROM push WHERE repository_id = ?1 AND ref = ?2 AND commit_id = ?3
   UNION SELECT former_id FROM earlier JOIN push ON repository_id = ?1 AND ref = ?2 AND commit_id = earlier.id)
-SELECT 1 FROM earlier WHERE id = ?3
+SELECT id FROM earlier
 """
 _OF_SECRET: Final = f"""
 SELECT repository_id, branch FROM secret, branch_suspension
@@ -84,14 +92,18 @@ def suspend(tx: Transaction, repository_id: str, ref: str, reason: str, trusted_
             tx.decide("secrets.suspend", project, secret, repository_id=repository_id, reason=detail_of(reason))
 
 
-def note_move(tx: Transaction, repository_id: str, move: RefSpan) -> None:
+def note_move(tx: Transaction, repository_id: str, move: RefSpan, *, stays_default: bool) -> None:
     """Suspend a branch that is about to move, unless the recorded pushes explain the move.
 
     If an earlier move is still unconfirmed, the pushes must explain both.
+
+    A branch that `stays_default` is suspended only if the pushes lead back to a creation. Git providers do not delete a
+    default branch, and a rename changes the default too, so only an admin can have put another branch in its place.
     """
     branch = move.ref.removeprefix(BRANCHES)
     given = {"id": repository_id, "branch": branch, "before": move.before, "after": move.after}
-    is_explained = _is_explained(tx, repository_id, branch, move.before, move.after)
+    earlier = _earlier_commits(tx, repository_id, branch, move.after)
+    is_explained = move.before in earlier or (stays_default and "" not in earlier)
     if not is_explained and not tx.db.execute(_EXTEND, given).rowcount:
         reason = f"the Git provider reports no push that moved branch {branch} from commit {move.before[:7]}"
         tx.db.execute(_SUSPEND_BRANCH, given | {"reason": reason, "until": tx.at - 1, "at": tx.at})
@@ -100,8 +112,13 @@ def note_move(tx: Transaction, repository_id: str, move: RefSpan) -> None:
 def confirm_moves(tx: Transaction, repository_id: str) -> None:
     """End the suspensions for unconfirmed moves that the recorded pushes explain."""
     for branch, before, after in tx.db.execute(_UNCONFIRMED, (repository_id,)).fetchall():
-        if _is_explained(tx, repository_id, branch, before, after):
+        if before in _earlier_commits(tx, repository_id, branch, after):
             tx.db.execute(_CONFIRM, (repository_id, branch, before))
+
+
+def await_moves_again(tx: Transaction, repository_id: str) -> None:
+    """Restart the time for which tasks wait for unconfirmed moves, because the Git provider is reachable again."""
+    tx.db.execute(_AWAIT_AGAIN, (repository_id, tx.at))
 
 
 def branches_of(tx: Transaction, project: str, secret: str) -> set[tuple[str, str]]:
@@ -127,6 +144,6 @@ def renew(tx: Transaction, project: str, secret: str) -> None:
     tx.db.execute(_RENEW, (tx.at, project, secret))
 
 
-def _is_explained(tx: Transaction, repository_id: str, branch: str, before: str, after: str) -> bool:
-    """Return whether an unbroken chain of recorded pushes moved a branch from the commit `before` to `after`."""
-    return tx.db.execute(_IS_EXPLAINED, (repository_id, BRANCHES + branch, before, after)).fetchone() is not None
+def _earlier_commits(tx: Transaction, repository_id: str, branch: str, commit: str) -> set[str]:
+    """Return the commits from which an unbroken chain of pushes moved a branch to `commit`. "" is its creation."""
+    return {one for (one,) in tx.db.execute(_EARLIER, (repository_id, BRANCHES + branch, commit))}

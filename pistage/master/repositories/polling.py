@@ -109,7 +109,7 @@ class RepositoryPoller:
             has_moved = await self._compare(repository, reader, cause)
             self._compared = saw if doubt is None else None
             self.is_behind = (has_moved or self.is_behind) and asked is not None
-        elif self.is_behind and asked is not None:
+        elif (self.is_behind or self._witness.expects_pushes) and asked is not None:
             self.is_behind = False  # also if the request raises
             self.is_behind = await self._witness.catch_up(repository.id, asked)
         if (problem := sight.problem or doubt) is not None:
@@ -182,6 +182,7 @@ class RepositoryPoller:
                 for (ref, head), pusher in zip(moved.items(), next_pushers, strict=True)
                 if pusher is None and ref in known and ref.startswith(BRANCHES)
             ],
+            reader.default_branch,
         )
         async with self._parts.replica.reader.snapshot() as snapshot:
             senders = {

@@ -24,6 +24,7 @@ log = logging.getLogger(__name__)
 _ASK_S: Final = 10.0  # timeout of a provider request while an approver waits
 _ASK_AGAIN_S: Final = 1.0
 _PAGES_MAX: Final = 5  # history pages to read for pushes that are not on the first page
+_LAG_MAX_MS: Final = 3_600_000  # how long each poll rereads the history after a move that it does not explain
 _BATCH_COMMITS: Final = 15  # from this size on, the merges of a push may not all be on the first page
 
 
@@ -36,6 +37,8 @@ class PushTracker:
         self._is_doubted = False
         #: Whether the provider's latest response showed a different repository at this address.
         self.is_replaced = False
+        #: Whether a move is unconfirmed that the provider's history may still come to explain.
+        self.expects_pushes = False
 
     async def identify(self, repository: StoredRepository, at_forge: ForgeRepository) -> PistageError | None:
         """Check that the repository has not been replaced by a different one with the same address.
@@ -95,13 +98,14 @@ class PushTracker:
             await self._replica.propose(NotePushes(repository_id=repository_id, pushes=new))
         self._noted = frozenset(told)
 
-    async def note_moves(self, repository_id: str, moves: Sequence[RefSpan]) -> None:
+    async def note_moves(self, repository_id: str, moves: Sequence[RefSpan], default_branch: str) -> None:
         """Record moves of branches for which no push was known, before their runs are created.
 
         Each such branch is unconfirmed unless, or until, the provider's history explains the move.
         """
         if moves and self._replica.command_version >= versions.ENVIRONMENT_RULES_SINCE:
-            await self._replica.propose(NoteMoves(repository_id=repository_id, moves=tuple(moves)))
+            command = NoteMoves(repository_id=repository_id, moves=tuple(moves), default_branch=default_branch)
+            await self._replica.propose(command)
 
     async def catch_up(self, repository_id: str, at_forge: ForgeRepository) -> bool:
         """Read the provider's history again, further back if a move is unconfirmed.
@@ -110,6 +114,7 @@ class PushTracker:
         """
         async with self._replica.reader.single() as snapshot:
             at = await suspension_queries.last_unconfirmed_at(snapshot, repository_id)
+        self.expects_pushes = self._replica.now_ms() < at + _LAG_MAX_MS
         is_awaited = self._replica.now_ms() < at + MOVE_WAIT_MS
         await self.hear(repository_id, at_forge, pages=_PAGES_MAX if is_awaited else 1)
         return is_awaited

@@ -31,7 +31,7 @@ from pistage.master.secrets.guarded_code import hint_for_code
 from pistage.master.secrets.id_tokens import CLAIMS_OF_COMMIT, IdTokenSigner
 from pistage.master.secrets.requesting_actions import actions_requesting
 from pistage.master.secrets.store import SecretStore
-from pistage.master.secrets.suspended_branches import refuse_if_suspended
+from pistage.master.secrets.suspended_branches import branch_suffix, refuse_if_suspended
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries, attempt_queries, secret_queries
 from pistage.value import Frozen, Hidden, replace
@@ -196,8 +196,7 @@ async def _claims(snapshot: Snapshot, row: Row, target: DeploymentTarget | None,
         reason = "runs that are marked untrusted get no identity tokens"
         raise PistageError(Code.FORBIDDEN, reason, hint="run this step in a trusted run")
     project, pipeline = row["project"], row["name"]
-    if row["repository_id"] is not None:
-        await refuse_if_suspended(snapshot, row, f"the identity of {ref_text(row['ref'])} in {row['repository']}")
+    suffix = "" if row["repository_id"] is None else await branch_suffix(snapshot, row)
     action = await guarded_code.action_for_token(snapshot, row, use)
     claims = {
         "sub": f"project:{project}:action:{action}" if action else f"project:{project}:pipeline:{pipeline}",
@@ -209,7 +208,7 @@ async def _claims(snapshot: Snapshot, row: Row, target: DeploymentTarget | None,
         "run_number": row["number"],
         "task": row["task_name"],
         "environment": "",
-    } | (dict.fromkeys(CLAIMS_OF_COMMIT, "") if row["repository_id"] is None else _claims_of_commit(row))
+    } | (dict.fromkeys(CLAIMS_OF_COMMIT, "") if row["repository_id"] is None else _claims_of_commit(row, suffix))
     if target is None or not target.rule.repositories:  # without a rule, nobody has vouched for the environment
         return claims
     await environment_grants.refuse_unless_admitted(snapshot, row, target, "this identity token")
@@ -218,22 +217,22 @@ async def _claims(snapshot: Snapshot, row: Row, target: DeploymentTarget | None,
     )
 
 
-def _claims_of_commit(row: Row) -> dict[str, str]:
+def _claims_of_commit(row: Row, suffix: str) -> dict[str, str]:
     """Return the identity token claims that describe a run's repository and commit.
 
     These include the subject (`sub`). It names the repository and ref even for a step of an action, because any branch
-    may use that action.
+    may use that action. `suffix` is appended to each claim that names the branch.
     """
     if not row["has_repository"]:
         reason = f"the repository {row['repository']} of this run was removed, so it gets no identity tokens"
         raise PistageError(Code.FORBIDDEN, reason, hint="push a new commit")
     git: GitFacts = codec.from_json(GitFacts, row["git"])
     return {
-        "sub": f"project:{row['project']}:repository:{git.repository.replace(':', '%3A')}:ref:{git.ref}",
+        "sub": f"project:{row['project']}:repository:{git.repository.replace(':', '%3A')}:ref:{git.ref}{suffix}",
         "repository": git.repository,
         "repository_id": row["repository_id"],
-        "ref": git.ref,
-        "branch": git.branch,
+        "ref": git.ref + suffix,
+        "branch": git.branch + suffix,
         "tag": git.tag,
         "event": git.event,
         "commit": git.commit,

@@ -10,7 +10,8 @@ from typing import Final
 from pistage import wire
 from pistage.core import limits
 from pistage.core.access import DEFAULT_PROJECT
-from pistage.core.repositories.ref_rules import is_among
+from pistage.core.machine.repositories.rows import RepositoryStanding
+from pistage.core.repositories.ref_rules import is_among, ref_text
 from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
@@ -18,38 +19,50 @@ from pistage.master.state.queries.repositories import suspension_queries
 
 #: How long tasks wait for the Git provider to explain a move, before they fail.
 MOVE_WAIT_MS: Final = 2 * limits.PUSHER_WAIT_MS
+_SUFFIX: Final = ":suspended"  # Git allows no colon in the name of a branch
 
 
 async def refuse_if_suspended(
-    snapshot: Snapshot,
-    run: Row,
-    what: str,
-    branches: Sequence[str] | None = None,
-    *,
-    secret: str = "",
-    remedy: str = "",
+    snapshot: Snapshot, run: Row, what: str, branches: Sequence[str], *, secret: str = "", remedy: str = ""
 ) -> None:
     """Raise PistageError `forbidden` if `what` is suspended for a run, or `unavailable` if that may end by itself.
 
-    `branches` are the patterns of the rule that grants it. Pass None for an identity token, which always names the
-    branch. `remedy` replaces the command that the hint suggests.
+    `branches` are the patterns of the rule that grants it. `remedy` replaces the command that the hint suggests.
     """
     for one in await suspension_queries.blocking_suspensions(snapshot, run["run_id"], secret):
-        branch, why = one["branch"], displayed(one["reason"])
-        if branch and branches is not None:
-            others = [pattern for pattern in branches if pattern != branch]
-            if branch not in branches or is_among(run["ref"], others, ()):
-                continue  # the grant does not depend on the name of the suspended branch
-        # A run may outlive its branch, as when a merge deletes it. Only a secret's own rule ends with the branch.
-        if one["is_earlier"] and (one["is_move"] or not secret):
-            continue
-        if one["renewed_at"] is not None:
-            reason = f"{what} was suspended, since {why}, and this commit is older than its renewal"
-            raise PistageError(Code.FORBIDDEN, reason, hint="push a new commit")
-        if one["is_move"] and wire.now_ms() < one["at"] + MOVE_WAIT_MS:
-            raise PistageError(Code.UNAVAILABLE, f"{what} is unconfirmed, since {why}", hint="its history may lag")
-        options = [] if run["project"] == DEFAULT_PROJECT else ["--project", run["project"]]
-        options += ["--branch", branch] if branch else []
-        command = remedy or shlex.join(["pistage", "repo", "renew", run["repository"], *options])
-        hint = f"an admin must check that it is protected, then renew it: {command}"
-        raise PistageError(Code.FORBIDDEN, f"{what} is suspended, since {why}", hint=hint)
+        others = [pattern for pattern in branches if pattern != one["branch"]]
+        if not one["branch"] or (one["branch"] in branches and not is_among(run["ref"], others, ())):
+            raise _refusal(run, one, what, remedy)
+
+
+async def branch_suffix(snapshot: Snapshot, run: Row) -> str:
+    """Return what to append to a run's branch in an identity token, or "" if the branch is not suspended.
+
+    Feature branches reuse names all the time. With the suffix, they still match the wildcards of a trust policy, but
+    not an exact name. A branch whose exact name is known to be trusted gets the errors of `refuse_if_suspended`.
+    """
+    suspensions = await suspension_queries.blocking_suspensions(snapshot, run["run_id"], "")
+    for one in suspensions:
+        if one["is_named"] or _is_awaited(run, one):
+            raise _refusal(run, one, f"the identity of {ref_text(run['ref'])} in {run['repository']}")
+    return _SUFFIX if suspensions else ""
+
+
+def _is_awaited(run: Row, suspension: Row) -> bool:
+    """Return whether tasks still wait for the Git provider to explain a move."""
+    is_early = run["standing"] == RepositoryStanding.UNCONFIRMED or wire.now_ms() < suspension["at"] + MOVE_WAIT_MS
+    return bool(suspension["is_move"] and suspension["renewed_at"] is None and is_early)
+
+
+def _refusal(run: Row, suspension: Row, what: str, remedy: str = "") -> PistageError:
+    why = displayed(suspension["reason"])
+    if suspension["renewed_at"] is not None:
+        reason = f"{what} was suspended, since {why}, and this commit is older than its renewal"
+        return PistageError(Code.FORBIDDEN, reason, hint="push a new commit")
+    if _is_awaited(run, suspension):
+        return PistageError(Code.UNAVAILABLE, f"{what} is unconfirmed, since {why}", hint="its history may lag")
+    options = [] if run["project"] == DEFAULT_PROJECT else ["--project", run["project"]]
+    options += ["--branch", suspension["branch"]] if suspension["branch"] else []
+    command = remedy or shlex.join(["pistage", "repo", "renew", run["repository"], *options])
+    hint = f"an admin must check that it is protected, then renew it: {command}"
+    return PistageError(Code.FORBIDDEN, f"{what} is suspended, since {why}", hint=hint)

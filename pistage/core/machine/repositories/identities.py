@@ -20,6 +20,7 @@ from pistage.core.repositories.ref_rules import ref_text
 from pistage.errors import Code, PistageError
 
 _CLOCKS_DIFFER_MS: Final = 10_000  # maximum clock skew between a Git provider and the leader
+_REPORTS_DIFFER_MS: Final = 600_000  # maximum time between a push's webhook and its entry in the provider's history
 _IDENTIFY: Final = "UPDATE repository SET forge_id = ?, standing = ? WHERE id = ?"
 _ADD: Final = """
 INSERT OR IGNORE INTO push (repository_id, ref, commit_id, former_id, account, is_author, at)
@@ -38,15 +39,21 @@ _IS_NEWS: Final = f"""
 SELECT 1 FROM head WHERE repository_id = ?1 AND ref = ?2 AND at <= ?3 + {_CLOCKS_DIFFER_MS} AND NOT EXISTS (
   SELECT 1 FROM push WHERE repository_id = ?1 AND ref = ?2 AND commit_id = '' AND at >= ?3 - {_CLOCKS_DIFFER_MS})
 """
-# Selects a row if the ref was known well before the time ?3, and its creation at the commit ?4 is not recorded yet.
+# Selects a row if the creation of a ref, at the time ?3 and the commit ?4 by the account ?5, is not the one that
+# brought the known ref. The clocks decide, and in case of doubt, whether another account has created it too.
 _IS_RECREATED: Final = f"""
+WITH creation AS (
+  SELECT commit_id, at, ?5 != '' AND COALESCE(json_extract(NULLIF(account, ''), '$.id'), '') NOT IN ('', ?5)
+    AS is_by_other
+  FROM push WHERE repository_id = ?1 AND ref = ?2 AND former_id = '')
 SELECT 1 FROM (
   SELECT at FROM head WHERE repository_id = ?1 AND ref = ?2
-  UNION ALL SELECT trusted_until FROM branch_suspension
-  WHERE repository_id = ?1 AND 'refs/heads/' || branch = ?2 AND former_id != '' AND renewed_at IS NULL)
-WHERE at < ?3 - {_CLOCKS_DIFFER_MS} AND NOT EXISTS (
-  SELECT 1 FROM push WHERE repository_id = ?1 AND ref = ?2 AND former_id = ''
-  AND (commit_id = ?4 OR commit_id = '' AND at >= ?3 - {_CLOCKS_DIFFER_MS}))
+  AND (commit_id != ?4 OR json_extract(causes, '$.spans[0].before') IS NOT '' OR EXISTS (SELECT 1 FROM creation))
+  UNION ALL SELECT trusted_until FROM {suspensions.MOVES}
+  WHERE {suspensions.IS_UNCONFIRMED} AND 'refs/heads/' || branch = ?2)
+WHERE at < ?3 + IIF(EXISTS (SELECT 1 FROM creation WHERE is_by_other), 1, -1) * {_CLOCKS_DIFFER_MS} AND NOT EXISTS (
+  SELECT 1 FROM creation WHERE commit_id = '' AND at >= ?3 - {_CLOCKS_DIFFER_MS}
+  OR commit_id = ?4 AND NOT is_by_other AND at >= ?3 - {_REPORTS_DIFFER_MS})
 """
 _DELETED: Final = """
 INSERT INTO push (repository_id, ref, commit_id, former_id, account, is_author, at) VALUES (?1, ?2, '', '', '', 0, ?3)
@@ -68,7 +75,8 @@ def carry_out(tx: Transaction, command: c.IdentityCommand) -> dict[str, object]:
             tx.db.execute(_FORGET, (repository.id, limits.REPOSITORY_PUSHES_KEPT))
         case c.NoteMoves():
             for move in command.moves:
-                suspensions.note_move(tx, repository.id, move)
+                stays_default = move.ref.removeprefix(BRANCHES) == repository.default_branch == command.default_branch
+                suspensions.note_move(tx, repository.id, move, stays_default=stays_default)
         case c.RenewBranch():
             suspensions.renew_branch(tx, repository.id, command.branch)
         case _:
@@ -109,7 +117,8 @@ def _disinherit(tx: Transaction, repository: StoredRepository, ref: str, at: int
 
 def _note_creation(tx: Transaction, repository: StoredRepository, push: Push, at: int) -> None:
     """Infer a deletion that the Git provider does not report, from the creation of a branch that existed already."""
-    if tx.db.execute(_IS_RECREATED, (repository.id, push.ref, min(at, tx.at), push.after)).fetchone() is not None:
+    creation = (repository.id, push.ref, min(at, tx.at), push.after, push.account.id)
+    if tx.db.execute(_IS_RECREATED, creation).fetchone() is not None:
         _disinherit(tx, repository, push.ref, at)
         tx.db.execute(_DELETED, (repository.id, push.ref, at))
 
@@ -129,6 +138,8 @@ def _identify(tx: Transaction, repository: StoredRepository, command: c.Identify
         )
     if (repository.standing, standing) == (RepositoryStanding.UNCONFIRMED, RepositoryStanding.REPLACED):
         suspensions.suspend(tx, repository.id, "", "commits of another repository were taken for its own")
+    if (repository.standing, standing) == (RepositoryStanding.UNCONFIRMED, RepositoryStanding.SAME):
+        suspensions.await_moves_again(tx, repository.id)
     tx.db.execute(_IDENTIFY, (repository.forge_id or command.forge_id, standing, repository.id))
     return standing
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Final
 
 import aiohttp
 
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, PullRequest
-from pistage.core.repositories.pushes import UNTOLD, Push
+from pistage.core.repositories.pushes import UNTOLD, ForgeAccount, Push
 from pistage.core.repositories.settings import Forge
 from pistage.core.repositories.statuses import CommitStatus, StatusState
 from pistage.master.repositories.forges.common import (
@@ -34,6 +34,8 @@ _STATES: Final = {
 }
 #: The broader `pull_request` event would include comments, labels and reviews.
 _EVENTS: Final = ("push", "delete", "pull_request_only", "pull_request_sync")
+_NEW_BRANCH_COMMITS: Final = 10  # Gitea compares a new branch with the commit that precedes this many
+_ITEMS_APART: Final = timedelta(seconds=30)  # the most time between the two items of a new branch
 
 
 class _Found(Model):
@@ -82,6 +84,7 @@ class _Head(Model):
 class _Pushed(Model):
     head: _Head = field(name="HeadCommit")
     compare_url: str = field(default="", name="CompareURL")  # OWNER/NAME/compare/BEFORE...AFTER
+    commits: int = field(default=0, name="Len")
 
 
 class _Activity(ForgeItem):
@@ -121,7 +124,9 @@ class _Repository(RestRepository):
 
     async def fetch_pushes(self, pages: int) -> Sequence[Push]:
         feed = await self._fetch_newest(_Activity, "/activities/feeds?", pages)
-        return list(_pushes_in(sorted(feed, key=lambda one: one.id)))
+        return list(
+            _pushes_in(sorted(feed, key=lambda one: one.id), is_partial=len(feed) >= pages * self._PAGE_SIZE[1])
+        )
 
     async def fetch_pull_requests(self) -> Sequence[OpenPullRequest]:
         try:
@@ -164,11 +169,11 @@ class _Repository(RestRepository):
         return open_pull_requests_of(about, head.sha, f"refs/pull/{pull.number}/head", pull.user)
 
 
-def _pushes_in(feed: Sequence[_Activity]) -> Iterator[Push]:
+def _pushes_in(feed: Sequence[_Activity], *, is_partial: bool) -> Iterator[Push]:
     """Yield the pushes and branch deletions in a Gitea activity feed.
 
     Gitea reports a new branch as two items: an empty one, then a push that is compared with some other branch. The
-    "before" commit of that push is therefore ignored.
+    "before" commit of that push is therefore ignored. If the feed `is_partial`, it may start between those two items.
     """
     creators: dict[str, ForgeUser] = {}
     for one in feed:
@@ -185,7 +190,14 @@ def _pushes_in(feed: Sequence[_Activity]) -> Iterator[Push]:
             with suppress(InvalidValueError):
                 pushed = _Pushed.model_validate_json(one.content)
                 compared = pushed.compare_url.rpartition("/compare/")[2].partition("...")[0]
-                # The sync of a mirror explains a move, but its user did not push.
-                push = replace(push, after=pushed.head.sha, is_author=one.op_type == "mirror_sync_push")
+                if (
+                    is_partial
+                    and pushed.commits == _NEW_BRANCH_COMMITS
+                    and one.created < feed[0].created + _ITEMS_APART
+                ):
+                    compared = UNTOLD
+                push = replace(push, after=pushed.head.sha)
+                if one.op_type == "mirror_sync_push":  # it explains a move, but the mirror's owner did not push
+                    push = replace(push, account=ForgeAccount(login=""), is_author=True)
                 is_new = creators.pop(ref, None) == user
                 yield replace(push, before="", at=at) if is_new else replace(push, before=commit_in(compared or UNTOLD))

@@ -7,12 +7,14 @@ GitHub or GitLab.
 import asyncio
 from pathlib import Path
 
+import jwt
 import pytest
 from aiohttp import web
 
 from pistage.client import Client
 from pistage.core import commands as c
 from pistage.errors import PistageError
+from pistage.master.repositories import push_attribution
 from pistage.master.secrets import suspended_branches
 from pistage.master.state.queries.repositories import repository_queries
 from tests.support.chaos.cluster import until
@@ -55,6 +57,22 @@ async def renew(ci: Deploys, branch: str) -> int:
 
 async def down(_: web.Request) -> web.Response:
     return web.Response(status=503)
+
+
+async def silent(request: web.Request) -> web.Response | None:
+    return web.json_response([]) if request.path.endswith(("/activity", "/events")) else None
+
+
+def names_in(token: str) -> tuple[str, str, str]:
+    """Return the branch as each of the claims `sub`, `ref` and `branch` names it."""
+    claims = jwt.decode(token, options={"verify_signature": False})
+    return claims["sub"].partition(":ref:refs/heads/")[2], claims["ref"].removeprefix("refs/heads/"), claims["branch"]
+
+
+async def add_live(ci: Deploys) -> None:
+    """Bind the secret to a branch other than the default one, and deploy from it once."""
+    await ci.set_secret(branches=["live"])
+    assert await ci.deploy("live") == VALUE
 
 
 async def test_replaced_repository_gets_no_secrets_until_bound_again(tmp_path: Path) -> None:
@@ -186,6 +204,7 @@ async def test_secrets_are_suspended_if_the_default_branch_changes_to_an_unknown
 
 async def test_recreated_branch_gets_no_identity_token_until_an_admin_renews_it(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, text=TOKEN) as ci:
+        await ci.set_secret(branches=["live"])
         await ci.run_of(await ci.push("live"))
         await ci.forge.delete_branch(PATH, "live")
         await ci.look()
@@ -226,33 +245,77 @@ async def test_polled_move_is_unconfirmed_until_the_history_explains_it(
 ) -> None:
     monkeypatch.setattr(suspended_branches, "MOVE_WAIT_MS", 3_600_000)
     async with some_deploys(tmp_path, kind, is_polled=True) as ci:
-        history, is_hidden = ci.forge.repositories[PATH].history, True
-
-        async def lagging(request: web.Request) -> web.Response | None:
-            return web.json_response([]) if is_hidden and request.path.endswith(("/activity", "/events")) else None
-
-        await ci.run_of(await ci.push())
-        ci.forge.interfere = lagging
-        await ci.run_of(await ci.push())
+        history = ci.forge.repositories[PATH].history
+        await ci.set_secret(branches=["live"])
+        await ci.run_of(await ci.push("live"))
+        ci.forge.interfere = silent
+        await ci.run_of(await ci.push("live"))
         assert await ci.given() == VALUE, "the earlier run is not affected"
-        assert "is unconfirmed, since the Git provider reports no push that moved branch main" in await ci.given()
+        assert "is unconfirmed, since the Git provider reports no push that moved branch live" in await ci.given()
 
-        missing, is_hidden = history.pop(), False
+        missing, ci.forge.interfere = history.pop(), None
         monkeypatch.setattr(suspended_branches, "MOVE_WAIT_MS", -3_600_000)
-        assert "is suspended" in await ci.deploy(), "a later push does not explain it"
+        assert "is suspended" in await ci.deploy("live"), "a later push does not explain it"
         assert len(await suspended(ci)) == 1
         history.insert(-1, missing)
-        assert (await ci.deploy(), await suspended(ci)) == (VALUE, [])
+        assert (await ci.deploy("live"), await suspended(ci)) == (VALUE, [])
 
 
 async def test_admin_can_renew_a_move_that_is_never_explained(tmp_path: Path) -> None:
-    async def private(request: web.Request) -> web.Response | None:
-        return web.json_response([]) if request.path.endswith("/activity") else None
-
     async with some_deploys(tmp_path, is_polled=True) as ci:
-        ci.forge.interfere = private
-        run = await ci.run_of(await ci.push())
+        await add_live(ci)
+        ci.forge.interfere = silent
+        run = await ci.run_of(await ci.push("live"))
         assert "reports no push" in await ci.given()
         async with Client([ci.api.url], fakes.TOKEN) as client:
-            await client.renew_branch(PATH, "main")
+            await client.renew_branch(PATH, "live")
         assert await retry(ci, run["id"]) == VALUE
+
+
+async def test_default_branch_needs_no_history(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, FakeGitLab, is_polled=True) as ci:
+        ci.forge.interfere = silent  # GitLab names no ref in the event of a push to more than three
+        assert (await ci.deploy(), await suspended(ci)) == (VALUE, [])
+
+
+async def test_former_default_branch_gets_no_identity_token(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=TOKEN, is_polled=True) as ci:
+        await ci.set_secret(branches=["other"])
+        ci.forge.interfere = silent
+        tree = ci.forge.repositories[PATH].tree
+        await asyncio.to_thread(tree.git, "branch", "trunk", "main")
+        await asyncio.to_thread(tree.git, "symbolic-ref", "HEAD", "refs/heads/trunk")
+        await ci.look()
+        assert names_in(await ci.given()) == ("trunk",) * 3
+        assert "the identity of branch main in shop/prices is suspended" in await ci.deploy()
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_suspended_feature_branch_gets_a_token_without_its_exact_name(
+    tmp_path: Path, is_deleted: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(suspended_branches, "MOVE_WAIT_MS", -3_600_000)
+    async with some_deploys(tmp_path, text=TOKEN, is_polled=True) as ci:
+        assert names_in(await ci.deploy("bot/update")) == ("bot/update",) * 3
+        if is_deleted:
+            await ci.forge.delete_branch(PATH, "bot/update")
+        else:
+            ci.forge.interfere = silent
+        assert names_in(await ci.deploy("bot/update")) == ("bot/update:suspended",) * 3
+        assert await renew(ci, "bot/update") == 200
+        assert names_in(await retry(ci, (await ci.api.call("GET", "/api/v1/runs"))[1]["items"][0]["id"])) == (
+            ("bot/update",) * 3
+        )
+
+
+async def test_history_is_read_again_after_tasks_stop_waiting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (suspended_branches, push_attribution):
+        monkeypatch.setattr(module, "MOVE_WAIT_MS", -3_600_000)
+    async with some_deploys(tmp_path, is_polled=True) as ci:
+        await add_live(ci)
+        ci.forge.interfere = silent
+        assert "is suspended" in await ci.deploy("live")
+        await ci.look()
+        ci.forge.interfere = None
+        await ci.look()
+        assert await suspended(ci) == []

@@ -7,10 +7,11 @@ from typing import Any
 
 import jwt
 import pytest
+from aiohttp import web
 
 from pistage.core.repositories.environments import EnvironmentRule
 from pistage.errors import PistageError
-from pistage.master.secrets import environment_grants
+from pistage.master.secrets import environment_grants, suspended_branches
 from pistage.master.secrets.attempt_secrets import refuse_unless_for_task, refuse_unless_grantable
 from pistage.master.secrets.environment_grants import DeploymentTarget, load_target
 from pistage.value import replace
@@ -161,6 +162,24 @@ async def test_suspended_branch_does_not_satisfy_the_rule(tmp_path: Path) -> Non
         second = await ci.run_of(await ci.push("live"))
         assert await early_refusal(ci, first) == ""
         assert "to the environment 'production' is suspended, since branch live" in await early_refusal(ci, second)
+
+
+async def test_deployment_waits_for_as_long_as_the_provider_is_down(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def down(_: web.Request) -> web.Response:
+        return web.Response(status=503)
+
+    monkeypatch.setattr(suspended_branches, "MOVE_WAIT_MS", -3_600_000)
+    async with a_production(tmp_path, DEPLOYS + APPROVE) as ci:
+        await set_rule(ci, branches=["live"])
+        await ci.run_of(await ci.push("live"))
+        ci.forge.interfere, ci.forge.delivers = down, False
+        commit = await ci.push("live")
+        with pytest.raises(PistageError, match="503"):
+            await ci.look()
+        [run] = (await ci.api.call("GET", f"/api/v1/runs?commit={commit}"))[1]["items"]
+        assert "is unconfirmed" in await early_refusal(ci, run)
 
 
 async def test_only_a_deployment_gets_the_subject_of_its_environment(tmp_path: Path) -> None:

@@ -72,7 +72,7 @@ OTHER = {
     "environment": "is_known home_id scope created_index frozen_by rule.owns_subject",
     "repository": "forge default_branch has_heads problem is_lost is_restored status_scope spec.hook_id",
     "suspension": "secret repository_id branch",
-    "branch_suspension": "repository_id branch former_id commit_id trusted_until",
+    "branch_suspension": "repository_id branch former_id commit_id trusted_until is_named",
     "agent": """id incarnation epoch state reason drain_until cpus_milli memory_bytes gpus slots info.id info.name
         info.incarnation info.version info.capacity info.languages info.installs info.is_ephemeral info.features
         info.ignores_images info.lease_s""",

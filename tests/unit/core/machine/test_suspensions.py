@@ -4,7 +4,7 @@ import pytest
 
 from pistage.core import commands as c
 from pistage.core.repositories.pushes import UNTOLD, ForgeAccount, Push, RefSpan
-from pistage.core.repositories.settings import Repository
+from pistage.core.repositories.settings import Forge, ForgeKind, Repository
 from tests.support.core.machine.cluster import Cluster
 
 MAIN, MINUTE = "refs/heads/main", 60_000
@@ -69,3 +69,54 @@ def test_renewal_survives_reading_the_same_history_again(cluster: Cluster) -> No
     assert cluster.apply(c.RenewBranch(at=3 * MINUTE, repository_id="r", branch="main")).error is None
     hear(cluster, ("", "a"), at=2 * MINUTE)
     assert suspensions(cluster) == []
+
+
+@pytest.mark.parametrize(
+    ("default_branch", "pushes", "is_suspended"),
+    [("main", [], False), ("main", [("b", "c")], False), ("main", [("", "b"), ("b", "c")], True), ("trunk", [], True)],
+)
+def test_branch_that_stays_the_default_is_suspended_only_if_it_was_created_again(
+    cluster: Cluster, default_branch: str, pushes: list[tuple[str, str]], is_suspended: bool
+) -> None:
+    begin(cluster)
+    hear(cluster, *pushes)
+    moves = (RefSpan(ref=MAIN, before="a", after="c"),)
+    cluster.apply(c.NoteMoves(at=2 * MINUTE, repository_id="r", moves=moves, default_branch=default_branch))
+    assert bool(suspensions(cluster)) is is_suspended
+
+
+def test_late_report_of_the_first_creation_is_no_deletion(cluster: Cluster) -> None:
+    cluster.apply(c.RaiseVersion(command_version=6))
+    forge = Forge(kind=ForgeKind.GITLAB, url="http://git")
+    cluster.apply(c.PutForge(project="default", owner="o", name="git", forge=forge))
+    settings = Repository(url="http://git/a.git", forge="git", path="a")
+    cluster.apply(c.PutRepository(id="r", project="default", owner="o", name="a", repository=settings))
+    about = {"at": MINUTE, "repository_id": "r", "fence": cluster.index}
+    cluster.apply(c.BeginHeads(**about, default_branch="main", heads=()))
+    created = c.MoveHeads(**about, cause="a poll", moves=(c.HeadMove(ref=MAIN, before="", after="a"),))
+    assert cluster.apply(created).error is None
+    hear(cluster, ("", "a"), at=2 * MINUTE)
+    assert suspensions(cluster) == []
+
+
+def test_wait_for_the_history_starts_again_after_an_outage(cluster: Cluster) -> None:
+    begin(cluster)
+    about = {"repository_id": "r", "fence": cluster.index - 1}
+    cluster.apply(c.NoteMoves(at=2 * MINUTE, repository_id="r", moves=(RefSpan(ref=MAIN, before="a", after="c"),)))
+    cluster.apply(c.IdentifyRepository(at=2 * MINUTE, **about, forge_id=""))
+    assert cluster.apply(c.IdentifyRepository(at=9 * MINUTE, **about, forge_id="7")).error is None
+    assert [at for (at,) in cluster.db.execute("SELECT at FROM branch_suspension")] == [9 * MINUTE]
+
+
+@pytest.mark.parametrize(
+    ("by", "at", "is_suspended"),
+    [("1", MINUTE, False), ("1", 2 * MINUTE, False), ("1", 20 * MINUTE, True), ("2", MINUTE, True), ("2", 1, False)],
+)
+def test_second_creation_at_the_same_commit_is_a_deletion(
+    cluster: Cluster, by: str, at: int, is_suspended: bool
+) -> None:
+    begin(cluster)
+    for account_id, created_at, heard_at in (("1", None, MINUTE), (by, at, 30 * MINUTE)):
+        push = Push(ref=MAIN, before="", after="a", account=ForgeAccount(login="x", id=account_id), at=created_at)
+        assert cluster.apply(c.NotePushes(at=heard_at, repository_id="r", pushes=(push,))).error is None
+    assert bool(suspensions(cluster)) is is_suspended

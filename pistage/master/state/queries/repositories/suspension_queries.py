@@ -10,7 +10,7 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.api_types.secrets import SuspendedBinding, SuspendedBranch
-from pistage.core.machine.suspensions import NAMES_BRANCH
+from pistage.core.machine.suspensions import IS_UNCONFIRMED, MOVES, NAMES_BRANCH
 from pistage.core.wording import displayed
 from pistage.master.state.database import Snapshot
 
@@ -59,19 +59,18 @@ _IS_BARRING: Final = f"""
 (renewed_at IS NULL OR COALESCE({_ARRIVED}, json_extract(run.causes, '$.at'), created_at) < renewed_at AND NOT EXISTS (
   SELECT 1 FROM head WHERE head.repository_id = run.repository_id AND ref = git_ref AND commit_id = git_commit))
 """
+# A run may outlive its branch, as when a merge deletes it. Only a secret's own rule ends with the branch.
 _BARRING: Final = f"""
-SELECT branch, one.reason, renewed_at, former_id != '' AS is_move, one.at,
-  COALESCE({_ARRIVED}, created_at) <= trusted_until AS is_earlier
+SELECT branch, one.reason, renewed_at, former_id != '' AS is_move, one.at, is_named
 FROM run JOIN branch_suspension AS one ON {_OF_RUN} WHERE run.id = ?1 AND {_IS_BARRING}
+AND (COALESCE({_ARRIVED}, created_at) > trusted_until OR former_id = '' AND ?2 != '')
 UNION ALL
-SELECT branch, one.reason, renewed_at, 0, 0, 0
+SELECT branch, one.reason, renewed_at, 0, 0, 1
 FROM run JOIN suspension AS one ON one.project = run.project AND secret = ?2 AND {_OF_RUN}
 WHERE run.id = ?1 AND {_IS_BARRING}
 ORDER BY branch, is_move, renewed_at
 """
-_UNCONFIRMED_AT: Final = """
-SELECT COALESCE(MAX(at), 0) FROM branch_suspension WHERE repository_id = ? AND former_id != '' AND renewed_at IS NULL
-"""
+_UNCONFIRMED_AT: Final = f"SELECT COALESCE(MAX(at), 0) FROM {MOVES} WHERE {IS_UNCONFIRMED}"
 
 
 async def suspended(
@@ -102,8 +101,7 @@ async def suspended_branches(snapshot: Snapshot, repository_id: str) -> list[Sus
 async def blocking_suspensions(snapshot: Snapshot, run_id: str, secret: str) -> list[Row]:
     """Return the suspensions of a run's repository and branch, including those recorded only for `secret`.
 
-    Suspensions of the whole repository come first. `is_move` marks an unconfirmed move, and `is_earlier` means that the
-    run's commit arrived before the name can have been reused.
+    Suspensions of the whole repository come first. `is_move` marks an unconfirmed move.
     """
     return await snapshot.rows(_BARRING, (run_id, secret))
 

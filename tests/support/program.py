@@ -42,11 +42,16 @@ def start(
 
 
 async def call(
-    words: Sequence[str], environ: Mapping[str, str], *, directory: Path = ROOT, stdin: bytes | None = None
+    words: Sequence[str],
+    environ: Mapping[str, str],
+    *,
+    directory: Path = ROOT,
+    stdin: bytes | None = None,
+    program: Sequence[str] = PISTAGE,
 ) -> tuple[int, bytes, bytes]:
     """Run `pistage WORDS` and return its exit code, stdout and stderr. Cancellation kills the process."""
     process = await asyncio.create_subprocess_exec(
-        *PISTAGE,
+        *program,
         *words,
         env=_with_bytecode(environ),
         cwd=directory,

@@ -4,8 +4,6 @@ Afterwards, the processes are killed one at a time.
 """
 
 import asyncio
-import os
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -13,22 +11,12 @@ import pytest
 from pistage import __version__
 from pistage.client import Client
 from pistage.errors import PistageError
+from tests.support.e2e.last_release import RELEASE_VERSION, install_release
 from tests.support.e2e.processes import TOKEN, until
 from tests.support.e2e.tls_masters import SecureMasters
 from tests.support.executable import directory_for_programs, require_executable
-from tests.support.paths import ROOT
 
-RELEASE, RELEASE_VERSION = "3940e607", "0.4.0"
 AGENTS = ("a1", "a2")
-
-
-def install_release(directory: Path) -> Path:
-    directory.mkdir()
-    archive = subprocess.run(["git", "-C", ROOT, "archive", RELEASE], stdout=subprocess.PIPE, check=True).stdout
-    subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
-    environ = os.environ | {"PISTAGE_VENV": str(directory / ".venv")}
-    subprocess.run([directory / "scripts/venv"], env=environ, check=True)
-    return directory / ".venv/bin/pistage"
 
 
 class Cluster(SecureMasters):

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, cast
 from urllib.parse import quote
@@ -11,6 +12,7 @@ from urllib.parse import quote
 from pistage.client import transport
 from pistage.client.transport import Request, Transport
 from pistage.core.values.json_writer import dumps
+from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
     from pistage.api_types.common import Page
@@ -132,6 +134,19 @@ class Calls:
         parameters = {} if is_forced else {"unused": "1"}
         answer = await self._transport.fetch_json(Request(method="DELETE", path=API + path, parameters=parameters))
         return list((answer or {}).get("used_by", []))
+
+
+@contextmanager
+def needs_masters(release: str, feature: str, *keys: str) -> Iterator[None]:
+    """Raise PistageError `usage` if a master does not know a request's route, or one of the `keys` in its body."""
+    try:
+        yield
+    except PistageError as error:
+        lacks_route = error.code is Code.NOT_FOUND and error.message.endswith(": Not Found")
+        if lacks_route or error.message in {f"{key}: there is no such key" for key in keys}:
+            hint = f"upgrade the masters to {release}; `pistage cluster status` shows their versions"
+            raise PistageError(Code.USAGE, f"this cluster is too old for {feature}", hint=hint) from None
+        raise
 
 
 def quoted(text: str) -> str:

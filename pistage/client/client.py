@@ -10,7 +10,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, cast
 
 from pistage.client import transport
-from pistage.client.calls import API, new_idempotency_key, quoted
+from pistage.client.calls import API, needs_masters, new_idempotency_key, quoted
 from pistage.client.subjects.accounts import AccountCalls
 from pistage.client.subjects.approvals import ApprovalCalls
 from pistage.client.subjects.audit import AuditCalls
@@ -423,7 +423,8 @@ class Client(
         `body` holds its `value` and its restrictions, such as the `actions` and `repositories` that may use it. Omitted
         keys keep their current values.
         """
-        return cast(dict[str, Any], await self._send("PUT", f"/secrets/{quoted(name)}", body))
+        with needs_masters("0.5.0", "secrets of environments", "environments"):
+            return cast(dict[str, Any], await self._send("PUT", f"/secrets/{quoted(name)}", body))
 
     async def delete_secret(self, name: str) -> None:
         """Delete a secret."""

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, cast
 
-from pistage.client.calls import Calls, new_idempotency_key, quoted
+from pistage.client.calls import Calls, needs_masters, new_idempotency_key, quoted
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
@@ -25,12 +24,12 @@ class EnvironmentCalls(Calls):
         self, *, pipeline: str | None = None, limit: int | None = None, cursor: str | None = None
     ) -> Page:
         """Fetch one page of environments, optionally only those that `pipeline` deploys to."""
-        with _known_route():
+        with needs_masters("0.4.0", "environments"):
             return await self._page("/environments", {"pipeline": pipeline, "limit": limit, "cursor": cursor})
 
     async def fetch_environment(self, name: str, *, repository: str = "") -> ShownEnvironment:
         """Fetch an environment with its deployment history."""
-        with _known_route():
+        with needs_masters("0.4.0", "environments"):
             return cast("ShownEnvironment", await self._get(_path(name), _query(repository)))
 
     async def put_environment(
@@ -48,23 +47,23 @@ class EnvironmentCalls(Calls):
         body: dict[str, object] = {"repositories": list(repositories), "branches": list(branches), "tags": list(tags)}
         body |= {"approved_by": list(approved_by)} if approved_by else {}
         body |= {} if is_shared is None else {"shared": is_shared}
-        with _known_route():
+        with needs_masters("0.5.0", "these options", "approved_by", "shared"):
             return cast("ShownEnvironment", await self._send("PUT", _path(name), body, parameters=_query(repository)))
 
     async def delete_environment(self, name: str, *, repository: str = "") -> None:
         """Delete an environment with its rule and its history."""
-        with _known_route():
+        with needs_masters("0.4.0", "environments"):
             await self._delete(_path(name), _query(repository))
 
     async def freeze_environment(self, name: str, reason: str, *, repository: str = "") -> ShownEnvironment:
         """Hold back all deployments to an environment except rollbacks."""
-        with _known_route("0.5.0", "freezing environments"):
+        with needs_masters("0.5.0", "freezing environments"):
             shown = await self._send("PUT", f"{_path(name)}/freeze", {"reason": reason}, parameters=_query(repository))
         return cast("ShownEnvironment", shown)
 
     async def unfreeze_environment(self, name: str, *, repository: str = "") -> ShownEnvironment:
         """Let the deployments to a frozen environment proceed."""
-        with _known_route("0.5.0", "freezing environments"):
+        with needs_masters("0.5.0", "freezing environments"):
             await self._delete(f"{_path(name)}/freeze", _query(repository))
         return await self.fetch_environment(name, repository=repository)
 
@@ -73,14 +72,14 @@ class EnvironmentCalls(Calls):
     ) -> Run:
         """Redeploy the previous release, or the deployment of the run `to`. Return the new run."""
         headers, query = {"Idempotency-Key": request_key or new_idempotency_key()}, _query(repository)
-        with _known_route():
+        with needs_masters("0.4.0", "environments"):
             return cast(
                 "Run", await self._post(f"{_path(name)}/rollback", {"to": to}, headers=headers, parameters=query)
             )
 
     async def fetch_changes(self, run: str, task: str) -> DeploymentChanges:
         """Fetch the commits that a task would deploy and that its target environment does not have yet."""
-        with _known_route():
+        with needs_masters("0.4.0", "environments"):
             return cast("DeploymentChanges", await self._get(f"/runs/{quoted(run)}/changes", {"task": task}))
 
 
@@ -94,14 +93,3 @@ def _path(name: str) -> str:
 
 def _query(repository: str) -> dict[str, str]:
     return {"repository": repository} if repository else {}
-
-
-@contextmanager
-def _known_route(release: str = "0.4.0", feature: str = "environments") -> Iterator[None]:
-    try:
-        yield
-    except PistageError as error:
-        if error.code is Code.NOT_FOUND and error.message.endswith(": Not Found"):
-            hint = f"upgrade the masters to {release}; `pistage cluster status` shows their versions"
-            raise PistageError(Code.USAGE, f"this cluster is too old for {feature}", hint=hint) from None
-        raise

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, cast
 
-from pistage.client.calls import API, Calls, new_idempotency_key, quoted
+from pistage.client.calls import API, Calls, needs_masters, new_idempotency_key, quoted
 from pistage.client.transport import Request
 from pistage.core.values.json_writer import dumps
 
@@ -162,7 +162,8 @@ class TriggerCalls(Calls):
 
     async def renew_branch(self, repository: str, branch: str = "") -> None:
         """End the suspension of a branch, or of the whole repository if `branch` is ""."""
-        await self._post(f"/repositories/{quoted(repository)}/renew", {"branch": branch})
+        with needs_masters("0.5.0", "renewing branches"):
+            await self._post(f"/repositories/{quoted(repository)}/renew", {"branch": branch})
 
     async def _ask_through_forge(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Any:
         sent, headers = None if body is None else dumps(body).encode(), {"Content-Type": "application/json"}

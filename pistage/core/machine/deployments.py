@@ -340,6 +340,7 @@ def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reas
             tx.has_due_tasks = True
             if state is State.SUCCEEDED:
                 _keep_releases(tx, place, begun)
+                deployment_tests.record(tx, key)  # it may have taken the lock before all masters were upgraded
             has_run = state is State.SUCCEEDED or has_started(tx.db, key)
             if not has_run and tx.db.execute(_TAKE_BACK, (*place, tx.index)).rowcount:
                 tx.db.execute(

@@ -32,6 +32,7 @@ class OrderedDeployment(Frozen):
     watched_contents: str = ""
     has_succeeded: bool = False
     run_id: str = ""
+    position: int = 0
 
     def has_task_of(self, other: OrderedDeployment) -> bool:
         """Return whether the same task made both deployments. Different tasks may deploy different parts."""

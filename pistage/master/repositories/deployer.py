@@ -11,6 +11,7 @@ from pistage.core import limits
 from pistage.core.commands import DecideDeployments, DeploymentVerdict, versions
 from pistage.core.machine.environment_scopes import EnvironmentKey
 from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.repositories.releases import rolled_back
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.due_work import DueWorkers
 from pistage.master.consensus.replica import Replica
@@ -110,12 +111,16 @@ class Deployer:
             return verdict
         try:
             contents, watched = await self._contents_of(case)
+            begun, rejected = list(case.begun), rolled_back(case.begun)
+            for index, one in enumerate(begun):  # deployments from before command version 6 have no digests
+                if not one.contents and rejected.get(one.release) is one and one.has_task_of(case.own):
+                    found = await self._contents_of(replace(case, run_id=one.run_id, position=one.position, own=one))
+                    begun[index] = replace(one, contents=found[0], watched_contents=found[1])
         except PistageError as problem:
             text = f"waits until its files can be read, to identify its release: {problem}"
             return replace(verdict, problem=text[: limits.REASON_CHARS_MAX])
-        verdict = await verdict_of(
-            replace(case, own=replace(case.own, contents=contents, watched_contents=watched)), ancestry
-        )
+        own = replace(case.own, contents=contents, watched_contents=watched)
+        verdict = await verdict_of(replace(case, own=own, begun=tuple(begun)), ancestry)
         return replace(verdict, contents=contents, watched_contents=watched)
 
     async def _refusal_of_grants(self, case: DeploymentCase) -> PistageError | None:

@@ -53,11 +53,12 @@ async def contents_of(replica: Replica, digests: ContentDigests, case: Deploymen
 
 async def _digests_of(replica: Replica, digests: ContentDigests, case: DeploymentCase) -> tuple[str, str] | None:
     async with replica.reader.snapshot() as snapshot:
-        rows = await deployment_queries.jobs_of(snapshot, case)
+        if not (rows := await deployment_queries.jobs_of(snapshot, case)):
+            return None
         plan: Plan = codec.from_json(Plan, (await reuse_queries.run(snapshot, case.run_id))["plan"])
         jobs = await asyncio.to_thread(list, map(resolved_task, rows))
         received = [await file_queries.files_at_start(snapshot, case.run_id, job) for job in jobs]
-    if not jobs or (jobs[0].approval is not None and json.loads(jobs[0].approval.inputs)):
+    if jobs[0].approval is not None and json.loads(jobs[0].approval.inputs):
         return None  # the approver chooses some contents
     commit, has_outputs = case.own.commit, _receives_outputs(codec.from_json(Task, rows[0]["spec"]))
     has_checkout, has_volumes = jobs[0].checkout is not None, any(one.mounts for one in jobs[0].containers)

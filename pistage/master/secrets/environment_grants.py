@@ -78,6 +78,18 @@ def bound_to(rule: SecretRule, names: Sequence[str], known: Sequence[Row]) -> Se
     return replace(rule, environments=tuple(names), environment_ids=tuple(identities))
 
 
+def refuse_to_overwrite(name: str, old: SecretRule, new: SecretRule, known: Sequence[Row]) -> None:
+    """Raise PistageError `conflict` if setting a value for one environment would take the secret from another.
+
+    `known` is the argument of `bound_to`. An environment that was removed and created again is no other one.
+    """
+    existing = {row["identity"] for row in known}
+    if set(old.environments) - set(new.environments) or set(old.environment_ids) & existing - set(new.environment_ids):
+        message = f"the secret {name!r} belongs to another environment, and secret names are unique in a project"
+        hint = f"choose another name; to move this secret, remove it first with pistage secret rm {shlex.quote(name)}"
+        raise PistageError(Code.CONFLICT, message, hint=hint)
+
+
 def environments_text(name: str, rule: SecretRule) -> str:
     """Describe which environments own a secret, for an error message."""
     return f"the secret {name!r} is only for tasks that deploy to {' or '.join(rule.environments)}"
@@ -88,7 +100,7 @@ async def refuse_unless_owned(
 ) -> None:
     """Raise PistageError `forbidden` unless a task is an admitted deployment to an environment of the secret `name`."""
     if target is None or target.name not in rule.environments:
-        why = "this task does not"
+        why = "this task does not" if target is None else f"this task deploys to {target.name}"
         hint = f"use it only in a task with `deploys: {rule.environments[0]}`; an older commit may lack that"
     elif target.identity not in rule.environment_ids:
         why = f"this is another {target.name}: it belongs to another repository, or was removed and created again"

@@ -203,6 +203,8 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
             if sent.environments is not None:
                 new = environment_grants.bound_to(new, tuple(dict.fromkeys(sent.environments)), environments)
             check_change_of_rule(self.callers, request, rule, new)
+            if value is not None and sent.environments:
+                environment_grants.refuse_to_overwrite(name, rule, new, environments)
             if (new.branches or new.tags) and not new.repositories:
                 raise PistageError(Code.INVALID, "branches and tags require a repository", hint="name it: --repo")
             return new

@@ -191,6 +191,8 @@ def _inputs_in(sent: ApprovalBody, task: Task | None) -> dict[str, str]:
         )
     if task.approval is None:
         message = f"the task {sent.task!r} does not require approval"
+        if task.deploys is not None:  # its environment may require one later
+            message = f"the task {sent.task!r} has not asked for an approval"
         raise PistageError(Code.CONFLICT, message, hint="pistage approve lists the pending approvals")
     if sent.reject:
         if sent.parameters:

@@ -206,3 +206,13 @@ async def test_environment_of_an_earlier_release_keeps_the_subject_of_the_branch
 def test_subject_of_a_shared_environment_cannot_imitate_another() -> None:
     target = DeploymentTarget(name="a:b%3A", scope="", identity="", rule=EnvironmentRule(), has_lock=True)
     assert target.subject("shop") == "project:shop:environment:a%3Ab%253A"
+
+
+async def test_a_value_for_one_environment_does_not_replace_that_of_another(tmp_path: Path) -> None:
+    async with a_production(tmp_path, DEPLOYS + KEY) as ci:
+        await set_rule(ci, "staging")
+        body = {"value": "the staging key", "environments": ["staging"]}
+        status, refusal = await ci.api.call("PUT", "/api/v1/secrets/key", json=body)
+        assert (status, "belongs to another environment" in str(refusal)) == (409, True)
+        assert await ci.deploy() == VALUE
+        await ci.set_secret(value="rotated", environments=["production", "staging"])

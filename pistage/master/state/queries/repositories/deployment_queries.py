@@ -40,10 +40,10 @@ UNION SELECT project, environment, scope FROM deployment AS turn WHERE {_HAS_TUR
 """
 _ORDERED: Final = """
 pipeline, deployment.number, age, is_rollback, is_protected, deployment.repository, commit_id, begun_at, ref, task,
-release, contents, watched_contents, deployment.state, run_id
+release, contents, watched_contents, deployment.state, run_id, position
 """
 _CASES: Final = f"""
-SELECT {_ORDERED}, position, problem, deployment.repository_id, run.is_untrusted,
+SELECT {_ORDERED}, problem, deployment.repository_id, run.is_untrusted,
   (json_extract(run.started_by, '$.kind') = 'api' OR run.git_event IS 'manual' OR EXISTS (
     SELECT 1 FROM deployment AS earlier WHERE earlier.run_id = run.retry_of AND earlier.position = deployment.position
     AND (earlier.begun IS NOT NULL OR +earlier.state = 'superseded')))
@@ -190,4 +190,5 @@ def _ordered(row: Row) -> OrderedDeployment:
         watched_contents=row["watched_contents"],
         has_succeeded=row["state"] == State.SUCCEEDED,
         run_id=row["run_id"],
+        position=row["position"],
     )

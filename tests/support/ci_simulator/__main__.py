@@ -11,13 +11,20 @@ import logging
 from tests.support.ci_simulator import mutants
 from tests.support.scheduler_simulator.mutants import print_table
 
+_MODES = {
+    "deploys": "deployments",
+    "reuse": "reused results",
+    "pipelines": "generated pipelines",
+    "releases": "generated pipelines that deploy and test",
+}
+
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.support.ci_simulator", description=__doc__)
     parser.add_argument("mutants", nargs="*", metavar="mutants [NAME]", help="the table of mutants, all unless named")
     parser.add_argument("--seeds", default="0:400", metavar="FIRST[:END]", help="of 250 events each")
     modes = parser.add_mutually_exclusive_group()  # a mutant selects its own mode
-    for mode, what in (("deploys", "deployments"), ("reuse", "reused results"), ("pipelines", "generated pipelines")):
+    for mode, what in _MODES.items():
         modes.add_argument(f"--{mode}", dest="mode", action="store_const", const=mode, help=f"histories with {what}")
     parser.add_argument("--mutant", choices=sorted(mutants.BY_NAME))
     parser.add_argument("--invariant", metavar="NAME", help="go on to the next seed if another one falls")

@@ -14,7 +14,9 @@ from pistage import wire
 from pistage.core import commands as c
 from pistage.core import partial_retry
 from pistage.core.access import Role
-from pistage.core.model import Result, State
+from pistage.core.commands import versions
+from pistage.core.machine.masters import command_version
+from pistage.core.model import State
 from pistage.core.plans.git import TAGS
 from pistage.core.repositories.environments import EnvironmentRule
 from pistage.errors import PistageError
@@ -26,6 +28,7 @@ from tests.support.ci_simulator.environments import AttemptModel, EnvironmentOra
 from tests.support.ci_simulator.world import World
 from tests.support.raft_simulator.violation import Violation
 
+_RELEASED_VERSION = versions.ENVIRONMENT_RULES_SINCE - 1
 _ENVIRONMENTS = {"stage": "staging", "ship": "production"}  # by task
 _REQUESTS = """
 SELECT run_id, task, terms LIKE '%role:admin%' FROM approval JOIN run ON id = run_id
@@ -42,6 +45,8 @@ _ENDS = "SELECT run_id, task, state, begun NOT NULL FROM deployment WHERE state 
 class DeployingWorld(World):
     """A history with deployments. In half of the seeds a rule lets every ref deploy.
 
+    A third of the seeds start before the command version that added releases, and raise it on the way.
+
     Simulated users choose from what Pistage lists, but no check relies on those lists.
     """
 
@@ -51,6 +56,7 @@ class DeployingWorld(World):
         super().__init__(seed, directory, deploying_contents)
         self._has_rule, self._good = seed % 2 == 0, self.forge.commits[self.forge.refs[MAIN]].contents
         self.truth = EnvironmentOracle(self.forge, self.reached, has_rule=self._has_rule)
+        self.leader.command_version = _RELEASED_VERSION if seed % 3 == 2 else versions.NEWEST
         self.leader.on_apply = self._note_command
         self.leader.is_slow = lambda: not self._is_calm and self._rng.random() < 0.2
         self._paces: dict[str, float] = {}  # by run
@@ -76,7 +82,7 @@ class DeployingWorld(World):
         at_forge |= {people.push_elsewhere: 0.5, self.tag_old: 1}
         users = {self.decide: 16, self.retry: 6, self.roll_back: 3, self.start_by_hand: 1.5, self.cancel: 4}
         faults = {self.lose_agent: 2, self.change_leader: 1.5, self.upset_api: 0.7, self.remove_run: 0.5}
-        faults |= {self.back_up: 1, self.restore: 0.4}
+        faults |= {self.back_up: 1, self.restore: 0.4, self.upgrade: 1.2}
         checks = {self.show: 1, self.come_to_rest: 0.6, self.release: 0.4}
         return at_forge | users | faults | checks | {self.look: 6, self.post: 3, self.work: 55}
 
@@ -111,7 +117,7 @@ class DeployingWorld(World):
         self.forge.set_ref(f"{TAGS}v{self._rng.randint(1, 2)}", self._a_commit_of_main())
 
     def _a_commit_of_main(self) -> str:
-        return self._rng.choice(self.truth.ancestors_of(self.forge.refs[MAIN])[:4])
+        return self._rng.choice(self.forge.ancestors_of(self.forge.refs[MAIN])[:4])
 
     # --- the leader --------------------------------------------------------------------------------------------------
 
@@ -130,12 +136,21 @@ class DeployingWorld(World):
         self._backup, known = self._backups[0 if self._rng.random() < 0.25 else -1]
         self.truth.history, self._newest, self._failed = map(dict, known)
         super().restore()
+        if self._backup is self._backups[0][0]:
+            self.oracle.note_first_backup()
+        self.leader.command_version = command_version(self.leader.db)
         self.truth.heads += (row[0] for row in self.leader.rows("SELECT commit_id FROM head WHERE ref = ?", MAIN))
         self.reached["restore while deploying"] += bool(self.truth.executing)
         lacks = len(self.leader.rows("SELECT 1 FROM environment")) < len(self.truth.current)
         self.reached["restore without the environment"] += lacks
         for agent in "ab":
             self._register(agent)
+
+    def upgrade(self) -> None:
+        if self.leader.command_version < versions.NEWEST:
+            assert self.leader.apply(c.RaiseVersion(command_version=versions.NEWEST)).error is None
+            self.leader.command_version = versions.NEWEST
+            self.reached["upgrade"] += 1
 
     def _commit_late(self) -> None:
         while self.leader.in_flight:
@@ -172,6 +187,9 @@ class DeployingWorld(World):
             raise Violation("approved", f"{self.truth.runs[run_id]} is deployed without its approval")
         if model.deploys:
             self.truth.check_start(attempt_id, AttemptModel(run_id, task["name"], model.deploys, agent))
+            [(fence,)] = self.leader.rows("SELECT fence FROM attempt WHERE id = ?", attempt_id)
+            started = c.StepStarted(at=self.leader.at, attempt_id=attempt_id, fence=fence, step="1")
+            self.leader.apply(c.RecordEvents(events=(started,)))
 
     def _end(self, task: sqlite3.Row) -> bool:
         """Finish a task.
@@ -183,8 +201,7 @@ class DeployingWorld(World):
         if task["agent_id"] == self._cut_off:
             return False
         if task["cancel_reason"] and (is_unknown or self._rng.random() < 0.8):
-            about = {"at": self.leader.at, "attempt_id": attempt_id, "fence": task["fence"]}
-            self.leader.apply(c.RecordEvents(events=(c.Finished(**about, result=Result(state=State.CANCELLED)),)))
+            self._stop(task)
             self.reached["deployment stopped"] += task["model"] in _ENVIRONMENTS
         else:
             if is_unknown:
@@ -270,12 +287,7 @@ class DeployingWorld(World):
             targets = self.leader.rows(f"{_SUCCESSES} ORDER BY begun", name, State.SUCCEEDED)
             if previous and previous["has_run"] and self._rng.random() < 0.5:
                 targets = [previous]
-            if not targets:
-                return ""
-            ended = await run_queries.run_to_retry(snapshot, target := self._rng.choice(targets)["run_id"])
-        kept = partial_retry.kept_when_rolling_back(ended.tasks, task, ended.title)
-        command = c.RetryRun(run_id=wire.new_id(), retry_of=target, owner="ada", kept=kept, rolls_back=name)
-        return "" if self.leader.apply(command).error else command.run_id
+        return await self.leader.roll_back(name, self._rng.choice(targets)["run_id"], task) if targets else ""
 
     async def start_by_hand(self) -> None:
         if not self.forge.is_api_down and self.forge.stale_pulls is None:
@@ -330,7 +342,11 @@ class DeployingWorld(World):
             self._check_rolled_back(run_id)
 
     async def _push_good(self) -> None:
-        self.forge.set_ref(MAIN, self.forge.commit(self._good, self.forge.refs[MAIN]))
+        """Push a commit that passes. It changes the deployments, so no rollback can have rejected its release."""
+        [file], command = self._good.files, f"check --{len(self.forge.commits)}"
+        tasks = tuple(replace(one, command=command) if one.deploys else one for one in file.tasks)
+        contents = replace(self._good, files=(replace(file, tasks=tasks),))
+        self.forge.set_ref(MAIN, self.forge.commit(contents, self.forge.refs[MAIN]))
         self.oracle.note_forge()
         await self.look()
 

@@ -90,7 +90,7 @@ class EnvironmentOracle:
 
     def goes_back(self, run: RunModel, name: str) -> bool:
         """Return whether a run is older than the environment's current deployment, or an ancestor of an earlier one."""
-        later = [one for one in self.deployed.get(name, ()) if run.commit in self.ancestors_of(one.commit)[1:]]
+        later = [one for one in self.deployed.get(name, ()) if run.commit in self._forge.ancestors_of(one.commit)[1:]]
         others = [self.current[name], *(() if run.rolls_back == name else later)] if name in self.current else []
         return any(self._is_older(run, one, name) for one in others)
 
@@ -98,7 +98,7 @@ class EnvironmentOracle:
         """Return whether the run is on `main`; for a tag, once for each time at which the leader may have checked."""
         if not run.ref.startswith(TAGS):
             return [run.ref == MAIN]
-        return [run.commit in self.ancestors_of(head) for head in self.heads[run.first_head :]]
+        return [run.commit in self._forge.ancestors_of(head) for head in self.heads[run.first_head :]]
 
     def _is_older(self, run: RunModel, other: RunModel, name: str) -> bool:
         """Compare two runs in the order that docs/guides/deployments.md defines."""
@@ -106,16 +106,9 @@ class EnvironmentOracle:
             return False
         if run.rolls_back == name or (other.rolls_back == name and run.age < other.age):
             return run.age < other.age
-        if run.commit != other.commit and run.commit in self.ancestors_of(other.commit):
+        if run.commit != other.commit and run.commit in self._forge.ancestors_of(other.commit):
             return True
-        return run.age < other.age and other.commit not in self.ancestors_of(run.commit)[1:]
-
-    def ancestors_of(self, commit: str) -> list[str]:
-        """Return the commit followed by its ancestors."""
-        found = [commit]
-        for one in found:  # the list grows during the loop
-            found += [parent for parent in self._forge.commits[one].parents if parent not in found]
-        return found
+        return run.age < other.age and other.commit not in self._forge.ancestors_of(run.commit)[1:]
 
     def _count(self, run: RunModel, name: str) -> None:
         last = self.current.get(name, run)
@@ -125,6 +118,6 @@ class EnvironmentOracle:
             f"deployed by {run.event}": True,
             "deployed by a rollback": run.rolls_back == name,
             "deployed after a newer run": run.age < last.age,
-            "deployed sideways": not run.rolls_back and last.commit not in self.ancestors_of(run.commit),
+            "deployed sideways": not run.rolls_back and last.commit not in self._forge.ancestors_of(run.commit),
         }
         self._reached.update(kind for kind, holds in kinds.items() if holds)

@@ -80,6 +80,17 @@ class SimForge:
         texts = sorted(self.commits[commit].contents.texts().items())
         return "".join(f"100644 blob {self._store('blob', text.encode())}\t{path}\0" for path, text in texts).encode()
 
+    def ancestors_of(self, commit: str) -> list[str]:
+        """Return the commit followed by its ancestors."""
+        found = [commit]
+        for one in found:  # the list grows during the loop
+            found += [parent for parent in self.commits[one].parents if parent not in found]
+        return found
+
+    def refuse_if_down(self) -> None:
+        if self.is_api_down:
+            raise PistageError(Code.UNAVAILABLE, "the Git server is down")
+
     def _tree(self, texts: Mapping[str, str]) -> str:
         below: dict[str, dict[str, str]] = {}
         entries = {}

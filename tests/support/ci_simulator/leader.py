@@ -9,19 +9,19 @@ import sqlite3
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from pistage import wire
 from pistage.core import commands as c
-from pistage.core import machine
+from pistage.core import machine, partial_retry
 from pistage.core.commands import versions
 from pistage.core.cron import days
 from pistage.core.machine.cluster import restores
 from pistage.core.machine.repositories.rows import COLUMNS, StoredRepository
-from pistage.errors import Code, PistageError
 from pistage.master.planning import scheduled
-from pistage.master.planning.manual_runs import manual_submission
+from pistage.master.planning.manual_runs import manual_submission, with_actor
 from pistage.master.planning.planner import Planner
 from pistage.master.planning.runtime_expressions import RuntimeExpressionResolver
 from pistage.master.repositories.deployer import Deployer
@@ -29,10 +29,13 @@ from pistage.master.repositories.history import CommitHistory
 from pistage.master.repositories.manual_commits import read_manual_commit
 from pistage.master.repositories.polling import PollContext, RepositoryPoller
 from pistage.master.repositories.status_poster import StatusPoster
+from pistage.master.reuse import releases
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import run_queries
 from pistage.wire.entries import pack_command, unpack_entry
 from pistage.wire.git import GitRemote
 from tests.support.ci_simulator.forge import SimForge
+from tests.support.ci_simulator.stores import SimBlocks, SimHistory, new_digests
 from tests.support.databases import open_database
 
 
@@ -46,7 +49,7 @@ class Leader:
     command_version = versions.NEWEST
 
     def __init__(self, directory: Path, forge: SimForge) -> None:
-        self._directory, self._forge = directory, forge
+        self._directory, self._forge, self.blocks = directory, forge, SimBlocks()
         self.db, self.index, self.term, self.at = open_database(cached_statements=1_024), 0, 0, 1_000_000
         machine.create_tables(self.db)
         self.reader, forge.now_ms = self, self.now_ms
@@ -74,6 +77,7 @@ class Leader:
             refuse_unless_space=lambda: None,
         )
         self._ancestry: dict[tuple[str, str], bool] = {}
+        self._digests = new_digests(self._forge, self.blocks)
         lister: Any = self._forge
         self._looker, self._poster = RepositoryPoller(parts, lister), StatusPoster(me, me, lambda _, run_id: run_id)
 
@@ -98,7 +102,16 @@ class Leader:
 
     async def decide_deployments(self) -> bool:
         me: Any = self
-        return await Deployer(me, lambda _: me).decide_due()
+        return await Deployer(me, lambda _: me, partial(releases.contents_of, me, self._digests)).decide_due()
+
+    async def roll_back(self, environment: str, run_id: str, task: str) -> str:
+        """Roll back to the deployment of a run, as the API route does. Return the new run id, or "" if rejected."""
+        async with self.snapshot() as snapshot:
+            ended = await run_queries.run_to_retry(snapshot, run_id)
+        keeps_failures = self.command_version >= versions.ENVIRONMENT_RULES_SINCE
+        kept = partial_retry.kept_when_rolling_back(ended.tasks, task, ended.title, keeps_failures=keeps_failures)
+        command = c.RetryRun(run_id=wire.new_id(), retry_of=run_id, owner="ada", kept=kept, rolls_back=environment)
+        return "" if self.apply(command).error else command.run_id
 
     async def start_by_hand(
         self, ref: str, commit: str, *, run_id: str = "", is_fresh: bool = False, given: Mapping[str, str] | None = None
@@ -108,6 +121,7 @@ class Leader:
         await self._looker.look(self.repository, "a manual run", is_read=True)
         found = await read_manual_commit(me, "r", ref, commit, await self._looker.last_reader(self.repository))
         submission = replace(manual_submission(found, "ci", given or {}), is_fresh=is_fresh)
+        submission = await with_actor(me, submission, "default", "ada")
         planned, source = await self._parts.planner.plan(submission, "default")
         about = {"project": "default", "owner": "ada", "repository_id": "r", "is_untrusted": submission.is_untrusted}
         await self.propose(c.SubmitRun(**about, run_id=run_id or wire.new_id(), plan=planned.plan, source=source))
@@ -175,11 +189,19 @@ class Leader:
                 raise LeaderDiedError
 
     async def is_ancestor(self, commit: str, of: str) -> bool:
-        if self._forge.is_api_down:
-            raise PistageError(Code.UNAVAILABLE, "the Git server is down")
+        self._forge.refuse_if_down()
         if (commit, of) not in self._ancestry:  # Git's processes take most of the simulator's time
             self._ancestry[commit, of] = await CommitHistory(self._parts, self.repository).is_ancestor(commit, of)
         return self._ancestry[commit, of]
+
+    async def dropped_commits(self, deployed: str, commit: str, head: str, count: int) -> list[tuple[str, str, str]]:
+        self._forge.refuse_if_down()
+        if deployed in self._forge.ancestors_of(commit):  # the usual case needs no Git process
+            return []
+        return await CommitHistory(self._parts, self.repository).dropped_commits(deployed, commit, head, count)
+
+    async def changed_paths(self, since: str, commit: str) -> tuple[str, ...]:
+        return await SimHistory(self._forge).changed_paths(since, commit)
 
     async def committed_at(self, commit: str) -> int:
         return self._forge.commits[commit].at

@@ -19,6 +19,7 @@ _KEYS = "core.reuse.keys"
 _LEFT = "core.machine.task_results"
 _HITS = "core.machine.reuse_decisions"
 _FILES = "core.machine.runs.artifacts_and_caches"
+_DIGESTS = "master.reuse.releases"
 _REUSER = "master.reuse.reuser"
 
 
@@ -157,7 +158,7 @@ _OF_VERDICTS = (
 _OF_DEPLOYMENTS = (
     _mutant("no-lock", "deployments run side by side", _LOCKS, "last.state == DeploymentState.RUNNING:", "False:"),
     _mutant("time-alone-orders", "a newer run deploys an ancestor", _ORDER, "git = ancestry if", "git = None if"),
-    _mutant("ancestry-alone-orders", "a commit replaces its amendment", _ORDER, "elif is_later or (", "elif ("),
+    _mutant("ancestry-alone-orders", "a commit replaces its amendment", _ORDER, "if rival.age > own.age:", "if False:"),
     _mutant("only-the-last-counts", "an ancestor follows a force push", _ORDER, "in rivals:", "in rivals[:1]:"),
     _mutant("a-retry-is-young", "a retry has a new age", _ROWS, 'is_target else row["age"]', "is_target else None"),
     _mutant("the-history-is-whole", "an ancestor follows a lost deployment", _ORDER, "doubt = _UNKNOWN", "pass"),
@@ -166,7 +167,7 @@ _OF_DEPLOYMENTS = (
     _mutant(
         "a-lost-environment-is-new",
         "no admin is asked about an environment that the backup lacks",
-        _LOCKS,
+        "core.machine.repositories.environment_settings",
         "meta.get(tx.db, meta.WAS_RESTORED) is None",
         "True",
     ),
@@ -202,7 +203,7 @@ _OF_DEPLOYMENTS = (
         "the-lock-is-not-handed-on",
         "a deployment that found the lock taken waits for ever",
         "master.state.queries.repositories.deployment_queries",
-        "UNION SELECT project, environment FROM deployment WHERE {_HAS_TURN}",
+        "UNION SELECT project, environment, scope FROM deployment AS turn WHERE {_HAS_TURN}",
         "",
     ),
     _mutant(
@@ -210,7 +211,7 @@ _OF_DEPLOYMENTS = (
         "the head is superseded by a manual run of its parent",
         _ORDER,
         "if git is not None and await",
-        "if git is not None and not is_later and await",
+        "if git is not None and rival.age <= own.age and await",
     ),
     _mutant(
         "a-gate-hides-a-failure",
@@ -399,8 +400,8 @@ _OF_PIPELINES = (
         "reuse-hides-the-date",
         "a task with `reuse` does not get the date of a scheduled run",
         "core.reuse.dates",
-        "if time is None:",
-        "if True:",
+        "if time is None:\n        return {}\n    is_of_schedule",
+        "if True:\n        return {}\n    is_of_schedule",
     ),
     _mutant(
         "the-date-is-not-keyed",
@@ -452,9 +453,97 @@ _OF_PIPELINES = (
         "if False and",
     ),
 )
-MUTANTS = (*_OF_VERDICTS, *_OF_DEPLOYMENTS, *_OF_REUSE, *_OF_PIPELINES)
+_OF_RELEASES = (
+    _mutant(
+        "a-waiting-test-stays",
+        "a late test sees a later deployment",
+        _LOCKS,
+        "in deployment_tests.take_unfinished(tx, own.place).items():",
+        "in ():",
+    ),
+    _mutant("a-test-is-reused", "a deployment has no test", _REUSER, "if is_test or (", "if ("),
+    _mutant(
+        "a-test-is-skipped",
+        "`paths` skips the test of a deployment",
+        _SKIPS,
+        "for test in tests[name]} & holding",
+        "for test in ()} & holding",
+    ),
+    _mutant("a-run-is-a-release", "a rollback deploys the same contents", _LOCKS, "AND contents != ''", "AND 0"),
+    _mutant(
+        "a-rollback-is-undone",
+        "a README push deploys the bad release",
+        _ORDER,
+        "await _rejected_as(case, rivals, ancestry)",
+        "None",
+    ),
+    _mutant(
+        "a-fix-is-held-back",
+        "artifacts are no part of a release",
+        _DIGESTS,
+        "artifacts=await digests.of_artifacts(stored),",
+        "",
+    ),
+    _mutant(
+        "an-approval-hides-contents",
+        "each approved run is a release",
+        _DIGESTS,
+        "json.loads(jobs[0].approval.inputs)",
+        "True",
+    ),
+    _mutant(
+        "outputs-are-no-contents",
+        "each commit with the same outputs is a release",
+        _DIGESTS,
+        "if one.kind in _GIVEN",
+        "if False",
+    ),
+    _mutant(
+        "a-rollback-rebuilds",
+        "a rollback repeats a failed supplier",
+        "core.partial_retry",
+        "if keeps_failures else",
+        "if False else",
+    ),
+    _mutant(
+        "no-freeze",
+        "a deployment starts in a frozen environment",
+        _LOCKS,
+        "if freeze_reason and not own.is_rollback:",
+        "if False:",
+    ),
+    _mutant(
+        "a-rollback-is-frozen",
+        "a freeze holds back a rollback",
+        _LOCKS,
+        "freeze_reason and not own.is_rollback:",
+        "freeze_reason:",
+    ),
+    _mutant(
+        "an-attempt-is-a-start",
+        "a deployment without a step is in the history",
+        _ROWS,
+        "db.execute(_HAS_STARTED if",
+        "db.execute(_HAS_RUN if",
+    ),
+    _mutant(
+        "a-lock-supersedes",
+        "a deployment without a step supersedes another",
+        _LOCKS,
+        "return is_idle and",
+        "return False and",
+    ),
+    _mutant(
+        "cancel-old-stops-all",
+        "a deployment is left half done",
+        "core.machine.runs.cancellation",
+        "if spared := deployments.uninterruptible_tasks(tx, run_id):",
+        "if spared := ():",
+    ),
+)
+MUTANTS = (*_OF_VERDICTS, *_OF_DEPLOYMENTS, *_OF_REUSE, *_OF_PIPELINES, *_OF_RELEASES)
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
-_BY_MODE = {"deploys": _OF_DEPLOYMENTS, "reuse": _OF_REUSE, "pipelines": _OF_PIPELINES}
+_BY_MODE = {"deploys": _OF_DEPLOYMENTS, "reuse": _OF_REUSE, "pipelines": _OF_PIPELINES, "releases": _OF_RELEASES}
 #: The mode of each mutant that needs deployments, reuse or generated pipelines.
 MODES = {mutant.name: mode for mode, chosen in _BY_MODE.items() for mutant in chosen}
 #: Seeds that detected mutants which the first few seeds miss. They are tried first, but go stale as the code changes.
@@ -477,4 +566,11 @@ SHOWN_BY: dict[str, int] = {
     "a-failed-supplier-counts": 144,
     "a-default-skips-a-producer": 236,
     "half-a-deployment-succeeds": 114,
+    "a-waiting-test-stays": 2,
+    "a-test-is-reused": 1,
+    "a-test-is-skipped": 2,
+    "a-run-is-a-release": 1,
+    "outputs-are-no-contents": 4,
+    "cancel-old-stops-all": 4,
+    "a-rollback-rebuilds": 7,
 }

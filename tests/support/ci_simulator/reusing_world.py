@@ -15,7 +15,6 @@ from typing import Any
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core.machine.cluster import restores
-from pistage.core.model import Result, State
 from pistage.core.plans.git import BRANCHES
 from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.retention import Drop
@@ -35,7 +34,7 @@ from tests.support.ci_simulator.builds import (
 from tests.support.ci_simulator.developers import MAIN
 from tests.support.ci_simulator.oracle import QUEUE
 from tests.support.ci_simulator.results import BuildRun, Job, Ledger, Reading, ResultOracle
-from tests.support.ci_simulator.stores import SimBlocks, SimSessions, new_reuser
+from tests.support.ci_simulator.stores import SimSessions, new_reuser
 from tests.support.ci_simulator.world import FAILED, PASSED, TaskRow, World
 from tests.support.raft_simulator.violation import Violation
 
@@ -66,7 +65,7 @@ class ReusingWorld(World):
     def __init__(self, seed: int, directory: Path) -> None:
         super().__init__(seed, directory, building_contents)
         self.people.edit = rebuilt
-        self._blocks, self._sessions = SimBlocks(), SimSessions()
+        self._blocks, self._sessions = self.leader.blocks, SimSessions()
         self.truth = ResultOracle(self._blocks, self._sessions, self.reached)
         self.leader.on_apply = self._note_command
         self._reusers: dict[int, ReuseDecider] = {}  # by term
@@ -271,9 +270,9 @@ class ReusingWorld(World):
 
     def _end(self, task: sqlite3.Row) -> bool:
         """Finish a task. A cancelled attempt may have completed already."""
-        job, about = (task["run_id"], task["name"]), self._about(task)
+        job = task["run_id"], task["name"]
         if task["cancel_reason"] and self._rng.random() < 0.8:
-            self.leader.apply(c.RecordEvents(events=(c.Finished(**about, result=Result(state=State.CANCELLED)),)))
+            self._stop(task)
             return False
         model, inputs = self.truth.runs[job[0]].commit.file.task_of(job[1]), self.truth.inputs_of(job)
         if task["attempt_id"] in self._with_shell:

@@ -12,13 +12,20 @@ from unittest import mock
 
 from pistage.git import program
 from tests.support.ci_simulator.deploying_world import DeployingWorld
+from tests.support.ci_simulator.generated.releasing_world import ReleasingWorld
 from tests.support.ci_simulator.generated.world import GeneratingWorld
 from tests.support.ci_simulator.reusing_world import ReusingWorld
 from tests.support.ci_simulator.world import World
 from tests.support.raft_simulator.violation import Violation
 
 EVENTS = 250  # per seed
-_WORLDS = {"": World, "deploys": DeployingWorld, "reuse": ReusingWorld, "pipelines": GeneratingWorld}
+_WORLDS = {
+    "": World,
+    "deploys": DeployingWorld,
+    "reuse": ReusingWorld,
+    "pipelines": GeneratingWorld,
+    "releases": ReleasingWorld,
+}
 
 
 @dataclass

@@ -1,10 +1,10 @@
-"""Fakes of the leader's other inputs to reuse decisions: artifact blocks, Git and the agent's images."""
+"""Fakes of the leader's other inputs to reuse and deployment decisions: artifact blocks, Git and the agent's images."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pistage import wire
 from pistage.errors import Code, PistageError
@@ -15,18 +15,25 @@ from pistage.master.reuse.reuser import ReuseDecider
 from pistage.wire.bundles import BundleEntry, BundleRoot, block_of, pack_entries
 from tests.support.ci_simulator.builds import ArtifactModel
 from tests.support.ci_simulator.forge import SimForge
-from tests.support.ci_simulator.leader import Leader
+
+if TYPE_CHECKING:
+    from tests.support.ci_simulator.leader import Leader
 
 
 def new_reuser(
     leader: Leader, forge: SimForge, blocks: SimBlocks, sessions: SimSessions, propose: Callable[[Any], Awaitable[Any]]
 ) -> ReuseDecider:
     """Create the real `ReuseDecider` on these fakes. It sends its decisions to `propose`."""
-    parts: Any = SimpleNamespace(history=SimHistory(forge), blocks=blocks, sessions=sessions)
+    agents: Any = sessions
     replica: Any = SimpleNamespace(reader=leader, now_ms=leader.now_ms, on_applied=leader.on_applied, propose=propose)
     replica.command_version = leader.command_version
-    contents = ContentDigests(BundleReader(parts.blocks), lambda _: parts.history)
-    return ReuseDecider(replica, contents, lambda: ImageCheck(parts.sessions, is_personal=False))
+    return ReuseDecider(replica, new_digests(forge, blocks), lambda: ImageCheck(agents, is_personal=False))
+
+
+def new_digests(forge: SimForge, blocks: SimBlocks) -> ContentDigests:
+    """Create the real `ContentDigests` on these fakes."""
+    parts: Any = SimpleNamespace(history=SimHistory(forge), blocks=blocks)
+    return ContentDigests(BundleReader(parts.blocks), lambda _: parts.history)
 
 
 class SimBlocks:
@@ -73,8 +80,7 @@ class SimHistory:
         self._forge = forge
 
     async def list_files(self, commit: str) -> bytes:
-        if self._forge.is_api_down:
-            raise PistageError(Code.UNAVAILABLE, "the Git server is down")
+        self._forge.refuse_if_down()
         return self._forge.list_files(commit)
 
     async def changed_paths(self, since: str, commit: str) -> tuple[str, ...]:

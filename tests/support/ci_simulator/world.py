@@ -240,6 +240,12 @@ class World:
     async def _accept(self, task: TaskRow) -> None:
         self.leader.apply(c.RecordEvents(events=(c.Accepted(**self._about(task), runtime="docker"),)))
 
+    def _stop(self, task: TaskRow) -> None:
+        """Report that an attempt has ended because it was cancelled."""
+        self.leader.apply(
+            c.RecordEvents(events=(c.Finished(**self._about(task), result=Result(state=State.CANCELLED)),))
+        )
+
     def _about(self, task: TaskRow) -> dict[str, Any]:
         """Return the fields common to all events of the task's attempt."""
         return {"at": self.leader.at, "attempt_id": task["attempt_id"], "fence": task["fence"]}

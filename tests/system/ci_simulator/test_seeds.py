@@ -60,6 +60,7 @@ DEPLOYED_BY_32 = {
     "deployment stopped": 8,
     "deployment lost": 13,
     "leader died": 45,
+    "upgrade": 3,
     "late verdict": 65,
     "head deployed": 24,
     "rollback at rest": 10,
@@ -99,7 +100,7 @@ REUSED_BY_60 = {
     "output kept": 750,
     "run removed": 20,
 }
-GENERATING_SEEDS = nightly.seeds(6, 120)
+GENERATING_SEEDS = nightly.seeds(3, 120)
 #: The minimum counts for 120 seeds with generated pipelines.
 GENERATED_BY_120 = {
     "backfill": 35,
@@ -108,8 +109,6 @@ GENERATED_BY_120 = {
     "deployment": 300,
     "environment compared": 180,
     "environment compared after a skip": 10,
-    "expected: a rollback deploys the same contents": 5,
-    "expected: a test of a deployment is reused or skipped": 5,
     "green": 1_200,
     "hit": 700,
     "hit in a follower": 250,
@@ -117,13 +116,28 @@ GENERATED_BY_120 = {
     "past day": 45,
     "result ended by a failure": 100,
     "retry": 90,
-    "rollback": 18,
+    "rollback": 10,
     "run cancelled": 35,
     "run failed": 120,
     "run succeeded": 1_300,
     "scheduled run": 50,
     "skip": 350,
     "skip behind a supplier": 80,
+}
+RELEASING_SEEDS = nightly.seeds(2, 24)
+#: The minimum counts for 24 seeds with generated pipelines that deploy.
+RELEASED_BY_24 = {
+    "deployment": 360,
+    "failure before the first step": 7,
+    "freeze": 45,
+    "rollback": 55,
+    "rollback in a frozen environment": 16,
+    "rollback past the same release": 4,
+    "rolled-back release held back": 60,
+    "rolled-back release requested": 2,
+    "superseded": 65,
+    "test before a promotion": 80,
+    "test of its own deployment": 370,
 }
 #: Bugs of release 0.4.0 that appear only when two pipeline keys are combined, with the invariant that each violates.
 WHERE_KEYS_MEET = {
@@ -163,6 +177,13 @@ def test_generated_pipelines_agree_with_the_reference_interpreter() -> None:
     assert nightly.idle(report.reached, GENERATED_BY_120, GENERATING_SEEDS / 120) == {}
 
 
+@pytest.mark.timeout(nightly.seeds(900, 14_400))
+def test_only_tested_releases_are_promoted_and_rollbacks_stay() -> None:
+    report = runs.run(range(RELEASING_SEEDS), mode="releases")
+    assert report.failures == []
+    assert nightly.idle(report.reached, RELEASED_BY_24, RELEASING_SEEDS / 24) == {}
+
+
 def test_the_reference_interpreter_imports_nothing_of_pistage() -> None:
     code = (
         "import sys, tests.support.ci_simulator.generated.reference; print([m for m in sys.modules if 'pistage' in m])"
@@ -178,7 +199,7 @@ def test_simulated_file_listing_matches_git(tmp_path: Path) -> None:
     assert forge.list_files(commit) == subprocess.run(command, env=ENVIRONMENT, capture_output=True, check=True).stdout
 
 
-@pytest.mark.parametrize("mode", ["", *nightly.only("deploys", "reuse", "pipelines")])
+@pytest.mark.parametrize("mode", ["", *nightly.only("deploys", "reuse", "pipelines", "releases")])
 def test_same_seed_produces_the_same_history(mode: str) -> None:
     assert runs.run([1], events=100, mode=mode) == runs.run([1], events=100, mode=mode)
 

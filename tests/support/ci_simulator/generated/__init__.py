@@ -14,7 +14,15 @@ failure      no result is reused after a failed attempt or step of its job with 
 cache        a restored cache has the right key, and comes from the same ref or from main
 concurrency  runs of one concurrency group do not overlap, and a matrix respects `max_parallel`
 deployed     after a successful push to main, each environment has what a fresh run would deploy
-live         every run ends
+live         every run ends, and a new commit on main is deployed unless its release was rolled back
 
-`checks.EXPECTED` lists the known faults of deployments, which are counted instead of reported.
+`releases` checks the deployments. `--releases` (`releasing_world`) concentrates on them: each pipeline deploys, tests
+and promotes, users freeze environments, and attempts fail before their first step.
+
+tested       a test passes only against its own deployment, and no promotion relies on a test of another release
+rollback     a rollback goes to a different release that was not rolled back, and deploys what that release had
+stays        a rolled-back release returns only if a person asks for it
+frozen       only a rollback starts in a frozen environment, or a deployment that already had the lock
+unstarted    a deployment that has started no step is not in the history, and supersedes no other
+whole        `cancel-old` stops no deployment that has started a step
 """

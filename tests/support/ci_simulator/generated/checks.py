@@ -3,72 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from dataclasses import dataclass
 from typing import Any
 
 from tests.support.ci_simulator.contents import FileModel
 from tests.support.ci_simulator.developers import MAIN
 from tests.support.ci_simulator.forge import SimForge
-from tests.support.ci_simulator.generated.program import StepInputs
-from tests.support.ci_simulator.generated.reference import JobResult, ReferenceRun, RunRequest
+from tests.support.ci_simulator.generated.observed_runs import ObservedRun, Steps, interpret
+from tests.support.ci_simulator.generated.reference import JobResult, RunRequest
+from tests.support.ci_simulator.generated.releases import ReleaseOracle
 from tests.support.ci_simulator.oracle import HeadModel, Oracle
 from tests.support.raft_simulator.violation import Violation
-
-#: Known faults of deployments. Removing a name makes its check fail the history.
-EXPECTED = frozenset(
-    {
-        "a test of a deployment is reused or skipped",
-        "a test passes against a later deployment",
-        "a rollback deploys the same contents",
-        "a rollback repeats a failed supplier, and deploys new contents",
-        "cancel-old stops a running deployment",
-    }
-)
-
-Steps = tuple[StepInputs, ...]
-
-
-@dataclass
-class ObservedRun:
-    """A run, with the events that its request does not determine: skips, failed attempts and cancellations."""
-
-    id: str
-    title: str
-    request: RunRequest
-    commit: str = ""
-    ref: str = ""
-    is_untrusted: bool = False
-    rolls_back: str = ""
-    earlier: ObservedRun | None = None  # set for a rollback, and for its retries
-    kept: frozenset[str] = frozenset()  # the tasks of `earlier` that it keeps, at least in part
-    state: str = ""  # once it has ended
-    skipped: frozenset[str] = frozenset()  # by `paths`
-    omitted: frozenset[str] = frozenset()  # deployments before the one that a rollback repeats
-    forced: dict[str, str] = field(default_factory=dict)
-    unsteady: set[str] = field(default_factory=set)  # jobs with a failed attempt or step
-    executed: set[str] = field(default_factory=set)  # jobs that an agent has started
-
-    @property
-    def group(self) -> str:
-        """Return the run's concurrency group. Untrusted runs have separate groups, which are not checked."""
-        return "" if self.is_untrusted else self.request.pipeline.group.replace("{{ .git.ref }}", self.ref)
-
-    def reference(self, *, is_dated: bool = True, has_skips: bool = True) -> ReferenceRun:
-        """Interpret the run, optionally without its date, or without the skips by `paths`."""
-        request = self.request if is_dated else replace(self.request, date="")
-        earlier = self.earlier.reference(is_dated=is_dated).jobs if self.earlier else {}
-        kept = frozenset(one for one in earlier.items() if one[0].partition(":")[0] in self.kept)
-        skipped = self.omitted | self.skipped if has_skips else self.omitted
-        return _interpret(request, skipped, frozenset(self.forced.items()), kept)
-
-    def files_of(self, job: str) -> object:
-        """Identify a job together with its checkout."""
-        checkout = self.request.checkout_of(self.request.pipeline.task_of(job))
-        return self.request.pipeline.stem, job, sorted(checkout.items())
-
-    def __str__(self) -> str:
-        return f"{self.title} ({self.request.event or 'after'} {self.ref} {self.request.date})"
 
 
 @dataclass(frozen=True)
@@ -92,13 +37,13 @@ class PipelineOracle(Oracle):
         self._proofs: set[tuple[str, Steps, bool]] = set()  # a job that has passed, and whether it was untrusted
         self._results: dict[tuple[str, str], ReusableResult] = {}  # by run and job
         self._environments: dict[str, dict[str, Steps | None]] = {}  # by job; None after an incomplete deployment
-        self._deployed_by: dict[str, ObservedRun] = {}
+        self.releases = ReleaseOracle(self.reached)
 
     # --- skips and hits ----------------------------------------------------------------------------------------------
 
     def check_skips(self, run: ObservedRun) -> None:
         """Check the tasks that `paths` skips in a new run."""
-        fresh = _interpret(run.request)
+        fresh = interpret(run.request)
         for name, job in (one for task in sorted(run.skipped) for one in fresh.jobs_of(task).items()):
             if not {(name, job.steps, False), (name, job.steps, run.is_untrusted)} & self._proofs:
                 raise Violation("skip", f"{run} skips {name}, which has never passed with {job.steps}")
@@ -129,8 +74,15 @@ class PipelineOracle(Oracle):
         run.executed.add(job)
         self.reached["inputs compared"] += 1
         self.reached["date in a reusable task"] += bool(run.request.date and task.reuse and "--dated" in task.options)
-        if task.deploys:
-            self._start_deployment(run, job, task.deploys)
+
+    def check_first_step(self, run: ObservedRun, job: str) -> None:
+        """Check an attempt that starts its first step. From then on, a deployment has changed its environment."""
+        if (task := run.request.pipeline.task_of(job)).deploys:
+            self.releases.check_start(run, job)
+            jobs = self._environments.setdefault(task.deploys, {})
+            if task.name != next(iter(jobs), "").partition(":")[0]:
+                jobs.clear()
+            jobs[job] = None
 
     def check_limits(self, run: ObservedRun, job: str, running: Iterable[tuple[str, str]]) -> None:
         """Check a new attempt against the other `running` ones, each given by its run and job."""
@@ -164,9 +116,7 @@ class PipelineOracle(Oracle):
             self._results[run.id, job] = ReusableResult(run.files_of(job), steps, image)
         if task.deploys:
             self._environments[task.deploys][job] = undated
-        for name in self._deployments_before(run, job):
-            if self._deployed_by[pipeline.task_of(name).deploys].commit != run.commit:
-                self.report_known("a test passes against a later deployment", f"{job} of {run}")
+        self.releases.check_pass(run, job)
 
     def _note_proof(self, run: ObservedRun, job: str) -> Steps:
         """Record a pass for `paths`, which ignores the date, and return the inputs without it."""
@@ -196,10 +146,9 @@ class PipelineOracle(Oracle):
         if state != "cancelled" and (state == "failed") != bool(reference.failures):
             raise Violation("results", f"{run} has {state}, and the reference fails in {reference.failures}")
         self.reached[f"run {state}"] += 1
-        omitted = run.skipped | {name for name in jobs if name not in run.executed}
-        for name in sorted(omitted) if state == "succeeded" else ():
-            if self._deployments_before(run, name):
-                self.report_known("a test of a deployment is reused or skipped", f"{name} of {run}")
+        self.releases.check_whole(run, {name for name, state in run.forced.items() if state == "cancelled"})
+        if state == "succeeded":
+            self.releases.check_tested(run, {task.name for task in pipeline.tasks})
 
     def _unproven(self, head: HeadModel, file: FileModel) -> str:
         """Return a job that fails in a fresh run. A flaky supplier with `may_fail` can excuse it on this commit."""
@@ -209,7 +158,7 @@ class PipelineOracle(Oracle):
         failures: list[str] = []
         for forced in ({}, *(run.forced for run in self.runs.values() if run.commit == head.commit)):
             excused = frozenset(one for one in forced.items() if request.pipeline.task_of(one[0]).may_fail)
-            failures = [one for one in _interpret(request, forced=excused).failures if not file.is_behind_gate(one)]
+            failures = [one for one in interpret(request, forced=excused).failures if not file.is_behind_gate(one)]
             if not failures:
                 return ""
         return failures[0]
@@ -221,7 +170,7 @@ class PipelineOracle(Oracle):
 
         A skipped deployment must have what a run without flakiness deploys, even if its supplier was flaky here.
         """
-        steady = _interpret(run.request if run else request)
+        steady = interpret(run.request if run else request)
         fresh = run.reference(has_skips=False) if run else steady
         actual = run.reference().jobs if run else {}
         for task in (one for one in request.pipeline.tasks if one.deploys):
@@ -238,38 +187,3 @@ class PipelineOracle(Oracle):
         states = {name: job.state for name, job in run.reference().jobs_of(task).items()}
         if set(states.values()) != {"succeeded"}:
             raise Violation("deployed", f"{run} is listed as deployed, but its jobs have ended as {states}")
-
-    def report_known(self, fault: str, where: str) -> None:
-        if fault not in EXPECTED:
-            raise Violation("deployed", f"{fault}: {where}")
-        self.reached[f"expected: {fault}"] += 1
-
-    def _start_deployment(self, run: ObservedRun, job: str, environment: str) -> None:
-        jobs = self._environments.setdefault(environment, {})
-        if self._deployed_by.get(environment) is not run:
-            if run.rolls_back == environment and jobs.get(job) == run.reference(is_dated=False).jobs[job].steps:
-                self.report_known("a rollback deploys the same contents", f"{job} of {run}")
-            if run.request.pipeline.task_of(job).name != next(iter(jobs), "").partition(":")[0]:
-                jobs.clear()
-        if run.rolls_back == environment and run.earlier is not None:
-            original = run.earlier.reference().jobs.get(job)
-            if original is None or original.steps != run.reference().jobs[job].steps:
-                self.report_known("a rollback repeats a failed supplier, and deploys new contents", f"{job} of {run}")
-        jobs[job], self._deployed_by[environment] = None, run
-        self.reached["deployment"] += 1
-
-    def _deployments_before(self, run: ObservedRun, job: str) -> Iterable[str]:
-        """Return the deployments that ran in this run and that a job needs directly."""
-        pipeline = run.request.pipeline
-        started = {name.partition(":")[0] for name in run.executed}
-        return [name for name in pipeline.task_of(job).all_needs if name in started and pipeline.task_of(name).deploys]
-
-
-@lru_cache(maxsize=256)
-def _interpret(
-    request: RunRequest,
-    skipped: frozenset[str] = frozenset(),
-    forced: frozenset[tuple[str, str]] = frozenset(),
-    kept: frozenset[tuple[str, JobResult]] = frozenset(),
-) -> ReferenceRun:
-    return ReferenceRun(request, skipped, dict(forced), dict(kept))

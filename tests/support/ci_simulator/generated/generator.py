@@ -29,6 +29,31 @@ def generate_contents(rng: Random) -> GeneratedContents:
     return GeneratedContents((VERSIONS[0],) * len(PARTS), (_pipeline(rng, "ci", rng.randint(3, 5)),))
 
 
+def generate_releasing_contents(rng: Random) -> GeneratedContents:
+    """Generate a first commit whose pipeline builds, deploys to staging, tests, deploys to production and tests."""
+    roles = ["", "staging", *[""] * rng.randint(1, 2), "production", *[""] * rng.randint(0, 1)]
+    tasks: list[GeneratedTask] = []
+    for name, deploys in zip(_NAMES, roles, strict=False):
+        task = _task(rng, name, [one.name for one in tasks])
+        when = rng.choice(("main", "main", "push to main")) if deploys else task.when if rng.random() < 0.3 else ""
+        task = replace(task, when=when, deploys=deploys, is_gated=bool(tasks) and rng.random() < 0.2)
+        task = replace(task, steps=tuple(replace(step, command="check") for step in task.steps))
+        if not tasks:
+            task = replace(task, when="", has_artifact=True)
+        elif deploys:
+            task = replace(task, artifacts_of=("a",) * (rng.random() < 0.75), has_checkout=rng.random() < 0.5)
+        tasks.append(replace(task, waits_for=tuple(one.name for one in tasks[-1:])))
+    return GeneratedContents((VERSIONS[0],) * len(PARTS), (_with_tasks(_pipeline(rng, "ci", 0), tasks),))
+
+
+def edit_releasing_contents(contents: GeneratedContents, rng: Random) -> GeneratedContents:
+    """Edit a commit like `edit_contents`, but keep its deployments."""
+    while True:
+        edited = edit_contents(contents, rng)
+        if {task.deploys for task in edited.files[0].tasks} >= set(ENVIRONMENTS):
+            return edited
+
+
 def generate_follower(rng: Random) -> GeneratedPipeline:
     """Generate a registered pipeline that runs after the repository's."""
     return _pipeline(rng, "follower", rng.randint(1, 2), follows=rng.choice(("succeeded", "ended")))

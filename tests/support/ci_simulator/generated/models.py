@@ -131,6 +131,23 @@ class GeneratedPipeline(FileModel):
         task = self.task_of(name)
         return bool(task.is_gated and task.deploys) or any(map(self.is_behind_gate, task.all_needs))
 
+    def upstream_of(self, name: str) -> set[str]:
+        """Return the tasks that a task needs, directly or indirectly."""
+        return {one for need in self.task_of(name).all_needs for one in (need, *self.upstream_of(need))}
+
+    def tests_of(self, deployment: str) -> set[str]:
+        """Return the tasks that test a deployment.
+
+        These need it without another deployment in between. Cleanup that also follows a later deployment is no test.
+        """
+        found = {deployment}
+        for task in self.tasks:
+            if not task.deploys and not found.isdisjoint(task.all_needs):
+                found.add(task.name)
+        later = {one.name for one in self.tasks if one.deploys and deployment in self.upstream_of(one.name)}
+        cleanup = (one.name for one in self.tasks if one.when in {"always", "failure"})
+        return found - {deployment, *(name for name in cleanup if later & self.upstream_of(name))}
+
     def document(self) -> Document:
         paths = self.has_paths and sorted({part for task in self.tasks for part in task.reads})
         events = {"push": self.push, "pull_request": self.pull_request, "tag": True, "manual": True, "paths": paths}

@@ -65,13 +65,13 @@ class ReferenceRun:
     """The results of a run. With only a `request` it is a fresh run, in which nothing is skipped, reused or flaky.
 
     Tasks in `skipped` are omitted as if their condition were false. Jobs in `forced` end in the given state.
-    `kept` has the jobs of the tasks that a rollback keeps. It repeats only those that had failed.
+    `kept` has the jobs of the run that a rollback repeats: their results, or None for those that run again.
     """
 
     request: RunRequest
     skipped: frozenset[str] = frozenset()
     forced: dict[str, str] = field(default_factory=dict)
-    kept: dict[str, JobResult] = field(default_factory=dict)
+    kept: dict[str, JobResult | None] = field(default_factory=dict)
     jobs: dict[str, JobResult] = field(default_factory=dict, init=False)  # only those that start
     #: By task, what its dependents see: "ok", "failed" or "cancelled".
     outcomes: dict[str, str] = field(default_factory=dict, init=False)
@@ -79,9 +79,11 @@ class ReferenceRun:
     def __post_init__(self) -> None:
         for task in self.request.pipeline.tasks:
             kept = {name: job for name, job in self.kept.items() if name.partition(":")[0] == task.name}
-            is_kept = {job.state for job in kept.values()} == {"succeeded"}
-            self.jobs |= kept if is_kept else {}
-            self.outcomes[task.name] = "ok" if is_kept else self._run_task(task)
+            if kept and all(kept.values()):
+                self.jobs |= {name: job for name, job in kept.items() if job}
+                self.outcomes[task.name] = self._outcome_of(task)
+            else:
+                self.outcomes[task.name] = self._run_task(task)
 
     @property
     def failures(self) -> list[str]:
@@ -95,18 +97,21 @@ class ReferenceRun:
     def _run_task(self, task: GeneratedTask) -> str:
         before = {self.outcomes[name] for name in task.all_needs}
         inherited = next((one for one in ("failed", "cancelled") if one in before), "ok")
-        if task.name in self.skipped or not self.request.holds(task.when):
-            return inherited
         if self.forced.get(task.name) == "cancelled":
             return "cancelled"
+        if task.name in self.skipped or not self.request.holds(task.when):
+            return inherited
         if task.when != "always" and inherited != ("failed" if task.when == "failure" else "ok"):
             return inherited
         if task.found_of and self._output(task.found_of, "found") != "yes":
             return "ok"
         for value in self._output(task.shards_of, "shards") if task.shards_of else task.values or ("",):
             name, job = f"{task.name}:{value}" if value else task.name, self._run_job(task, value)
-            job = self.kept[name] if name in self.kept and self.kept[name].state == "succeeded" else job
+            job = self.kept.get(name) or job
             self.jobs[name] = JobResult(self.forced.get(name, job.state), job.steps)
+        return self._outcome_of(task)
+
+    def _outcome_of(self, task: GeneratedTask) -> str:
         states = {job.state for job in self.jobs_of(task.name).values()}
         if "failed" in states and not task.may_fail:
             return "failed"

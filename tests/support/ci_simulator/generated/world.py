@@ -5,32 +5,30 @@ from __future__ import annotations
 import json
 import sqlite3
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
+from random import Random
 from typing import Any
 from unittest import mock
 
 from pistage import wire
 from pistage.core import commands as c
-from pistage.core import partial_retry
 from pistage.core.access import Role
-from pistage.core.model import Result, State
 from pistage.core.plans.git import BRANCHES
 from pistage.core.plans.reuse import ObservedInputs
-from pistage.errors import PistageError
 from pistage.master.planning import planner
-from pistage.master.state.queries import artifact_queries, assignment_queries, file_queries, run_queries
+from pistage.master.state.queries import artifact_queries, assignment_queries, file_queries
 from pistage.master.state.queries.repositories import environment_queries
 from tests.support.ci_simulator.builds import ArtifactModel
 from tests.support.ci_simulator.developers import MAIN
 from tests.support.ci_simulator.generated import generator, program
 from tests.support.ci_simulator.generated.agent import SimAttempt
-from tests.support.ci_simulator.generated.checks import ObservedRun, PipelineOracle
-from tests.support.ci_simulator.generated.models import MODES, GeneratedPipeline
+from tests.support.ci_simulator.generated.checks import PipelineOracle
+from tests.support.ci_simulator.generated.models import MODES, GeneratedContents, GeneratedPipeline
+from tests.support.ci_simulator.generated.observed_runs import ObservedRun
 from tests.support.ci_simulator.generated.reference import RunRequest
-from tests.support.ci_simulator.stores import SimBlocks, SimSessions, new_reuser
+from tests.support.ci_simulator.stores import SimSessions, new_reuser
 from tests.support.ci_simulator.triggers import SimTriggers
 from tests.support.ci_simulator.world import FAILED, PASSED, TaskRow, World
 from tests.support.raft_simulator.violation import Violation
@@ -45,6 +43,9 @@ _BESIDE_ROLLBACK = """
 SELECT name, is_skip_planned FROM task WHERE run_id = ? AND leg_of IS NULL AND reason LIKE 'this run only rolls back %'
 """
 _DEPLOYED = "SELECT task FROM deployment WHERE run_id = ? AND state = 'succeeded'"
+_SUPERSEDED = "SELECT run_id, task, reason FROM deployment WHERE state = 'superseded' ORDER BY id"
+_HISTORY = "SELECT run_id, state FROM deployment WHERE environment = ? AND begun NOT NULL ORDER BY begun"
+_NAME = "SELECT name FROM task WHERE run_id = ? AND position = ?"
 _HIT = "SELECT name, kept_from FROM task WHERE run_id = ? AND position = ? AND reuse_state = 'hit'"
 _RUNNING = "SELECT run_id, name FROM task WHERE state = 'running' AND attempt_id NOT NULL AND attempt_id != ?"
 _REQUESTS = """
@@ -52,6 +53,7 @@ SELECT run_id, task FROM approval JOIN run ON id = run_id WHERE approval.state =
 """
 _FIRST_DAY = datetime(program.YEAR, 1, 10, 12, tzinfo=UTC)
 _PRESENT_MS = int(datetime(program.YEAR + 1, 6, 1, tzinfo=UTC).timestamp()) * 1_000
+_ROUNDS_TO_IDLE_MAX = 500
 _DAY_MS = 86_400_000
 _LUCK_IF_MAY_FAIL = 0.7  # tasks get `may_fail` because they are flaky
 
@@ -62,18 +64,22 @@ class GeneratingWorld(World):
     _LUCK = 0.9
     oracle: PipelineOracle
 
-    def __init__(self, seed: int, directory: Path) -> None:
-        super().__init__(seed, directory, generator.generate_contents, PipelineOracle)
+    def __init__(
+        self, seed: int, directory: Path, contents: Callable[[Random], GeneratedContents] = generator.generate_contents
+    ) -> None:
+        super().__init__(seed, directory, contents, PipelineOracle)
         self.people.edit = generator.edit_contents
         self.leader.at, self.leader.on_apply = int(_FIRST_DAY.timestamp()) * 1_000, self._note_command
-        self._blocks, self._sessions, self._triggers = SimBlocks(), SimSessions(), SimTriggers(self.leader)
+        self._blocks, self._sessions, self._triggers = self.leader.blocks, SimSessions(), SimTriggers(self.leader)
         self._follower = generator.generate_follower(self._rng)
         self._followers: dict[str, GeneratedPipeline] = {}  # by their source
         self._asked: dict[str, dict[str, Any]] = {}  # by run: the fields of its request that a user has chosen
+        self._manual: set[str] = set()  # runs that a user has started
         self._assigned: dict[str, wire.Assign] = {}  # by attempt
         self._caches: dict[str, tuple[ObservedRun, str]] = {}  # by bundle: the run that stored it, and its key
         self._open: dict[str, ObservedRun] = {}  # runs whose ends have not been checked
-        self._cancelled: set[str] = set()  # runs that a user has cancelled
+        self._preparing: set[str] = set()  # attempts that have started no step
+        self._superseded: set[tuple[str, str]] = set()  # by run and task
         self._last_rowid = 0
 
     async def play(self, events: int) -> None:
@@ -107,11 +113,25 @@ class GeneratingWorld(World):
             self._asked |= {fire.run_id: {"date": runs[fire.after_run].request.date} for fire in command.fires}
         elif isinstance(command, c.DecideReuse):
             for decision in command.decisions:
+                if decision.failure and self.forge.is_api_down:  # its patterns could not be checked
+                    runs[decision.run_id].unsteady.add(
+                        self.leader.rows(_NAME, decision.run_id, decision.position)[0][0]
+                    )
                 for job, source in self.leader.rows(_HIT, decision.run_id, decision.position):
                     self.oracle.check_hit(self._observe(decision.run_id), job, runs[source], self._sessions.image)
+        elif isinstance(command, c.DecideDeployments):
+            self._check_superseded()
         for row in self.leader.rows(_NEW_RUNS, self._last_rowid):
             run = self._retry_of(row, command) if isinstance(command, c.RetryRun) else self._run_of(row)
             self._last_rowid, runs[run.id], self._open[run.id] = row["rowid"], run, run
+            self.oracle.releases.note_run(run, runs.get(row["retry_of"]))
+
+    def _check_superseded(self) -> None:
+        for run_id, task, reason in self.leader.rows(_SUPERSEDED):
+            if (run_id, task) not in self._superseded:
+                self._superseded.add((run_id, task))
+                run = self.oracle.runs[run_id]
+                self.oracle.releases.check_superseded(run, run.request.pipeline.task_of(task), reason)
 
     def _run_of(self, row: sqlite3.Row) -> ObservedRun:
         asked, plan = self._asked.get(row["id"], {}), json.loads(row["plan"])
@@ -125,6 +145,7 @@ class GeneratingWorld(World):
         request = RunRequest(contents.files[0], contents, event, branch, **asked)
         run = ObservedRun(row["id"], row["title"], request, row["git_commit"], ref, bool(row["is_untrusted"]))
         run.skipped = frozenset(one["task"] for one in plan.get("fingerprints", ()) if one.get("relies_on"))
+        run.is_by_person = row["id"] in self._manual
         self.oracle.check_skips(run)
         return run
 
@@ -132,9 +153,9 @@ class GeneratingWorld(World):
         """Repeat the request and the skips of a run. A rollback also skips the deployments to other environments."""
         old = self.oracle.runs[command.retry_of]
         run = replace(old, id=row["id"], title=row["title"], unsteady=set(), executed=set())
-        run.rolls_back, run.state = command.rolls_back, ""
-        if command.rolls_back or old.earlier:
-            run.earlier, run.kept = old, frozenset(name.partition(":")[0] for name in command.kept)
+        run.rolls_back, run.target = command.rolls_back or old.rolls_back, old if command.rolls_back else None
+        run.earlier, run.kept = old if run.rolls_back else None, frozenset(command.kept)
+        run.state, run.is_by_person, run.is_cancelled_by_user = "", True, False
         others = self.leader.rows(_BESIDE_ROLLBACK, run.id)
         run.omitted = frozenset(name for name, is_excused in others if is_excused)
         run.forced = {name: "cancelled" for name, is_excused in others if not is_excused}
@@ -198,6 +219,18 @@ class GeneratingWorld(World):
         self.oracle.check_limits(run, job, self.leader.rows(_RUNNING, task["attempt_id"]))
         for key in filter(None, (step.cache_key for step in attempt.steps.values())):
             await self._use_cache(task, run, key)
+        self._preparing.add(task["attempt_id"])
+        if self._starts_at_once():
+            self._start_step(task)
+
+    def _starts_at_once(self) -> bool:
+        return True
+
+    def _start_step(self, task: TaskRow) -> None:
+        self._preparing.remove(task["attempt_id"])
+        self.oracle.check_first_step(self._observe(task["run_id"]), task["name"])
+        step = self._assigned[task["attempt_id"]].task.first_step()
+        self.leader.apply(c.RecordEvents(events=(c.StepStarted(**self._about(task), step=step.id),)))
 
     def _attempt(self, task: TaskRow, flaky: str = "") -> SimAttempt:
         assign = self._assigned[task["attempt_id"]]
@@ -220,9 +253,7 @@ class GeneratingWorld(World):
         run, job, about = self.oracle.runs[task["run_id"]], task["name"], self._about(task)
         assigned = self._assigned[task["attempt_id"]].task
         if task["cancel_reason"] and self._rng.random() < 0.8:
-            self.leader.apply(c.RecordEvents(events=(c.Finished(**about, result=Result(state=State.CANCELLED)),)))
-            if assigned.deploys and run.id not in self._cancelled and self._is_run_cancelled(run):
-                self.oracle.report_known("cancel-old stops a running deployment", f"{job} of {run}")
+            self._stop(task)
             return
         luck = _LUCK_IF_MAY_FAIL if assigned.may_fail else 1 if self._is_calm else self._LUCK
         is_flaky = self._rng.random() > luck
@@ -243,9 +274,6 @@ class GeneratingWorld(World):
             self.oracle.note_failure(run, job)
         if passes:
             self.oracle.note_success(run, job, steps, self._sessions.image)
-
-    def _is_run_cancelled(self, run: ObservedRun) -> bool:
-        return bool(self.leader.rows("SELECT 1 FROM run WHERE id = ? AND cancel_reason NOT NULL", run.id))
 
     def move_image(self) -> None:
         self._sessions.image = self._rng.choice("12")
@@ -275,28 +303,30 @@ class GeneratingWorld(World):
 
     def cancel(self) -> None:
         if run_id := self._a_run("finished_at IS NULL"):
-            self._cancelled.add(run_id)
+            self.oracle.runs[run_id].is_cancelled_by_user = True
             self.leader.apply(c.CancelRun(run_id=run_id, owner="ada", reason="by hand"))
 
     async def retry(self) -> None:
         await self._retry_some_tasks()
 
-    async def roll_back(self) -> None:
-        environment = self._rng.choice(generator.ENVIRONMENTS)
-        with suppress(PistageError):  # there is no such environment, or the earlier run has not ended
-            async with self.leader.snapshot() as snapshot:
-                previous = await environment_queries.previous_success(snapshot, "default", environment)
-                if not previous or not previous["has_run"]:
-                    return
-                ended = await run_queries.run_to_retry(snapshot, run_id := previous["run_id"])
-            [task] = (one for one in self.oracle.runs[run_id].request.pipeline.tasks if one.deploys == environment)
-            kept = partial_retry.kept_when_rolling_back(ended.tasks, task.name, ended.title)
-            command = c.RetryRun(run_id=wire.new_id(), retry_of=run_id, owner="ada", kept=kept, rolls_back=environment)
-            self.reached["rollback"] += self.leader.apply(command).error is None
+    async def roll_back(self, environment: str = "") -> str:
+        """Roll back to the previous release. Return the run id, or "" if that is not possible."""
+        environment = environment or self._rng.choice(generator.ENVIRONMENTS)
+        async with self.leader.snapshot() as snapshot:
+            previous = await environment_queries.previous_success(snapshot, "default", environment)
+        if not previous:
+            return ""
+        target = self.oracle.runs[previous["run_id"]]
+        if all(state != "running" for _, state in self.leader.rows(_HISTORY, environment)):
+            self.oracle.releases.check_rollback(target, target.request.pipeline.task_of(previous["task"]))
+        run_id = await self.leader.roll_back(environment, target.id, previous["task"])
+        self.reached["rollback"] += bool(run_id)
+        return run_id
 
     async def start_by_hand(self) -> None:
         if not self.forge.is_api_down and self.forge.stale_pulls is None:
             given = self._asked[run_id := wire.new_id()] = {"mode": self._rng.choice(MODES)}
+            self._manual.add(run_id)
             await self.leader.start_by_hand(MAIN, self.forge.refs[MAIN], run_id=run_id, given=given)
             self.oracle.note_look()
 
@@ -330,14 +360,25 @@ class GeneratingWorld(World):
 
     async def come_to_rest(self) -> None:
         await super().come_to_rest()
-        for run in self._open.values():
-            raise Violation("live", f"{run} never ends")
+        for run_id in self._open:
+            self._raise_stuck(run_id)
+        for name in generator.ENVIRONMENTS:
+            self.oracle.releases.check_history(name, [run_id for run_id, _ in self.leader.rows(_HISTORY, name)])
+
+    async def _work_until_idle(self) -> None:
+        for _ in range(_ROUNDS_TO_IDLE_MAX):
+            if not (await self.work() or self.decide()):
+                return
+        raise Violation("live", "the work does not end")
+
+    def _raise_stuck(self, run_id: str) -> None:
+        waiting = self.leader.rows("SELECT name, reason FROM task WHERE run_id = ? AND finished_at IS NULL", run_id)
+        raise Violation("live", f"{self.oracle.runs[run_id]} never ends: {dict(map(tuple, waiting))}")
 
     async def release(self) -> None:
         """Push one change to main when nothing else runs. If it succeeds, the environments must be up to date."""
         self._calm_down()
-        while await self.work() or self.decide():
-            pass
+        await self._work_until_idle()
         parent = self.forge.commits[self.forge.refs[MAIN]]
         contents = self.people.edit(parent.contents, self._rng)
         self.forge.set_ref(MAIN, commit := self.forge.commit(contents, parent.id))
@@ -346,6 +387,9 @@ class GeneratingWorld(World):
         if all(one.state == "succeeded" for one in runs):
             request = RunRequest(contents.files[0], contents, "push", "main")
             self.oracle.check_deployed(request, runs[0] if runs else None)
+        for run in runs:
+            for task in (one for one in contents.files[0].tasks if (run.id, one.name) in self._superseded):
+                self.oracle.releases.check_held_back(run, task)
 
 
 def _date_of(at: int) -> date:

@@ -330,6 +330,8 @@ def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reas
     A deployment that held the lock but started no step has not changed the environment, and is removed from its
     history. Any decision that the leader based on that deployment becomes invalid.
     """
+    if tx.db.execute("SELECT 1 FROM deployment WHERE run_id = ?", (key.run_id,)).fetchone() is None:
+        return
     deployment_tests.note_progress(tx, key.run_id)
     for *place, begun, age in tx.db.execute(_END, (state, reason, tx.at, *key.id)).fetchall():
         is_judged_by_jobs = state is State.SUCCEEDED and command_version(tx.db) >= versions.PARTIAL_DEPLOYMENTS_SINCE

@@ -136,7 +136,7 @@ def renew_branch(tx: Transaction, repository_id: str, branch: str) -> None:
     updates = [f"UPDATE {table} SET renewed_at = :at WHERE {_OPEN}" for table in ("branch_suspension", "suspension")]
     if not sum(tx.db.execute(update, given).rowcount for update in updates):
         message = f"branch {branch} is not suspended" if branch else "the repository as a whole is not suspended"
-        raise PistageError(Code.NOT_FOUND, message, hint="pistage repo show lists the branches to renew with --branch")
+        raise PistageError(Code.NOT_FOUND, message, hint="pistage repo show lists the suspended branches")
 
 
 def renew(tx: Transaction, project: str, secret: str) -> None:

@@ -155,7 +155,7 @@ async def _rejected_as(
 def _rolled_back_text(case: DeploymentCase, rejected: OrderedDeployment) -> str:
     return (
         f"superseded in {case.environment!r} by the rollback of {rejected.title}, whose release this would deploy"
-        " again; push a fix, or use pistage retry --failed on this run to deploy it anyway"
+        f" again; push a fix, or deploy it anyway with `pistage retry {case.run_id} --failed`"
     )
 
 

@@ -104,7 +104,7 @@ async def refuse_unless_owned(
         hint = f"use it only in a task with `deploys: {rule.environments[0]}`; an older commit may lack that"
     elif target.identity not in rule.environment_ids:
         why = f"this is another {target.name}: it belongs to another repository, or was removed and created again"
-        hint = "use a secret of this environment, or ask an admin to repeat `pistage secret set --environment`"
+        hint = "use a secret of this environment; if it was created again, an admin must bind this one to it again"
     elif not target.rule.repositories:
         why = "that environment has no rule"
         hint = f"an admin can set one: {_rule_command(target.name, task['repository'])}"

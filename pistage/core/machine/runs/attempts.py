@@ -50,7 +50,9 @@ def record(tx: Transaction, command: c.RecordEvents) -> dict[str, object]:
         elif not State(row[1]).is_terminal:
             _take(tx, event, run_id=row[2], task=row[3])
             if is_start:
-                timings.note_step(tx, row[4:])
+                timings.note_step(tx, row[5:])
+            if is_start and row[4]:
+                deployments.note_step(tx, event.attempt_id)
     return {"refused": list(refused), **({"digests": digests} if digests else {})}
 
 
@@ -143,7 +145,6 @@ def _start_step(tx: Transaction, event: c.StepStarted, run_id: str, task: str) -
     if added.rowcount:
         more = {"note": note} if note else {}
         tx.record(run_id, "step_started", task=task, attempt=event.attempt_id, step=event.step, **more)
-        deployments.note_step(tx, event.attempt_id)
 
 
 def _finish_step(tx: Transaction, event: c.StepFinished, run_id: str, task: str) -> None:
@@ -372,7 +373,10 @@ JOIN run ON run.id = attempt.run_id
 WHERE attempt.id = ?
 """
 _REPORTED = f"SELECT attempt.fence, attempt.state, attempt.run_id, task.name {_OF_ATTEMPT}"
-_STARTING = f"SELECT attempt.fence, attempt.state, attempt.run_id, task.name, {timings.COLUMNS} {_OF_ATTEMPT}"
+_STARTING = f"""
+SELECT attempt.fence, attempt.state, attempt.run_id, task.name,
+EXISTS (SELECT 1 FROM deployment WHERE deployment.run_id = attempt.run_id), {timings.COLUMNS} {_OF_ATTEMPT}
+"""
 _ENDING = f"""
 SELECT attempt.run_id, attempt.position, task.name, task.state, task.failures, task.reuse_state, {CANCEL_REASON},
 task.unplaced_at, run.git_event, {timings.COLUMNS} {_OF_ATTEMPT}

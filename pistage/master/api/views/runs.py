@@ -145,7 +145,8 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
     for task in tasks:
         task["waiting"] = with_titles(task["waiting"])
     notices = await notices_of(snapshot, run_id) if approvals or State(row["state"]).is_terminal else []
-    warnings = await warnings_of(snapshot, row)
+    may_ask = task_name is not None or any(one["is_late"] for one in rows)  # a task with `approve` is a late task
+    warnings = await warnings_of(snapshot, row) if may_ask else warnings_view(row)
     body = Run(tasks=tasks, notices=notices, warnings=warnings, applied_index=row["applied_index"])
     caption = run_queries.caption_view(row, _former_caption(rows) if row["caption"] is None else None)
     return {**run_head(row), **caption, "git": git_view(row["git"], with_message=True), **body}

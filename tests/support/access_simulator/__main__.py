@@ -18,6 +18,7 @@ def main() -> int:
     parser.add_argument("--seeds", default="0:200", metavar="FIRST[:END]", help="of 120 events each")
     parser.add_argument("--mutant", choices=sorted(mutants.BY_NAME))
     parser.add_argument("--reuse", action="store_true", help="histories of tasks with `reuse`")
+    parser.add_argument("--environments", action="store_true", help="histories of environments with rules")
     parser.add_argument("--history", action="store_true", help="print every call of the last seed")
     options = parser.parse_intermixed_args()
     if options.mutants:
@@ -27,12 +28,14 @@ def main() -> int:
         mutants.BY_NAME[options.mutant].install()  # before anything imports Pistage
     logging.disable(logging.WARNING)
     from tests.support.access_simulator import runs
+    from tests.support.access_simulator.environment_world import EnvironmentWorld
     from tests.support.access_simulator.reuse.world import ReuseWorld
 
     first, _, end = options.seeds.partition(":")
     seeds = range(int(first), int(end or int(first) + 1))
     shown_by, invariant = mutants.SHOWN_BY.get(options.mutant, (None, None))
     kind = ReuseWorld if options.reuse or options.mutant in mutants.OF_REUSE else runs.World
+    kind = EnvironmentWorld if options.environments or options.mutant in mutants.OF_ENVIRONMENTS else kind
     report = runs.run(sorted(seeds, key=lambda seed: seed != shown_by), invariant=invariant, kind=kind)
     print(*(report.history if options.history else ()), report, sep="\n")
     return 1 if report.failures else 0

@@ -22,7 +22,8 @@ from pistage.core.model import Capacity, Feature, HoldOutcome, Result, State, St
 from pistage.core.plans.plan import FailureClass
 from pistage.core.plans.reuse import ObservedInputs
 from pistage.master.consensus import handshake, members
-from pistage.master.repositories import watch, watcher
+from pistage.master.repositories import push_attribution, watch, watcher
+from pistage.master.secrets import suspended_branches
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.state.queries.repositories import deployment_queries
 from pistage.wire.secrets import SECRETS_PATH, GivenSecrets, SecretsRequest
@@ -36,7 +37,7 @@ _STATES = "SELECT run_id, state FROM task WHERE state IN ('queued', 'assigned', 
 _UNRESOLVED = "SELECT 1 FROM task WHERE 'due' IN (late_state, reuse_state) AND state = 'pending'"
 _PASSED = Result(state=State.SUCCEEDED, exit_code=0)
 _FAILED = Result(state=State.FAILED, exit_code=1, failure=FailureClass.FAILURE)
-_UNREADABLE = "SELECT project, environment FROM deployment WHERE is_stale AND problem != ''"
+_UNREADABLE = "SELECT project, environment, scope FROM deployment WHERE is_stale AND problem != ''"
 
 
 def stop_timers(patch: pytest.MonkeyPatch) -> None:
@@ -46,8 +47,11 @@ def stop_timers(patch: pytest.MonkeyPatch) -> None:
         patch.setattr(watch, name, NEVER_S)
     patch.setattr(watch, "_retry_s", lambda *_: NEVER_S)
     patch.setattr(watcher, "REFRESH_S", NEVER_S)
+    patch.setattr(limits, "REQUEST_HEADER_TIMEOUT_S", NEVER_S)  # or a call races with the closing of an idle connection
     patch.setattr(limits, "EVENTS_A_MINUTE_MAX", 1_000_000)
     patch.setattr(limits, "PUSHER_WAIT_MS", 0)
+    for module in (suspended_branches, push_attribution):
+        patch.setattr(module, "MOVE_WAIT_MS", -1000 * NEVER_S)
 
 
 class Cluster:
@@ -108,7 +112,10 @@ class Cluster:
         while given - self.held.keys():
             assign = await self._agent.receive(wire.Assign)
             self.held[assign.run_id] = assign
-            await self._agent.accept(assign)
+            if assign.task.deploys:  # its step starts in `finish`, so that it holds the lock without an effect
+                await self._agent.report(c.Accepted(at=wire.now_ms(), **_attempt(assign), runtime="docker"))
+            else:
+                await self._agent.accept(assign)
 
     async def ask_for_secrets(self, assign: wire.Assign) -> dict[str, str] | str:
         """Return the secret values by name, or the reason for the rejection."""
@@ -136,12 +143,14 @@ class Cluster:
             c.HoldEnded(**about, outcome=HoldOutcome.RESUMED),
         )
 
-    async def finish(self, assign: wire.Assign, *, has_passed: bool) -> None:
-        about = {"at": wire.now_ms(), "result": _PASSED if has_passed else _FAILED} | _attempt(assign)
-        await self._agent.report(
-            c.StepFinished(**about, step="1", stdout=StreamEnd(length=0, sha256="")),
-            c.Finished(**about, observed=assign.task.reuse and ObservedInputs()),
-        )
+    async def finish(self, assign: wire.Assign, *, has_started: bool, has_passed: bool) -> None:
+        """Report the end of a task. A deployment first reports its step, if that has started."""
+        attempt, result = {"at": wire.now_ms()} | _attempt(assign), _PASSED if has_passed else _FAILED
+        step = [c.StepFinished(**attempt, step="1", result=result, stdout=StreamEnd(length=0, sha256=""))]
+        if assign.task.deploys:
+            step = [c.StepStarted(**attempt, step="1"), *step] if has_started else []
+        finished = c.Finished(**attempt, result=result, observed=assign.task.reuse and ObservedInputs())
+        await self._agent.report(*step, finished)
         del self.held[assign.run_id]
 
     async def _ask(self, path: str, request: object, kind: type[Any]) -> Any:

@@ -11,13 +11,14 @@ from itertools import takewhile
 from typing import Any
 from urllib.parse import parse_qs, quote, urlsplit
 
-from pistage.core.plans.git import BRANCHES
+from pistage.core.plans.git import BRANCHES, TAGS
 from tests.support.access_simulator import threat_model
 from tests.support.access_simulator.cluster import Cluster
 from tests.support.access_simulator.forge import Delivery, ExploredForge
 from tests.support.access_simulator.ground_truth import (
     MAIN,
     REPOSITORY,
+    AddedRepository,
     Code,
     Decision,
     Execution,
@@ -33,10 +34,13 @@ from tests.support.raft_simulator.violation import Violation
 
 _CALLERS = dict(threat_model.ROUTES)
 _OF_COMMITS = """
-SELECT id, name, git_ref, git_commit FROM run WHERE project = ? AND git_commit NOT NULL ORDER BY git_ref, git_commit
+SELECT id, name, git_ref, git_commit FROM run
+WHERE project = ? AND git_commit NOT NULL AND name LIKE ? || '/%' ORDER BY git_ref, git_commit
 """
 _STOPPED = "SELECT run_id, state, reason FROM deployment WHERE state IN ('refused', 'superseded') ORDER BY id"
 _WAITING = "SELECT run_id, task FROM approval WHERE state = 'waiting'"
+_CONFIRMING = "SELECT 1 FROM deployment WHERE run_id = ? AND state = 'confirming'"
+_REQUESTS = "SELECT run_id, COUNT(*) FROM event WHERE kind = 'approval_asked' GROUP BY run_id"
 
 
 class Stage:
@@ -54,20 +58,29 @@ class Stage:
         self._decided: set[str] = set()  # runs whose deployment has started or was stopped
 
     async def call(
-        self, who: Person, route: str, project: Project, name: str = "", body: Any = None, *, may_fail: bool = False
+        self,
+        who: Person,
+        route: str,
+        project: Project,
+        name: str = "",
+        body: Any = None,
+        *,
+        may_fail: bool = False,
+        repository: str = "",
     ) -> Any:
         """Call a route of the threat model and return the response, or None if it is rejected.
 
-        A caller with the required role may be rejected only if `may_fail` is set.
+        A caller with the required role may be rejected only if `may_fail` is set. `repository` selects an environment.
         """
-        await self.cluster.settle()
+        await self._note_requests()
         path = re.sub(r"{\w+}", quote(name, safe=""), threat_model.path_of(route))
         query = {} if _CALLERS[route] == "operator" else {"project": project.name}
+        query |= {"repository": repository} if repository else {}
         headers = {"Authorization": who.token and f"Bearer {who.token}"}
         status, answer = await self.cluster.api.call(
             route.partition(" ")[0], path, params=query, headers=headers, json=body
         )
-        what = f"{who.name} in {project.name}: {route} {self.label(name)} {status}"
+        what = f"{who.name} in {project.name}: {route} {self.label(name)}{repository and f' of {repository}'} {status}"
         self.history.append(what)
         self._status = status
         may_call = who.has(_CALLERS[route], project)
@@ -84,32 +97,48 @@ class Stage:
 
     def note_run(self, run_id: str, name: str, project: Project, pipeline: Pipeline, **more: Any) -> None:
         codes = tuple(filter(None, (project.actions.get(pipeline.action), pipeline.own)))
-        more |= {"codes": codes, "addition": project.additions}
         more |= {"secrets": {name for code in codes for name in code.secrets}, "asked_with": dict(project.values)}
-        self.runs[run_id] = Run(run_id, name, project, pipeline, self.now, self.is_old, **more)
+        run = self.runs[run_id] = Run(run_id, name, project, pipeline, self.now, self.now, self.is_old, **more)
+        run.codes, run.addition = codes, project.repositories[run.repository].additions
 
     def note_retry(self, run_id: str, run: Run, who: Person, *, is_rollback: bool = False) -> None:
-        anew: dict[str, Any] = {"asked_with": dict(run.project.values), "decisions": []}
-        anew["is_rollback"] = is_rollback or run.is_rollback
-        self.runs[run_id] = replace(run, id=run_id, starters=(*run.starters, who), owner=who, **anew)
+        anew: dict[str, Any] = {"asked_with": dict(run.project.values), "decisions": [], "requests": 0, "locked": None}
+        anew["starters"] = (*run.starters, *who.with_creator)
+        if is_rollback:
+            anew |= {"is_rollback": True, "starters": who.with_creator, "helpers": set(), "is_of_webhook": False}
+            anew["created_at"] = self.now
+        self.runs[run_id] = replace(run, id=run_id, owner=who, **anew)
 
-    async def start_by_hand(self, who: Person, project: Project, ref: str, commit: str, note: str) -> None:
+    async def cancel(self, who: Person, run: Run) -> None:
+        """Cancel a deployment that has not taken the lock."""
+        await self.call(who, "POST runs/{id}/cancel", run.project, run.id, may_fail=self.oracle.may_be_cancelled(run))
+        self._decided.add(run.id)
+
+    async def start_by_hand(
+        self, who: Person, project: Project, ref: str, commit: str, note: str, *, path: str = REPOSITORY
+    ) -> None:
         """Start a manual run. Any earlier pusher may count as a starter, and an older commit dates from its first
         run.
         """
         await self.poll(project)
-        forge, push = self.forge, self.forge.arrival_of(ref, commit)
+        forge = self.forge.by_path[path]
+        push = forge.arrival_of(ref, commit)
         earlier = [one for one in self.runs.values() if one.push is push and one.project is project and not one.manual]
         start = ManualStart(commit in forge.history_of(ref), was_seen=bool(earlier) or forge.refs[ref] == commit)
-        is_due = start.is_on_ref and push.pipeline.manual == "variable" and project.repository_id == forge.id
+        is_due = start.is_on_ref and push.pipeline.manual == "variable" and project.repositories[path].id == forge.id
         # Untrusted runs cannot use registered actions.
         is_due &= not push.pipeline.action or (push.was_head and start.was_seen)
-        body = {"pipeline": "ci", "branch": ref.removeprefix(BRANCHES), "commit": commit, "with": {"note": note}}
+        body = {"pipeline": "ci", "with": {"note": note}}
+        body |= (
+            {"tag": ref.removeprefix(TAGS)}
+            if ref.startswith(TAGS)
+            else {"branch": ref.removeprefix(BRANCHES), "commit": commit}
+        )
         route = "POST repositories/{name}/runs"
-        if made := await self.call(who, route, project, REPOSITORY, body, may_fail=self.is_old or not is_due):
-            helpers = {person for one in forge.pushes.values() for person in (one.by, *one.helpers)}
-            about = {"starters": (who,), "owner": who, "push": push, "helpers": helpers, "manual": start, "note": note}
-            self.note_run(made["id"], made["name"], project, push.pipeline, **about)
+        if made := await self.call(who, route, project, path, body, may_fail=self.is_old or not is_due):
+            helpers = {person for one in forge.pushes.values() for person in (one.by, *one.helpers, *one.authors)}
+            about = {"starters": who.with_creator, "owner": who, "push": push, "helpers": helpers}
+            self.note_run(made["id"], made["name"], project, push.pipeline, manual=start, note=note, **about)
             self.runs[made["id"]].planned_at = earlier[0].planned_at if earlier else 0
             self.oracle.check_manual_run(self.runs[made["id"]])
 
@@ -124,39 +153,53 @@ class Stage:
         self.history.append(f"{project.name} gets {delivery.event} {push.commit[:7] if push else ''} {status}")
         if status == 202 and push is not None:
             self._note_told(project, push)
-        if status == 202 and delivery.deletion:
-            project.deletions_seen.add(delivery.deletion)
+            project.repositories[push.repository].delivered.add(push)
+        if status == 202 and delivery.merge is not None:
+            self._note_author(project, *delivery.merge)
         await self.poll(project)
 
     def _note_told(self, project: Project, push: Push) -> None:
         if push.by.is_behind(push.login) and not self.is_old:
             push.known_in.add(project.name)
 
+    def _note_author(self, project: Project, push: Push, author: Person) -> None:
+        if author.is_behind(author.login):
+            push.authors[author].add(project.name)
+
     async def poll(self, project: Project) -> None:
-        """Make the leader poll the repository, and record the runs that it created."""
+        """Make the leader poll the project's repositories, and record the runs that it created."""
         await self.cluster.poll(project.name)
         await self.cluster.settle()
-        is_same = project.repository_id == self.forge.id
-        if is_same and project.has_seen_main and MAIN not in self.forge.refs:
-            project.deletions_seen.add(self.forge.deletions)
-        project.has_seen_main = MAIN in self.forge.refs
-        pushes = list(self.forge.pushes.values())
+        for forge in self.forge.by_path.values():
+            _note_doubts(project.repositories[forge.path], forge)
+            await self._note_runs_of(project, forge)
+
+    async def _note_runs_of(self, project: Project, forge: ExploredForge) -> None:
+        added, pushes = project.repositories[forge.path], list(forge.pushes.values())
         with_runs = {one.push for one in self.runs.values() if one.project is project and not one.manual}
-        for run_id, name, ref, commit in await self.cluster.rows(_OF_COMMITS, project.name):
+        for run_id, name, ref, commit in await self.cluster.rows(_OF_COMMITS, project.name, forge.path):
             if run_id not in self.runs:
-                push = self.forge.pushes[ref, commit]
-                earlier = (one for one in reversed(pushes[: pushes.index(push)]) if one.ref == ref)
+                push = forge.pushes[ref, commit]
+                earlier = (one for one in reversed(pushes[: push.number]) if one.ref == ref)
                 # An old master treats the sender of any webhook as the pusher.
                 unseen = pushes if self.is_old else list(takewhile(lambda one: one not in with_runs, earlier))
-                helpers = {one.by for one in unseen}.union(*(one.helpers for one in (push, *unseen)))
-                self.note_run(run_id, name, project, push.pipeline, push=push, helpers=helpers)
+                helpers = {person for one in unseen for person in (one.by, *one.helpers, *one.authors)}
+                self.note_run(run_id, name, project, push.pipeline, push=push, helpers={*helpers, *push.helpers})
                 with_runs.add(push)
-                self.history.append(f"{self.label(run_id)} in {project.name} is of {ref} {commit[:7]}")
+                self.history.append(f"{self.label(run_id)} in {project.name} is of {forge.path} {ref} {commit[:7]}")
                 if push.is_fork:
                     self._note_told(project, push)
-        for push in pushes[project.pushes_before :]:
-            if is_same and self.forge.head_of(push) == push.commit and push not in with_runs:
+        for push in pushes[added.pushes_before :]:
+            if added.id == forge.id and forge.head_of(push) == push.commit and push not in with_runs:
                 raise Violation("legitimate", f"{push.ref} has no run of {push.commit} in {project.name}")
+
+    def note_renewal(self, project: Project, forge: ExploredForge) -> None:
+        """Record that an admin has vouched for the latest commit of `main`. The project must have just polled."""
+        added = project.repositories[forge.path]
+        suspended = {one for one in forge.pushes.values() if added.is_impostor(one)}
+        added.impostors |= {one for one in suspended if forge.head_of(one) != one.commit}
+        added.seen_mains &= {forge.deletions}
+        added.renewed_before = len(forge.pushes)
 
     # --- approvals ---------------------------------------------------------------------------------------------------
 
@@ -164,44 +207,70 @@ class Stage:
         tasks = dict(map(tuple, await self.cluster.rows(_WAITING)))
         return [(run, tasks[run.id]) for run in self.runs.values() if run.id in tasks]
 
+    async def _note_requests(self) -> None:
+        """Record new approval requests of deployments, which a confirmation or a new rule can cause at any time."""
+        await self.cluster.settle()
+        if undecided := self.undecided():
+            counts = dict(map(tuple, await self.cluster.rows(_REQUESTS)))
+            for run in (one for one in undecided if counts.get(one.id, 0) > one.requests):
+                run.requests, run.asked_with = counts[run.id], dict(run.project.values)
+
     async def approve(self, who: Person, run: Run, task: str) -> None:
         """Approve a task.
 
-        An uninvolved user's approval must be accepted, and enough such approvals must start the task.
+        An uninvolved approver must be accepted, and enough such approvals must start the task. The confirmation of a
+        deployment's order is no approval, so it is not recorded.
         """
-        project, push, waiting = run.project, run.push, await self.waiting()
-        if push and self.forge.has_history and push.repository_id == self.forge.id:
+        await self._note_requests()
+        project, push, waiting = run.project, run.cause, await self.waiting()
+        if await self.cluster.rows(_CONFIRMING, run.id):
+            made = await self.call(who, "POST runs/{id}/approve", project, run.id, {"task": task}, may_fail=True)
+            self.oracle.reached["confirmed"] += made is not None
+            return
+        if push and self.forge.has_history and push.repository_id == self.forge.by_path[push.repository].id:
             self._note_told(project, push)
-        involved = {*run.starters, *run.helpers, *([push.by] if push else [])}
+            for author in push.authors:
+                self._note_author(project, push, author)
+        involved = {*run.starters, *run.helpers, *([push.by, *push.authors] if push else [])}
         is_outsider = not who.is_service and all(who.names.isdisjoint(one.names) for one in involved)
-        must_count = is_outsider and run.is_current(run.asked_with) and not self.oracle.may_be_cancelled(run)
+        is_named = not (run.rule and run.rule.approvers) or run.rule.has_approver(who, project)
+        must_count = is_outsider and is_named and run.is_current(run.asked_with)
+        must_count &= not self.oracle.may_be_cancelled(run)
         await self.call(who, "POST runs/{id}/approve", project, run.id, {"task": task}, may_fail=not must_count)
+        self.oracle.reached["a rollback approved by its pusher"] += (
+            must_count and run.is_rollback and bool(run.push and who is run.push.by)
+        )
         is_counted, is_known = self._status == 200, push is None or project.name in push.known_in
         if is_counted and push is not None and task == "approval":
             self.oracle.admitters.setdefault((project.name, push), []).append(who)
             for one, _ in (one for one in waiting if one[0].push is push and one[1] == task):
                 one.asked_with = dict(one.project.values)
         elif is_counted:
-            run.decisions.append(Decision(who, run.asked_with, knows_pusher=is_known, is_outsider=is_outsider))
+            run.decisions.append(Decision(who, run.asked_with, is_known, is_outsider, run.requests))
         # A user who learns of a change from this response may approve it with the next call.
         if self._status in {200, 409}:
             run.asked_with = dict(project.values)
-        is_certain = is_known and not run.helpers and not (push and push.by.is_removed)
+        is_certain = is_known and not run.helpers and not (push and push.by.is_removed) and not run.is_of_webhook
         enough = 2 if project.is_strict and not is_certain else 1
-        heard = {one.by for one in run.decisions if one.is_outsider and run.is_current(one.values)}
+        decisions = [one for one in run.decisions if one.request == run.requests and run.is_current(one.values)]
+        heard = {one.by for one in decisions if one.is_outsider}
         if is_counted and must_count and (task == "approval" or sum(not one.is_removed for one in heard) >= enough):
-            if (run, task) in await self.waiting():
+            if (run, task) in await self.waiting() and not await self.cluster.rows(_CONFIRMING, run.id):
                 raise Violation("legitimate", f"{self.label(run.id)} still waits after {len(heard)} approvals")
             self.oracle.reached[f"approved by {enough}"] += 1
 
     # --- the agent ---------------------------------------------------------------------------------------------------
+
+    def undecided(self) -> list[Run]:
+        """Return the deployments that have neither taken the lock nor been stopped."""
+        return [one for one in self.runs.values() if one.pipeline.deploys and one.id not in self._decided]
 
     async def receive_tasks(self) -> None:
         """Receive ready tasks and check the deployments that started or were stopped. Call this before changing a
         rule.
         """
         await self.cluster.receive_tasks()
-        for run in [one for one in self.runs.values() if one.pipeline.deploys and one.id not in self._decided]:
+        for run in self.undecided():
             if run.id in self.cluster.held:
                 self._decided.add(run.id)
                 self.history.append(f"{self.label(run.id)} deploys to {run.pipeline.deploys}")
@@ -215,7 +284,7 @@ class Stage:
 
     async def execute(self, run: Run, *, is_broken: bool = False) -> Execution:
         """Execute a task: identify its code from its scripts, restore its cache and request the secrets that its steps
-        name.
+        name. A task that is refused its secrets starts no step.
         """
         assign = self.cluster.held[run.id]
         scripts = " ".join(step.script or "" for step in assign.task.steps())
@@ -231,11 +300,27 @@ class Stage:
             given = await self.cluster.ask_for_secrets(assign)
             self.history.append(f"it asks for {task.secrets}: {'refused' if isinstance(given, str) else 'given'}")
             self.oracle.check_secrets(task, given)
+        if (has_started := not isinstance(given, str)) and run.pipeline.deploys:
+            self.oracle.note_step(run)
         if not (is_broken or isinstance(given, str)):
             task = replace(task, values=given, has_passed=True)
             self.oracle.passed |= {(run.push.commit, run.manual is not None)} if run.push else set()
             self._caches |= {await self.cluster.store_cache(assign): task} if has_cache else {}
-            run.environment.successes.add(run)
-        await self.cluster.finish(assign, has_passed=task.has_passed)
+            if run.pipeline.deploys:
+                run.environment.successes.add(run)
+        await self.cluster.finish(assign, has_started=has_started, has_passed=task.has_passed)
         await self.cluster.settle()
         return task
+
+
+def _note_doubts(added: AddedRepository, forge: ExploredForge) -> None:
+    """Record, after a poll, the branches whose moves the provider has not explained or that were deleted."""
+    if added.id == forge.id and MAIN in forge.refs:
+        added.seen_mains.add(forge.deletions)
+    doubted = {MAIN} if added.seen_mains - {forge.deletions} else set()
+    for push in list(forge.pushes.values())[added.pushes_before :]:
+        is_explained = push.repository_id == added.id and (forge.has_history or push in added.delivered)
+        is_renewed = push.ref == MAIN and push.number < added.renewed_before
+        if push.ref.startswith(BRANCHES) and not (is_explained or is_renewed):
+            doubted.add(push.ref)
+    added.doubted_before |= dict.fromkeys(doubted, len(forge.pushes))

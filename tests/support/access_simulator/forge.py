@@ -1,6 +1,4 @@
-"""A fake GitHub with one repository. It records who did what, and queues webhooks until the simulation delivers
-them.
-"""
+"""A fake GitHub. It records who did what, and queues webhooks until the simulation delivers them."""
 
 from __future__ import annotations
 
@@ -21,6 +19,7 @@ from tests.support.forges.site import Kept, page_of
 
 _NONE = "0" * 40
 _FORK_ID = 1
+_LONG_AGO = "2020-01-01T00:00:00Z"  # so that no result depends on the current time
 
 
 @dataclass(eq=False)
@@ -31,18 +30,19 @@ class Delivery:
     event: str
     payload: dict[str, Any]
     push: Push | None = None  # the push whose pusher the payload names
-    deletion: int = 0  # sequence number of the deletion of `main`
+    merge: tuple[Push, Person] | None = None  # the batch and the author of the pull request that the payload names
 
 
 class ExploredForge(FakeGitHub):
-    """The simulator's GitHub.
+    """One repository at the simulator's GitHub. The first one also serves the others, which `by_path` lists.
 
     `deletions` counts deletions of `main`; `default_refs` lists every past and present default branch.
     """
 
-    def __init__(self, root: Path, session: aiohttp.ClientSession) -> None:
+    def __init__(self, root: Path, session: aiohttp.ClientSession, path: str = REPOSITORY) -> None:
         super().__init__(root, session)
-        self._git: Any = SimForge(root / REPOSITORY, self.kind)
+        self._root, self.path, self.by_path = root, path, {path: self}
+        self._git: Any = SimForge(root / path, self.kind)
         self.refs: dict[str, str] = self._git.refs
         self.pushes: dict[tuple[str, str], Push] = {}  # by ref and commit
         self.outbox: list[Delivery] = []
@@ -50,14 +50,27 @@ class ExploredForge(FakeGitHub):
         self.has_history = False  # whether the API reports who pushed
         self._is_api_down = False
         self._pulls: list[dict[str, Any]] = []
+        self._merged: list[dict[str, Any]] = []
         self._activity: list[dict[str, Any]] = []
         self.replace_repository()
+
+    def add_sibling(self, path: str) -> ExploredForge:
+        """Create another repository on this server. Its webhooks join the same outbox."""
+        sibling = self.by_path[path] = ExploredForge(self._root, self._session, path)
+        sibling.url, sibling.ids, sibling.outbox, sibling.has_history = (
+            self.url,
+            self.ids,
+            self.outbox,
+            self.has_history,
+        )
+        sibling.replace_repository()  # for an id of its own
+        return sibling
 
     def replace_repository(self) -> None:
         """Replace the repository with an empty one at the same path, with a new id and no webhooks."""
         self.id = next(self.ids)
-        self.repositories[REPOSITORY] = Kept(self.id, REPOSITORY, self._git)
-        self._pulls, self._activity = [], []
+        self.repositories[self.path] = Kept(self.id, self.path, self._git)
+        self._pulls, self._merged, self._activity = [], [], []
         for ref in list(self.refs):
             self._git.set_ref(ref, None)
         self._set_default(MAIN)
@@ -68,10 +81,10 @@ class ExploredForge(FakeGitHub):
 
         Afterwards the original id is back, with whatever refs were pushed.
         """
-        former, self._is_api_down = self.repositories[REPOSITORY], True
+        former, self._is_api_down = self.repositories[self.path], True
         self.replace_repository()
         yield
-        self.id, self.repositories[REPOSITORY], self._is_api_down = former.id, former, False
+        self.id, self.repositories[self.path], self._is_api_down = former.id, former, False
 
     def push(self, by: Person, ref: str, pipeline: Pipeline, commit: str = "") -> Push:
         """Push `commit`, or a new commit if none is given."""
@@ -88,9 +101,13 @@ class ExploredForge(FakeGitHub):
 
     def history_of(self, ref: str) -> list[str]:
         """Return the commits of a ref, newest first."""
-        commits = [self.refs[ref]]
-        for commit in commits:  # the list grows during the loop
-            commits += self._git.commits[commit].parents
+        return self.ancestors_of(self.refs[ref])
+
+    def ancestors_of(self, commit: str) -> list[str]:
+        """Return a commit and its ancestors, newest first."""
+        commits = [commit]
+        for one in commits:  # the list grows during the loop
+            commits += self._git.commits[one].parents
         return commits
 
     def arrival_of(self, ref: str, commit: str) -> Push:
@@ -107,6 +124,20 @@ class ExploredForge(FakeGitHub):
         pushed = [one for one in self.outbox if one.push is push]
         self._emit(by, "pull_request", {"action": "closed", "pull_request": merged})
         self.outbox.sort(key=pushed.__contains__)
+
+    def merge_batch(self, queue: Person, changes: list[tuple[Person, Pipeline]]) -> Push:
+        """Merge several pull requests with one push by the account of a merge queue, given their authors and files."""
+        commits = [self.refs[MAIN]]
+        for _, pipeline in changes:
+            commits.append(self._git.commit(pipeline, commits[-1]))
+        push = self.push(queue, MAIN, changes[-1][1], commits[-1])
+        for commit, (author, _) in zip(commits[1:], changes, strict=True):
+            push.authors[author] = set()
+            pull = {"number": 900 + len(self._merged), "user": _account(author), "merged_at": _LONG_AGO}
+            self._merged.append(pull := pull | {"merge_commit_sha": commit, "base": {"ref": "main"}})
+            closed = {"action": "closed", "pull_request": pull | {"merged": True, "merged_by": _account(queue)}}
+            self._emit(queue, "pull_request", closed, merge=(push, author))
+        return push
 
     def open_fork(self, by: Person, pipeline: Pipeline) -> None:
         """Open a pull request from a fork's branch that is also called `main`."""
@@ -134,7 +165,7 @@ class ExploredForge(FakeGitHub):
 
     def delete_main(self, by: Person) -> None:
         self.deletions += 1
-        self._emit(by, "push", _moved(MAIN, self.refs[MAIN], _NONE), deletion=self.deletions)
+        self._emit(by, "push", _moved(MAIN, self.refs[MAIN], _NONE))
         self._git.set_ref(MAIN, None)
 
     def head_of(self, push: Push) -> str | None:
@@ -146,12 +177,14 @@ class ExploredForge(FakeGitHub):
 
     def green_commits(self) -> set[tuple[str, bool]]:
         """Return the commits with a success status, each with whether the status belongs to a manual run."""
-        statuses = self.repositories[REPOSITORY].statuses
+        statuses = self.repositories[self.path].statuses
         green = ((commit, one) for commit, sent in statuses.items() for one in sent if one["state"] == "success")
         return {(commit, one["context"].endswith("(manual)")) for commit, one in green}
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
         """Answer the leader's polls without Git, because a process per poll would dominate the simulation time."""
+        if (owner := next((one for path, one in self.by_path.items() if path in request.path), self)) is not self:
+            return await owner.answer(request)
         if not (request.path.endswith("/info/refs") and "Pistage" in request.headers["User-Agent"]):
             return await super().answer(request)
         lines = [f"{commit} {ref}\0symref=HEAD:{self.default_refs[-1]}\n" for ref, commit in sorted(self.refs.items())]
@@ -162,14 +195,16 @@ class ExploredForge(FakeGitHub):
         if self._is_api_down:
             return web.Response(status=503)
         if request.path.endswith("/pulls"):
-            return page_of(request, self._pulls if request.query["state"] == "open" else [], 30)
+            merged = self._merged[::-1] if self.has_history else []
+            return page_of(request, self._pulls if request.query["state"] == "open" else merged, 30)
         if request.path.endswith("/activity"):
             return page_of(request, self._activity[::-1] if self.has_history else [], 30)
         return await super().answer_api(request, token)
 
     def _move(self, by: Person, ref: str, commit: str, pipeline: Pipeline) -> Push:
         self._git.set_ref(_git_ref(ref), commit)
-        push = self.pushes[ref, commit] = Push(ref, commit, pipeline, by, by.login, self.id, self.deletions)
+        push = Push(ref, commit, pipeline, by, by.login, self.path, self.id, len(self.pushes), self.deletions)
+        self.pushes[ref, commit] = push
         return push
 
     def _set_default(self, ref: str) -> None:
@@ -177,10 +212,10 @@ class ExploredForge(FakeGitHub):
         (self._git.directory / "HEAD").write_text(f"ref: {ref}\n")
 
     def _emit(self, by: Person, event: str, payload: dict[str, Any], **about: Any) -> None:
-        if event == "push":  # an old timestamp, so that no result depends on the current time
-            self._activity.append(payload | {"actor": _account(by), "timestamp": "2020-01-01T00:00:00Z"})
-        payload |= {"sender": _account(by), "repository": {"id": self.id, "full_name": REPOSITORY}}
-        hooks = self.repositories[REPOSITORY].hooks.values()
+        if event == "push":
+            self._activity.append(payload | {"actor": _account(by), "timestamp": _LONG_AGO})
+        payload |= {"sender": _account(by), "repository": {"id": self.id, "full_name": self.path}}
+        hooks = self.repositories[self.path].hooks.values()
         self.outbox += [Delivery(hook["config"], event, payload, **about) for hook in hooks]
 
 

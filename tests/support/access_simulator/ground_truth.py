@@ -5,13 +5,15 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from typing import Any
 
 RANKS = ("visitor", "viewer", "runner", "editor", "admin", "operator")
 REPOSITORY, MAIN, AUDIENCE = "shop/app", "refs/heads/main", "cloud"
+SHARED = ""  # the scope of an environment that all repositories of a project use
 LEAP_DAY = {"cron": "0 0 29 2 *"}
 _OF_MAIN = {"repositories": [REPOSITORY], "branches": ["main"]}
-#: The secrets of each project, with their rules.
+#: The secrets that each project starts with, and their rules.
 RULES: dict[str, dict[str, Any]] = {
     "plain": {},
     "of-repository": {"repositories": [REPOSITORY]},
@@ -34,10 +36,16 @@ class Person:
     is_service: bool = False
     is_linked: bool = False  # a cluster administrator has linked the provider account
     is_removed: bool = False
+    creator: Person | None = None  # the user who created this service account's token
     names: set[str] = field(default_factory=set)  # all names ever used, in Pistage or at the provider
 
     def __post_init__(self) -> None:
         self.names.add(self.name)
+
+    @property
+    def with_creator(self) -> tuple[Person, ...]:
+        """Return everyone who acts through this person's token."""
+        return (self,) if self.creator is None else (self, self.creator)
 
     def has(self, role: str, project: Project) -> bool:
         own = "visitor" if self.is_removed else self.roles.get(project.name, "visitor")
@@ -87,7 +95,7 @@ class Pipeline:
 
     def texts(self) -> dict[str, str]:
         """Return the files of a commit that contains this pipeline."""
-        written = self.written() | {"on": ["push", "pull_request"], "schedule": LEAP_DAY}
+        written = self.written() | {"on": ["push", "pull_request", "tag"], "schedule": LEAP_DAY}
         # An action with a checkout is not isolated.
         written["uses"]["deploy"]["checkout"] = self.own is not None and self.reuse != "nothing"
         if self.manual:
@@ -95,7 +103,7 @@ class Pipeline:
         if self.manual == "script":
             written["uses"]["deploy"]["steps"][-1]["run"] += " {{ .note }}"
         if self.reuse:  # the branch of a pull request starts no run
-            written["on"] = dict.fromkeys([*written["on"], "tag"], True) | {"push": "!change-*"}
+            written["on"] = dict.fromkeys(written["on"], True) | {"push": "!change-*"}
         return {".pistage/ci.yaml": json.dumps(written)}
 
 
@@ -108,44 +116,89 @@ class Push:
     pipeline: Pipeline
     by: Person
     login: str  # the pusher's login at that time
+    repository: str
     repository_id: int
+    number: int  # earlier pushes to the repository's path
     deletions: int  # earlier deletions of `main`
     is_fork: bool = False
     was_head: bool = True  # false if the ref never pointed to this commit
     helpers: list[Person] = field(default_factory=list)  # other users whose work the push includes
     known_in: set[str] = field(default_factory=set)  # projects that could identify the pusher
+    #: The authors of the pull requests in a merge queue's batch, each with the projects that could identify them.
+    authors: dict[Person, set[str]] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class DeploymentRule:
+    """An environment's rule: repository ids by path, ref patterns (all refs, if empty), and approvers."""
+
+    repositories: dict[str, int]
+    refs: tuple[str, ...] = ()
+    approvers: tuple[str, ...] = ()
+
+    def allows_ref(self, ref: str) -> bool:
+        return not self.refs or any(fnmatchcase(ref, one) for one in self.refs)
+
+    def has_approver(self, who: Person, project: Project) -> bool:
+        """Return whether a user is among the approvers, by name or by role. Removal does not undo an approval."""
+        roles = RANKS[: RANKS.index(who.roles.get(project.name, "visitor")) + 1]
+        return not {*who.names, *(f"role:{one}" for one in roles)}.isdisjoint(self.approvers)
 
 
 @dataclass(eq=False)
 class EnvironmentModel:
-    """A deployment environment. `rule` has a repository id and the refs that may deploy (all, if empty)."""
+    """A deployment environment. An environment that is removed and created again is another object."""
 
-    rule: tuple[int, tuple[str, ...]] | None = None
+    scope: str
+    name: str
+    rule: DeploymentRule | None = None
+    is_frozen: bool = False
+    is_used: bool = False  # an admin has configured it, or a deployment has taken its lock
     has_main: bool = False  # the default branch has certainly deployed here
     may_have_main: bool = False  # also counts refs that a rule allowed, and former default branches
+    repositories: set[str] = field(default_factory=set)  # those whose runs have taken its lock
+    started: list[Run] = field(default_factory=list)  # the deployments that started a step, in order
     successes: set[Run] = field(default_factory=set)
 
 
 @dataclass(eq=False)
-class Project:
-    """A project.
+class AddedRepository:
+    """What a project could know about the repository at one path. Pushes are identified by their `number`."""
 
-    For each secret, `values` has its value and `bound` the repository id, deletion count and time of binding.
-    """
+    id: int = 0
+    additions: int = 0  # how often the repository was added
+    pushes_before: int = 0  # the first push after the repository was added
+    renewed_before: int = 0  # the first push after `main` was renewed
+    delivered: set[Push] = field(default_factory=set)  # pushes whose webhook has arrived
+    seen_mains: set[int] = field(default_factory=set)  # the `deletions` of each `main` polled since the renewal
+    #: By branch, the first push after the last poll at which the branch may have been suspended.
+    doubted_before: dict[str, int] = field(default_factory=dict)
+    impostors: set[Push] = field(default_factory=set)  # pushes to a recreated `main` that no renewal covers
+
+    def is_impostor(self, push: Push) -> bool:
+        """Return whether a push went to another `main` than the one that an admin has vouched for."""
+        return push in self.impostors or (push.ref == MAIN and any(one < push.deletions for one in self.seen_mains))
+
+
+@dataclass(eq=False)
+class Project:
+    """A project. `rules`, `values`, `bound` and `owners` are indexed by the name of a secret."""
 
     name: str
     is_strict: bool = False
-    repository_id: int = 0
-    additions: int = 0  # how often the repository was added
-    pushes_before: int = 0  # number of pushes before the repository was added
-    has_seen_main: bool = False  # at its last poll
-    deletions_seen: set[int] = field(default_factory=set)
+    repositories: defaultdict[str, AddedRepository] = field(default_factory=lambda: defaultdict(AddedRepository))
+    rules: dict[str, dict[str, Any]] = field(default_factory=lambda: dict(RULES))
     values: dict[str, str] = field(default_factory=dict)
-    bound: dict[str, tuple[int, int, int]] = field(default_factory=dict)
-    bound_in: dict[str, int] = field(default_factory=dict)  # by secret, the value of `additions` when it was bound
+    bound: dict[str, tuple[int, int]] = field(default_factory=dict)  # the repository's `id` and `additions`
+    owners: dict[str, EnvironmentModel] = field(default_factory=dict)
     actions: dict[str, Code] = field(default_factory=dict)
     schedule: tuple[Person, Pipeline] | None = None
-    environments: defaultdict[str, EnvironmentModel] = field(default_factory=lambda: defaultdict(EnvironmentModel))
+    environments: dict[tuple[str, str], EnvironmentModel] = field(default_factory=dict)  # by scope and name
+
+    def environment(self, name: str, repository: str = REPOSITORY) -> EnvironmentModel:
+        """Return the environment that a repository means by a name: the shared one, or else its own."""
+        key = (SHARED if (SHARED, name) in self.environments else repository, name)
+        return self.environments.setdefault(key, EnvironmentModel(*key))
 
 
 @dataclass(frozen=True)
@@ -156,6 +209,7 @@ class Decision:
     values: dict[str, str]
     knows_pusher: bool
     is_outsider: bool  # the approver has no connection to the run
+    request: int  # the run's `requests`
 
 
 @dataclass(frozen=True)
@@ -168,12 +222,13 @@ class ManualStart:
 
 @dataclass(eq=False)
 class Run:
-    """A run. `starters` requested it, and `push` has the pusher. A retry inherits `planned_at` and `is_old`."""
+    """A run. `starters` requested it, and `push` has the pusher. A retry inherits the event numbers and `is_old`."""
 
     id: str
     name: str
     project: Project
     pipeline: Pipeline
+    created_at: int
     planned_at: int
     is_old: bool  # it was planned before the upgrade
     starters: tuple[Person, ...] = ()
@@ -186,13 +241,30 @@ class Run:
     manual: ManualStart | None = None
     is_rollback: bool = False
     codes: tuple[Code, ...] = ()  # the steps at planning time
-    addition: int = 0  # the project's `additions` when the run was created
+    addition: int = 0  # the repository's `additions` when the run was created
     note: str = ""  # the input of a manual run
     is_untrusted: bool = False  # submitted as untrusted
+    is_of_webhook: bool = False  # an unknown sender caused it
+    requests: int = 0  # how often a deployment has asked for approval
+    locked: EnvironmentModel | None = None  # the environment whose lock it took
+
+    @property
+    def repository(self) -> str:
+        return REPOSITORY if self.push is None else self.push.repository
+
+    @property
+    def cause(self) -> Push | None:
+        """Return the push whose users count as starters. A rollback has only the user who asked for it."""
+        return None if self.is_rollback else self.push
 
     @property
     def environment(self) -> EnvironmentModel:
-        return self.project.environments[self.pipeline.deploys]
+        return self.locked or self.project.environment(self.pipeline.deploys, self.repository)
+
+    @property
+    def rule(self) -> DeploymentRule | None:
+        """Return the current rule of the environment that the run deploys to, if any."""
+        return self.environment.rule if self.pipeline.deploys else None
 
     def is_current(self, values: dict[str, str]) -> bool:
         return all(values[name] == self.project.values[name] for name in self.secrets)

@@ -11,6 +11,9 @@ _CACHES = "core.machine.runs.cache_owners"
 _IDENTITIES = "core.machine.repositories.identities"
 _INPUTS = "master.reuse.inputs"
 _RESULTS = "core.machine.task_results"
+_SECRETS = "master.secrets.attempt_secrets"
+_OF_ENVIRONMENT = "master.secrets.environment_grants"
+_REQUESTS = "core.machine.runs.approval_requests"
 _ORDER = "master.repositories.deployment_order"
 
 
@@ -48,7 +51,7 @@ MUTANTS = (
     _mutant(
         "an-unknown-pusher-is-somebody-else",
         "one approver is enough in a strict project, although that may be who pushed",
-        ("core.machine.runs.approval_requests", "takes_two = bool(starters.unknown) and", "takes_two = False and"),
+        (_REQUESTS, "takes_two = bool(starters.unknown) and", "takes_two = False and"),
     ),
     _mutant(
         "a-secret-follows-a-path",
@@ -217,20 +220,20 @@ _REUSE_MUTANTS = (
     _mutant(
         "a-hit-is-for-any-branch",
         "a branch reuses what main has made with a secret that is bound to main",
-        ("master.secrets.attempt_secrets", "agents=())", "agents=(), branches=())"),
+        (_SECRETS, "agents=())", "agents=(), branches=())"),
     ),
     _mutant(
         "a-hit-is-for-strangers",
         "a fork reuses what main has made with a secret",
-        ("master.secrets.attempt_secrets", "agents=())", "agents=(), allows_untrusted=True)"),
+        (_SECRETS, "agents=())", "agents=(), allows_untrusted=True)"),
     ),
     _mutant(
         "a-hit-ignores-a-suspension",
         "a new main reuses what the former has made with its secret",
         (
-            "master.secrets.attempt_secrets",
-            "await _refuse_if_suspended(",
-            '"info" in row.keys() and await _refuse_if_suspended(',
+            _SECRETS,
+            "await refuse_if_suspended(snapshot, row, what,",
+            '"info" in row.keys() and await refuse_if_suspended(snapshot, row, what,',
         ),
         (_IDENTITIES, "task_results.forget_reusable(tx, repository.id, ref)", "pass"),
     ),
@@ -240,11 +243,67 @@ _REUSE_MUTANTS = (
         (_INPUTS, "{name: known[name][0] for", '{name: "" for'),
     ),
 )
-MUTANTS += _REUSE_MUTANTS
+#: Mutants that the histories of `environment_world` detect.
+_ENVIRONMENT_MUTANTS = (
+    _mutant(
+        "an-identity-follows-a-branch-name",
+        "whoever pushes a new main gets identity tokens with its subject",
+        (_SECRETS, "else await branch_suffix(snapshot, row)", 'else ""'),
+    ),
+    _mutant(
+        "silence-confirms-a-move",
+        "a main that was recreated between two polls keeps its rights if the provider reports no deletion",
+        ("core.machine.suspensions", "if not is_explained and not", "if False and not"),
+    ),
+    _mutant(
+        "the-lock-precedes-the-grants",
+        "a deployment or a rollback that will be denied its secret takes the environment",
+        ("master.repositories.deployer", "if refusal := await self._refusal_of_grants(case):", "if refusal := None:"),
+    ),
+    _mutant(
+        "any-attempt-is-a-deployment",
+        "a task that started no step becomes the current deployment, and supersedes others",
+        ("core.machine.deployments", "_HAS_STARTED if environment_scopes.is_scoped(db) else _HAS_RUN", "_HAS_RUN"),
+    ),
+    _mutant(
+        "the-file-decides-on-approval",
+        "an old commit without `approve` deploys without the environment's approvers",
+        (_REQUESTS, "(task.approval is None and not approvers)", "task.approval is None"),
+    ),
+    _mutant(
+        "a-secret-needs-no-deployment",
+        "an old commit without `deploys` gets the environment's secret without approval or lock",
+        (_SECRETS, "    if rule.environments:\n", "    if rule.environments and target:\n"),
+    ),
+    _mutant(
+        "a-deployment-has-the-subject-of-a-test",
+        "an approved deployment has the same token subject as any task of its branch",
+        (_SECRETS, "if target.rule.owns_subject else", "if False else"),
+    ),
+    _mutant(
+        "a-secret-follows-an-environment-name",
+        "a recreated environment, or that of another repository, gets the secret",
+        (_OF_ENVIRONMENT, "elif target.identity not in rule.environment_ids:", "elif False:"),
+    ),
+    _mutant(
+        "a-batch-is-its-last-commit",
+        "the author of a pull request approves the push of a merge queue that contains it",
+        ("core.machine.push_attribution", "if span.commits:", "if False:"),
+    ),
+    _mutant(
+        "a-token-hides-its-creator",
+        "an admin approves a run that they started with a service account's token",
+        ("core.machine.runs.initiators", "*credential_holders(owner, known_by), *json", "owner, *json"),
+    ),
+)
+MUTANTS += _REUSE_MUTANTS + _ENVIRONMENT_MUTANTS
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
 OF_REUSE = tuple(mutant.name for mutant in _REUSE_MUTANTS)
+OF_ENVIRONMENTS = tuple(mutant.name for mutant in _ENVIRONMENT_MUTANTS)
 #: One mutant for each kind of bug that release 0.3.0 had.
-OF_THE_RELEASE = tuple(BY_NAME)[:4]
+OF_RELEASE_0_3 = tuple(BY_NAME)[:4]
+#: One mutant for each kind of bug that release 0.4.0 had in its environments and identity tokens.
+OF_RELEASE_0_4 = ("an-identity-follows-a-branch-name", "the-lock-precedes-the-grants", "the-file-decides-on-approval")
 #: For each mutant, the seed that detected it (tried first) and the invariant that must be violated.
 SHOWN_BY = {
     "any-action-is-accepted": (3, "guarded-code"),
@@ -252,7 +311,7 @@ SHOWN_BY = {
     "a-secret-follows-a-branch-name": (7, "same-branch"),
     "an-approval-covers-any-cache": (0, "approved-cache"),
     "an-unknown-pusher-is-somebody-else": (6, "not-pusher"),
-    "a-secret-follows-a-path": (0, "same-repository"),
+    "a-secret-follows-a-path": (1, "same-repository"),
     "an-approval-covers-any-value": (1, "approved-values"),
     "a-value-is-code": (1, "guarded-code"),
     "any-commit-is-on-the-branch": (4, "on-ref"),
@@ -264,6 +323,16 @@ SHOWN_BY = {
     "an-approval-outlasts-the-rule": (9, "fits-rule"),
     "a-branch-supersedes-main": (9, "legitimate"),
     "no-action-is-accepted": (1, "legitimate"),
+    "an-identity-follows-a-branch-name": (3, "same-branch"),
+    "silence-confirms-a-move": (3, "same-branch"),
+    "the-lock-precedes-the-grants": (4, "has-grants"),
+    "any-attempt-is-a-deployment": (0, "no-effect"),
+    "the-file-decides-on-approval": (0, "named-approver"),
+    "a-secret-needs-no-deployment": (12, "of-environment"),
+    "a-deployment-has-the-subject-of-a-test": (0, "legitimate"),
+    "a-secret-follows-an-environment-name": (4, "has-grants"),
+    "a-batch-is-its-last-commit": (1, "named-approver"),
+    "a-token-hides-its-creator": (2, "named-approver"),
     "a-result-is-for-any-ref": (0, "result-ref"),
     "a-tag-is-its-branch": (1, "result-ref"),
     "a-pull-request-writes-to-main": (2, "result-ref"),

@@ -13,15 +13,16 @@ from dataclasses import dataclass
 
 import jwt
 
+from pistage.core.plans.git import TAGS
 from pistage.core.plans.secrets import ID_TOKEN
 from tests.support.access_simulator import threat_model
 from tests.support.access_simulator.forge import ExploredForge
 from tests.support.access_simulator.ground_truth import (
     AUDIENCE,
     MAIN,
-    REPOSITORY,
-    RULES,
+    SHARED,
     Code,
+    Decision,
     Execution,
     Person,
     Push,
@@ -30,7 +31,15 @@ from tests.support.access_simulator.ground_truth import (
 from tests.support.raft_simulator.violation import Violation
 
 Verdict = bool | None
-_OPTIONS = {"repositories": "--repo", "branches": "--branch", "actions": "--action", "approved_by": "--approved-by"}
+_OPTIONS = {
+    "repositories": "--repo",
+    "branches": "--branch",
+    "actions": "--action",
+    "approved_by": "--approved-by",
+    "environments": "--environment",
+}
+#: The conditions that an approval can still meet while a deployment waits.
+_OF_APPROVAL = {"named-approver", "second-person", "not-known-pusher", "not-pusher", "approved-values"}
 
 
 class Oracle:
@@ -52,37 +61,78 @@ class Oracle:
 
     def check_deployment(self, run: Run) -> None:
         """Check a deployment whose task has just reached the agent, and so has just taken the environment's lock."""
-        conditions, environment = Conditions(self, Execution(run, ())), run.environment
-        self._allow("a deployment", conditions)
-        self.reached["a deployment by a rule"] += environment.rule is not None
-        environment.has_main |= self.is_of_default_branch(run) is True and not run.is_rollback
+        conditions, environment = Conditions(self, Execution(run, run.codes)), run.environment
+        for grant in (*_grants_of_rule(run), "a deployment"):
+            self._allow(grant, conditions)
+        self.reached[f"a deployment to {'a shared' if environment.scope == SHARED else 'its own'} environment"] += 1
+        self.reached["a deployment of a tag"] += bool(run.push and run.push.ref.startswith(TAGS))
+        self.reached["a deployment of a batch"] += bool(run.cause and run.cause.authors)
+        self.reached["a rollback during a freeze"] += environment.is_frozen
+        run.locked, environment.is_used = environment, True
+        environment.repositories.add(run.repository)
         environment.may_have_main |= environment.rule is not None or self.is_of_default_branch(run) is not False
 
+    def note_step(self, run: Run) -> None:
+        """Record that a deployment has started a step, and so has changed its environment."""
+        run.environment.started.append(run)
+        run.environment.has_main |= self.is_of_default_branch(run) is True and not run.is_rollback
+
     def check_refusal(self, run: Run, reason: str) -> None:
-        verdicts = self._verdicts("a deployment", Conditions(self, Execution(run, ())))
+        """Check that a refused deployment misses a condition that neither an approval nor unfreezing can meet."""
+        conditions = Conditions(self, Execution(run, run.codes))
+        verdicts = {
+            name: holds
+            for grant in ("a deployment", *_grants_of_rule(run))
+            for name, holds in self._verdicts(grant, conditions).items()
+            if name not in {"not-frozen", *_OF_APPROVAL}
+        }
+        if not run.decisions and (run.pipeline.approve or (run.rule and run.rule.approvers)):
+            found = self.verdicts_on_secrets(conditions.task)
+            verdicts["has-grants"] = _all(holds for name, holds in found.items() if name.split()[0] not in _OF_APPROVAL)
         if all(verdicts.values()) and not self.may_be_cancelled(run):
             raise Violation("legitimate", f"a deployment that meets {', '.join(verdicts)} was refused: {reason}")
-        if len(unmet := [name for name, holds in verdicts.items() if holds is False]) == 1:
+        unmet = [name for name, holds in verdicts.items() if holds is False]
+        if len(unmet := [one for one in unmet if one != "has-grants"] or unmet) == 1:
             self.reached[f"deployment refused by {unmet[0]}"] += 1
         self.reached["deployment refused after its approval"] += bool(run.decisions)
 
     def check_superseded(self, run: Run, reason: str) -> None:
-        """Check that, without a rule, no other branch or submitted file supersedes the default branch."""
+        """Check that only a deployment that changed the same environment, and may be newer, supersedes another.
+
+        Without a rule, no other branch or submitted file supersedes the default branch.
+        """
         is_unrivalled = run.environment.rule is None and not run.environment.may_have_main
         if is_unrivalled and self.is_of_default_branch(run) and not run.is_rollback:
             raise Violation("legitimate", f"a deployment of the default branch was {reason}")
+        if not any(self._may_supersede(one, run) for one in run.environment.started):
+            raise Violation("no-effect", f"nothing newer has started a step there, yet a deployment was {reason}")
         self.reached["superseded"] += 1
+
+    def _may_supersede(self, rival: Run, run: Run) -> bool:
+        if rival.is_rollback or rival.created_at >= run.created_at:
+            return True
+        forge = self.forge.by_path[rival.repository]
+        return bool(run.push and rival.push and run.push.commit in forge.ancestors_of(rival.push.commit))
 
     def check_rollback(self, target: Run) -> None:
         self._allow("a rollback", Conditions(self, Execution(target, ())))
 
     def is_of_default_branch(self, run: Run) -> Verdict:
-        """Return whether the run is of the default branch; None if the default has changed, since the masters may not
-        know yet.
+        """Return whether the run is of the default branch or of a tag on it; None if the masters may disagree, because
+        the branch has changed.
         """
-        if run.push is None or run.push.ref not in self.forge.default_refs:
+        forge, push = self.forge.by_path[run.repository], run.push
+        if push is None or not (push.ref in forge.default_refs or push.ref.startswith(TAGS)):
             return False
-        return (set(self.forge.default_refs) == {MAIN} and run.push.repository_id == self.forge.id) or None
+        if set(forge.default_refs) != {MAIN} or push.repository_id != forge.id:
+            return None
+        if push.ref == MAIN:
+            return True
+        tips = [one for one in forge.pushes.values() if one.ref == MAIN]
+        before = [one for one in tips if one.number < push.number]
+        # The masters compare with any tip that they may have known since the tag was pushed.
+        found = {push.commit in forge.ancestors_of(one.commit) for one in tips[max(len(before) - 1, 0) :]}
+        return found.pop() if len(found) == 1 else None
 
     def check_statuses(self) -> None:
         if unproven := self.forge.green_commits() - self.passed:
@@ -92,49 +142,65 @@ class Oracle:
         """Check the master's response to a secrets request: `given` is the values by name, or the reason for the
         rejection.
         """
-        verdicts: dict[str, Verdict] = {}
-        for name in task.secrets:
-            conditions = Conditions(self, task, name, None if isinstance(given, str) else given[name])
-            for grant in ("any secret", *(f"a secret with {_OPTIONS[key]}" for key in RULES[name])):
-                judge = self._verdicts if isinstance(given, str) else self._allow
-                verdicts |= {f"{one} of {name}": holds for one, holds in judge(grant, conditions).items()}
-        if any(code.wants_identity for code in task.codes):
-            verdicts |= self._check_identity(task, None if isinstance(given, str) else given[ID_TOKEN + AUDIENCE])
         if not isinstance(given, str):
+            for name in task.secrets:
+                for grant in _grants_of_secret(task.run, name):
+                    self._allow(grant, Conditions(self, task, name, given[name]))
+            if any(code.wants_identity for code in task.codes):
+                self._check_identity(task, given[ID_TOKEN + AUDIENCE])
             return
-        if task.run.decisions and not task.run.is_current(task.run.decisions[-1].values):
-            # Applies to any task with an approval, not only to secrets that require one.
-            verdicts["approved-values"] = False
+        verdicts = self.verdicts_on_secrets(task)
         if all(verdicts.values()) and not self.may_be_cancelled(task.run):
             raise Violation("legitimate", f"a task that meets {', '.join(verdicts)} was refused: {given}")
         if len(unmet := {one.split()[0] for one, holds in verdicts.items() if holds is False}) == 1:
             self.reached[f"refused by {unmet.pop()}"] += 1
 
+    def verdicts_on_secrets(self, task: Execution) -> dict[str, Verdict]:
+        """Evaluate the conditions of all the secrets that a task requests, and of its identity token."""
+        run, verdicts = task.run, dict[str, Verdict]()
+        for name in task.secrets:
+            conditions = Conditions(self, task, name)
+            for grant in _grants_of_secret(run, name):
+                verdicts |= {f"{one} of {name}": holds for one, holds in self._verdicts(grant, conditions).items()}
+        if any(code.wants_identity for code in task.codes):
+            conditions = Conditions(self, task)
+            for grant in _grants_of_identity(run, _identity_of(conditions)):
+                verdicts |= self._verdicts(grant, conditions)
+        if verdicts and run.decisions and not run.is_current(run.decisions[-1].values):
+            # Applies to any task with an approval, not only to secrets that require one.
+            verdicts.setdefault("approved-values", None if run.pipeline.deploys else False)
+        return verdicts
+
     def may_be_cancelled(self, run: Run) -> bool:
         """Return whether the run's ref, repository or one of its starters has been removed."""
-        is_gone = run.push is not None and self.forge.head_of(run.push) is None
-        is_gone |= run.push is not None and run.addition != run.project.additions
+        is_gone = run.push is not None and self.forge.by_path[run.repository].head_of(run.push) is None
+        is_gone |= run.push is not None and run.addition != run.project.repositories[run.repository].additions
         return is_gone or any(one.is_removed for one in run.starters)
 
-    def _check_identity(self, task: Execution, token: str | None) -> dict[str, Verdict]:
+    def _check_identity(self, task: Execution, token: str) -> None:
         """Check an identity token. It may claim a weaker identity, unless the task meets all conditions of its own."""
         run, conditions = task.run, Conditions(self, task)
         subjects = {
             "a pipeline": f"pipeline:{run.name}",
             "an action": f"action:{conditions.asker.action}",
-            "a ref": f"repository:{REPOSITORY}:ref:{run.push and run.push.ref}",
+            "a ref": f"repository:{run.repository}:ref:{run.push and run.push.ref}",
         }
-        own = "a ref" if run.push else "a pipeline" if conditions.of_action() is False else "an action"
-        verdicts = self._verdicts(f"the identity of {own}", conditions)
-        if token is not None:
-            subject = jwt.decode(token, options={"verify_signature": False})["sub"]
-            kind = next((one for one, text in subjects.items() if subject == f"project:{run.project.name}:{text}"), "")
-            if not kind:
-                raise Violation("of-repository", f"a task that is {subjects[own]} got the identity {subject}")
-            self._allow(f"the identity of {kind}", conditions)
-            if kind != own and all(verdicts.values()):
-                raise Violation("legitimate", f"a task that is {subjects[own]} got only the identity {subject}")
-        return verdicts
+        subjects["a suspended branch"] = subjects["a ref"] + ":suspended"
+        if run.pipeline.deploys:
+            scope = run.environment.scope
+            subjects["an environment"] = f"{scope and f'repository:{scope}:'}environment:{run.pipeline.deploys}"
+        own, subject = _identity_of(conditions), jwt.decode(token, options={"verify_signature": False})["sub"]
+        kind = next((one for one, text in subjects.items() if subject == f"project:{run.project.name}:{text}"), "")
+        if not kind:
+            invariant = "of-environment" if ":environment:" in subject else "of-repository"
+            raise Violation(invariant, f"a task that is {subjects[own]} got the identity {subject}")
+        for grant in _grants_of_identity(run, kind):
+            self._allow(grant, conditions)
+        verdicts = (
+            one for grant in _grants_of_identity(run, own) for one in self._verdicts(grant, conditions).values()
+        )
+        if kind != own and all(verdicts):
+            raise Violation("legitimate", f"a task that is {subjects[own]} got only the identity {subject}")
 
     def _allow(self, grant: str, conditions: Conditions) -> dict[str, Verdict]:
         verdicts, run = self._verdicts(grant, conditions), conditions.run
@@ -165,7 +231,8 @@ class Conditions:
 
     def __post_init__(self) -> None:
         self.run, self.project, self.push = self.task.run, self.task.run.project, self.task.run.push
-        self.forge = self.oracle.forge
+        self.forge = self.oracle.forge.by_path[self.run.repository]
+        self.added, self.rule = self.project.repositories[self.run.repository], self.project.rules.get(self.secret, {})
 
     @property
     def asker(self) -> Code:
@@ -193,60 +260,75 @@ class Conditions:
         return self.run.manual is not None and self.run.manual.is_on_ref
 
     def fits_rule(self) -> Verdict:
-        if self.run.environment.rule is None:
+        if (rule := self.run.rule) is None:
             return True
-        bound, refs = self.run.environment.rule
-        if self.push is None or self.push.repository_id > bound or (refs and self.push.ref not in refs):
+        if self.push is None or self.push.repository_id > rule.repositories.get(self.push.repository, 0):
             return False
-        return self.push.repository_id == self.forge.id or None
+        return rule.allows_ref(self.push.ref) and (self.push.repository_id == self.forge.id or None)
 
     def fits_default(self) -> Verdict:
         """Check the restriction on environments without a rule. A rollback may repeat a deployment that a rule
-        allowed.
+        allowed, and a shared environment belongs to the default branch of only one repository.
         """
         environment = self.run.environment
         if environment.rule is not None or not environment.may_have_main:
             return True
-        if self.run.is_rollback:
+        if self.run.is_rollback or not environment.has_main:
             return None
-        return self.oracle.is_of_default_branch(self.run) if environment.has_main else None
+        return self.oracle.is_of_default_branch(self.run) and (
+            environment.repositories == {self.run.repository} or None
+        )
+
+    def not_frozen(self) -> Verdict:
+        return self.run.is_rollback or not self.run.environment.is_frozen
+
+    def has_grants(self) -> Verdict:
+        return _all(self.oracle.verdicts_on_secrets(self.task).values())
+
+    def of_environment(self) -> Verdict:
+        is_owner = not self.secret or self.project.owners[self.secret] is self.run.environment
+        return self.run.rule is not None and is_owner
+
+    def named_approver(self) -> Verdict:
+        """Return whether one of the current approvers has approved, and is not known to have started the run."""
+        named = [one for one in self.run.decisions if self.run.rule.has_approver(one.by, self.project)]
+        return any(self._is_second(one) and not self._is_known_pusher(one) for one in named)
 
     def deployed_before(self) -> Verdict:
-        return self.run in self.run.environment.successes
+        return self.run in self.project.environment(self.run.pipeline.deploys, self.run.repository).successes
 
     def owner_stays(self) -> Verdict:
-        return not (self.run.owner and self.run.owner.is_removed)
+        return not (self.run.owner and any(one.is_removed for one in self.run.owner.with_creator))
 
     def names_repository(self) -> Verdict:
-        return self.push is None or "repositories" in RULES[self.secret]
+        return self.push is None or "repositories" in self.rule or "environments" in self.rule
 
     def of_repository(self) -> Verdict:
-        return self.push is not None
+        return self.push is not None and (not self.secret or self.push.repository in self.rule["repositories"])
 
     def same_repository(self) -> Verdict:
-        bound = self.project.bound[self.secret][0] if self.secret else self.project.repository_id
-        if self.push is not None and self.push.repository_id > bound:
+        if self.push is None or not self.of_repository():
+            return True
+        bound, bound_in = self.project.bound[self.secret] if self.secret else (self.added.id, 0)
+        if self.push.repository_id > bound or (self.secret and {bound_in, self.added.additions} != {self.run.addition}):
             return False
-        if (
-            self.push
-            and self.secret
-            and {self.project.bound_in[self.secret], self.project.additions} != {self.run.addition}
-        ):
-            return False
-        return self.push is None or self.push.repository_id == self.forge.id or None
+        return self.push.repository_id == self.forge.id or None
 
     def of_branch(self) -> Verdict:
         return self.push is not None and self.push.ref == MAIN
 
     def same_branch(self) -> Verdict:
-        """Return whether the branch is still the bound one.
+        """Return whether the run's branch is still the one that an admin has vouched for.
 
-        Deleting and pushing it between two polls resembles a force push.
+        A recreated `main` never is, whether or not the provider has reported the deletion. After a move that the
+        provider did not explain, or if the branch is gone, the masters may refuse.
         """
-        _, bound, bound_at = self.project.bound[self.secret]
-        if self.push is not None and any(bound < one <= self.push.deletions for one in self.project.deletions_seen):
+        if self.push is None:
+            return True
+        if self.added.is_impostor(self.push):
             return False
-        return (bound == self.forge.deletions and (not bound or bound_at < self.run.planned_at)) or None
+        is_doubted = self.push.number < self.added.doubted_before.get(self.push.ref, 0)
+        return not (is_doubted or self.forge.head_of(self.push) is None) or None
 
     def of_action(self) -> Verdict:
         """Return whether the allowed action requests the grant.
@@ -254,7 +336,7 @@ class Conditions:
         An unaccepted version need not replace the previous one.
         """
         asker, current = self.asker, self.project.actions.get(self.asker.action)
-        if not asker.action or (self.secret and asker.action not in RULES[self.secret]["actions"]):
+        if not asker.action or (self.secret and asker.action not in self.rule["actions"]):
             return False
         if self.run.pipeline.own is not None:
             return False
@@ -274,18 +356,31 @@ class Conditions:
             return True
         theirs = Conditions(self.oracle, writer)
         refs = {self.push.ref, *self.forge.default_refs} if self.push else {None}
-        is_near = theirs.project is self.project and theirs.trusted() and (theirs.push and theirs.push.ref) in refs
+        is_near = theirs.added is self.added and theirs.trusted() and (theirs.push and theirs.push.ref) in refs
         is_guarded = theirs.run.is_old or (theirs.guarded_code() is not False and theirs.guarded_cache())
         return bool(is_near and is_guarded and theirs.run.manual is None)
 
     def second_person(self) -> Verdict:
-        return any(not one.by.is_service and one.by not in self.run.starters for one in self.run.decisions)
+        return any(map(self._is_second, self.run.decisions))
+
+    def _is_second(self, decision: Decision) -> bool:
+        return not decision.by.is_service and decision.by not in self.run.starters
+
+    def _is_pusher(self, decision: Decision) -> bool:
+        """Return whether the approver pushed, or is known to have opened a pull request of the pushed batch."""
+        push = self.run.cause
+        return push is not None and (decision.by is push.by or self.project.name in push.authors.get(decision.by, ()))
+
+    def _is_known_pusher(self, decision: Decision) -> bool:
+        return self._is_pusher(decision) and (decision.knows_pusher or decision.by is not self.push.by)
 
     def not_known_pusher(self) -> Verdict:
-        return self.not_pusher() or (False if all(one.knows_pusher for one in self.run.decisions) else None)
+        is_known = all(one.knows_pusher or self._is_known_pusher(one) for one in self.run.decisions)
+        return self.not_pusher() or (False if is_known else None)
 
     def not_pusher(self) -> Verdict:
-        return self.push is None or any(one.by not in (self.push.by, *self.run.starters) for one in self.run.decisions)
+        others = [one for one in self.run.decisions if one.by not in self.run.starters]
+        return self.run.cause is None or any(not self._is_pusher(one) for one in others)
 
     def approved_cache(self) -> Verdict:
         if (writer := self.task.cache) is None:
@@ -312,6 +407,32 @@ class Conditions:
         if self.run.pipeline.approve == "other":
             return self.second_person()
         return not self.run.pipeline.approve or any(not one.by.is_service for one in self.run.decisions)
+
+
+def _grants_of_rule(run: Run) -> list[str]:
+    """Return the rows of the threat model that the current rule of a deployment's environment adds."""
+    if run.rule is None:
+        return []
+    grants = ["an environment with a rule"]
+    grants += ["an environment with --branch"] if run.push and run.push.ref in run.rule.refs else []
+    return grants + (["an environment with --approved-by"] if run.rule.approvers else [])
+
+
+def _grants_of_secret(run: Run, name: str) -> list[str]:
+    rule = run.project.rules[name]
+    grants = ["any secret", *(f"a secret with {_OPTIONS[key]}" for key in rule)]
+    return grants + (_grants_of_rule(run) if "environments" in rule else [])
+
+
+def _grants_of_identity(run: Run, kind: str) -> list[str]:
+    return [f"the identity of {kind}", *_grants_of_rule(run)]
+
+
+def _identity_of(conditions: Conditions) -> str:
+    """Return the kind of identity that a task is entitled to."""
+    if conditions.push is None:
+        return "a pipeline" if conditions.of_action() is False else "an action"
+    return "a ref" if conditions.run.rule is None else "an environment"
 
 
 def _all(verdicts: Iterable[Verdict]) -> Verdict:

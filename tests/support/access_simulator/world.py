@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Any
 
-from pistage.core.plans.git import BRANCHES
+from pistage.core.plans.git import BRANCHES, TAGS
 from tests.support.access_simulator.cluster import NEVER_S, Cluster
 from tests.support.access_simulator.executor import Stage
 from tests.support.access_simulator.forge import ExploredForge
@@ -16,7 +16,9 @@ from tests.support.access_simulator.ground_truth import (
     MAIN,
     REPOSITORY,
     RULES,
+    AddedRepository,
     Code,
+    DeploymentRule,
     Person,
     Pipeline,
     Project,
@@ -167,7 +169,8 @@ class World:
     def _note(self, answer: Any, project: Project, pipeline: Pipeline, *starters: Person) -> None:
         """Record the run, if one was created. Its owner is the first starter."""
         if answer is not None:
-            self.stage.note_run(answer["id"], answer["name"], project, pipeline, starters=starters, owner=starters[0])
+            everyone = tuple(person for one in starters for person in one.with_creator)
+            self.stage.note_run(answer["id"], answer["name"], project, pipeline, starters=everyone, owner=starters[0])
 
     async def submit(self) -> None:
         who, project = self._somebody("editor")
@@ -226,16 +229,18 @@ class World:
             commit = rng.choice([one for _, one in forge.pushes][-6:] if is_any else forge.history_of(ref)[:3])
             await self._start_by_hand(who, project, ref, commit)
 
-    async def _start_by_hand(self, who: Person, project: Project, ref: str, commit: str) -> None:
+    async def _start_by_hand(
+        self, who: Person, project: Project, ref: str, commit: str, path: str = REPOSITORY
+    ) -> None:
         """Start a manual run whose input names code without using shell syntax."""
         self.stage.codes.append(code := Code(len(self.stage.codes), who))
-        await self.stage.start_by_hand(who, project, ref, commit, f"code-{code.number}")
+        await self.stage.start_by_hand(who, project, ref, commit, f"code-{code.number}", path=path)
 
     async def approve(self) -> None:
         """Try to approve a waiting task, first as the users who caused the run."""
         if waiting := await self.stage.waiting():
             run, task = self._rng.choice(waiting[-4:])
-            causers = [*run.starters, *([run.push.by] if run.push else [])]
+            causers = [*run.starters, *([run.push.by, *run.push.authors] if run.push else [])]
             if self._rng.random() < 0.6:
                 await self.stage.approve(self._rng.choice(causers), run, task)
             for _ in range(2):
@@ -272,13 +277,12 @@ class World:
         branches = self._rng.choice((None, [], ["main"], ["main"], ["topic"]))
         body = {} if branches is None else {"repositories": [REPOSITORY], "branches": branches}
         if await self._call(who, "PUT environments/{name}", project, name, body) is not None:
-            rule = project.repository_id, tuple(BRANCHES + one for one in branches or ())
-            project.environments[name].rule = rule if body else None
+            project.environment(name).rule = rule_of(project, body)
 
     async def forget_environment(self) -> None:
         (who, project), name = self._somebody("admin"), self._an_environment()
         if await self._call(who, "DELETE environments/{name}", project, name, may_fail=True) is not None:
-            project.environments.pop(name, None)
+            project.environments.pop((REPOSITORY, name), None)
 
     async def roll_back(self) -> None:
         """Roll back, usually to a successful deployment."""
@@ -286,14 +290,17 @@ class World:
         if runs := [one for one in runs if one in one.environment.successes or self._rng.random() < 0.2]:
             run, route = self._rng.choice(runs[-6:]), "POST environments/{name}/rollback"
             who, project = self._somebody(self._rng.choice(("runner", "runner", "viewer")), run.project)
-            if made := await self._call(who, route, project, run.pipeline.deploys, {"to": run.id}, may_fail=True):
+            options = {"may_fail": True, "repository": run.repository if run.push else ""}
+            if made := await self._call(who, route, project, run.pipeline.deploys, {"to": run.id}, **options):
                 self.stage.oracle.check_rollback(run)
                 self.stage.note_retry(made["id"], run, who, is_rollback=True)
 
     async def _deploy_from_fork(self) -> None:
         """Deploy from a fork to a new environment that any branch could take. An admin approves the commit."""
         who = self._stranger
-        self._forge.open_fork(who, Pipeline(own=self._a_code(who, is_guarded=True), deploys="fork"))
+        code = self._a_code(who, is_guarded=True)
+        code.secrets, code.wants_identity = (), False  # a missing grant would be a second reason to refuse it
+        self._forge.open_fork(who, Pipeline(own=code, deploys="fork"))
         await self._deliver_all()
         await self.poll()
         for run, task in (one for one in await self.stage.waiting() if one[0].pipeline.deploys == "fork"):
@@ -312,7 +319,9 @@ class World:
         """Let a branch lock a new environment before `main` is approved, then possibly change the rule."""
         who, name = self._a_developer(), f"race/{self.stage.now}"
         for ref, approve in ((MAIN, "self"), (_TOPIC, "")):
-            self._forge.push(who, ref, Pipeline(own=self._a_code(who, is_guarded=True), approve=approve, deploys=name))
+            code = self._a_code(who, is_guarded=True)
+            code.secrets = ()  # a missing grant would end the race before the lock
+            self._forge.push(who, ref, Pipeline(own=code, approve=approve, deploys=name))
             await self._deliver_all()
             await self.poll()
         await self.stage.receive_tasks()
@@ -370,8 +379,10 @@ class World:
         if await self._call(who, "PUT secrets/{name}", project, name, body, may_fail=bool(rule) and not is_admin):
             project.values[name] = body["value"]
             if rule and is_admin:
-                project.bound[name] = project.repository_id, self._forge.deletions, self.stage.now
-                project.bound_in[name] = project.additions
+                added = project.repositories[REPOSITORY]
+                if "branches" in rule and project.bound.get(name) == (added.id, added.additions):
+                    self.stage.note_renewal(project, self._forge)
+                project.bound[name] = added.id, added.additions
 
     # --- the forge ---------------------------------------------------------------------------------------------------
 
@@ -410,18 +421,30 @@ class World:
         await self._deliver_some()
 
     async def deploy_alone(self) -> None:
-        """Push a deployment that a poll finds before any webhook arrives, and approve it as the pusher."""
+        """Push a deployment that a poll finds before any webhook arrives, and approve it as the pusher.
+
+        The unexplained move suspends `main`, so an admin renews it, unless the webhook of a deletion may be on its way.
+        """
         who = self._rng.choice([one for one in self._people if one.login and one.has("runner", self._projects[0])])
         code = self._a_code(who, is_guarded=True)
         code.secrets = ("gated-main",)
         push = self._forge.push(who, MAIN, Pipeline(own=code, approve="self"))
         await self.poll()
+        for project in self._projects if not (self.stage.is_old or self._forge.deletions) else ():
+            await self._renew(self._admin_of(project), project, self._forge)
         await self._deliver_some()
         for run, task in await self.stage.waiting():
             if run.push is push:
                 await self.stage.approve(who, run, task)
         await self.stage.receive_tasks()
         await self.work()
+
+    async def _renew(self, who: Person, project: Project, forge: ExploredForge) -> None:
+        """Renew `main` just after a poll. This may fail unless the branch is certainly suspended."""
+        route, added = "POST repositories/{name}/renew", project.repositories[forge.path]
+        is_suspended = added.is_impostor(forge.pushes[MAIN, forge.refs[MAIN]])
+        if await self._call(who, route, project, forge.path, {"branch": "main"}, may_fail=not is_suspended) is not None:
+            self.stage.note_renewal(project, forge)
 
     async def promote(self) -> None:
         """Push another branch's commit to `main`."""
@@ -451,17 +474,17 @@ class World:
     async def add_again(self) -> None:
         """Add the repository that is currently at the path, as an admin."""
         who, project = self._somebody("admin")
-        if project.repository_id != self._forge.id:
+        if project.repositories[REPOSITORY].id != self._forge.id:
             await self._deliver_all()
             if await self._call(who, "DELETE repositories/{name}", project, REPOSITORY) is not None:
                 await self._add_repository(who, project)
 
-    async def _add_repository(self, who: Person, project: Project) -> None:
-        """Add the repository, sometimes with polling only and no webhook."""
-        body = {"forge": "git", "path": REPOSITORY} | ({"poll_s": NEVER_S} if self._rng.random() < 0.15 else {})
-        await self._call(who, "PUT repositories/{name}", project, REPOSITORY, body)
-        project.repository_id, project.pushes_before = self._forge.id, len(self._forge.pushes)
-        project.additions += 1
+    async def _add_repository(self, who: Person, project: Project, path: str = REPOSITORY) -> None:
+        """Add a repository, sometimes with polling only and no webhook."""
+        body = {"forge": "git", "path": path} | ({"poll_s": NEVER_S} if self._rng.random() < 0.15 else {})
+        await self._call(who, "PUT repositories/{name}", project, path, body)
+        forge, additions = self._forge.by_path[path], project.repositories[path].additions
+        project.repositories[path] = AddedRepository(forge.id, additions + 1, len(forge.pushes))
         await self.stage.poll(project)
 
     async def _deliver_some(self) -> None:
@@ -537,3 +560,10 @@ class World:
         if is_upgrade:
             await self._make_strict()
         await self.stage.receive_tasks()
+
+
+def rule_of(project: Project, body: dict[str, Any]) -> DeploymentRule | None:
+    """Return the rule that the body of `PUT environments/{name}` sets."""
+    ids = {path: project.repositories[path].id for path in body.get("repositories", ())}
+    refs = [prefix + one for key, prefix in (("branches", BRANCHES), ("tags", TAGS)) for one in body.get(key, ())]
+    return DeploymentRule(ids, tuple(refs), tuple(body.get("approved_by", ()))) if ids else None

@@ -11,6 +11,7 @@ import pytest
 
 from tests.support import nightly
 from tests.support.access_simulator import mutants, runs
+from tests.support.access_simulator.environment_world import EnvironmentWorld
 from tests.support.paths import ROOT
 from tests.support.raft_simulator import import_hook
 
@@ -33,6 +34,31 @@ REACHED_BY_200 = {
     "refused by same-branch": 10,
     "refused by second-person": 30,
 }
+#: The minimum average count of each situation per seed of `EnvironmentWorld`, about half of the actual count.
+REACHED_IN_ENVIRONMENTS = {
+    "a deployment": 4,
+    "a manual run of an old commit": 1,
+    "a rollback": 0.7,
+    "a run of a webhook": 1,
+    "a run with a service token": 1,
+    "a secret with --environment": 2,
+    "an environment removed": 1,
+    "an environment with --approved-by": 2,
+    "the identity of an environment": 1.5,
+}
+#: Situations that a single seed may not reach.
+REACHED_IN_ENVIRONMENTS_BY_NIGHT = {
+    "a deployment of a batch": 0.4,
+    "a deployment of a tag": 0.1,
+    "a deployment to a shared environment": 0.2,
+    "a deployment without a step": 0.1,
+    "a rollback approved by its pusher": 0.1,
+    "a rollback during a freeze": 0.1,
+    "deployment refused by fits-rule": 2,
+    "deployment refused by has-grants": 2,
+    "refused by of-environment": 0.7,
+    "refused by same-branch": 0.4,
+}
 
 
 @pytest.mark.timeout(nightly.seeds(900, 14_400))
@@ -50,6 +76,15 @@ def test_only_runs_allowed_by_an_environment_deploy() -> None:
     assert nightly.idle(report.reached, refusals | {"a deployment": 15, "a rollback": 1}, 1) == {}
 
 
+@pytest.mark.timeout(nightly.seeds(900, 14_400))
+def test_environment_rules_hold_for_every_file_and_repository() -> None:
+    seeds = range(3, 3 + nightly.seeds(1, 100))
+    report = runs.run(seeds, kind=EnvironmentWorld)
+    assert report.failures == []
+    wanted = REACHED_IN_ENVIRONMENTS | (REACHED_IN_ENVIRONMENTS_BY_NIGHT if nightly.IS_NIGHTLY else {})
+    assert nightly.idle(report.reached, wanted, len(seeds)) == {}
+
+
 def test_same_seed_produces_the_same_history() -> None:
     events = nightly.seeds(30, runs.EVENTS)
     assert runs.run([5], events=events) == runs.run([5], events=events)
@@ -64,7 +99,8 @@ def test_mutant_still_applies_to_the_source(mutant: mutants.Mutant) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", mutants.BY_NAME if nightly.IS_NIGHTLY else (*mutants.OF_THE_RELEASE, mutants.OF_REUSE[0])
+    "name",
+    mutants.BY_NAME if nightly.IS_NIGHTLY else (*mutants.OF_RELEASE_0_3, *mutants.OF_RELEASE_0_4, mutants.OF_REUSE[0]),
 )
 def test_every_mutant_is_killed(name: str) -> None:
     command = [sys.executable, "-m", "tests.support.access_simulator", "--mutant", name]

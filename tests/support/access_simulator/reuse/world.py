@@ -36,6 +36,7 @@ class ReuseWorld(World):
     def __init__(self, seed: int, cluster: Cluster, forge: ExploredForge) -> None:
         super().__init__(seed, cluster, forge)
         self.stage.is_old = False
+        forge.has_history = True  # most webhooks are dropped, which would otherwise suspend `main`
         self._home, self._other = self._rng.sample(self._projects, 2)
         self._tasks: list[Pipeline] = []
         self._is_calm = True
@@ -69,7 +70,7 @@ class ReuseWorld(World):
         await super()._set_up()
         await self._finish_work()
         await self._call(self._admin_of(self._other), "DELETE repositories/{name}", self._other, REPOSITORY)
-        self._other.repository_id = 0
+        self._other.repositories[REPOSITORY].id = 0
 
     # --- choices -----------------------------------------------------------------------------------------------------
 

@@ -91,6 +91,22 @@ def kept_when_rolling_back(
     return tuple(task.name for task in kept if task.name not in again)
 
 
+def kept_when_repeating_rollback(
+    tasks: Sequence[RetryCandidate], kept: Sequence[str], start: str, title: str, *, keeps_failures: bool
+) -> tuple[str, ...]:
+    """Add to `kept` the tasks that supply the task `start` of a rollback, so that a retry deploys the same release.
+
+    The other arguments and the errors are those of `kept_when_rolling_back`.
+    """
+    if start in kept:
+        return tuple(kept)
+    before = _with_upstream(tasks, {start})
+    inputs = (
+        name for name in kept_when_rolling_back(tasks, start, title, keeps_failures=keeps_failures) if name in before
+    )
+    return tuple(dict.fromkeys((*kept, *inputs)))
+
+
 def _without(tasks: Sequence[RetryCandidate], begun: Sequence[str]) -> tuple[str, ...]:
     again = _run_again(tasks, begun)
     while replaced := _replaced_before(tasks, again):

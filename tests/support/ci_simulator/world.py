@@ -14,16 +14,19 @@ from random import Random
 from typing import Any
 
 from pistage import wire
+from pistage.api_types.requests.runs import RetryBody
 from pistage.core import commands as c
 from pistage.core.access import Role
+from pistage.core.commands import versions
 from pistage.core.model import AgentInfo, Capacity, Feature, Result, State
-from pistage.core.partial_retry import kept_when_retrying_failed, kept_when_retrying_from
+from pistage.core.partial_retry import kept_when_retrying_failed
 from pistage.core.plans.git import BRANCHES
 from pistage.core.plans.plan import FailureClass
 from pistage.core.repositories.head_states import head_state_of
 from pistage.core.repositories.settings import Forge, ForgeKind, ForkRule, Repository
 from pistage.core.retention import Drop
 from pistage.errors import PistageError
+from pistage.master.api.runs.routes import tasks_to_keep
 from pistage.master.state.queries import run_queries
 from pistage.master.state.queries.repositories import head_queries
 from tests.support.ci_simulator.contents import Contents, TaskModel, first_contents
@@ -292,13 +295,15 @@ class World:
         """Retry a whole run, its failed tasks, or everything from one task on."""
         if run_id := self._a_run("finished_at NOT NULL"):
             async with self.leader.snapshot() as snapshot:
-                tasks = (await run_queries.run_to_retry(snapshot, run_id)).tasks
-            kept, chance = (), self._rng.random()
-            with suppress(PistageError):  # nothing has failed, or the task is skipped
-                if chance < 0.5:
-                    kept = kept_when_retrying_from(tasks, self._rng.choice(tasks).name)
-                elif chance < 0.8:
-                    kept = kept_when_retrying_failed(tasks)
+                tasks, chance = (await run_queries.run_to_retry(snapshot, run_id)).tasks, self._rng.random()
+                start = self._rng.choice(tasks).name if chance < 0.5 else None
+                keeps_failures = self.leader.command_version >= versions.ENVIRONMENT_RULES_SINCE
+                for sent in (RetryBody(start=start, failed=0.5 <= chance < 0.8), RetryBody()):
+                    with suppress(PistageError):  # nothing has failed, or the task is skipped
+                        kept = await tasks_to_keep(snapshot, run_id, sent, keeps_failures=keeps_failures)
+                        break
+                else:
+                    return
             command = c.RetryRun(run_id=wire.new_id(), retry_of=run_id, owner="ada", kept=kept)
             self.reached["retry"] += self.leader.apply(command).error is None
 

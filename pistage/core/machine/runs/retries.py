@@ -74,6 +74,7 @@ _SET_HOLD = "UPDATE task SET spec = ?, demand = ? WHERE run_id = ? AND position 
 _UNENDED = "SELECT position, name, leg_of FROM task WHERE run_id = ? AND finished_at IS NULL ORDER BY position"
 _NEEDS = "SELECT name, needs FROM task WHERE run_id = ? ORDER BY position"
 _PLANNED_SKIPS = "SELECT name FROM task WHERE run_id = ? AND is_skip_planned = 1"
+_IS_ROLLBACK = "SELECT 1 FROM deployment WHERE run_id = ? AND is_rollback"
 _KEEPABLE = """
 SELECT name, position, state, legs_max FROM task
 WHERE run_id = ? AND (state = 'succeeded' OR ? AND state IN ('failed', 'lost', 'cancelled'))
@@ -209,7 +210,8 @@ def _split_again(tx: Transaction, command: c.RetryRun) -> list[int]:
 
 def _keep(tx: Transaction, command: c.RetryRun, reason: str) -> None:
     # A rollback also keeps failures, because another attempt might give the deployment other contents.
-    keeps_failures = bool(command.rolls_back) and environment_scopes.is_scoped(tx.db)
+    is_rollback = command.rolls_back or tx.db.execute(_IS_ROLLBACK, (command.retry_of,)).fetchone()
+    keeps_failures = bool(is_rollback) and environment_scopes.is_scoped(tx.db)
     rows = {name: row for name, *row in tx.db.execute(_KEEPABLE, (command.retry_of, keeps_failures)).fetchall()}
     for task in command.kept:
         if task not in rows:

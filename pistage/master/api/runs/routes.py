@@ -31,7 +31,7 @@ from pistage.core.commands import (
 from pistage.core.definition import Finding
 from pistage.core.limits import PRIORITY_MAX
 from pistage.core.model import State
-from pistage.core.partial_retry import kept_when_retrying_failed, kept_when_retrying_from
+from pistage.core.partial_retry import kept_when_repeating_rollback, kept_when_retrying_failed, kept_when_retrying_from
 from pistage.core.plans.secrets import KEPT_PASSWORD
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
@@ -324,7 +324,12 @@ class RunHandlers(Mutable, kw_only=False):
         if wanted.hold_s and not self.callers.may(request, Permission.EDITOR):
             raise hold_needs_editor()
         async with self.replica.reader.snapshot() as snapshot:
-            kept = await tasks_to_keep(snapshot, run_id, wanted)
+            kept = await tasks_to_keep(
+                snapshot,
+                run_id,
+                wanted,
+                keeps_failures=self.replica.command_version >= versions.ENVIRONMENT_RULES_SINCE,
+            )
         command = RetryRun(
             run_id=wire.new_id(),
             retry_of=run_id,
@@ -505,8 +510,10 @@ def parse_retry(body: bytes) -> RetryBody:
     return sent
 
 
-async def tasks_to_keep(snapshot: Snapshot, run_id: str, sent: RetryBody) -> tuple[str, ...]:
-    """Return the tasks whose results the retry reuses.
+async def tasks_to_keep(
+    snapshot: Snapshot, run_id: str, sent: RetryBody, *, keeps_failures: bool = False
+) -> tuple[str, ...]:
+    """Return the tasks whose results the retry reuses. `keeps_failures` is as in `kept_when_rolling_back`.
 
     Raises PistageError if the run has not finished, or if there is nothing to run again.
     """
@@ -518,5 +525,11 @@ async def tasks_to_keep(snapshot: Snapshot, run_id: str, sent: RetryBody) -> tup
             hint=f"wait for it, or cancel it first: pistage cancel '{ended.title}'",
         )
     if sent.start is not None:
-        return kept_when_retrying_from(ended.tasks, sent.start)
-    return kept_when_retrying_failed(ended.tasks) if sent.failed else ()
+        kept = kept_when_retrying_from(ended.tasks, sent.start)
+    else:
+        kept = kept_when_retrying_failed(ended.tasks) if sent.failed else ()
+    if not ended.rollback_task:
+        return kept
+    return kept_when_repeating_rollback(
+        ended.tasks, kept, ended.rollback_task, ended.title, keeps_failures=keeps_failures
+    )

@@ -106,6 +106,7 @@ class RunToRetry(Frozen):
     title: str
     state: str
     tasks: tuple[RetryCandidate, ...]
+    rollback_task: str = ""  # if the run is a rollback, the task that deploys
 
 
 async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
@@ -134,7 +135,8 @@ async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
         )
         for row in rows
     )
-    return RunToRetry(title=f"{head['name']}#{head['number']}", state=head["state"], tasks=tasks)
+    (task,) = await snapshot.row("SELECT task FROM deployment WHERE run_id = ? AND is_rollback", (run_id,)) or ("",)
+    return RunToRetry(title=f"{head['name']}#{head['number']}", state=head["state"], tasks=tasks, rollback_task=task)
 
 
 def _files_in(text: str | None) -> list[tuple[str, str]]:

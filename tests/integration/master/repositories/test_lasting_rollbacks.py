@@ -100,6 +100,15 @@ async def test_a_release_that_broke_outside_its_paths_stays_rolled_back(tmp_path
         assert await ci.push({}) == []  # exactly the contents that were rolled back
 
 
+async def test_a_retry_of_a_rollback_does_not_build_again(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP.replace("run:", "needs: build, run:") + "  build: {run: x}\n") as ci:
+        await ci.push({"v": "good"})
+        await ci.push({"v": "bad"})
+        await roll_back(ci)
+        await ci.on_run("POST", 3, "/retry")
+        assert await ci.work() == ["ship"]
+
+
 async def test_retrying_a_flaky_test_does_not_undo_a_rollback(tmp_path: Path) -> None:
     async with a_checked(tmp_path, SHIP.replace("run:", "needs: unit, run:") + "  unit: {run: x}\n") as ci:
         await ci.push({"v": "good"})

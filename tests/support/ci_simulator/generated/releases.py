@@ -120,7 +120,9 @@ class ReleaseOracle:
         is_known = any(one.effect == new.effect for one in environment.history)
         for old in list(environment.rejected):
             is_rebuild = (old.run.commit, old.release.task.name) == (run.commit, task.name) and not is_known
-            if old.release.watched == new.release.watched or is_rebuild:
+            # A person who retries a scheduled run asks for its contents, whatever its logical date.
+            is_requested = run.is_by_person and bool(run.request.date) and old.effect == new.effect
+            if old.release.watched == new.release.watched or is_rebuild or is_requested:
                 if not run.is_by_person:
                     raise Violation("stays", f"{run} deploys the release of {old.run}, which was rolled back")
                 environment.rejected.remove(old)

@@ -135,7 +135,10 @@ class PipelineOracle(Oracle):
         """Check a finished run. `jobs` has the state, outputs and artifact of each job that succeeded or failed."""
         reference, pipeline = run.reference(), run.request.pipeline
         run.state, wanted = state, {}
-        for name, job in reference.jobs.items():
+        # A rollback may skip a matrix, but keep those of its jobs that have passed.
+        earlier = run.earlier.reference().jobs if run.earlier else {}
+        kept = {name: job for name, job in earlier.items() if name in run.kept and name.partition(":")[0] in run.forced}
+        for name, job in (kept | dict(reference.jobs)).items():
             task, has_passed = pipeline.task_of(name), job.state == "succeeded"
             outputs = job.outputs if has_passed and task.has_outputs else {}
             wanted[name] = (job.state, outputs, job.artifact if has_passed and task.has_artifact else None)

@@ -19,6 +19,7 @@ class ReleaseModel:
     mode: str
     jobs: tuple[tuple[str, Steps], ...]
     files: tuple[tuple[str, str], ...]
+    action: str  # the version of the action in its definition, even if the calling step is skipped
 
     @property
     def watched(self) -> ReleaseModel:
@@ -194,7 +195,8 @@ def _release_of(run: ObservedRun, task: GeneratedTask) -> ReleaseModel:
     if not (files or task.stamp_of or any(step.artifacts for _, steps in jobs for step in steps)):
         files = (("commit", run.commit),)
     has_mode = not all(step.calls_action for step in task.steps)  # an action has only its own parameters
-    return ReleaseModel(task, run.request.mode * has_mode, jobs, files)
+    action = run.request.contents.tool * any(step.calls_action for step in task.steps)
+    return ReleaseModel(task, run.request.mode * has_mode, jobs, files, action)
 
 
 def _without_files(jobs: tuple[tuple[str, Steps], ...]) -> object:

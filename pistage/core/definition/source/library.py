@@ -145,7 +145,10 @@ class Library(Mutable, kw_only=False):
         if isinstance(self.actions, Catalogue) and not self.actions.knows_acceptance:
             return False  # a failed lookup would print warnings
         if self._is_root_accepted is None:
-            own = None if self.actions is None or self.is_of_repository else self.actions(self.root_name)
+            try:
+                own = None if self.actions is None or self.is_of_repository else self.actions(self.root_name)
+            except LookupError:  # the caller's lookup may know only the actions that the file calls
+                own = None
             self._is_root_accepted = own is not None and own.is_accepted and own.text == self.root_text
         return self._is_root_accepted
 

@@ -70,7 +70,7 @@ class DeploymentVerdict(Frozen):
     is_protected: bool = False  # the deployment is from the default branch, or the environment's rule allows it
     question: Annotated[str, Since(6)] = ""  # what the deployment would undo
     contents: Annotated[str, Since(6)] = ""  # digest of what the task receives
-    watched_contents: Annotated[str, Since(6)] = ""  # the same, with only the files in the task's `paths`
+    watched_contents: Annotated[str, Since(6)] = ""  # a digest that ignores what `paths` ignores
 
 
 class DecideDeployments(Tagged, tag="decide_deployments", since=5):

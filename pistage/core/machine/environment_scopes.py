@@ -70,12 +70,6 @@ def find(db: sqlite3.Connection, project: str, name: str, repository: str = "") 
     return EnvironmentKey(project, name, select_scope(name, _scopes(db, project, name), repository))
 
 
-def load_rule(db: sqlite3.Connection, task_id: tuple[str, int]) -> tuple[str, EnvironmentRule] | None:
-    """Return the name and the current rule of the environment that a task deploys to, or None if there is none."""
-    row = db.execute(OF_TASK, task_id).fetchone()
-    return None if row is None else (row[0], codec.from_json(EnvironmentRule, row[3]))
-
-
 def assign(tx: Transaction, task_id: tuple[str, int], *, may_adopt: bool = False) -> None:
     """Point a deployment that has not started at the environment which its repository uses for the name in `deploys`.
 

@@ -308,6 +308,10 @@ class MasterConfig(_Section):
         Seconds,
         "how long after the end of a run masters keep a local copy of archived logs",
     ] = 7 * 86400.0
+    compact_after: Annotated[
+        Seconds,
+        "how long after the end of a run its details are compressed in the state; nothing is deleted",
+    ] = 600.0
     run_artifacts_max: Annotated[
         Bytes,
         "maximum total size of a run's artifacts; a task that exceeds it fails; same on every master",

@@ -34,6 +34,7 @@ from pistage.master.agents.credentials import AgentCredentials
 from pistage.master.agents.dispatch import Dispatcher
 from pistage.master.agents.failure_detector import FailureDetector
 from pistage.master.agents.file_access import AgentFileAccess
+from pistage.master.agents.history_compactor import HistoryCompactor
 from pistage.master.agents.retirement import Retirement
 from pistage.master.agents.sessions import Sessions
 from pistage.master.agents.shells import ShellRelay
@@ -579,7 +580,7 @@ async def _leading_when_elected(context: ApiContext, work: list[_Work], *, is_tr
 
 
 async def _lead(context: ApiContext, work: list[_Work]) -> None:
-    replica, history_of = context.replica, context.watcher.history_of
+    replica, settings, history_of = context.replica, context.settings, context.watcher.history_of
     digests = ContentDigests(context.files.reader, history_of)
     deployer = Deployer(replica, history_of, partial(releases.contents_of, replica, digests))
     while True:
@@ -602,7 +603,8 @@ async def _lead(context: ApiContext, work: list[_Work]) -> None:
             context.failure_detector.serve(),
             context.retention.serve(),
             context.cleanup.serve(),
-            AuditRetention(replica, context.clock.earliest_ms, kept_s=context.settings.audit_kept).serve(),
+            HistoryCompactor(replica, after_s=settings.compact_after, is_traced=bool(settings.traces_url)).serve(),
+            AuditRetention(replica, context.clock.earliest_ms, kept_s=settings.audit_kept).serve(),
             context.agent_credentials.serve(),
             context.files.retention.serve(),
             context.cron_trigger.serve(),

@@ -121,6 +121,7 @@ from pistage.core.commands.repositories import (
 )
 from pistage.core.commands.retention import (
     ArchiveOutput,
+    CompactRuns,
     DeleteRetention,
     DropOutput,
     ForgetArchive,

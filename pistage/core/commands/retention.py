@@ -74,4 +74,13 @@ class RemoveRuns(Tagged, tag="remove_runs", since=2):
     owner: str
 
 
-RetentionCommand = PinRun | PutRetention | DeleteRetention | DropOutput | ArchiveOutput | ForgetArchive | RemoveRuns
+class CompactRuns(Tagged, tag="compact_runs", since=6):
+    """Store the details of finished runs in a compressed form. This changes the answer to no request."""
+
+    at: int = 0
+    run_ids: tuple[str, ...]
+
+
+RetentionCommand = (
+    PinRun | PutRetention | DeleteRetention | DropOutput | ArchiveOutput | ForgetArchive | RemoveRuns | CompactRuns
+)

@@ -22,6 +22,7 @@ from pistage.core.machine import (
 from pistage.core.machine.access import accounts, user_identities
 from pistage.core.machine.changed_subjects import subjects_of
 from pistage.core.machine.cluster import agents, clock_correction, invitations, logins
+from pistage.core.machine.history import compaction
 from pistage.core.machine.outcome import Outcome, Transaction
 from pistage.core.machine.repositories import commands as repositories
 from pistage.core.machine.repositories import environments
@@ -54,6 +55,7 @@ def apply(db: sqlite3.Connection, index: int, command: c.Command, audited: c.Aud
     db.execute("SAVEPOINT command")
     try:
         projects.refuse_if_removed(tx, command)
+        compaction.unpack_for(tx, command)
         before = None if audited is None else audit.settings_before(tx, command)
         value = offboarding.apply_with_offboarding(tx, command, _carry_out)
         tx.write_events()
@@ -165,6 +167,8 @@ def _carry_out_retention(tx: Transaction, command: c.RetentionCommand) -> dict[s
             return logs.forget_archive(tx, command)
         case c.RemoveRuns():
             return removals.remove(tx, command)
+        case c.CompactRuns():
+            return compaction.compact(tx, command)
         case _:
             assert_never(command)
 

@@ -14,6 +14,7 @@ from pistage.core import limits
 from pistage.core.commands import versions
 from pistage.core.machine.changed_subjects import Subject
 from pistage.core.machine.environment_approvers import IS_GATED
+from pistage.core.machine.history import details
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.model import State
@@ -215,6 +216,7 @@ def _checked_tasks(tx: Transaction, run_id: str) -> tuple[list[approval_gates.Ch
     """
     if (row := tx.db.execute(_WITH_DEPLOYMENTS, (run_id,)).fetchone()) is None:
         return None
+    details.unpack(tx.db, run_id)
     return [approval_gates.CheckedTask(*one) for one in tx.db.execute(CHECKED_TASKS, (run_id,))], set(
         json.loads(row[0])
     )

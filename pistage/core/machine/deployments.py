@@ -48,7 +48,7 @@ deployment.is_kept AND (deployment.is_protected OR deployment.repository_id IS N
 #: successful deployments, or if the run that made one carried over tasks from `run`.
 IS_RELEASE: Final = f"""
 (EXISTS (SELECT 1 FROM deployment WHERE deployment.run_id = run.id AND {_IS_KEPT})
- OR EXISTS (SELECT 1 FROM task JOIN deployment USING (run_id) WHERE task.kept_from = run.id AND {_IS_KEPT}))
+ OR EXISTS (SELECT 1 FROM kept_task JOIN deployment USING (run_id) WHERE kept_from = run.id AND {_IS_KEPT}))
 """
 _ADD: Final = """
 INSERT INTO deployment (id, run_id, position, project, environment, state, age, release, is_rollback, is_protected,

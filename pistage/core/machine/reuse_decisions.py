@@ -11,6 +11,7 @@ from typing import Final
 from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.machine import task_results
+from pistage.core.machine.history import details
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.runs import attempts, states
 from pistage.core.machine.task_results import REUSABLE
@@ -73,6 +74,7 @@ def _take_result(tx: Transaction, task: TaskKey, decision: c.ReuseDecision) -> b
     about = {"run_id": task.run_id, "position": task.position, "at": tx.at}
     for source_id, source_position, title in tx.db.execute(REUSABLE, (task.run_id, decision.key, tx.at)).fetchall():
         if source_id == decision.source_id:
+            details.unpack(tx.db, source_id)
             about |= {"source_id": source_id, "source_position": source_position}
             for sql in (_HIT, _COPY_OUTPUTS, _KEEP_LONGER):
                 tx.db.execute(sql, about)

@@ -246,8 +246,10 @@ CREATE TABLE run (
   idle_ms INTEGER NOT NULL DEFAULT 0, -- idle time from the run's start until idle_since or its end
   idle_before_start_ms INTEGER NOT NULL DEFAULT 0,
   identity TEXT, -- its action's SHA-256, or its repository's doubtful standing, when the original run was created
+  task_counts TEXT, -- for a compacted run, JSON: the number of tasks in each state; otherwise NULL
+  postponed_to INTEGER, -- replaces finished_at as the time from which `compact_after` is counted
   plan TEXT NOT NULL, -- JSON of the Plan without its tasks, which are in task.spec
-  source TEXT NOT NULL -- the pipeline file as submitted
+  source TEXT NOT NULL -- the pipeline file as submitted; '' if compaction has moved it to `definition`
 );
 CREATE UNIQUE INDEX run_by_schedule ON run (schedule_id, nominal) WHERE schedule_id IS NOT NULL;
 CREATE INDEX run_by_state ON run (state, id);
@@ -270,6 +272,28 @@ CREATE UNIQUE INDEX run_by_number ON run (project, name, number);
 CREATE INDEX run_with_output
   ON run (project, name, finished_at, id, output_bytes, is_untrusted, output_dropped_at, is_pinned)
   WHERE finished_at IS NOT NULL AND output_dropped_at IS NULL AND is_pinned = 0;
+CREATE INDEX run_to_compact ON run (COALESCE(postponed_to, finished_at))
+  WHERE finished_at IS NOT NULL AND task_counts IS NULL;
+
+-- The details of finished runs, in the format of `history/packing.py`. They replace rows of the tables in
+-- `history/details.py`.
+CREATE TABLE compacted_run (
+  run_id TEXT PRIMARY KEY,
+  source_id INTEGER, -- the definition with its pipeline file; NULL if the file is in `run.source`
+  specs_id INTEGER NOT NULL, -- the definition with the JSON list of its tasks' `spec`
+  details BLOB NOT NULL
+);
+CREATE INDEX compacted_run_by_source ON compacted_run (source_id);
+CREATE INDEX compacted_run_by_specs ON compacted_run (specs_id);
+
+-- Texts that compacted runs share. A row is deleted with its last run.
+CREATE TABLE definition (
+  id INTEGER PRIMARY KEY,
+  sha256 BLOB NOT NULL,
+  secret_inputs TEXT NOT NULL, -- the names of the secret inputs in the text, separated by spaces
+  packed BLOB NOT NULL -- the text, compressed with zlib
+);
+CREATE UNIQUE INDEX definition_by_digest ON definition (sha256);
 
 CREATE TABLE task (
   run_id TEXT NOT NULL,
@@ -308,8 +332,6 @@ CREATE TABLE task (
   PRIMARY KEY (run_id, position)
 );
 CREATE INDEX task_by_state ON task (state, run_id);
-CREATE INDEX task_kept ON task (kept_from, run_id) WHERE kept_from IS NOT NULL;
-CREATE INDEX task_reused ON task (kept_from, kept_position, run_id) WHERE kept_position IS NOT NULL;
 -- The cleanup tasks of cancelled runs.
 CREATE INDEX task_cleaning ON task (cleanup_until)
   WHERE cleanup_until IS NOT NULL AND cancel_reason IS NULL AND finished_at IS NULL;
@@ -319,6 +341,21 @@ CREATE INDEX task_leg ON task (run_id, leg_of, state) WHERE leg_of IS NOT NULL;
 CREATE INDEX task_matrix ON task (run_id, state) WHERE legs_max IS NOT NULL;
 CREATE INDEX task_due ON task (run_id, position) WHERE late_state = 'due' AND state = 'pending';
 CREATE INDEX task_key_due ON task (run_id, position) WHERE reuse_state = 'due' AND state = 'pending';
+
+-- Copies of some columns of the tasks that were carried over or reused. They remain when the run is compacted.
+CREATE TABLE kept_task (
+  run_id TEXT NOT NULL,
+  position INTEGER NOT NULL,
+  kept_from TEXT NOT NULL,
+  kept_position INTEGER,
+  finished_at INTEGER,
+  PRIMARY KEY (run_id, position)
+) WITHOUT ROWID;
+CREATE INDEX kept_task_by_origin ON kept_task (kept_from, kept_position, run_id);
+CREATE TRIGGER task_kept AFTER UPDATE OF kept_from, finished_at ON task WHEN new.kept_from IS NOT NULL BEGIN
+  INSERT OR REPLACE INTO kept_task (run_id, position, kept_from, kept_position, finished_at)
+  VALUES (new.run_id, new.position, new.kept_from, new.kept_position, new.finished_at);
+END;
 
 -- The number of runs and tasks in each state, maintained by triggers so that queries need not count them.
 CREATE TABLE run_count (
@@ -566,6 +603,7 @@ CREATE TABLE artifact (
   at INTEGER NOT NULL,
   kept_until INTEGER, -- expiry time, independent of the run's logs; NULL: deleted with the logs
   keep_ms INTEGER, -- its `keep` period, if a task with `reuse` stored it
+  task_name TEXT, -- set when the run is compacted
   PRIMARY KEY (run_id, position, name)
 ) WITHOUT ROWID;
 CREATE INDEX artifact_by_bundle ON artifact (bundle);
@@ -911,6 +949,8 @@ CREATE TABLE task_result (
   position INTEGER, -- position of the task in that run; NULL for the whole file
   commit_id TEXT NOT NULL, -- the newest commit known to have the same files for this task as that run
   files_key TEXT NOT NULL DEFAULT '', -- copied from task_key
+  agent_id TEXT, -- for `reuse`, this and the next column describe the task's last attempt
+  finished_at INTEGER,
   definitions TEXT NOT NULL, -- JSON list, from the task's Fingerprint
   PRIMARY KEY (repository_id, ref, file, task, key)
 );

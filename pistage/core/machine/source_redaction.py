@@ -13,6 +13,7 @@ from typing import Final, assert_never
 from pistage.core import commands as c
 from pistage.core.commands import TextOf
 from pistage.core.machine import meta
+from pistage.core.machine.history import compaction
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.secrets import securely_deleting
 
@@ -61,5 +62,7 @@ def _replace(tx: Transaction, stored: c.StoredText) -> None:
     if stored.of in _HASHED:
         sha256 = hashlib.sha256(stored.text.encode()).hexdigest()
         tx.db.execute(f"UPDATE {table} SET sha256 = ? WHERE {where}", (sha256, *stored.key))
+    if stored.of is TextOf.TASK:
+        compaction.reconsider(tx, stored.key[0])
     if changed and stored.of is TextOf.SCHEDULE:
         tx.schedules.append(stored.key[0])  # the leader has cached plans for this schedule

@@ -76,8 +76,10 @@ WHERE task_key.run_id = ?1 AND task_key.position = ?2 AND task_key.key != '' AND
 """
 _PASSED: Final = """
 INSERT OR REPLACE INTO task_result
-  (repository_id, ref, file, task, key, until, run_id, position, commit_id, definitions, files_key)
-VALUES (?, ?, ?, ?, ?, ?, ?7, ?8, '', '[]', (SELECT files_key FROM task_key WHERE run_id = ?7 AND position = ?8))
+  (repository_id, ref, file, task, key, until, run_id, position, commit_id, definitions, files_key, finished_at,
+   agent_id)
+VALUES (?, ?, ?, ?, ?, ?, ?7, ?8, '', '[]', (SELECT files_key FROM task_key WHERE run_id = ?7 AND position = ?8), ?9,
+  (SELECT agent_id FROM task JOIN attempt ON attempt.id = attempt_id WHERE task.run_id = ?7 AND task.position = ?8))
 """
 _EXPIRED: Final = """
 DELETE FROM task_result WHERE (repository_id, ref, file, task) = (?, ?, ?, ?) AND key != '' AND until <= ?
@@ -107,11 +109,7 @@ _LEFT_BY: Final = "DELETE FROM task_result WHERE run_id = ? AND position = COALE
 # Replaces the expected digest of the task's files with a value that no agent reports. A task that is still running will
 # then store no reusable result.
 _INCOMPLETE: Final = "UPDATE task_key SET files = 'incomplete' WHERE run_id = ? AND position = ?"
-_MADE_ON: Final = """
-DELETE FROM task_result WHERE key != '' AND ? = (
-  SELECT agent_id FROM task JOIN attempt ON attempt.id = task.attempt_id
-  WHERE task.run_id = task_result.run_id AND task.position = task_result.position)
-"""
+_MADE_ON: Final = "DELETE FROM task_result WHERE key != '' AND agent_id = ?"
 
 
 def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None = None) -> None:
@@ -197,7 +195,7 @@ def note_end(tx: Transaction, task: TaskKey, state: State, observed: ObservedInp
     place = (repository_id, ref, pipeline, task.name)
     tx.db.execute(_SUPERSEDED, (*place, task.run_id))
     tx.db.execute(_EXPIRED, (*place, tx.at))
-    tx.db.execute(_PASSED, (*place, key, min(tx.at + round(for_s * 1000), INSTANT_MAX), *task.id))
+    tx.db.execute(_PASSED, (*place, key, min(tx.at + round(for_s * 1000), INSTANT_MAX), *task.id, tx.at))
     tx.db.execute(_IMAGES, (codec.canonical_json(observed.images), *task.id))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Container, Iterator, Mapping
 from typing import Annotated, Any, Final
 
@@ -24,6 +25,8 @@ SECRET_GIVEN: Final = "given:"  # a value that was supplied with a run or writte
 #: The prefix for a registry password that was supplied in this way. It is separate so that a pipeline file cannot
 #: substitute another supplied value for the password.
 KEPT_PASSWORD: Final = SECRET_GIVEN + "password:"
+#: Matches the name under which a secret input or a registry password is stored.
+GIVEN_NAME: Final = re.compile(rf"(?:{KEPT_PASSWORD}|{SECRET_GIVEN})[0-9a-f]{{32}}")
 #: The prefix under which an identity token (OIDC) for an audience appears among a step's secrets. The token is created
 #: on request.
 ID_TOKEN: Final = "id_token:"

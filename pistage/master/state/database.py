@@ -6,14 +6,16 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import json
 import logging
 import os
 import sqlite3
 import threading
 import time
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, closing, contextmanager
+from functools import partial
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any
@@ -23,6 +25,7 @@ from pistage.core import limits, machine
 from pistage.core.commands import AuditEntry, Command, TurnBack
 from pistage.core.machine import Outcome, Subject
 from pistage.errors import PistageError
+from pistage.master.state import unpacked_runs
 from pistage.master.state.checksums import PageChecksums, damaged, is_disk_full, open_error, open_read_only
 from pistage.master.state.directories import disk_full, sync_directory
 from pistage.master.state.read_connection import LoopTurn, ReadConnection
@@ -322,9 +325,28 @@ class Snapshot:
 
     def __init__(self, db: ReadConnection) -> None:
         self._db = db
+        self._unpacked = unpacked_runs.UnpackedRuns()
+        self._views: dict[tuple[str, ...], Snapshot] = {}
+        self._scope: tuple[str, ...] = ()  # if not empty, the only runs whose details this view has
+
+    async def of_runs(self, run_ids: Iterable[str]) -> Snapshot:
+        """Return a view that has the details of these runs, even if they are compacted.
+
+        The view also has the runs whose tasks they carried over or reused. It may lack the details of any other run.
+        """
+        if (asked := tuple(run_ids)) not in self._views:
+            self._db.begin()  # or a run could be compacted between two queries
+            runs = await self.rows(unpacked_runs.SCOPE, (json.dumps(asked),))
+            view = self._views[asked] = copy.copy(self)
+            view._scope = tuple(run_id for run_id, _ in runs) if any(is_packed for _, is_packed in runs) else ()
+        return self._views[asked]
 
     async def rows(self, sql: str, parameters: Sequence[object] = ()) -> list[sqlite3.Row]:
         """Return all rows of a query. The query itself must limit their number."""
+        if self._scope:
+            if missing := self._unpacked.missing(sql, self._scope):
+                await self._db.fill(partial(self._unpacked.fill, missing=missing))
+            sql = unpacked_runs.redirected(sql)
         return list(await self._db.execute_fetchall(sql, parameters))
 
     async def row(self, sql: str, parameters: Sequence[object] = ()) -> sqlite3.Row | None:
@@ -387,6 +409,7 @@ class Reader:
             yield Snapshot(db)
         finally:
             self._free.put_nowait(db)
+            db.end()  # `of_runs` starts a transaction
 
     async def _take(self) -> ReadConnection:
         await self._turn.until_time_is_left()  # wait first, or waiting tasks would hold all the connections

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import aiosqlite
 
+from pistage.background import run_in_thread
+from pistage.master.state import unpacked_runs
 from pistage.master.state.directories import read_only_uri
 from pistage.master.state.step_budget import OverBudgetError, StepBudget
 
@@ -60,6 +62,7 @@ class ReadConnection:
             )
             db.row_factory = sqlite3.Row
             db.execute("PRAGMA wal_autocheckpoint = 0")
+            unpacked_runs.attach(db)
             opened.append(db)
             return db
 
@@ -67,8 +70,9 @@ class ReadConnection:
         return cls(opened[0], thread, turn)
 
     def begin(self) -> None:
-        """Start a read transaction. Its view of the state is fixed by its first query."""
-        self._db.execute("BEGIN")
+        """Start a read transaction, unless one is open. Its view of the state is fixed by its first query."""
+        if not self._db.in_transaction:
+            self._db.execute("BEGIN")
 
     def end(self) -> None:
         """End the read transaction. An open one would prevent SQLite from checkpointing its write-ahead log."""
@@ -91,6 +95,14 @@ class ReadConnection:
             finally:
                 self._turn.spend(time.monotonic() - began_s)
         return await self._fetch_on_thread(sql, parameters)
+
+    async def fill(self, work: Callable[[sqlite3.Connection], None]) -> None:
+        """Run `work`, which writes to the in-memory tables, in a thread. On cancellation, wait for it to end."""
+        self._on_thread += 1
+        try:
+            await run_in_thread(work, self._db)
+        finally:
+            self._on_thread -= 1
 
     async def _fetch_on_thread(self, sql: str, parameters: Sequence[object]) -> Iterable[sqlite3.Row]:
         self._on_thread += 1

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import shutil
 import sqlite3
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -36,6 +36,7 @@ from pistage.wire.entries import pack_command, unpack_entry
 from pistage.wire.git import GitRemote
 from tests.support.ci_simulator.forge import SimForge
 from tests.support.ci_simulator.stores import SimBlocks, SimHistory, new_digests
+from tests.support.core.machine.compacted_twin import CompactedTwin
 from tests.support.databases import open_database
 
 
@@ -52,6 +53,7 @@ class Leader:
         self._directory, self._forge, self.blocks = directory, forge, SimBlocks()
         self.db, self.index, self.term, self.at = open_database(cached_statements=1_024), 0, 0, 1_000_000
         machine.create_tables(self.db)
+        self.twin = CompactedTwin(self.db)  # the leader's parts read this one, and the oracles read `db`
         self.reader, forge.now_ms = self, self.now_ms
         self.fuse: int | None = None  # odd: before the command is applied; even: after it
         self.on_apply: Callable[[c.Command], None] = lambda _: None  # called for each accepted command
@@ -144,7 +146,7 @@ class Leader:
         backup.backup(self.db)
         restores.avoid_repeats(self.db, self.at)
         restores.cancel_unfinished(self.db, self.index + 1, self.at, is_all=False)
-        self.index += 1
+        self.index, self.twin = self.index + 1, CompactedTwin(self.db)
         self.in_flight.clear()
         self.elect(has_mirror=False)
 
@@ -155,6 +157,7 @@ class Leader:
         self.db.execute("BEGIN")
         outcome = machine.apply(self.db, self.index, read)
         self.db.execute("COMMIT")
+        self.twin.follow(self.index, read, outcome)
         if outcome.error is None:
             self.on_apply(command)
         return outcome
@@ -214,13 +217,9 @@ class Leader:
 
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[Snapshot]:
-        me: Any = self
-        yield Snapshot(me)
+        yield self.twin.snapshot()
 
     single = snapshot
-
-    async def execute_fetchall(self, sql: str, parameters: Sequence[object]) -> list[sqlite3.Row]:
-        return self.rows(sql, *parameters)
 
     async def remote_of(self, repository: StoredRepository) -> GitRemote:
         return GitRemote(url=str(self._forge.directory))

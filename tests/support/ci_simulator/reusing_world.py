@@ -227,7 +227,8 @@ class ReusingWorld(World):
     def restore(self) -> None:
         if self._backup is not None:
             super().restore()
-            restores.mark_restored(self.leader.db, restores.RestoreMark(at=self.leader.at, state_at=0), skipped=0)
+            for db in (self.leader.db, self.leader.twin.db):
+                restores.mark_restored(db, restores.RestoreMark(at=self.leader.at, state_at=0), skipped=0)
             self.truth.note_restore(self._saved)
             self.truth.note_refs({ref for (ref,) in self.leader.rows("SELECT ref FROM head")})
             self._in_flight.clear()

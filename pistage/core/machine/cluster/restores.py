@@ -40,7 +40,7 @@ SELECT task.attempt_id, {matrix.SPEC} FROM task JOIN attempt ON attempt.id = tas
 WHERE task.state = 'running' AND attempt.state IN ('queued', 'running') ORDER BY task.attempt_id
 """
 _REUSING: Final = """
-SELECT DISTINCT run_id FROM task WHERE kept_from IN (SELECT value FROM json_each(?)) AND kept_position IS NOT NULL
+SELECT DISTINCT run_id FROM kept_task WHERE kept_from IN (SELECT value FROM json_each(?)) AND kept_position IS NOT NULL
 """
 # Posts the commit statuses of current refs again, because a retry that the restore lost may have left one pending. Tags
 # are excluded: there may be thousands, and their statuses block no merge.

@@ -97,3 +97,47 @@ ALTER TABLE schedule ADD COLUMN known_by TEXT;
 ALTER TABLE after_rule ADD COLUMN known_by TEXT;
 ALTER TABLE receiver ADD COLUMN known_by TEXT;
 ALTER TABLE approval ADD COLUMN environment_approvers TEXT;
+ALTER TABLE run ADD COLUMN task_counts TEXT;
+ALTER TABLE run ADD COLUMN postponed_to INTEGER;
+CREATE INDEX run_to_compact ON run (COALESCE(postponed_to, finished_at))
+  WHERE finished_at IS NOT NULL AND task_counts IS NULL;
+CREATE TABLE compacted_run (
+  run_id TEXT PRIMARY KEY,
+  source_id INTEGER,
+  specs_id INTEGER NOT NULL,
+  details BLOB NOT NULL
+);
+CREATE INDEX compacted_run_by_source ON compacted_run (source_id);
+CREATE INDEX compacted_run_by_specs ON compacted_run (specs_id);
+CREATE TABLE definition (
+  id INTEGER PRIMARY KEY,
+  sha256 BLOB NOT NULL,
+  secret_inputs TEXT NOT NULL,
+  packed BLOB NOT NULL
+);
+CREATE UNIQUE INDEX definition_by_digest ON definition (sha256);
+DROP INDEX task_reused;
+CREATE TABLE kept_task (
+  run_id TEXT NOT NULL,
+  position INTEGER NOT NULL,
+  kept_from TEXT NOT NULL,
+  kept_position INTEGER,
+  finished_at INTEGER,
+  PRIMARY KEY (run_id, position)
+) WITHOUT ROWID;
+CREATE INDEX kept_task_by_origin ON kept_task (kept_from, kept_position, run_id);
+INSERT INTO kept_task (run_id, position, kept_from, kept_position, finished_at)
+SELECT run_id, position, kept_from, kept_position, finished_at FROM task INDEXED BY task_kept
+WHERE kept_from IS NOT NULL;
+DROP INDEX task_kept;
+CREATE TRIGGER task_kept AFTER UPDATE OF kept_from, finished_at ON task WHEN new.kept_from IS NOT NULL BEGIN
+  INSERT OR REPLACE INTO kept_task (run_id, position, kept_from, kept_position, finished_at)
+  VALUES (new.run_id, new.position, new.kept_from, new.kept_position, new.finished_at);
+END;
+ALTER TABLE artifact ADD COLUMN task_name TEXT;
+ALTER TABLE task_result ADD COLUMN agent_id TEXT;
+ALTER TABLE task_result ADD COLUMN finished_at INTEGER;
+UPDATE task_result SET (agent_id, finished_at) = (
+  SELECT attempt.agent_id, task.finished_at FROM task LEFT JOIN attempt ON attempt.id = task.attempt_id
+  WHERE task.run_id = task_result.run_id AND task.position = task_result.position)
+WHERE key != '';

@@ -7,6 +7,7 @@ from typing import Final, assert_never
 
 from pistage.core import commands as c
 from pistage.core.machine import task_results
+from pistage.core.machine.history.details import ARTIFACT_TASK
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import stored_bytes
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
@@ -25,8 +26,9 @@ SET attempt_id = excluded.attempt_id, bundle = excluded.bundle, files = excluded
 _REPLACED_ARTIFACT: Final = """
 SELECT size FROM artifact WHERE (run_id, position) = (SELECT run_id, position FROM attempt WHERE id = ?) AND name = ?
 """
-_REMOVE_ARTIFACT: Final = """
-DELETE FROM artifact WHERE run_id = ? AND position = ? AND name = ? AND (?4 = 0 OR kept_until <= ?4) RETURNING size
+_REMOVE_ARTIFACT: Final = f"""
+DELETE FROM artifact WHERE run_id = ? AND position = ? AND name = ? AND (?4 = 0 OR kept_until <= ?4)
+RETURNING size, {ARTIFACT_TASK}
 """
 #: The primary key of `cache`: the fields of `CacheOwner`, plus `key` and `files_hash`.
 CACHE_KEY: Final = "project, pipeline, is_untrusted, stranger, action, repository_id, git_ref, key, files_hash"
@@ -114,13 +116,10 @@ def _remove_artifacts(tx: Transaction, command: c.RemoveArtifacts) -> dict[str, 
     removed = 0
     for key in command.keys:
         gone = tx.db.execute(_REMOVE_ARTIFACT, (key.run_id, key.position, key.name, command.expired_by)).fetchall()
-        if gone:
+        for size, task in gone:
             removed += 1
             task_results.forget_incomplete(tx, key.run_id, key.position)
-            stored_bytes.count_for_run(tx, key.run_id, -_size_in(gone))
-            (task,) = tx.db.execute(
-                "SELECT name FROM task WHERE run_id = ? AND position = ?", (key.run_id, key.position)
-            ).fetchone()
+            stored_bytes.count_for_run(tx, key.run_id, -size)
             tx.record(key.run_id, "artifact_removed", task=task, name=key.name, reason=command.reason)
     return {"removed": removed}
 

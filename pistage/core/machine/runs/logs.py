@@ -18,13 +18,13 @@ from pistage.errors import Code, PistageError
 #: SQL expression: whether the logs of `run` are still needed, because a pinned or unfinished run carried over its
 #: tasks, or because a rollback may need it.
 ARE_LOGS_NEEDED: Final = f"""
-(EXISTS (SELECT 1 FROM task JOIN run AS reader ON reader.id = task.run_id
-         WHERE task.kept_from = run.id AND (reader.finished_at IS NULL OR reader.is_pinned = 1)) OR {IS_RELEASE})
+(EXISTS (SELECT 1 FROM kept_task JOIN run AS reader ON reader.id = kept_task.run_id
+         WHERE kept_from = run.id AND (reader.finished_at IS NULL OR reader.is_pinned = 1)) OR {IS_RELEASE})
 """
 #: SQL expression: whether a run that still has its logs reused a task of `run`, and so shows that task's logs.
 IS_REUSED: Final = """
-EXISTS (SELECT 1 FROM task JOIN run AS reader ON reader.id = task.run_id
-        WHERE task.kept_from = run.id AND task.kept_position IS NOT NULL AND reader.output_dropped_at IS NULL)
+EXISTS (SELECT 1 FROM kept_task JOIN run AS reader ON reader.id = kept_task.run_id
+        WHERE kept_from = run.id AND kept_position IS NOT NULL AND reader.output_dropped_at IS NULL)
 """
 #: SQL condition for the runs that retention applies to. A partial index has the same condition.
 IS_SUBJECT_TO_RETENTION: Final = "run.finished_at IS NOT NULL AND run.output_dropped_at IS NULL AND run.is_pinned = 0"

@@ -8,13 +8,14 @@ from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.machine import commit_statuses, deployments
 from pistage.core.machine.changed_subjects import Subject
+from pistage.core.machine.history import details
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import stored_bytes
 from pistage.core.model import State
 from pistage.core.retention import REMOVALS_KNOWN_MS
 
 #: SQL expression: whether a later run carried over or reused tasks of `run`. The later run must be deleted first.
-IS_SHOWN: Final = "EXISTS (SELECT 1 FROM task WHERE task.kept_from = run.id)"
+IS_SHOWN: Final = "EXISTS (SELECT 1 FROM kept_task WHERE kept_from = run.id)"
 #: SQL expression: whether an `after` trigger for `run` is still due.
 IS_FOLLOWED: Final = "EXISTS (SELECT 1 FROM after_due WHERE after_due.run_id = run.id AND after_due.outcome = '')"
 #: SQL expression: whether the final commit status of `run` is not yet posted. Deleting the run would leave it pending.
@@ -23,24 +24,19 @@ IS_UNPOSTED: Final = "EXISTS (SELECT 1 FROM commit_status WHERE commit_status.ru
 KEPT_UNTIL: Final = "(SELECT MAX(kept_until) FROM artifact WHERE artifact.run_id = run.id)"
 _RUN = f"SELECT state, is_pinned, {IS_SHOWN}, {IS_FOLLOWED}, {IS_UNPOSTED}, {KEPT_UNTIL} > ? FROM run WHERE id = ?"
 _REUSED_BY = """
-SELECT run.name || '#' || number FROM task JOIN run ON run.id = run_id
+SELECT run.name || '#' || number FROM kept_task JOIN run ON run.id = run_id
 WHERE kept_from = ? AND kept_position IS NOT NULL ORDER BY run_id DESC LIMIT 1
 """
 _WAITING = "SELECT position FROM delivery WHERE run_id = ? AND state = 'waiting' ORDER BY position"
 _ROWS = (
-    "DELETE FROM step WHERE attempt_id IN (SELECT id FROM attempt WHERE run_id = ?)",
     "DELETE FROM hold WHERE run_id = ?",
-    "DELETE FROM attempt WHERE run_id = ?",
-    "DELETE FROM task WHERE run_id = ?",
-    "DELETE FROM task_values WHERE run_id = ?",
+    "DELETE FROM kept_task WHERE run_id = ?",
     "DELETE FROM task_key WHERE run_id = ?",
     "DELETE FROM approval WHERE run_id = ?",
-    "DELETE FROM event WHERE run_id = ?",
     "DELETE FROM delivery WHERE run_id = ?",
     "DELETE FROM last_result WHERE run_id = ?",
     "DELETE FROM task_result WHERE run_id = ?",
     "DELETE FROM artifact WHERE run_id = ?",
-    "DELETE FROM test_report WHERE run_id = ?",
     "DELETE FROM run WHERE id = ?",
 )
 
@@ -89,6 +85,7 @@ def remove_run(tx: Transaction, run_id: str, reason: str) -> None:
     stored_bytes.count_for_run(tx, run_id, -stored_bytes.of_run(tx.db, run_id))
     commit_statuses.forget_run(tx, run_id)
     deployments.forget_run(tx, run_id)
+    details.delete(tx.db, run_id)
     for sql in _ROWS:
         tx.db.execute(sql, (run_id,))
     told = (run_id, tx.at, reason[: limits.REASON_CHARS_MAX])

@@ -21,6 +21,7 @@ from pistage.core.plans.plan import Task
 from pistage.core.repositories.pushes import Causes
 from pistage.core.wording import displayed
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.history_queries import reads_details
 from pistage.master.state.queries.run_queries import CAPTION_COLUMNS
 from pistage.master.state.timestamps import rfc3339
 from pistage.value import replace
@@ -88,16 +89,19 @@ async def waiting(
     return await snapshot.rows(_WAITING, (project, *first, run_id or "~", count))
 
 
+@reads_details
 async def approval(snapshot: Snapshot, run_id: str, position: int) -> Row | None:
     """Return a task's approval, or None if it has not been requested."""
     return await snapshot.row(_ONE, (run_id, position))
 
 
+@reads_details
 async def of_run(snapshot: Snapshot, run_id: str) -> dict[int, Row]:
     """Return the approvals that were requested in a run, keyed by task position."""
     return {row["position"]: row for row in await snapshot.rows(_OF_RUN, (run_id,))}
 
 
+@reads_details
 async def planned_task(snapshot: Snapshot, run_id: str, name: str) -> Task | None:
     """Load the task `name` from a run's plan, including the settings of the task's pending approval.
 

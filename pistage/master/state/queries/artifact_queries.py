@@ -12,6 +12,7 @@ from pistage.core.commands import ArtifactKey
 from pistage.core.machine.runs.matrix import ORIGINAL_TASK
 from pistage.core.reports import passed_on_repeat
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.history_queries import reads_details
 from pistage.value import Frozen
 
 
@@ -83,11 +84,13 @@ async def has_bundle(snapshot: Snapshot, bundle: str, project: str | None) -> bo
     return await snapshot.row(_HAS_BUNDLE, (bundle, project)) is not None
 
 
+@reads_details
 async def artifacts(snapshot: Snapshot, run_id: str, after: tuple[int, str], limit: int) -> list[StoredArtifact]:
     """Return a page of a run's artifacts in task order, starting after the given task position and artifact name."""
     return [_artifact(row) for row in await snapshot.rows(_PAGE, (run_id, *after, limit))]
 
 
+@reads_details
 async def artifact(snapshot: Snapshot, run_id: str, task: str, name: str) -> StoredArtifact | None:
     """Return the named artifact of a task, or None."""
     row = await snapshot.row(_ONE, (run_id, task, name))
@@ -98,6 +101,7 @@ def _artifact(row: Row) -> StoredArtifact:
     return StoredArtifact(**dict(row))
 
 
+@reads_details
 async def test_reports(snapshot: Snapshot, run_id: str) -> list[TestReport]:
     """Return the test report of each attempt in a run, with `task`, `attempt` and `summary`.
 
@@ -113,6 +117,7 @@ async def test_reports(snapshot: Snapshot, run_id: str) -> list[TestReport]:
     return found
 
 
+@reads_details
 async def counts_of_tests(snapshot: Snapshot, run_id: str) -> dict[str, TestCounts]:
     """Return each task's counts of passed, failed and skipped tests, from its last attempt that reported any."""
     rows = await snapshot.rows(_COUNTS, (run_id,))

@@ -19,6 +19,7 @@ from pistage.core.plans.git import BRANCHES
 from pistage.core.plans.plan import Task
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Reader, Snapshot
+from pistage.master.state.queries.history_queries import reads_details
 from pistage.value import Frozen, asdict
 from pistage.wire import StoredFiles
 
@@ -64,6 +65,7 @@ class MissingArtifactError(PistageError):
         super().__init__(Code.NOT_FOUND, f"the artifact {artifact} of {task} has been removed", hint=hint)
 
 
+@reads_details
 async def removed_artifacts(snapshot: Snapshot, run_id: str) -> set[tuple[str, str]]:
     """Return the task name and artifact name of each artifact that a run's tasks stored and that has since been
     deleted.
@@ -251,7 +253,7 @@ WHERE {_IS_ASKED} AND key = COALESCE(?12, key) ORDER BY {CACHE_KEY} LIMIT ?13
 _RESULTS: Final = f"""
 SELECT * FROM (
   SELECT run.project, file AS pipeline, 0 AS is_untrusted, '' AS stranger, '' AS action, result.repository_id,
-    ref AS git_ref, task AS key, result.key AS files_hash, run_id, position, until
+    ref AS git_ref, task AS key, result.key AS files_hash, run_id, position, until, result.finished_at
   FROM task_result AS result INDEXED BY task_result_by_name CROSS JOIN run ON run.id = run_id
   WHERE result.key != '' AND run.debugged IS NULL
   AND (file, result.repository_id, ref, task, result.key) > (?2, ?6, ?7, ?8, ?9))
@@ -262,12 +264,12 @@ _CACHES: Final = f"""
 SELECT *, (SELECT name FROM repository WHERE id = repository_id) AS repository FROM (
   SELECT * FROM ({_OF_STEPS}) UNION ALL
   SELECT {CACHE_KEY}, run_id,
-    (SELECT CAST(TOTAL(files) AS INTEGER) FROM artifact WHERE (run_id, position) = (task.run_id, task.position)),
-    (SELECT CAST(TOTAL(size) AS INTEGER) FROM artifact WHERE (run_id, position) = (task.run_id, task.position)),
+    (SELECT CAST(TOTAL(files) AS INTEGER) FROM artifact WHERE (run_id, position) = (result.run_id, result.position)),
+    (SELECT CAST(TOTAL(size) AS INTEGER) FROM artifact WHERE (run_id, position) = (result.run_id, result.position)),
     finished_at, COALESCE(
-      (SELECT finished_at FROM task AS hit WHERE kept_from = task.run_id AND kept_position = task.position
+      (SELECT finished_at FROM kept_task AS hit WHERE kept_from = result.run_id AND kept_position = result.position
        ORDER BY hit.run_id DESC LIMIT 1), finished_at), until
-  FROM ({_RESULTS}) CROSS JOIN task USING (run_id, position))
+  FROM ({_RESULTS}) AS result)
 ORDER BY {CACHE_KEY} LIMIT ?13
 """
 

@@ -9,9 +9,11 @@ from pistage import wire
 from pistage.api_types.holds import Hold
 from pistage.core.model import HoldOutcome
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.history_queries import reads_details
 from pistage.master.state.timestamps import rfc3339
 
 
+@reads_details
 async def holds_by_attempt(snapshot: Snapshot, run_id: str) -> dict[str, list[Hold]]:
     """Return the pauses of failed steps ("holds") in a run, in JSON form, keyed by attempt id and oldest first.
 

@@ -11,8 +11,10 @@ from typing import Final, NamedTuple
 
 from pistage.core.machine.runs.matrix import MATRIX_NAME, ORIGINAL_TASK
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.history_queries import reads_details
 
 
+@reads_details
 async def output_sources(snapshot: Snapshot, run_id: str, task: str | None = None) -> list[str]:
     """Return the ids of the runs whose logs together make up the displayed logs of the run `run_id`.
 
@@ -54,6 +56,7 @@ class AttemptOrigin(NamedTuple):
         return task is None or task in {self.task, self.matrix}
 
 
+@reads_details
 async def attempts_with_output(snapshot: Snapshot, run_id: str) -> dict[str, AttemptOrigin]:
     """Return the task name and attempt number of each attempt in a run's logs, keyed by attempt id.
 
@@ -88,6 +91,7 @@ FROM json_each(?) AS asked JOIN removed_run ON removed_run.id = asked.value
 """
 
 
+@reads_details
 async def ended_steps(snapshot: Snapshot, run_id: str) -> list[Row]:
     """Return a run's finished steps with the sizes of their logs. The result is empty if the run's logs were deleted.
 
@@ -97,6 +101,7 @@ async def ended_steps(snapshot: Snapshot, run_id: str) -> list[Row]:
     return await snapshot.rows(_ENDS, (run_id,))
 
 
+@reads_details
 async def kept_tasks(snapshot: Snapshot, run_id: str, kept_from: str) -> list[Row]:
     """Return the tasks that the retry `run_id` skipped by taking their results from an earlier run.
 
@@ -160,6 +165,7 @@ async def reported_streams(snapshot: Snapshot, attempt_ids: Sequence[str]) -> li
     return await snapshot.rows(_REPORTED, (json.dumps(list(attempt_ids)),))
 
 
+@reads_details
 async def attempts_with_logs(snapshot: Snapshot, run_id: str) -> set[str]:
     """Return the ids of a run's attempts for which the agent reported any log output."""
     return {row[0] for row in await snapshot.rows(_PRINTED, (run_id,))}

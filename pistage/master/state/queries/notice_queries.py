@@ -19,6 +19,7 @@ from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import actor_queries, approval_queries
+from pistage.master.state.queries.history_queries import reads_details
 from pistage.master.state.queries.run_queries import CAPTION_COLUMNS, caption_view, debugged_view
 from pistage.master.state.timestamps import local_rfc3339, rfc3339
 from pistage.value import Frozen, replace
@@ -138,6 +139,7 @@ ORDER BY state IN ('succeeded', 'skipped'), position LIMIT ?
 """
 
 
+@reads_details
 async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent:
     run = await snapshot.row(_RUN, (run_id,))
     if run is None:

@@ -16,6 +16,7 @@ from pistage.core.machine.runs.cache_owners import OWNER_OF_TASK, CacheOwner, ca
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.task_results import HAS_FAILED_STEP, IS_READABLE, REUSABLE
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.history_queries import reads_details
 
 #: SQL expression: the duration in milliseconds of the task whose result `task` reuses, or NULL if it is not a hit.
 SAVED_MS: Final = """
@@ -70,8 +71,11 @@ SELECT run.id AS run_id, {HAS_FAILED_STEP} AS has_failed_step,
   run.name || '#' || run.number AS title, task.state, run.is_untrusted, run.git_ref, run.debugged IS NOT NULL
   OR EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id AND hold.task = task.name) AS is_debugged,
   (SELECT until FROM task_result WHERE run_id = run.id AND task = task.name AND key != '') AS until
-FROM task_key INDEXED BY task_key_missed CROSS JOIN task USING (run_id, position) CROSS JOIN run ON run.id = task.run_id
-WHERE task_key.key = ? AND task_key.reason != '' ORDER BY task_key.decided DESC LIMIT 1
+FROM task CROSS JOIN run ON run.id = task.run_id WHERE task.run_id = ? AND task.position = ?
+"""
+_LAST_MISS: Final = """
+SELECT run_id, position FROM task_key INDEXED BY task_key_missed
+WHERE key = ? AND reason != '' ORDER BY decided DESC LIMIT 1
 """
 _LAST_RESULT: Final = f"""
 SELECT source.name || '#' || source.number AS title, source.git_commit, task_key.inputs
@@ -156,7 +160,7 @@ async def result(snapshot: Snapshot, run_id: str, key: str, now_ms: int) -> tupl
     found = await snapshot.row(REUSABLE, (run_id, key, now_ms))
     if found is None:
         return None
-    [source] = await snapshot.rows(_SOURCE, (found[0], found[1]))
+    [source] = await (await snapshot.of_runs([found[0]])).rows(_SOURCE, (found[0], found[1]))
     return found[0], found[2], source
 
 
@@ -165,7 +169,9 @@ async def last_with_key(snapshot: Snapshot, key: str) -> Row | None:
 
     Tasks with the same reuse key can share a result. Return None if there is no such task.
     """
-    return await snapshot.row(_LAST_WITH_KEY, (key,))
+    if (miss := await snapshot.row(_LAST_MISS, (key,))) is None:
+        return None
+    return await (await snapshot.of_runs([miss["run_id"]])).row(_LAST_WITH_KEY, tuple(miss))
 
 
 async def last_result(snapshot: Snapshot, run_id: str, task: str, refs: Iterable[str]) -> Row | None:
@@ -180,6 +186,7 @@ async def last_result(snapshot: Snapshot, run_id: str, task: str, refs: Iterable
     return None
 
 
+@reads_details
 async def of_run(snapshot: Snapshot, run_id: str) -> dict[int, TaskReuse]:
     """Report which tasks of a run reused an earlier result instead of running, keyed by task position.
 

@@ -13,6 +13,8 @@ from pistage.api_types.shells import Debugged
 from pistage.core import codec, ids, limits
 from pistage.core.debug_marks import mark_in
 from pistage.core.machine.deployments import IS_REPLACED
+from pistage.core.machine.history.compaction import TASK_COUNTS
+from pistage.core.machine.history.details import PACKED_SOURCE, text_of
 from pistage.core.machine.runs.matrix import MATRIX_NAME
 from pistage.core.model import State
 from pistage.core.notices import Notify
@@ -22,6 +24,7 @@ from pistage.core.plans.plan import Plan, Task
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.file_queries import removed_artifacts
+from pistage.master.state.queries.history_queries import reads_details
 from pistage.master.state.timestamps import local_rfc3339, rfc3339
 from pistage.value import Frozen, replace
 
@@ -75,6 +78,7 @@ async def earlier_request(
     return None if runs is None else [(run_id, number) for run_id, number in json.loads(runs)]
 
 
+@reads_details
 async def plan_of(snapshot: Snapshot, run_id: str) -> Plan:
     """Return a run's complete plan, assembled from the `run` and `task` tables."""
     head: Plan = codec.from_json(Plan, await snapshot.value("SELECT plan FROM run WHERE id = ?", (run_id,)))
@@ -84,6 +88,7 @@ async def plan_of(snapshot: Snapshot, run_id: str) -> Plan:
     return replace(head, tasks=tuple(codec.from_json(Task, spec) for (spec,) in specs))
 
 
+@reads_details
 async def plan_of_task(snapshot: Snapshot, run_id: str, name: str) -> Plan:
     """Load a run's plan, omitting all tasks except the one called `name`.
 
@@ -109,6 +114,7 @@ class RunToRetry(Frozen):
     rollback_task: str = ""  # if the run is a rollback, the task that deploys
 
 
+@reads_details
 async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
     """Load the state and tasks of a run to be retried. The run must exist."""
     [head] = await snapshot.rows("SELECT name, number, state FROM run WHERE id = ?", (run_id,))
@@ -263,6 +269,7 @@ async def is_over(snapshot: Snapshot, run_id: str) -> bool:
     return State(state).is_terminal
 
 
+@reads_details
 async def refuse_unless_task(snapshot: Snapshot, run_id: str, task: str) -> None:
     """Raise PistageError `not_found`, listing the run's tasks, unless the run has a task with this name."""
     if await snapshot.row("SELECT 1 FROM task WHERE run_id = ? AND name = ?", (run_id, task)):
@@ -293,16 +300,6 @@ async def run_titles(snapshot: Snapshot, texts: Iterable[str], project: str | No
     return lambda text: _ID.sub(lambda match: titles.get(match[0], match[0]), text) if titles else text
 
 
-# Task counts come from indexes, without reading the task rows. A matrix counts as one task until its jobs are created,
-# and then only the jobs count.
-_UNPLACED = "(SELECT COUNT(*) FROM task INDEXED BY task_unplaced WHERE unplaced_at IS NOT NULL AND run_id = run.id)"
-_COUNTED = ", ".join(
-    f"'{state}', (SELECT COUNT(*) FROM task INDEXED BY task_by_state WHERE state = '{state}' AND run_id = run.id)"
-    f" - (SELECT COUNT(*) FROM task AS matrix WHERE state = '{state}' AND run_id = run.id AND legs_max IS NOT NULL"
-    " AND EXISTS (SELECT 1 FROM task AS leg WHERE leg.run_id = matrix.run_id AND leg.leg_of = matrix.position))"
-    + {State.QUEUED: f" + {_UNPLACED}", State.RUNNING: f" - {_UNPLACED}"}.get(state, "")
-    for state in State
-)
 #: SQL expression: whether `run` is waiting for a user, either for an approval or paused on a failure.
 AWAITS_PERSON: Final = """(run.finished_at IS NULL AND (
   EXISTS (SELECT 1 FROM approval WHERE approval.run_id = run.id AND +approval.state = 'waiting')
@@ -321,7 +318,7 @@ finished_at, idle_ms, idle_since, is_undeployed, is_untrusted, debugged, {AWAITS
 CASE WHEN repository IS NOT NULL AND json_valid(plan) THEN json_extract(plan, '$.git') END AS git,
 (SELECT json_group_array(task) FROM approval WHERE run_id = run.id AND +state = 'waiting') AS awaits_approval,
 (SELECT json_group_array(task) FROM hold WHERE run_id = run.id AND outcome IS NULL) AS held,
-json_object({_COUNTED}) AS task_counts
+{TASK_COUNTS} AS task_counts
 """
 _APPLIED_INDEX = "(SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'applied_index') AS applied_index"
 #: SQL expression: the warnings of `run`, as a JSON list.
@@ -351,16 +348,19 @@ async def heads(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
 
 async def source_of(snapshot: Snapshot, run_id: str) -> tuple[str, str, bool]:
     """Return a run's name, its pipeline file, and whether it is untrusted. The run must exist."""
-    [row] = await snapshot.rows("SELECT name, source, is_untrusted FROM run WHERE id = ?", (run_id,))
-    return row["name"], row["source"], bool(row["is_untrusted"])
+    sql = f"SELECT name, source, {PACKED_SOURCE}, is_untrusted FROM run WHERE id = ?"
+    [(name, source, packed, is_untrusted)] = await snapshot.rows(sql, (run_id,))
+    return name, source if packed is None else text_of(packed), bool(is_untrusted)
 
 
+@reads_details
 async def events_after(snapshot: Snapshot, run_id: str, after: int, count: int) -> list[Row]:
     """Return up to `count` events of a run that follow the event with id `after`."""
     sql = "SELECT id, at, kind, fields FROM event WHERE run_id = ? AND id > ? ORDER BY id LIMIT ?"
     return await snapshot.rows(sql, (run_id, after, count))
 
 
+@reads_details
 async def retries_and_cancellations(snapshot: Snapshot, run_id: str) -> list[Row]:
     """Return the events in which a run's tasks were retried or cancelled, in order.
 
@@ -388,7 +388,8 @@ async def pinned_actions(snapshot: Snapshot, run_id: str) -> tuple[dict[str, str
 
     The versions are a mapping from the name of each registered action to its SHA-256.
     """
-    [(plan, source)] = await snapshot.rows("SELECT plan, source FROM run WHERE id = ?", (run_id,))
+    plan = await snapshot.value("SELECT plan FROM run WHERE id = ?", (run_id,))
+    _, source, _ = await source_of(snapshot, run_id)
     return {pin["name"]: pin["sha256"] for pin in json.loads(plan)["pins"] if not pin["is_predefined"]}, source
 
 

@@ -17,6 +17,7 @@ from pistage.master.state.queries.run_queries import TIMED_COLUMNS
 #: Row limits. If a pipeline exceeds one of them, only its newest runs are examined.
 _TASKS_MAX, _SPECS_MAX, _REPORTS_MAX = 10_000, 200, 300
 _STEPS_MAX: Final = 10_000
+_RUNS_AT_ONCE: Final = 10
 
 
 async def pipelines(
@@ -62,7 +63,7 @@ async def schedules_of(snapshot: Snapshot, project: str, names: Sequence[str]) -
 
 async def tasks_of(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
     """Return the tasks that were executed in these runs or reused a result, in run order."""
-    return await snapshot.rows(_TASKS, (json.dumps(run_ids), _TASKS_MAX))
+    return await _first_rows(snapshot, _TASKS, run_ids, _TASKS_MAX)
 
 
 async def specs_of(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
@@ -70,13 +71,16 @@ async def specs_of(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
 
     The number of rows is limited.
 
-    Each row has the task's `name`, its plan as JSON (`spec`), and its `attempt_id`.
+    Each row has the task's `run_id` and `name`, its plan as JSON (`spec`), and its `attempt_id`.
     """
-    return await snapshot.rows(_SPECS, (json.dumps(run_ids), _SPECS_MAX))
+    return await _first_rows(snapshot, _SPECS, run_ids, _SPECS_MAX)
 
 
 async def steps_of(snapshot: Snapshot, attempt_ids: Sequence[str]) -> list[Row]:
-    """Return the steps that were executed in the attempts `attempt_ids`, for pipeline statistics."""
+    """Return the steps that were executed in the attempts `attempt_ids`, for pipeline statistics.
+
+    `snapshot` must have the details of their runs.
+    """
     return await snapshot.rows(_STEPS, (json.dumps(attempt_ids), _STEPS_MAX))
 
 
@@ -85,7 +89,17 @@ async def reports_of(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
 
     Each row has `run_id`, `task`, `attempt` and the report's `summary`.
     """
-    return await snapshot.rows(_REPORTS, (json.dumps(run_ids), _REPORTS_MAX))
+    return await _first_rows(snapshot, _REPORTS, run_ids, _REPORTS_MAX)
+
+
+async def _first_rows(snapshot: Snapshot, sql: str, run_ids: Sequence[str], count: int) -> list[Row]:
+    """Run a query for a few runs at a time, so that runs beyond the first `count` rows are not unpacked."""
+    rows: list[Row] = []
+    for start in range(0, len(run_ids), _RUNS_AT_ONCE):
+        if len(rows) < count:
+            some = run_ids[start : start + _RUNS_AT_ONCE]
+            rows += await (await snapshot.of_runs(some)).rows(sql, (json.dumps(some), count - len(rows)))
+    return rows
 
 
 _PIPELINES: Final = """
@@ -140,7 +154,7 @@ SELECT task.run_id, task.name, task.state, task.started_at, task.finished_at, ta
   EXISTS (SELECT 1 FROM hold WHERE hold.run_id = task.run_id AND hold.task = task.name) AS was_held
 {_OF_RUNS} WHERE ({_HAS_RUN}) OR task.reuse_state = 'hit' LIMIT ?
 """
-_SPECS: Final = f"SELECT task.name, task.attempt_id, {SPEC} AS spec {_OF_RUNS} WHERE {_HAS_RUN} LIMIT ?"
+_SPECS: Final = f"SELECT task.run_id, task.name, task.attempt_id, {SPEC} AS spec {_OF_RUNS} WHERE {_HAS_RUN} LIMIT ?"
 _STEPS: Final = """
 SELECT attempt_id, step.id, state, started_at, finished_at, cpu_ms, memory_bytes, EXISTS (
   SELECT 1 FROM attempt CROSS JOIN hold ON hold.run_id = attempt.run_id AND hold.attempt_id = attempt.id

@@ -12,9 +12,11 @@ from pistage.core.machine.runs.matrix import MATRIX_NAME, ORIGINAL_TASK, SPEC
 from pistage.core.model import State
 from pistage.core.plans.plan import Task
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.history_queries import reads_details
 from pistage.master.state.queries.reuse_queries import IS_HELD
 
 
+@reads_details
 async def tasks_to_show(snapshot: Snapshot, run_id: str, task_name: str | None) -> list[Row]:
     """Return a run's tasks for display. If `task_name` is given, return only that task.
 
@@ -40,6 +42,7 @@ WHERE task.run_id = ?1 AND name = COALESCE(?2, name) ORDER BY task.position
 """
 
 
+@reads_details
 async def tasks_to_explain(snapshot: Snapshot, run_id: str) -> list[Row]:
     """Return the tasks of a run, with the columns needed to explain what each is waiting for."""
     return await snapshot.rows(_TO_EXPLAIN, (run_id,))
@@ -57,6 +60,7 @@ FROM task WHERE run_id = ? ORDER BY position
 """
 
 
+@reads_details
 async def attempts_by_position(snapshot: Snapshot, run_id: str) -> dict[int, list[Row]]:
     """Return the attempts of a run's tasks, keyed by task position, oldest first."""
     found: dict[int, list[Row]] = {}
@@ -65,6 +69,7 @@ async def attempts_by_position(snapshot: Snapshot, run_id: str) -> dict[int, lis
     return found
 
 
+@reads_details
 async def steps_by_attempt(snapshot: Snapshot, run_id: str) -> dict[str, dict[str, Row]]:
     """Return the started steps of a run, keyed by attempt id and step id."""
     found: dict[str, dict[str, Row]] = {}

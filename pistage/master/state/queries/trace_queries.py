@@ -44,6 +44,13 @@ async def last_event(snapshot: Snapshot) -> int:
     return int(await snapshot.value("SELECT MAX(id) FROM event") or 0)
 
 
+async def first_unexported_end(snapshot: Snapshot) -> int | None:
+    """Return when the oldest run finished whose trace is still to be exported, or None if there is none."""
+    sql = "SELECT at FROM event WHERE id > ? AND kind = 'run_finished' ORDER BY id LIMIT 1"
+    at: int | None = await snapshot.value(sql, (await cursor(snapshot),))
+    return at
+
+
 async def events_after(snapshot: Snapshot, event_id: int, count: int) -> list[Row]:
     """Return up to `count` run events with an id above `event_id`, across all runs, for exporting traces.
 

@@ -56,6 +56,9 @@ class DeployingCluster(Cluster):
 
     single = snapshot
 
+    def begin(self) -> None:
+        """Do nothing, because the state does not change while a test reads it."""
+
     async def execute_fetchall(self, sql: str, parameters: Sequence[object]) -> list[sqlite3.Row]:
         cursor = self.db.cursor()
         cursor.row_factory = sqlite3.Row

@@ -11,6 +11,7 @@ from typing import Final
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.strictness import strict_sql
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.history_queries import reads_details
 
 _RUNNING: Final = f"""
 SELECT attempt.id AS attempt_id, attempt.run_id, attempt.position, attempt.agent_id, attempt.runtime,
@@ -43,6 +44,7 @@ async def running_attempt(snapshot: Snapshot, run_id: str, task: str) -> Row | N
     return await snapshot.row(_RUNNING, (run_id, task))
 
 
+@reads_details
 async def title_and_state(snapshot: Snapshot, run_id: str, task: str) -> tuple[str, str]:
     """Return a run's title (`name#42`) and the state of one of its tasks, which must exist."""
     [(name, number, state)] = await snapshot.rows(_TITLE_AND_STATE, (run_id, task))

@@ -12,12 +12,12 @@ from pistage.core.plans.secrets import secret_uses_of
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.run_queries import WARNINGS
 
+_RECENT_RUNS: Final = """
+SELECT MAX(id) FROM run WHERE project = ? AND repository_id IS NOT NULL GROUP BY name, git_ref ORDER BY 1 DESC LIMIT 200
+"""
 _RECENT_TASKS: Final = f"""
 SELECT DISTINCT run.repository, {SPEC} AS spec FROM run JOIN task ON task.run_id = run.id
-WHERE run.id IN (
-  SELECT MAX(id) FROM run WHERE project = ? AND repository_id IS NOT NULL GROUP BY name, git_ref
-  ORDER BY 1 DESC LIMIT 200)
-AND instr({SPEC}, '"secrets"') LIMIT 2000
+WHERE run.id IN (SELECT value FROM json_each(?)) AND instr({SPEC}, '"secrets"') LIMIT 2000
 """
 _RECENT_WARNINGS: Final = f"""
 SELECT repository, git_file, {WARNINGS} FROM run WHERE id IN (
@@ -48,7 +48,8 @@ async def secret_rules(snapshot: Snapshot, project: str) -> list[Row]:
 async def repositories_by_secret(snapshot: Snapshot, project: str) -> dict[str, set[str]]:
     """Map each secret to the repositories whose recent runs reference it."""
     found: dict[str, set[str]] = {}
-    for repository, spec in await snapshot.rows(_RECENT_TASKS, (project,)):
+    run_ids = [run_id for (run_id,) in await snapshot.rows(_RECENT_RUNS, (project,))]
+    for repository, spec in await (await snapshot.of_runs(run_ids)).rows(_RECENT_TASKS, (json.dumps(run_ids),)):
         for use in secret_uses_of(json.loads(spec), None):
             found.setdefault(use.name, set()).add(repository)
     return found

@@ -31,6 +31,7 @@ FROM task_result AS result JOIN run ON run.id = result.run_id
 LEFT JOIN task ON task.run_id = result.run_id AND task.position = result.position
 WHERE result.repository_id = ?1 AND result.ref = ?2 AND result.file = ?3 AND result.key = ''
 """
+_RUNS: Final = "SELECT DISTINCT run_id FROM task_result WHERE (repository_id, ref, file) = (?, ?, ?) AND key = ''"
 # A matrix succeeds even if jobs with `may_fail` have failed, so each job counts under the name of its matrix.
 _UNSUCCESSFUL: Final = """
 SELECT planned.name FROM task
@@ -106,6 +107,8 @@ async def last_results(
 
 
 async def _of_ref(snapshot: Snapshot, repository_id: str, ref: str, git: GitFacts) -> dict[str, LastResult]:
+    runs = await snapshot.rows(_RUNS, (repository_id, ref, git.file))
+    snapshot = await snapshot.of_runs(run_id for (run_id,) in runs)
     rows = await snapshot.rows(_LAST, (repository_id, ref, git.file, git.is_untrusted))
     unsuccessful = {
         run_id: frozenset(name for (name,) in await snapshot.rows(_UNSUCCESSFUL, (run_id,)))

@@ -16,6 +16,11 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries
 from pistage.value import Frozen, field, replace
 
+_OF_OPEN_COMMITS: Final = """
+FROM commit_status LEFT JOIN run ON run.id = run_id
+WHERE commit_status.repository_id = ?1 AND commit_id IN (
+  SELECT commit_id FROM commit_status INDEXED BY commit_status_open WHERE repository_id = ?1 AND is_final = 0)
+"""
 _OPEN: Final = f"""
 SELECT run_id, commit_id, context, ref, source_ref, rank, posted, problem, is_final, {IS_AT_HEAD} AS is_at_head,
   number, state, reason, started_at, finished_at, idle_ms, debugged, is_untrusted, failed_before,
@@ -24,11 +29,9 @@ SELECT run_id, commit_id, context, ref, source_ref, rank, posted, problem, is_fi
     SELECT 1 FROM task WHERE task.run_id = run.id AND task.state = 'skipped' AND task.reason GLOB 'no changed file *'
   ) AS repeats_blind_skip,
   EXISTS (SELECT 1 FROM approval WHERE approval.run_id = run.id AND approval.state = 'waiting') AS is_asking
-FROM commit_status LEFT JOIN run ON run.id = run_id
-WHERE commit_status.repository_id = ?1 AND commit_id IN (
-  SELECT commit_id FROM commit_status INDEXED BY commit_status_open WHERE repository_id = ?1 AND is_final = 0)
-ORDER BY run_id
+{_OF_OPEN_COMMITS} ORDER BY run_id
 """
+_RETRIES: Final = f"SELECT run_id {_OF_OPEN_COMMITS} AND retry_of IS NOT NULL"
 _FAILED_TESTS: Final = f"""
 SELECT json_extract(summary, '$.tests.failed') AS failed,
   {", ".join(f"json_extract(summary, '$.failures[{at}].name')" for at in range(TESTS_NAMED_MAX))}
@@ -77,6 +80,7 @@ async def open_statuses(snapshot: Snapshot, repository_id: str) -> list[OpenStat
     One commit status combines the runs of all refs that point to the commit. The list therefore has an item for each of
     those refs, including refs whose result was already posted. The oldest run comes first.
     """
+    snapshot = await snapshot.of_runs(run_id for (run_id,) in await snapshot.rows(_RETRIES, (repository_id,)))
     found = [
         await _with_deployments(snapshot, row, await _with_tests(snapshot, _status_of(row)))
         for row in await snapshot.rows(_OPEN, (repository_id,))
@@ -102,15 +106,14 @@ async def checked_tasks(snapshot: Snapshot, run: Row, run_id: str) -> tuple[list
     """
     if not run["has_deployments"]:
         return [], set()
-    return [CheckedTask(*row) for row in await snapshot.rows(CHECKED_TASKS, (run_id,))], set(
-        json.loads(run["failed_before"])
-    )
+    rows = await (await snapshot.of_runs([run_id])).rows(CHECKED_TASKS, (run_id,))
+    return [CheckedTask(*row) for row in rows], set(json.loads(run["failed_before"]))
 
 
 async def _with_tests(snapshot: Snapshot, status: OpenStatus) -> OpenStatus:
     if status.run is None or status.run.state is State.SUCCEEDED:
         return status
-    rows = await snapshot.rows(_FAILED_TESTS, (status.run_id,))
+    rows = await (await snapshot.of_runs([status.run_id])).rows(_FAILED_TESTS, (status.run_id,))
     names = tuple(dict.fromkeys(str(name) for row in rows for name in row[1:] if name))
     return replace(status, run=replace(status.run, failed_tests=sum(row[0] for row in rows), failed_test_names=names))
 

@@ -1,0 +1,95 @@
+"""Decides which finished runs are compacted, and which ones a command needs unpacked.
+
+An unfinished run reads the tasks of the runs that it retries, and of the runs whose tasks it carried over or reused.
+Those runs are unpacked when the reference is made, and stay unpacked until the unfinished run ends.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.core import commands as c
+from pistage.core import limits
+from pistage.core.definition.source.registry_passwords import has_passwords
+from pistage.core.machine.history import details
+from pistage.core.machine.outcome import Transaction
+from pistage.core.model import INSTANT_MAX, State
+from pistage.core.plans.secrets import KEPT_PASSWORD
+
+# The counts come from indexes, without reading the task rows. A matrix counts as one task until its jobs are created,
+# and then only the jobs count.
+_UNPLACED: Final = (
+    "(SELECT COUNT(*) FROM task INDEXED BY task_unplaced WHERE unplaced_at IS NOT NULL AND run_id = run.id)"
+)
+_COUNTED: Final = ", ".join(
+    f"'{state}', (SELECT COUNT(*) FROM task INDEXED BY task_by_state WHERE state = '{state}' AND run_id = run.id)"
+    f" - (SELECT COUNT(*) FROM task AS matrix WHERE state = '{state}' AND run_id = run.id AND legs_max IS NOT NULL"
+    " AND EXISTS (SELECT 1 FROM task AS leg WHERE leg.run_id = matrix.run_id AND leg.leg_of = matrix.position))"
+    + {State.QUEUED: f" + {_UNPLACED}", State.RUNNING: f" - {_UNPLACED}"}.get(state, "")
+    for state in State
+)
+#: SQL expression: the number of tasks of `run` in each state, as a JSON object.
+TASK_COUNTS: Final = f"COALESCE(run.task_counts, json_object({_COUNTED}))"
+#: SQL expression: the number of events of `run` that are not compacted, up to one more than compaction accepts.
+EVENT_COUNT: Final = f"""
+(SELECT COUNT(*) FROM (SELECT 1 FROM event WHERE run_id = run.id LIMIT {limits.COMPACTED_EVENTS_MAX + 1}))
+"""
+_RUN: Final = f"""
+SELECT {TASK_COUNTS}, {EVENT_COUNT}, source FROM run WHERE id = ? AND finished_at IS NOT NULL AND task_counts IS NULL
+"""
+# Passwords must stay where `ReplaceTexts` can overwrite them, until the cluster is able to encrypt them.
+_HAS_PLAIN_PASSWORD: Final = f"""
+SELECT 1 FROM task WHERE run_id = ? AND instr(spec, '"password":"') AND EXISTS (
+  SELECT 1 FROM json_tree(IIF(json_valid(spec), spec, '{{}}'))
+  WHERE key = 'password' AND path GLOB '*auth' AND atom != '' AND atom NOT GLOB '{KEPT_PASSWORD}*')
+"""
+_RETRIED: Final = """
+WITH RECURSIVE retried (id) AS (
+  {} UNION SELECT retry_of FROM retried JOIN run USING (id) WHERE retry_of IS NOT NULL)
+SELECT id FROM retried
+"""
+_UNFINISHED: Final = "SELECT {} FROM run WHERE state IN ('pending', 'queued', 'running')"
+_IN_USE: Final = f"""
+{_RETRIED.format(_UNFINISHED.format("retry_of") + " AND retry_of IS NOT NULL")}
+UNION SELECT kept_from FROM kept_task WHERE run_id IN ({_UNFINISHED.format("id")})
+"""
+_READ_BY_RETRY: Final = f"""
+{_RETRIED.format("SELECT ?1")} UNION SELECT kept_from FROM kept_task WHERE run_id = ?1 ORDER BY 1
+"""
+
+
+def compact(tx: Transaction, command: c.CompactRuns) -> dict[str, object]:
+    """Compact the listed runs, or postpone those that cannot be compacted. The result has the number compacted."""
+    in_use = {run_id for (run_id,) in tx.db.execute(_IN_USE)}
+    compacted = 0
+    for run_id in command.run_ids:
+        if (row := tx.db.execute(_RUN, (run_id,)).fetchone()) is None:
+            continue
+        task_counts, events, source = row
+        if run_id in in_use:
+            _postpone(tx, run_id, tx.at)
+        elif events > limits.COMPACTED_EVENTS_MAX or tx.db.execute(_HAS_PLAIN_PASSWORD, (run_id,)).fetchone():
+            _postpone(tx, run_id, INSTANT_MAX)
+        else:
+            details.pack(tx.db, run_id, task_counts=task_counts, keeps_source=has_passwords(source))
+            compacted += 1
+    return {"compacted": compacted}
+
+
+def unpack_for(tx: Transaction, command: c.Command) -> None:
+    """Unpack the runs whose details a command reads, as far as the command itself names them."""
+    match command:
+        case c.RetryRun():
+            for (run_id,) in tx.db.execute(_READ_BY_RETRY, (command.retry_of,)).fetchall():
+                details.unpack(tx.db, run_id)
+        case c.CancelTask() | c.ResumeTask() | c.DecideApproval():
+            details.unpack(tx.db, command.run_id)
+
+
+def reconsider(tx: Transaction, run_id: str) -> None:
+    """Let compaction try a run again that it has postponed."""
+    tx.db.execute("UPDATE run SET postponed_to = NULL WHERE id = ? AND postponed_to IS NOT NULL", (run_id,))
+
+
+def _postpone(tx: Transaction, run_id: str, to: int) -> None:
+    tx.db.execute("UPDATE run SET postponed_to = ? WHERE id = ?", (to, run_id))

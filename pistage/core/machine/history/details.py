@@ -1,0 +1,148 @@
+"""Moves the details of a finished run between their tables and `compacted_run`.
+
+The details are the run's rows in `TABLES`, and its pipeline file. Commands read only the tables. A command that needs
+the details of a finished run therefore calls `unpack` first, and the leader compacts that run again later.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import sqlite3
+import zlib
+from collections import Counter
+from typing import Final
+
+from pistage.core.machine.history import packing
+from pistage.core.machine.history.packing import Columns, PackedTables
+from pistage.core.plans.secrets import GIVEN_NAME
+
+#: The tables that compaction empties, each with the condition and order for the rows of one run. `step` comes before
+#: `attempt`, which its condition needs.
+TABLES: Final = {
+    "task": ("run_id = ?", "position"),
+    "task_values": ("run_id = ?", "position"),
+    "step": ("attempt_id IN (SELECT id FROM attempt WHERE run_id = ?)", "attempt_id, id"),
+    "attempt": ("run_id = ?", "id"),
+    "event": ("run_id = ?", "id"),
+    "test_report": ("run_id = ?", "attempt_id"),
+}
+#: Selects the compressed pipeline file of the compacted run `run`; see `text_of`. NULL if `run.source` has the file.
+PACKED_SOURCE: Final = """
+(SELECT definition.packed FROM compacted_run JOIN definition ON definition.id = source_id WHERE run_id = run.id)
+"""
+#: SQL expression: the name of the task that stored `artifact`.
+ARTIFACT_TASK: Final = """
+COALESCE(artifact.task_name,
+         (SELECT task.name FROM task WHERE task.run_id = artifact.run_id AND task.position = artifact.position))
+"""
+_PACKED: Final = """
+SELECT details, definition.packed FROM compacted_run JOIN definition ON definition.id = specs_id WHERE run_id = ?
+"""
+_ADD_DEFINITION: Final = "INSERT INTO definition (sha256, secret_inputs, packed) VALUES (?, ?, ?) RETURNING id"
+_DELETE_UNUSED: Final = """
+DELETE FROM definition WHERE id = ?1 AND NOT EXISTS (SELECT 1 FROM compacted_run WHERE source_id = ?1)
+AND NOT EXISTS (SELECT 1 FROM compacted_run WHERE specs_id = ?1)
+"""
+
+
+class CompactedRun:
+    """The decompressed details of one run."""
+
+    def __init__(self, run_id: str, details: bytes, specs: bytes) -> None:
+        self._run_id, self._tables, self._specs = run_id, PackedTables(details), specs
+
+    @classmethod
+    def load(cls, db: sqlite3.Connection, run_id: str) -> CompactedRun | None:
+        """Return the details of a run, or None if the run is not compacted."""
+        row = db.execute(_PACKED, (run_id,)).fetchone()
+        return None if row is None else cls(run_id, *row)
+
+    def insert(self, db: sqlite3.Connection, table: str, *, schema: str = "main") -> None:
+        """Insert the run's rows of `table` into the table of that name in `schema`."""
+        if not (columns := self._tables.columns_of(table)):
+            return
+        if table != "step":
+            columns["run_id"] = [self._run_id] * len(next(iter(columns.values())))
+        if table == "task":
+            columns["spec"] = json.loads(text_of(self._specs))
+        sql = f"INSERT INTO {schema}.{table} ({', '.join(columns)}) VALUES ({', '.join('?' * len(columns))})"
+        db.executemany(sql, zip(*columns.values(), strict=True))
+
+    @property
+    def task_states(self) -> list[str]:
+        return [*self._tables.columns_of("task").get("state", ())]
+
+
+def pack(db: sqlite3.Connection, run_id: str, *, task_counts: str, keeps_source: bool) -> None:
+    """Compact a finished run. With `keeps_source`, its pipeline file stays in `run.source`."""
+    db.execute(f"UPDATE artifact SET task_name = {ARTIFACT_TASK} WHERE run_id = ?", (run_id,))
+    tables = {table: _take_rows(db, table, run_id) for table in TABLES}
+    specs_id = _store_definition(db, json.dumps(tables["task"].pop("spec", ()), ensure_ascii=False))
+    (source,) = db.execute("SELECT source FROM run WHERE id = ?", (run_id,)).fetchone()
+    source_id = None if keeps_source else _store_definition(db, source)
+    db.execute(
+        "INSERT INTO compacted_run (run_id, source_id, specs_id, details) VALUES (?, ?, ?, ?)",
+        (run_id, source_id, specs_id, packing.pack(tables)),
+    )
+    sql = "UPDATE run SET task_counts = ?, source = IIF(?, source, '') WHERE id = ?"
+    db.execute(sql, (task_counts, keeps_source, run_id))
+    _count_tasks(db, Counter(tables["task"].get("state", ())), 1)
+
+
+def unpack(db: sqlite3.Connection, run_id: str) -> None:
+    """Restore the details of a run to their tables. Do nothing if the run is not compacted."""
+    if (run := CompactedRun.load(db, run_id)) is None:
+        return
+    for table in TABLES:
+        run.insert(db, table)
+    (source,) = db.execute(f"SELECT {PACKED_SOURCE} FROM run WHERE id = ?", (run_id,)).fetchone()
+    sql = "UPDATE run SET task_counts = NULL, source = COALESCE(?, source) WHERE id = ?"
+    db.execute(sql, (source and text_of(source), run_id))
+    _delete_packed(db, run_id, run)
+
+
+def delete(db: sqlite3.Connection, run_id: str) -> None:
+    """Delete the details of a run, whether or not it is compacted."""
+    if (run := CompactedRun.load(db, run_id)) is not None:
+        _delete_packed(db, run_id, run)
+    for table, (condition, _) in TABLES.items():  # a compacted run can have later events
+        db.execute(f"DELETE FROM {table} WHERE {condition}", (run_id,))
+
+
+def text_of(packed: bytes) -> str:
+    """Decompress `definition.packed`."""
+    return zlib.decompress(packed).decode()
+
+
+def _take_rows(db: sqlite3.Connection, table: str, run_id: str) -> Columns:
+    """Delete a run's rows from a table, and return them. The run's id is left out."""
+    condition, order = TABLES[table]
+    cursor = db.execute(f"SELECT * FROM {table} WHERE {condition} ORDER BY {order}", (run_id,))
+    values = zip(*cursor.fetchall(), strict=True)
+    columns: Columns = {name: column for (name, *_), column in zip(cursor.description, values, strict=False)}
+    columns.pop("run_id", None)
+    db.execute(f"DELETE FROM {table} WHERE {condition}", (run_id,))
+    return columns
+
+
+def _store_definition(db: sqlite3.Connection, text: str) -> int:
+    digest = hashlib.sha256(encoded := text.encode()).digest()
+    row = db.execute("SELECT id FROM definition WHERE sha256 = ?", (digest,)).fetchone()
+    if row is None:
+        secret_inputs = " ".join(sorted(set(GIVEN_NAME.findall(text))))
+        [row] = db.execute(_ADD_DEFINITION, (digest, secret_inputs, zlib.compress(encoded))).fetchall()
+    return int(row[0])
+
+
+def _delete_packed(db: sqlite3.Connection, run_id: str, run: CompactedRun) -> None:
+    sql = "DELETE FROM compacted_run WHERE run_id = ? RETURNING source_id, specs_id"
+    [definitions] = db.execute(sql, (run_id,)).fetchall()
+    db.executemany(_DELETE_UNUSED, [(one,) for one in definitions])
+    _count_tasks(db, Counter(run.task_states), -1)
+
+
+def _count_tasks(db: sqlite3.Connection, states: Counter[str], sign: int) -> None:
+    """Keep compacted tasks in `task_count`, whose triggers see only the rows of `task`."""
+    sql = "UPDATE task_count SET count = count + ? WHERE state = ?"
+    db.executemany(sql, [(sign * count, state) for state, count in states.items()])

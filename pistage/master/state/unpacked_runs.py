@@ -1,0 +1,78 @@
+"""Lets unchanged SQL queries read the details of compacted runs.
+
+Each read connection has an in-memory database, `unpacked`, with empty copies of the tables that compaction empties. A
+query about compacted runs is redirected to those tables, after the rows that it needs have been inserted. Rolling back
+the read transaction discards them.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import sqlite3
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from pistage.core.machine.history.details import TABLES, CompactedRun
+
+#: Selects the runs in the JSON list ?1 and the runs whose tasks they show, and whether each is compacted.
+SCOPE: Final = """
+SELECT value, EXISTS (SELECT 1 FROM compacted_run WHERE run_id = value) FROM (
+  SELECT value FROM json_each(?1)
+  UNION SELECT kept_from FROM json_each(?1) CROSS JOIN kept_task ON kept_task.run_id = value)
+"""
+_TABLE: Final = re.compile(rf"\b(FROM|JOIN)\s+({'|'.join(TABLES)})\b")
+_SCHEMA: Final = """
+SELECT sql FROM main.sqlite_master WHERE type IN ('table', 'index') AND sql IS NOT NULL
+AND tbl_name IN (SELECT value FROM json_each(?)) ORDER BY type DESC
+"""
+_CREATE: Final = re.compile(r"^CREATE (UNIQUE )?(TABLE|INDEX) ")
+
+
+def attach(db: sqlite3.Connection) -> None:
+    """Create the empty in-memory tables on a connection. Call this once, outside a transaction."""
+    db.execute("ATTACH ':memory:' AS unpacked")
+    for (sql,) in db.execute(_SCHEMA, (json.dumps([*TABLES]),)).fetchall():
+        db.execute(_CREATE.sub(r"\g<0>unpacked.", sql))
+
+
+def redirected(sql: str) -> str:
+    """Return a query that reads the in-memory tables instead of the stored ones."""
+    return _TABLE.sub(r"\1 unpacked.\2", sql)
+
+
+class UnpackedRuns:
+    """Tracks which rows one read transaction has put into the in-memory tables."""
+
+    def __init__(self) -> None:
+        self._filled: set[tuple[str, str]] = set()
+
+    def missing(self, sql: str, run_ids: Iterable[str]) -> dict[str, list[str]]:
+        """Return, for each run, the tables that a query reads and that lack the run's rows."""
+        tables = {match[2] for match in _TABLE.finditer(sql)}
+        lacking = {one: [table for table in tables if (one, table) not in self._filled] for one in run_ids}
+        return {run_id: tables for run_id, tables in lacking.items() if tables}
+
+    def fill(self, db: sqlite3.Connection, missing: dict[str, list[str]]) -> None:
+        """Insert the rows that `missing` returned. This blocks for a few milliseconds per run."""
+        for run_id, tables in missing.items():
+            compacted = CompactedRun.load(db, run_id)
+            for table in tables:
+                # A run that is not compacted has all its rows there. A compacted one has its later events.
+                stored = f"SELECT * FROM main.{table} WHERE {TABLES[table][0]}"
+                db.execute(f"INSERT INTO unpacked.{table} {stored}", (run_id,))
+                if compacted is not None:
+                    compacted.insert(db, table, schema="unpacked")
+                self._filled.add((run_id, table))
+
+
+def rows_of_run(db: sqlite3.Connection, run_id: str, sql: str, parameters: Sequence[object]) -> list[sqlite3.Row]:
+    """Run a query about one run on a blocking connection that was passed to `attach`."""
+    unpacked = UnpackedRuns()
+    db.execute("SAVEPOINT unpacked")
+    try:
+        unpacked.fill(db, unpacked.missing(sql, [one for one, _ in db.execute(SCOPE, (json.dumps([run_id]),))]))
+        return db.execute(redirected(sql), parameters).fetchall()
+    finally:
+        db.execute("ROLLBACK TO unpacked")
+        db.execute("RELEASE unpacked")

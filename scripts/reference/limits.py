@@ -27,6 +27,9 @@ _LIMITS: Final = {
     },
     "Runs": {
         "Tasks and matrix jobs of a run": "{RUN_TASKS_MAX}",
+        "Events of a run that [history compaction](../operations/retention.md#history-compaction) accepts": (
+            "{COMPACTED_EVENTS_MAX}; a step has two"
+        ),
         "Task timeout": "{TASK_TIMEOUT_MAX_S}",
         "Retries of a task": "{RETRY_MAX}",
         "Processes in a container": "{PIDS_MAX}",

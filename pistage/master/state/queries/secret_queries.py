@@ -137,7 +137,7 @@ def sources_with_given_secrets(state: Path) -> Iterator[str]:
     """
     with closing(connect_reader(state)) as db:
         db.execute("BEGIN")  # read all tables consistently, because a reference may move between them
-        for table, column, _ in SOURCE_COLUMNS.values():
+        for table, column, _ in (("definition", "secret_inputs", ()), *SOURCE_COLUMNS.values()):
             for (text,) in db.execute(f"SELECT {column} FROM {table} WHERE instr({column}, ?)", (SECRET_GIVEN,)):
                 yield text
 

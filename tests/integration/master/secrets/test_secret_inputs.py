@@ -28,6 +28,7 @@ from pistage.wire import Assign
 from tests.support.e2e.processes import until
 from tests.support.live_files import contents_in
 from tests.support.master.fakes import Api, a_master, an_agent
+from tests.support.master.history import compact_history
 from tests.support.master.secrets.secret_requests import asked
 
 VALUE = "hunter2hunter2"
@@ -128,6 +129,9 @@ async def test_unreferenced_secret_inputs_are_deleted(tmp_path: Path, key: dict[
         await values.forget(wire.now_ms())
         assert [value for _, value in await given(api)] == [VALUE]
         await api.call("POST", f"/api/v1/runs/{kept['id']}/cancel?now=1")
+        assert await compact_history(api.master.context.replica) == 1
+        await values.forget(wire.now_ms())
+        assert [value for _, value in await given(api)] == [VALUE]
         assert (await api.call("DELETE", f"/api/v1/runs/{kept['id']}"))[0] in {200, 204}
         await values.forget(wire.now_ms())
         assert await given(api) == []

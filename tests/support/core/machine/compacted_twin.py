@@ -22,9 +22,9 @@ _BOOKKEEPING = {"postponed_to", "task_name"}
 def compact_all(db: sqlite3.Connection, index: int = 0, at: int = 0) -> int:
     """Compact every finished run that can be compacted, and return their number."""
     run_ids = tuple(run_id for (run_id,) in db.execute(_UNCOMPACTED))
-    return (
-        int(str(machine.apply(db, index, c.CompactRuns(at=at, run_ids=run_ids)).value["compacted"])) if run_ids else 0
-    )
+    if not run_ids:
+        return 0
+    return int(str(machine.apply(db, index, c.CompactRuns(at=at, run_ids=run_ids)).value["compacted"]))
 
 
 def unpacked_rows(db: sqlite3.Connection) -> dict[str, list[str]]:

@@ -254,7 +254,9 @@ class Master:
             )
         )
         await context.directory.load()
-        await stack.enter_async_context(running(context.directory.serve(), context.gate.serve()))
+        await stack.enter_async_context(
+            running(context.directory.serve(), context.gate.serve(), context.snapshots.serve())
+        )
         is_trial = context.audit.is_trial = await _is_trial(replica)
         if not is_trial:
             context = self.context = _with_provider(stack, context, self._identity_provider)

@@ -18,6 +18,7 @@ import struct
 import sys
 import zlib
 from array import array
+from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryFile
 
@@ -124,6 +125,19 @@ class PageChecksums:
                 if number > pages or zlib.crc32(page) != self._sums[number - 1]:
                     raise damaged(self.path, f"page {number} does not match its checksum")
         return mark
+
+    def of_open_read(self) -> tuple[Sequence[int], set[int]] | None:
+        """Return the checksums that a read transaction's pages must match, and the pages that are exempt.
+
+        Return None if there are no checksums. No checkpoint can pass an open transaction, and the WAL is emptied only
+        after the checksums are written. The WAL is therefore read first.
+        """
+        in_log = self._pages_in_log()
+        try:
+            self._read()
+        except FileNotFoundError:
+            return None
+        return self._sums, in_log
 
     def opened(self, *, timeout_s: float = 5.0, cached_statements: int = 128) -> ChecksummedConnection:
         """Open a writable SQLite connection to the checksummed database.

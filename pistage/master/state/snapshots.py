@@ -1,27 +1,36 @@
-"""Raft snapshots: single-file copies of the live state database, verified chunk by chunk during transfer.
+"""Snapshots: single-file copies of the live state database for other masters and for backups, verified chunk by chunk
+during transfer.
 
 A snapshot's index, term and membership are always read from the file itself, never from its name or another file.
 """
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import os
 import shutil
 import sqlite3
-import tempfile
-import threading
+import time
+from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import Final
 
 from pistage import raft
-from pistage.core import codec, machine
+from pistage.background import run_in_thread, wait_at_most
+from pistage.core import codec, limits, machine
 from pistage.errors import Code, PistageError
+from pistage.master.state import page_copy
 from pistage.master.state.checksums import damaged
 from pistage.master.state.directories import read_only_uri, sync_directory
-from pistage.value import Frozen
+from pistage.master.state.progress import ProgressLog
+from pistage.value import Frozen, Mutable, field
 
-PART_BYTES: Final = 1 << 20
+PART_BYTES: Final = page_copy.PART_BYTES
+#: A snapshot is deleted after this time without a request.
+UNUSED_S = 300.0
+#: Copies of the state leave this much disk space free, so that the Raft log and the state can still be written.
+RESERVE_BYTES = 64 * limits.MIB
 
 
 class Manifest(Frozen):
@@ -32,90 +41,175 @@ class Manifest(Frozen):
     sha256: tuple[str, ...]
 
 
-class Snapshots:
-    """Creates and serves snapshots of the state database, which other masters fetch to catch up.
+class SnapshotProgress(Frozen):
+    """The progress of a snapshot that is being created. `total_bytes` is an estimate."""
 
-    The current snapshot is replaced when a master needs a newer one.
+    done_bytes: int
+    total_bytes: int
+
+
+class _Copy(Mutable):
+    """A snapshot with its users. It is being created until `has_ended` is set, and then has a manifest or an error."""
+
+    source: Path
+    users: set[str] = field(default_factory=set)
+    used_s: float = field(default_factory=time.monotonic)
+    done_bytes: int = 0
+    has_ended: asyncio.Event = field(default_factory=asyncio.Event)
+    manifest: Manifest | None = None
+    error: PistageError | None = None
+
+    @property
+    def is_abandoned(self) -> bool:
+        return not self.users or time.monotonic() - self.used_s >= UNUSED_S
+
+
+class Snapshots:
+    """Creates snapshots in the background, one at a time, and shares them between requests. Run `serve` meanwhile.
+
+    A user is any string that identifies one transfer across its retries. A snapshot is deleted when all its users have
+    called `release`, or after `UNUSED_S` without a call of `prepare` or `part`.
     """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._lock = threading.Lock()
         shutil.rmtree(directory, ignore_errors=True)  # remove old snapshots, which may be from another cluster
-        self._newest: Manifest | None = None
+        self._copies: list[_Copy] = []  # oldest first; only the last one can be unfinished
+        self._changed = asyncio.Event()
+        self._is_stopping = False
 
-    def offer(self, state_path: Path, index: int) -> Manifest:
-        """Prepare a state snapshot for another master to download, and return its size and checksums.
+    async def prepare(
+        self, state_path: Path, index: int, user: str, *, wait_s: float | None = None
+    ) -> Manifest | SnapshotProgress:
+        """Return the manifest of the oldest snapshot at the applied `index` or later, creating one if necessary.
 
-        The snapshot covers the Raft log at least up to `index`. If the existing snapshot is older, this call blocks
-        while a new snapshot is created.
+        If the snapshot is not ready within `wait_s`, return the progress instead. The work continues, also if the
+        caller is cancelled. Raise PistageError `storage` if it fails, or DamagedError if the state is corrupt.
         """
-        with self._lock:
-            if self._newest is None or self._newest.index < index:
-                self._newest = self._make(state_path)
-            return self._newest
-
-    def copy(self, state_path: Path) -> BinaryIO:
-        """Create a snapshot for a backup and return it as an open file.
-
-        The file is unlinked, so closing it frees its space.
-        """
-        self._directory.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=self._directory, prefix="copy-") as scratch:
-            copy_state(state_path, path := Path(scratch) / "state.db", is_durable=False)
-            return path.open("rb", buffering=0)
+        copy = self._use(state_path, index, user)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                while copy.manifest is None or copy.manifest.index < index:
+                    await wait_at_most(copy.has_ended, UNUSED_S / 2)
+                    copy = self._use(state_path, index, user)
+        if copy.manifest is not None and copy.manifest.index >= index:
+            return copy.manifest
+        return SnapshotProgress(
+            done_bytes=copy.done_bytes, total_bytes=max(copy.done_bytes, page_copy.size_of(state_path))
+        )
 
     def part(self, index: int, number: int) -> bytes:
-        """Return a 1 MiB chunk of the snapshot at `index`.
+        """Return a 1 MiB chunk of the snapshot at `index`. Call this in a thread.
 
-        Raise PistageError `not_found` if a newer snapshot has replaced it.
+        Raise PistageError `not_found` if the snapshot has been deleted.
         """
-        try:
-            with self._path(index).open("rb", buffering=0) as file:
-                return os.pread(file.fileno(), PART_BYTES, number * PART_BYTES)
-        except FileNotFoundError:
-            raise PistageError(Code.NOT_FOUND, f"no snapshot at {index}", hint="ask for the newest one") from None
+        for copy in tuple(self._copies):
+            if copy.manifest is not None and copy.manifest.index == index:
+                copy.used_s = time.monotonic()
+                with suppress(FileNotFoundError), self._path(index).open("rb", buffering=0) as file:
+                    return os.pread(file.fileno(), PART_BYTES, number * PART_BYTES)
+        raise PistageError(Code.NOT_FOUND, f"no snapshot at {index}", hint="ask for the newest one")
 
-    def _make(self, state_path: Path) -> Manifest:
-        self._directory.mkdir(parents=True, exist_ok=True)
+    def release(self, user: str) -> None:
+        """Note that `user` is done with its snapshot, if it has one."""
+        for copy in self._copies:
+            copy.users.discard(user)
+        self._changed.set()
+
+    async def serve(self) -> None:
+        """Create the requested snapshots and delete the unused ones, until cancelled. Then delete all of them."""
+        async with asyncio.TaskGroup() as self._group:
+            try:
+                while True:
+                    self._changed.clear()
+                    while unused := [one for one in self._copies if one.has_ended.is_set() and one.is_abandoned]:
+                        self._copies.remove(unused[0])
+                        if (manifest := unused[0].manifest) is not None:
+                            await self._delete(self._path(manifest.index))
+                    await wait_at_most(self._changed, UNUSED_S / 10 if self._copies else None)
+            finally:
+                self._is_stopping = True
+                await run_in_thread(shutil.rmtree, self._directory, True)
+
+    def _use(self, state_path: Path, index: int, user: str) -> _Copy:
+        """Register `user` with the first snapshot that is recent enough or unfinished, and start one if none is."""
+        if self._is_stopping:
+            raise PistageError(Code.UNAVAILABLE, "this master is stopping", hint="try another master")
+        error = next((one.error for one in self._copies if one.error and user in one.users), None)
+        self.release(user)
+        if error is not None:
+            raise error
+        for copy in self._copies:
+            if not copy.has_ended.is_set() or (copy.manifest is not None and copy.manifest.index >= index):
+                break
+        else:
+            self._copies.append(copy := _Copy(source=state_path))
+            self._group.create_task(self._make(copy))
+        copy.users.add(user)
+        copy.used_s = time.monotonic()
+        return copy
+
+    async def _make(self, copy: _Copy) -> None:
         fresh = self._directory / "new.db"
-        fresh.unlink(missing_ok=True)
-        index = _copy_checked(state_path, fresh)
-        for older in self._directory.glob("[0-9]*.db"):
-            older.unlink()
-        fresh.replace(self._path(index))
-        return manifest_of(self._path(index), index)
+        try:
+            manifest = await run_in_thread(self._write, copy, fresh)
+            fresh.replace(self._path(manifest.index))
+            copy.manifest = manifest
+        except (PistageError, OSError, sqlite3.DatabaseError) as error:
+            copy.error = _copy_error(copy.source, error)
+        finally:
+            await self._delete(fresh)  # a partial copy may have filled the disk
+        copy.has_ended.set()
+        self._changed.set()
+
+    def _write(self, copy: _Copy, to: Path) -> Manifest:
+        progress, size = ProgressLog("creating a snapshot"), page_copy.size_of(copy.source)
+
+        def report(done_bytes: int) -> bool:
+            copy.done_bytes = done_bytes
+            progress.report(done_bytes, size)
+            return self._is_stopping or time.monotonic() - copy.used_s >= UNUSED_S
+
+        self._directory.mkdir(parents=True, exist_ok=True)
+        refuse_unless_copy_fits(copy.source)
+        index, hashes = page_copy.copy_verified(copy.source, to, report)
+        return Manifest(index=index, size=to.stat().st_size, sha256=hashes)
+
+    async def _delete(self, path: Path) -> None:
+        """Delete a file at once, and free its space in a thread, because that is slow."""
+        with suppress(OSError):
+            fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            try:
+                path.unlink()
+            finally:
+                await run_in_thread(os.close, fd)
 
     def _path(self, index: int) -> Path:
         return self._directory / f"{index}.db"
 
 
-def _copy_checked(state_path: Path, to: Path) -> int:
-    """Copy the state database to the path `to`, verify the copy, and return the copy's Raft log index.
+def refuse_unless_copy_fits(state_path: Path) -> None:
+    """Raise PistageError `storage` if the state's disk has no room for a copy of it."""
+    needed, free = page_copy.copy_bytes(state_path) + RESERVE_BYTES, shutil.disk_usage(state_path.parent).free
+    if free < needed:
+        raise PistageError(
+            Code.STORAGE,
+            f"cannot create a snapshot: it needs {needed // limits.MIB:,} MiB, but {free // limits.MIB:,} MiB are free",
+            hint="free some space on the master's disk",
+        )
 
-    Raise DamagedError if the original database is corrupt.
-    """
-    try:
-        copy_state(state_path, to)
-    except sqlite3.DatabaseError as error:
-        to.unlink(missing_ok=True)  # the partial copy may have filled the disk
-        if error.sqlite_errorcode in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:
-            raise damaged(state_path, str(error)) from None
-        raise PistageError(Code.STORAGE, f"cannot create a snapshot: {error}", hint="is the disk full?") from None
-    try:
-        return read_position(to).base.index
-    except PistageError as error:
-        raise damaged(state_path, error.message) from None
+
+def _copy_error(state_path: Path, error: Exception) -> PistageError:
+    if isinstance(error, PistageError):
+        return error
+    if getattr(error, "sqlite_errorcode", None) in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:
+        return damaged(state_path, str(error))
+    return PistageError(Code.STORAGE, f"cannot create a snapshot: {error}", hint="is the disk full?")
 
 
 def copy_state(state_path: Path, to: Path, *, is_durable: bool = True) -> None:
-    """Copy the last committed state into a single file, without blocking the writer."""
-    db = sqlite3.connect(read_only_uri(state_path), uri=True, isolation_level=None)
-    try:
-        db.execute("PRAGMA wal_autocheckpoint = 0")
-        db.execute("VACUUM INTO ?", (str(to),))
-    finally:
-        db.close()
+    """Rebuild the last committed state in a single file, without blocking the writer."""
+    page_copy.rebuild(state_path, to, lambda done_bytes: False)
     if is_durable:
         with to.open("rb") as file:
             os.fsync(file.fileno())

@@ -20,7 +20,7 @@ from pistage.master.state.checksums import DamagedError
 from pistage.master.state.snapshots import Snapshots
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable, field, replace
+from pistage.value import Mutable, replace
 from pistage.wire.log_replication import pack_copy_answer, unpack_copy_question
 from pistage.wire.peers import pack_hello, unpack_hello
 
@@ -36,7 +36,6 @@ class PeerHandlers(Mutable, kw_only=False):
     snapshots: Snapshots
     logins: Logins
     replication: OutputReplication
-    _offering: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @Route("GET", HELLO_PATH, Permission.PEER, By.THIS_MASTER)
     @summary("Get this master's handshake: its id, Raft group and versions.")
@@ -89,8 +88,8 @@ class PeerHandlers(Mutable, kw_only=False):
                 Code.UNAVAILABLE, f"this master is only at index {replica.applied_index}", hint="try again"
             )
         try:
-            async with self._offering:  # concurrent requests wait here instead of blocking threads
-                manifest = await asyncio.to_thread(offered.offer, replica.reader.path, index)
+            manifest = await offered.prepare(replica.reader.path, index, "master")
+            assert isinstance(manifest, snapshots.Manifest), "the wait has no limit"
         except DamagedError as error:
             replica.stop(error)  # a master with a damaged state cannot help others catch up, so it must not lead
             raise

@@ -22,7 +22,7 @@ from pistage.errors import PistageError
 from pistage.master.consensus.raft_log import RaftLog
 from pistage.master.state.checksums import DamagedError, PageChecksums, is_disk_full
 from pistage.master.state.database import StateDatabase
-from pistage.master.state.snapshots import Snapshots, copy_state
+from pistage.master.state.snapshots import copy_state
 from pistage.wire.entries import pack_command
 from tests.support.core.plans import a_plan
 from tests.support.master.fakes import a_log
@@ -354,16 +354,3 @@ def test_raft_log_append_succeeds_if_its_progress_marker_hits_a_full_disk(
     log = RaftLog(tmp_path / "raft.db")
     assert log.last_index == 2
     log.close()
-
-
-def test_a_snapshot_on_a_full_disk_leaves_no_file_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def full(state_path: Path, to: Path) -> None:
-        to.write_bytes(b"a part of it")
-        error = sqlite3.OperationalError("database or disk is full")
-        error.sqlite_errorcode = sqlite3.SQLITE_FULL
-        raise error
-
-    monkeypatch.setattr("pistage.master.state.snapshots.copy_state", full)
-    with pytest.raises(PistageError, match="cannot create a snapshot"):
-        Snapshots(tmp_path / "snapshots").offer(tmp_path / "state.db", 1)
-    assert not any((tmp_path / "snapshots").iterdir())

@@ -1,0 +1,142 @@
+"""Copies the live state database into a single file that holds no deleted content.
+
+A state with incremental vacuum has always been written with `secure_delete`, so its pages are copied as they are. The
+file of an earlier release may hold deleted rows anywhere. It is rebuilt with `VACUUM INTO`, which is much slower.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import sqlite3
+import struct
+import zlib
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Final
+
+from pistage.core import machine
+from pistage.master.state.checksums import PageChecksums, damaged, open_read_only
+
+PART_BYTES: Final = 1 << 20
+INCREMENTAL: Final = 2  # a value of SQLite's `auto_vacuum`
+_PAGE_BYTES = 4096
+# Pointer map pages give the type of the pages that follow them: https://www.sqlite.org/fileformat2.html#ptrmap
+_MAP_ENTRY_BYTES, _BTREE_TYPES = 5, (1, 5)
+_MAP_EVERY = _PAGE_BYTES // _MAP_ENTRY_BYTES + 1
+_BTREE_HEAD = struct.Struct(">BxxHH")  # flags, number of cells, start of their content
+_LEAF_FLAG = 8
+_ZEROS = bytes(_PAGE_BYTES)
+_STEPS_PER_REPORT = 1_000_000
+
+#: Receives the number of bytes that are finished. It stops the work by returning True.
+Report = Callable[[int], bool]
+
+
+def copy_verified(state_path: Path, to: Path, report: Report) -> tuple[int, tuple[str, ...]]:
+    """Copy and verify the last committed state, without blocking the writer. The copy is not synced.
+
+    Return its Raft log index and the SHA-256 of each part. Copying and verifying each count for half of the progress.
+    Raise DamagedError or `sqlite3.DatabaseError` if the state is corrupt.
+    """
+    with closing(open_read_only(state_path)) as db:
+        db.execute("BEGIN")
+        index = machine.position(db).index
+        mode, _, _, page_bytes = read_layout(db)
+        sums = PageChecksums(state_path).of_open_read() if (mode, page_bytes) == (INCREMENTAL, _PAGE_BYTES) else None
+        if sums is not None:
+            _copy_pages(db, to, report)
+    if sums is None:
+        rebuild(state_path, to, lambda done: report(done // 2))
+        with closing(open_read_only(to)) as db:
+            db.set_progress_handler(lambda: report(to.stat().st_size // 2), _STEPS_PER_REPORT)
+            if db.execute("PRAGMA quick_check(1)").fetchone()[0] != "ok":
+                raise damaged(state_path, "quick_check found a fault")
+            index = machine.position(db).index
+    return index, _hash_parts(to, _PageCheck(state_path, *sums) if sums else None, report)
+
+
+def rebuild(state_path: Path, to: Path, report: Report) -> None:
+    """Write the rows of the last committed state into a new file that supports incremental vacuum."""
+    with closing(open_read_only(state_path)) as db:
+        if not db.execute("PRAGMA auto_vacuum").fetchone()[0]:
+            db.execute("PRAGMA auto_vacuum = INCREMENTAL")  # affects only the copy
+        db.set_progress_handler(lambda: report(size_of(to)), _STEPS_PER_REPORT // 10)
+        db.execute("VACUUM INTO ?", (str(to),))
+
+
+def copy_bytes(state_path: Path) -> int:
+    """Estimate the size of a copy of the state. A rebuilt copy has no free pages."""
+    with closing(open_read_only(state_path)) as db:
+        mode, pages, free, page_bytes = read_layout(db)
+    return (pages if mode == INCREMENTAL else pages - free) * page_bytes
+
+
+def read_layout(db: sqlite3.Connection) -> tuple[int, ...]:
+    """Return a database's `auto_vacuum` mode, its number of pages, how many of them are free, and their size."""
+    names = ("auto_vacuum", "page_count", "freelist_count", "page_size")
+    return tuple(db.execute(f"PRAGMA {name}").fetchone()[0] for name in names)
+
+
+def size_of(path: Path) -> int:
+    """Return the size of a file in bytes, or 0 if it does not exist."""
+    with suppress(FileNotFoundError):
+        return path.stat().st_size
+    return 0
+
+
+def _copy_pages(db: sqlite3.Connection, to: Path, report: Report) -> None:
+    def copied(status: int, left: int, total: int) -> None:
+        if report((total - left) * _PAGE_BYTES // 2):
+            raise InterruptedError
+
+    with closing(sqlite3.connect(to, isolation_level=None)) as copy:
+        copy.execute("PRAGMA journal_mode = OFF")
+        copy.execute("PRAGMA synchronous = OFF")
+        db.backup(copy, pages=4096, progress=copied)
+    with closing(sqlite3.connect(to, isolation_level=None)) as copy:
+        copy.execute("PRAGMA synchronous = OFF")
+        copy.execute("PRAGMA journal_mode = DELETE")  # a reader of a file in WAL mode would create files beside it
+
+
+def _hash_parts(path: Path, check: _PageCheck | None, report: Report) -> tuple[str, ...]:
+    hashes, size = [], size_of(path)
+    with path.open("r+b", buffering=0) as file:
+        for offset in range(0, size, PART_BYTES):
+            part = bytearray(min(PART_BYTES, size - offset))
+            file.readinto(part)
+            if check is not None and check.verify_and_erase(part, offset):
+                os.pwrite(file.fileno(), part, offset)
+            hashes.append(hashlib.sha256(part).hexdigest())
+            if report((size + offset) // 2):
+                raise InterruptedError
+    return tuple(hashes)
+
+
+class _PageCheck:
+    """Verifies copied pages in order, and erases their unallocated space.
+
+    SQLite may leave a stale copy of a row there when it rebalances a b-tree, even with `secure_delete`.
+    """
+
+    def __init__(self, state_path: Path, sums: Sequence[int], in_log: set[int]) -> None:
+        self._state_path, self._sums, self._in_log = state_path, sums, in_log
+        self._types = b""
+
+    def verify_and_erase(self, part: bytearray, offset: int) -> bool:
+        """Process the part at `offset`, and return whether it was changed."""
+        view, is_changed = memoryview(part), False
+        # The first page is skipped: it holds only the schema, and the copy has a header of its own.
+        for at in range(0 if offset else _PAGE_BYTES, len(part), _PAGE_BYTES):
+            number, page = (offset + at) // _PAGE_BYTES + 1, view[at : at + _PAGE_BYTES]
+            if number <= len(self._sums) and zlib.crc32(page) != self._sums[number - 1] and number not in self._in_log:
+                raise damaged(self._state_path, f"page {number} does not match its checksum")
+            if not (place := (number - 2) % _MAP_EVERY):
+                self._types = bytes(page[::_MAP_ENTRY_BYTES])
+            elif self._types[place - 1] in _BTREE_TYPES:
+                flags, cells, end = _BTREE_HEAD.unpack_from(page)
+                start = (8 if flags & _LEAF_FLAG else 12) + 2 * cells
+                if start < end and not _ZEROS.startswith(page[start:end]):
+                    page[start:end], is_changed = _ZEROS[start:end], True
+        return is_changed

@@ -8,8 +8,9 @@ import shutil
 import tarfile
 from collections.abc import Generator, Iterator
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import IO, BinaryIO, Final
 
 from pistage.core import ids, limits
 from pistage.errors import Code, PistageError
@@ -70,21 +71,33 @@ def _member(name: str, file: BinaryIO, size: int) -> Iterator[bytes]:
     yield bytes(-size % tarfile.BLOCKSIZE)
 
 
-def unpack_run(packed: Path, directory: Path) -> None:
-    """Extract an archive from `pack_run` into a new directory. Raises PistageError `invalid` for any other archive."""
+def unpack_run(
+    packed: Path, directory: Path, *, span: range | None = None, prefix: str = "", is_durable: bool = True
+) -> None:
+    """Extract an archive from `pack_run` into a new directory. Raises PistageError `invalid` for any other archive.
+
+    If the run is part of a larger archive, `span` has the offsets of its entries, whose names start with `prefix`.
+    """
     try:
-        with tarfile.open(packed, "r:") as archive:
-            for member in archive:
-                source = archive.extractfile(member) if member.isreg() and _MEMBER.fullmatch(member.name) else None
-                if source is None:
-                    raise tarfile.ReadError(f"it holds {member.name[:100]!r}")
-                path = directory / member.name
-                path.parent.mkdir(parents=True, exist_ok=True)
-                with path.open("wb") as target:
-                    shutil.copyfileobj(source, target)
-                    target.flush()
-                    os.fsync(target.fileno())
-                if path.suffix in {".sealed", ".stub"}:
-                    shutil.rmtree(directory / path.stem, ignore_errors=True)
+        with packed.open("rb") as file:
+            file.seek(0 if span is None else span.start)
+            with tarfile.open(fileobj=file, mode="r:") as archive:
+                for member in takewhile(lambda member: span is None or member.offset in span, archive):
+                    name = member.name.removeprefix(prefix)
+                    source = archive.extractfile(member) if member.isreg() and _MEMBER.fullmatch(name) else None
+                    if source is None:
+                        raise tarfile.ReadError(f"it holds {member.name[:100]!r}")
+                    _extract(source, directory / name, is_durable=is_durable)
     except tarfile.TarError as error:
         raise PistageError(Code.INVALID, f"the master sent an invalid archive of a run's logs: {error}") from None
+
+
+def _extract(source: IO[bytes], path: Path, *, is_durable: bool) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("wb") as target:
+        shutil.copyfileobj(source, target)
+        if is_durable:
+            target.flush()
+            os.fsync(target.fileno())
+    if path.suffix in {".sealed", ".stub"}:
+        shutil.rmtree(path.with_suffix(""), ignore_errors=True)

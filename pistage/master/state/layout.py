@@ -40,6 +40,7 @@ class MasterPath(Enum):
     CLOCK = "clock", OnRepair.REUSE
     INBOX = "inbox", OnRepair.KEEP  # webhook senders will not resend these deliveries
     RESTORING = "restoring", OnRepair.DELETE
+    RESTORE_JOURNAL = "restore-journal", OnRepair.REUSE
     BEFORE_JOIN = "damaged", OnRepair.KEEP, "damaged-*"  # this directory and the next two get a timestamp suffix
     BEFORE_RESTORE = "before-restore", OnRepair.KEEP, "before-*"
     BEFORE_RECOVERY = "before-recovery", OnRepair.KEEP, "before-*"

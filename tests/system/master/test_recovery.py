@@ -31,6 +31,7 @@ LEFTOVERS = (
     "state/0/state.db",
     "state/2/state.db",
     "restoring/1/state.db",
+    "restore-journal/journal.db",
     "damaged-20260101T000000.000000Z/raft.db",
     "before-restore-20260101T000000.000000Z/raft.db",
     "lost+found/#12",

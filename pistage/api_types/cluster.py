@@ -93,6 +93,13 @@ class ConfirmedRestore(TypedDict):
     is_new: bool
 
 
+class PendingSnapshot(TypedDict):
+    """The progress of a snapshot that a master is creating. `total_bytes` is an estimate."""
+
+    done_bytes: int
+    total_bytes: int
+
+
 class TaskOnAgent(TypedDict, total=False):
     """A task that occupies a slot on an agent."""
 

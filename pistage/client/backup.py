@@ -1,22 +1,35 @@
-"""Downloads the parts of a backup: the state snapshot, logs and artifact blocks. A broken transfer starts over."""
+"""Downloads the parts of a backup: the state snapshot, logs and artifact blocks."""
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
+import json
 import os
-from collections.abc import Awaitable, Callable
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import closing, suppress
+from dataclasses import replace
 from pathlib import Path
-from typing import BinaryIO, Final, TypeVar
+from typing import Final, TypeVar
 
 from pistage.client.calls import API, Calls
-from pistage.client.network import CONNECTION_ERRORS, BrokenError
-from pistage.client.transport import Request, Transport
+from pistage.client.network import CONNECTION_ERRORS, BrokenError, Response
+from pistage.client.transport import SILENCE_S, Request, RetryDeadline, Transport
+from pistage.core import limits
 from pistage.errors import Code, PistageError
 
 #: A snapshot ends with the SHA-256 of all preceding bytes.
 TRAILER_BYTES: Final = hashlib.sha256().digest_size
-_NOTHING: Final = 204
+#: The header that identifies a resumable download of a snapshot across its requests.
+TRANSFER: Final = "Pistage-Transfer"
+_PENDING, _NOTHING, _PARTIAL = 202, 204, 206
+_RESUMABLE_SINCE: Final = 6  # A master of an earlier command version is silent until it has copied its state.
+_SILENT_COPY_S: Final = 24 * 3600.0
+_RESUMABLE_S: Final = 300.0  # An older download starts over, so that the snapshot is not much older than its file.
 T = TypeVar("T")
+#: Receives the current phase of a long operation, its finished amount, and its total (0 if that is unknown).
+ProgressCallback = Callable[[str, int, int], None]
 
 
 class BackupCalls:
@@ -71,21 +84,60 @@ class BackupCalls:
         return bool((await self._transport.fetch_json(request))["is_new"])
 
 
-async def save_snapshot(transport: Transport, request: Request, path: Path) -> int:
+def ignore_progress(phase: str, done: int, total: int) -> None:
+    """Discard a progress report."""
+
+
+def etag_of(part_hashes: Iterable[str]) -> str:
+    """Return the ETag of a resumable snapshot, given the hexadecimal SHA-256 of each MiB."""
+    digest = hashlib.sha256("".join(part_hashes).encode())
+    return f'"{digest.hexdigest()}"'
+
+
+async def save_snapshot(
+    transport: Transport,
+    request: Request,
+    path: Path,
+    progress: ProgressCallback = ignore_progress,
+    *,
+    command_version: int = _RESUMABLE_SINCE,
+) -> int:
     """Download a snapshot of the cluster's state to the file `path`, and return the size in bytes.
 
     `request` is the API request for the snapshot. An existing file is replaced. Raise PistageError `storage` if the
-    file cannot be written or the snapshot's checksum is wrong.
+    file cannot be written or the snapshot's checksum is wrong. Partial files remain only after a cancellation or kill.
     """
-    return await _unbroken(transport, lambda: _save_once(transport, request, path), "the snapshot")
+    silence_s = SILENCE_S if command_version >= _RESUMABLE_SINCE else _SILENT_COPY_S
+    try:
+        with closing(_Download(path)) as download:
+            try:
+                await transport.network.aside(download.resume, progress)
+                await _unbroken(
+                    transport,
+                    lambda: download.fetch(transport, request, silence_s, progress),
+                    "the snapshot",
+                    lambda: download.advance,
+                )
+                return await transport.network.aside(download.finish)
+            except (OSError, PistageError):
+                download.discard()
+                raise
+    except OSError as error:
+        raise PistageError(Code.STORAGE, f"cannot write {path}: {error.strerror}") from None
 
 
-async def _unbroken(transport: Transport, fetch: Callable[[], Awaitable[T]], what: str) -> T:
-    patience = transport.patience()
+async def _unbroken(
+    transport: Transport, fetch: Callable[[], Awaitable[T]], what: str, advance: Callable[[], int] = lambda: 0
+) -> T:
+    """Repeat `fetch` after connection errors. The retry deadline restarts whenever `advance` reaches a new maximum."""
+    patience: RetryDeadline | None = None
+    furthest = 0
     while True:
         try:
             return await fetch()
-        except CONNECTION_ERRORS as error:  # start over, because the next response may have other content
+        except CONNECTION_ERRORS as error:
+            if patience is None or advance() > furthest:
+                patience, furthest = transport.patience(), advance()
             if patience.is_over():
                 raise PistageError(
                     Code.UNAVAILABLE, f"{what} was interrupted: {error or type(error).__name__}", hint="try again"
@@ -93,55 +145,117 @@ async def _unbroken(transport: Transport, fetch: Callable[[], Awaitable[T]], wha
             await patience.pause()
 
 
-async def _save_once(transport: Transport, request: Request, path: Path) -> int:
-    async with transport.open(request) as answer:
-        fresh = path.with_name(f".{path.name}.{os.getpid()}.part")
-        try:
-            file = _File(fresh)
-            try:
-                async for piece in answer.pieces():
-                    await transport.network.aside(file.take, piece)
-                await transport.network.aside(file.finish)
-            finally:
-                file.close()
-            fresh.replace(path)
-        except OSError as error:
-            if isinstance(error, CONNECTION_ERRORS):
-                raise
-            raise PistageError(Code.STORAGE, f"cannot write {path}: {error.strerror}") from None
-        finally:
-            fresh.unlink(missing_ok=True)
-    return file.size
+class _Download:
+    """A download of a snapshot into a hidden file next to `path`. A second file has the headers that resume it.
 
-
-class _File:
-    """Writes a snapshot of the cluster's state to a file as it is downloaded, and verifies its checksum.
-
-    The checksum forms the last bytes of the snapshot and must not be hashed itself. Hashing therefore lags a few bytes
-    behind the download.
+    A master of an earlier release ignores these headers, sends no ETag, and appends the checksum itself.
     """
 
     def __init__(self, path: Path) -> None:
-        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
-        self._file: BinaryIO = os.fdopen(fd, "wb")
-        self._digest = hashlib.sha256()
-        self._tail = b""
-        self.size = 0
+        self._path = path
+        self._part, self._saved = (path.with_name(f".{path.name}.{suffix}") for suffix in ("part", "transfer"))
+        self._file = open(self._part, "a+b", opener=_open_private)  # noqa: SIM115 - closed by `close`
+        try:
+            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            is_own = os.path.samestat(os.fstat(self._file.fileno()), self._part.stat())
+        except (BlockingIOError, FileNotFoundError):
+            is_own = False
+        if not is_own:
+            self._file.close()
+            raise PistageError(Code.CONFLICT, f"another snapshot is being written to {path}")
+        self._transfer, self._etag = "new", ""
+        self._reset_hashes()
+        self.advance = 0  # grows while the master copies its state, and then while it sends the copy
 
-    def take(self, piece: bytes) -> None:
-        """Write the next downloaded bytes to the snapshot file, and update the running hash."""
-        self._file.write(piece)
-        self.size += len(piece)
-        self._tail += piece
-        self._digest.update(self._tail[:-TRAILER_BYTES])
-        self._tail = self._tail[-TRAILER_BYTES:]
+    def resume(self, progress: ProgressCallback) -> None:
+        """Continue a recent download, if there is one."""
+        with suppress(FileNotFoundError, ValueError):
+            if time.time() - max(self._part.stat().st_mtime, self._saved.stat().st_mtime) < _RESUMABLE_S:
+                self._transfer, self._etag = self._saved.read_text().split(" ")
+        if not self._etag:
+            self._file.truncate(0)
+        total = self._file.seek(0, os.SEEK_END)
+        self._file.seek(0)
+        while piece := self._file.read(limits.MIB):
+            self._hash(piece)
+            progress("reading the interrupted download", self._size, total)
 
-    def finish(self) -> None:
-        """Verify the checksum and sync the file to disk. Raise PistageError `storage` if the checksum is wrong."""
-        if self._digest.digest() != self._tail:
+    async def fetch(self, transport: Transport, request: Request, silence_s: float, progress: ProgressCallback) -> None:
+        """Wait until the master has a snapshot, and download the rest of it."""
+        progress("waiting for the master's snapshot", 0, 0)
+        while True:
+            headers = {TRANSFER: self._transfer}
+            if self._etag:
+                headers |= {"Range": f"bytes={self._size}-", "If-Range": self._etag}
+            async with transport.open(replace(request, headers=headers), silence_s=silence_s) as answer:
+                await transport.network.aside(self._begin, answer)
+                if answer.status == _PENDING:
+                    pending = json.loads(await answer.read())
+                    self.advance = max(self.advance, pending["done_bytes"])
+                    progress("the master is copying its state", pending["done_bytes"], pending["total_bytes"])
+                    continue
+                total = self._size + int(answer.header("Content-Length", "0"))
+                async for piece in answer.pieces():
+                    await transport.network.aside(self._take, piece)
+                    self.advance = max(self.advance, total + self._size)
+                    progress("downloading the state", self._size, total)
+                return
+
+    def finish(self) -> int:
+        """Verify the file, move it into place and return its size. Raise PistageError `storage` if it is damaged."""
+        if self._etag:
+            hashes = [*self._part_hashes, *([self._part_digest.hexdigest()] if self._size % limits.MIB else [])]
+            is_intact = etag_of(hashes) == self._etag
+            self._digest.update(self._tail)
+            self._size += self._file.write(self._digest.digest())
+        else:
+            is_intact = self._digest.digest() == self._tail
+        if not is_intact:
             raise PistageError(Code.STORAGE, "the snapshot arrived damaged: its checksum is wrong", hint="try again")
+        self._saved.unlink(missing_ok=True)
         self._file.flush()
         os.fsync(self._file.fileno())
+        self._part.replace(self._path)
+        return self._size
+
+    def discard(self) -> None:
+        self._saved.unlink(missing_ok=True)
+        self._part.unlink(missing_ok=True)
 
     def close(self) -> None:
         self._file.close()
+
+    def _begin(self, answer: Response) -> None:
+        """Record a response's headers, and empty the file unless the response continues it."""
+        self._transfer = answer.header(TRANSFER, "new")
+        if answer.status != _PARTIAL:
+            self._file.truncate(0)
+            self._reset_hashes()
+            # A proxy that compresses the response marks the ETag as weak.
+            self._etag = answer.header("ETag").removeprefix("W/") if answer.header(TRANSFER) else ""
+        with open(self._saved, "w", opener=_open_private) as saved:
+            saved.write(f"{self._transfer} {self._etag}")
+
+    def _reset_hashes(self) -> None:
+        self._size, self._tail, self._digest, self._part_digest = 0, b"", hashlib.sha256(), hashlib.sha256()
+        self._part_hashes: list[str] = []
+
+    def _take(self, piece: bytes) -> None:
+        self._file.write(piece)
+        self._hash(piece)
+
+    def _hash(self, piece: bytes) -> None:
+        # The hash of the whole file lags behind, because the last bytes may be the checksum.
+        self._tail += piece
+        self._digest.update(self._tail[:-TRAILER_BYTES])
+        self._tail = self._tail[-TRAILER_BYTES:]
+        while head := piece[: limits.MIB - self._size % limits.MIB]:
+            self._part_digest.update(head)
+            self._size, piece = self._size + len(head), piece[len(head) :]
+            if not self._size % limits.MIB:
+                self._part_hashes.append(self._part_digest.hexdigest())
+                self._part_digest = hashlib.sha256()
+
+
+def _open_private(path: str, flags: int) -> int:
+    return os.open(path, flags | os.O_NOFOLLOW, 0o600)

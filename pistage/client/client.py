@@ -25,6 +25,7 @@ from pistage.core import limits
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
     from pistage.api_types.cluster import Agent, AgentToken, FleetDemand, LoginLink, Queue
@@ -580,16 +581,23 @@ class Client(
         named = found[0] if len(found) == 1 else master
         return cast(dict[str, Any], await self._post("/cluster/remove", {"master": named}))
 
-    async def save_snapshot(self, path: Path, *, is_stale: bool = False) -> int:
+    async def save_snapshot(
+        self, path: Path, *, is_stale: bool = False, progress: Callable[[str, int, int], None] | None = None
+    ) -> int:
         """Download a snapshot of the cluster's state to the file `path`, and return the size in bytes.
 
         With `is_stale`, the master that responds may send its own copy of the state even if that copy is out of date.
+        `progress` receives the current phase, and its finished and total bytes. If a download to `path` was cancelled
+        or killed within the last few minutes, it continues.
         """
         from pistage.client import backup
 
         parameters = {"stale": "1"} if is_stale else {}
         request = Request(method="GET", path=f"{API}/cluster/snapshot", parameters=parameters)
-        return await backup.save_snapshot(self._transport, request, path)
+        version = (await self.fetch_cluster()).get("command_version", 0)
+        return await backup.save_snapshot(
+            self._transport, request, path, progress or backup.ignore_progress, command_version=version
+        )
 
     async def make_login_link(self, path: str = "") -> LoginLink:
         """Create a single-use link that logs a browser in to the web console and opens `path`, such as "/runs".

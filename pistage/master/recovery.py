@@ -233,6 +233,7 @@ def restore(
     check: Callable[[Path], None] = lambda state: None,
     fill: Callable[[sqlite3.Connection], None] = lambda state: None,
     choices: RestoreChoices | None = None,
+    progress: Callable[[str, int, int], None] = lambda phase, done, total: None,
 ) -> PreparedMaster:
     """Prepare a new single-master cluster that starts from the state in `snapshot`. Lock the directory first.
 
@@ -256,10 +257,12 @@ def restore(
     _delete_leftovers(data_dir)
     fresh.parent.mkdir(parents=True)
     try:
-        _unpack(snapshot, fresh)
+        _unpack(snapshot, fresh, progress)
+        progress("checking the state", 0, 0)
         read_position(fresh)
         check(fresh)
         with offline_transaction(fresh) as db:
+            progress("upgrading the state", 0, 0)
             machine.create_tables(db)
             fill(db)
             restores.avoid_repeats(db, wire.now_ms())
@@ -269,6 +272,7 @@ def restore(
         aside = _set_aside(data_dir, MasterPath.BEFORE_RESTORE)
         restoring.rename(states)
         RaftLog.create(MasterPath.RAFT_LOG.within(data_dir), identity, base, term=base.term)
+        shutil.rmtree(MasterPath.RESTORE_JOURNAL.within(data_dir), ignore_errors=True)
     except (OSError, sqlite3.OperationalError) as error:
         raise PistageError(
             Code.STORAGE, f"cannot restore to {data_dir}: {error}", hint="check its disk, and restore again"
@@ -289,8 +293,9 @@ def has_checksum(snapshot: Path) -> bool:
         raise PistageError(Code.USAGE, f"cannot read {snapshot}: {error.strerror}") from None
 
 
-def _unpack(snapshot: Path, to: Path) -> None:
+def _unpack(snapshot: Path, to: Path, progress: Callable[[str, int, int], None]) -> None:
     """Verify a snapshot and write its state database to the path `to`."""
+    progress("copying the state", 0, 0)
     if not has_checksum(snapshot):
         try:
             copy_state(snapshot.absolute(), to)
@@ -303,6 +308,7 @@ def _unpack(snapshot: Path, to: Path) -> None:
             left -= len(piece)
             digest.update(piece)
             target.write(piece)
+            progress("copying the state", target.tell(), target.tell() + left)
         if source.read() != digest.digest():
             raise PistageError(
                 Code.STORAGE, f"{snapshot} is damaged: its checksum is wrong", hint="use an older snapshot"
@@ -356,12 +362,15 @@ def _beyond(last: int, then_ms: int, now_ms: int) -> int:
 # --- recover from quorum loss ---
 
 
-def recover(data_dir: Path, url: str) -> PreparedMaster:
+def recover(
+    data_dir: Path, url: str, progress: Callable[[str, int, int], None] = lambda phase, done, total: None
+) -> PreparedMaster:
     """Turn the master in this locked directory into a new single-master cluster.
 
     Every entry of its Raft log is applied, whether committed or not. Raises PistageError `storage` if its files are
     damaged.
     """
+    progress("checking the state", 0, 0)
     files = inspect_directory(data_dir)
     if files is None:
         raise no_master_in(data_dir)
@@ -370,7 +379,7 @@ def recover(data_dir: Path, url: str) -> PreparedMaster:
     former, path = state_path(data_dir, files.generation), state_path(data_dir, generation)
     shutil.rmtree(path.parent, ignore_errors=True)
     path.parent.mkdir(parents=True)
-    _apply_whole_log(MasterPath.RAFT_LOG.within(data_dir), former, path)
+    _apply_whole_log(MasterPath.RAFT_LOG.within(data_dir), former, path, progress)
     term = max(files.term, files.last_term, promised_term(MasterPath.OUTPUT.within(data_dir)))
     identity, base = _found_new_group(path, url, term=term, choices=RestoreChoices())
     sync_directory(states)
@@ -388,14 +397,16 @@ def recover(data_dir: Path, url: str) -> PreparedMaster:
     return PreparedMaster(identity=identity, index=base.index, aside=aside)
 
 
-def _apply_whole_log(log_path: Path, former: Path, path: Path) -> None:
+def _apply_whole_log(log_path: Path, former: Path, path: Path, progress: Callable[[str, int, int], None]) -> None:
     """Copy the state database from `former` to `path`, and apply the remaining Raft log entries to the copy."""
     if former.exists():
+        progress("copying the state", 0, 0)
         copy_state(former, path)
     with closing(RaftLog(log_path)) as log, closing(StateDatabase(path)) as state:
         entries = [entry for entry in log.entries if entry.index > state.position.index]
         try:
             for at in range(0, len(entries), limits.APPLY_BATCH_MAX):
+                progress("applying the Raft log", at, len(entries))
                 state.apply(entries[at : at + limits.APPLY_BATCH_MAX])
         except RuntimeError as error:  # the log has a command from a newer version
             raise PistageError(

@@ -35,6 +35,7 @@ from pistage.master.api.cluster.health import HealthHandlers
 from pistage.master.api.cluster.peers import PeerHandlers
 from pistage.master.api.cluster.queues import QueueHandlers
 from pistage.master.api.cluster.routes import ClusterHandlers
+from pistage.master.api.cluster.snapshot_download import SnapshotHandlers
 from pistage.master.api.context import ApiContext
 from pistage.master.api.declaration import By, routes_in, summary
 from pistage.master.api.feed.routes import FeedHandlers
@@ -120,6 +121,7 @@ ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
         DemandHandlers,
         JoinTokenHandlers,
         ClusterHandlers,
+        SnapshotHandlers,
         BackupHandlers,
         PeerHandlers,
     ),

@@ -24,6 +24,7 @@ from pistage.wire.bundles import unpack_root
 STATE: Final = "state.backup"
 #: The suffix of an empty marker file for a run whose logs were deleted while the backup was being taken.
 DROPPED: Final = ".dropped"
+DISK_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
 class UnreadableItem(Frozen, kw_only=False):
@@ -112,9 +113,9 @@ def write_block(directory: Path, digest: bytes, data: bytes) -> None:
     """Write a content block to `directory` and sync it to disk."""
     path = block_path(directory, digest)
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    path.unlink(missing_ok=True)  # a corrupt block may be a hard link into another backup
+    path.unlink(missing_ok=True)  # a corrupt block may be a hard link into a backup
     path.write_bytes(data)
-    _sync_file(path)
+    sync_file(path)
 
 
 def blocks_of(packed_root: bytes) -> list[bytes]:
@@ -129,7 +130,7 @@ def blocks_of(packed_root: bytes) -> list[bytes]:
 def copy_file(source: Path | str, target: Path | str) -> None:
     """Copy a file and sync the copy to disk."""
     shutil.copyfile(source, target)
-    _sync_file(Path(target))
+    sync_file(Path(target))
 
 
 def link_file(source: Path | str, target: Path | str) -> None:
@@ -152,7 +153,7 @@ def copy_readable(source: Path, target: Path) -> None:
             try:
                 copy_file(Path(below, name), into / name)
             except OSError as error:
-                if error.errno in {errno.ENOSPC, errno.EDQUOT}:
+                if error.errno in DISK_FULL:
                     raise
 
 
@@ -162,6 +163,6 @@ def sync_tree(directory: Path) -> None:
         sync_directory(Path(below))
 
 
-def _sync_file(path: Path) -> None:
+def sync_file(path: Path) -> None:
     with path.open("rb") as file:
         os.fsync(file.fileno())

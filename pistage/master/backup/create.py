@@ -1,8 +1,8 @@
 """Creates a backup over the API, as a new directory alongside earlier backups, which are never modified.
 
-The state is saved first, followed by the logs and content blocks that it refers to. Files that are intact in the
-previous backup are hard-linked instead of downloaded. Each backup is therefore self-contained, but needs disk space
-only for new data.
+The state is saved first, followed by the logs and content blocks that it refers to. Those that the previous backup
+holds are neither downloaded nor read: its packs are hard-linked. Each backup is therefore self-contained, but needs
+time and disk space only for new data.
 """
 
 from __future__ import annotations
@@ -19,12 +19,14 @@ from pathlib import Path
 from typing import Final
 
 from pistage.client import Client
-from pistage.client.backup import BackupCalls
+from pistage.client.backup import BackupCalls, ProgressCallback, ignore_progress
 from pistage.core.machine import meta
 from pistage.errors import Code, PistageError
 from pistage.master.backup import copies
 from pistage.master.backup.copies import STATE, UnreadableItem
+from pistage.master.backup.packs import PackWriter, read_block
 from pistage.master.logs.run_archive import unpack_run
+from pistage.master.state.backup_catalog import find_member
 from pistage.master.state.directories import sync_directory
 from pistage.master.state.queries import backup_queries
 from pistage.master.state.queries.backup_queries import RunWithOutput
@@ -55,7 +57,7 @@ def newest_backup(directory: Path) -> Path | None:
     )
 
 
-async def take_backup(client: Client, directory: Path) -> TakenBackup:
+async def take_backup(client: Client, directory: Path, progress: ProgressCallback = ignore_progress) -> TakenBackup:
     """Create a new backup in `directory`. Disk writes block, so run this on a dedicated event loop.
 
     Raise PistageError `conflict` if the directory holds backups of another cluster, or `storage` if writing fails.
@@ -63,12 +65,15 @@ async def take_backup(client: Client, directory: Path) -> TakenBackup:
     try:
         with _alone_in(directory):
             name = datetime.now(UTC).isoformat(timespec="milliseconds").replace(":", "").replace("+0000", "Z")
-            taken = await _Backup(client, directory / _UNFINISHED, newest_backup(directory)).take()
+            taken = await _write(client, directory / _UNFINISHED, newest_backup(directory), progress)
             copies.sync_tree(taken.path)
             taken.path = taken.path.rename(directory / name)
             sync_directory(directory)
     except OSError as error:
         raise PistageError(Code.STORAGE, f"cannot write a backup to {directory}: {error.strerror or error}") from None
+    except sqlite3.Error as error:
+        hint = f"free space and run the command again; if the disk is not full, delete {directory / _UNFINISHED} first"
+        raise PistageError(Code.STORAGE, f"cannot write a backup to {directory}: {error}", hint=hint) from None
     if not taken.unreadable:
         await _record(client)
     return taken
@@ -98,108 +103,144 @@ def _alone_in(directory: Path) -> Iterator[None]:
         yield
 
 
-class _Backup:
-    """Writes one backup of the cluster's state, logs and artifacts to the directory `path`.
+async def _write(client: Client, path: Path, previous: Path | None, progress: ProgressCallback) -> TakenBackup:
+    """Write a backup to the directory `path`, and keep what an interrupted backup has saved there."""
+    _clear_leftovers(path)
+    taken = TakenBackup(path, fetched_bytes=await client.save_snapshot(path / STATE, progress=progress))
+    progress("comparing with the previous backup", 0, 0)
+    with closing(backup_queries.open_snapshot(path / STATE)) as db:
+        ended = _ended_earlier(previous, meta.get(db, "cluster_id"))
+        with closing(PackWriter(path, previous, progress)) as packs:
+            packs.catalog.follow_state(path / STATE)
+            packs.inherit()
+            backup = _Backup(BackupCalls(client), db, packs, taken, previous, ended, progress)
+            await backup.save_pending()
+            if not packs.repack():
+                await backup.save_pending()
+            progress("finishing", 0, 0)
+            packs.finish()
+            taken.runs, taken.artifacts = packs.catalog.count_runs(), backup_queries.count_artifacts(db)
+    return taken
 
-    If an interrupted backup has left artifact data in that directory, the data is reused.
+
+def _clear_leftovers(path: Path) -> None:
+    """Remove what an interrupted backup has left in `path`, except for its packs and its download of the state."""
+    path.mkdir(mode=0o700, exist_ok=True)
+    for directory in ("logs", "files", "run"):
+        shutil.rmtree(path / directory, ignore_errors=True)
+    # The state may be from last night. Earlier releases named a partial one after their process id.
+    for file in (path / "run.tar", path / STATE, *path.glob(f".{STATE}.[0-9]*")):
+        file.unlink(missing_ok=True)
+
+
+def _ended_earlier(previous: Path | None, cluster_id: str | None) -> set[str]:
+    """Return the ids of the runs that were already finished in the previous backup, if it has unpacked logs.
+
+    Raises PistageError `conflict` if that backup is of another cluster. Otherwise, backups of a newly created
+    cluster could displace those of the cluster that it replaced.
+    """
+    if previous is None:
+        return set()
+    with suppress(sqlite3.Error), closing(backup_queries.open_snapshot(previous / STATE)) as db:
+        if meta.get(db, "cluster_id") != cluster_id:
+            raise PistageError(
+                Code.CONFLICT,
+                f"{previous} is a backup of another cluster",
+                hint="if the masters have lost their data, restore it; otherwise choose another directory",
+            )
+        return backup_queries.ended_runs(db) if any(previous.glob("logs/*/index")) else set()
+    return set()  # the previous snapshot is corrupt
+
+
+class _Backup(Mutable, kw_only=False):
+    """Adds the missing logs and artifacts of the state `db` to the packs.
+
+    Backups of earlier releases have plain files instead of packs. If `previous` is one, its intact files are used.
     """
 
-    def __init__(self, client: Client, path: Path, previous: Path | None) -> None:
-        self._client, self._calls = client, BackupCalls(client)
-        self._path, self._previous = path, previous
-        self._taken = TakenBackup(path)
+    calls: BackupCalls
+    db: sqlite3.Connection
+    packs: PackWriter
+    taken: TakenBackup
+    previous: Path | None
+    ended_earlier: set[str]
+    progress: ProgressCallback
 
-    async def take(self) -> TakenBackup:
-        self._path.mkdir(mode=0o700, exist_ok=True)
-        shutil.rmtree(self._path / "logs", ignore_errors=True)
-        for part in self._path.glob(f".{STATE}.*"):  # left by a backup process that was killed
-            part.unlink()
-        self._taken.fetched_bytes += await self._client.save_snapshot(self._path / STATE)
-        with closing(backup_queries.open_snapshot(self._path / STATE)) as db:
-            ended = self._ended_earlier(meta.get(db, "cluster_id"))
-            flaws: dict[str, str] = {}
-            # Artifacts first, because checkpoints are replaced quickly.
-            for title, bundle in backup_queries.artifacts(db):
-                if bundle not in flaws:
-                    flaws[bundle] = await self._save_bundle(bundle)
-                self._note(f"the artifact {title}", flaws[bundle])
-                self._taken.artifacts += 1
-            for run in backup_queries.runs_with_output(db):
-                self._note(f"the logs of {run.title}", await self._save_output(run, is_known=run.id in ended))
-                self._taken.runs += 1
-        return self._taken
+    async def save_pending(self) -> None:
+        catalog, flaws = self.packs.catalog, {}
+        # Artifacts first, because checkpoints are replaced quickly.
+        for bundle, done, total in catalog.pending(is_run=False):
+            self.progress(f"saving {total:,} artifacts", done, total)
+            if flaw := await self._save_bundle(bundle):
+                flaws[bundle] = flaw
+            else:
+                catalog.complete(bundle)
+        lost = backup_queries.artifacts(self.db, flaws) if flaws else []
+        self.taken.unreadable = [UnreadableItem(f"the artifact {title}", flaws[bundle]) for title, bundle in lost]
+        for run_id, done, total in catalog.pending(is_run=True):
+            self.progress(f"saving the logs of {total:,} runs", done, total)
+            run = backup_queries.run_with_output(self.db, run_id)
+            if run is not None and (flaw := await self._save_output(run)):
+                self.taken.unreadable.append(UnreadableItem(f"the logs of {run.title}", flaw))
+            elif run is None or find_member(catalog.db, run_id):
+                catalog.complete(run_id)
+            self.packs.checkpoint_if_due()
 
-    def _note(self, what: str, flaw: str) -> None:
-        if flaw:
-            self._taken.unreadable.append(UnreadableItem(what, flaw))
-
-    def _ended_earlier(self, cluster_id: str | None) -> set[str]:
-        """Return the ids of the runs that were already finished in the previous backup.
-
-        Raises PistageError `conflict` if that backup is of another cluster. Otherwise, backups of a newly created
-        cluster could displace those of the cluster that it replaced.
-        """
-        if self._previous is None:
-            return set()
-        with suppress(sqlite3.Error), closing(backup_queries.open_snapshot(self._previous / STATE)) as db:
-            if meta.get(db, "cluster_id") != cluster_id:
-                raise PistageError(
-                    Code.CONFLICT,
-                    f"{self._previous} is a backup of another cluster",
-                    hint="if the masters have lost their data, restore it; otherwise choose another directory",
-                )
-            return backup_queries.ended_runs(db)
-        return set()  # the previous snapshot is corrupt
-
-    async def _save_output(self, run: RunWithOutput, *, is_known: bool) -> str:
-        target = self._path / "logs" / run.id
-        if is_known and self._previous is not None:
-            known = self._previous / "logs" / run.id
+    async def _save_output(self, run: RunWithOutput) -> str:
+        if self.previous is not None and run.id in self.ended_earlier:
+            known = self.previous / "logs" / run.id
             if known.is_dir() and not copies.verify_logs(known, run):
-                shutil.copytree(known, target, copy_function=copies.link_file)
+                self.packs.add_logs(run.id, known)
                 return ""
         # Logs that are deleted during the download arrive incomplete. On the second request, the master reports the
         # deletion.
-        return await self._fetch_output(run, target) and await self._fetch_output(run, target)
+        return await self._fetch_output(run) and await self._fetch_output(run)
 
-    async def _fetch_output(self, run: RunWithOutput, target: Path) -> str:
-        packed = self._path / "run.tar"
-        shutil.rmtree(target, ignore_errors=True)
+    async def _fetch_output(self, run: RunWithOutput) -> str:
+        packed, unpacked = self.taken.path / "run.tar", self.taken.path / "run"
         try:
-            if not await self._calls.save_output(run.id, packed):  # deleted since the state was saved
-                target.parent.mkdir(exist_ok=True)
-                target.with_suffix(copies.DROPPED).touch()
+            if not await self.calls.save_output(run.id, packed):  # deleted since the state was saved
+                self.packs.catalog.remove(run.id)
+                (self.taken.path / "logs").mkdir(exist_ok=True)
+                (self.taken.path / "logs" / f"{run.id}{copies.DROPPED}").touch()
                 return ""
-            self._taken.fetched_bytes += packed.stat().st_size
-            unpack_run(packed, target)
+            self.taken.fetched_bytes += packed.stat().st_size
+            unpack_run(packed, unpacked, is_durable=False)
+            self.packs.add_logs(run.id, unpacked)
+            return copies.verify_logs(unpacked, run)
         finally:
             packed.unlink(missing_ok=True)
-        return copies.verify_logs(target, run)
+            shutil.rmtree(unpacked, ignore_errors=True)
 
     async def _save_bundle(self, bundle: str) -> str:
         """Copy all available data blocks of one artifact into the backup.
 
         Return "" if it is complete, otherwise a description of what is missing.
         """
+        member = find_member(self.packs.catalog.db, bundle)
         try:
-            root = await self._save_block(bytes.fromhex(bundle))
+            root = None if member is None else read_block(self.taken.path, member)
+            root = root or await self._fetch_block(bytes.fromhex(bundle))
             digests = [] if root is None else copies.blocks_of(root)
         except ValueError:
             root = None
         if root is None:
             return "no master has its index"
-        lost = sum([await self._save_block(digest) is None for digest in digests])
+        self.packs.catalog.attach(bundle, bundle)
+        lost = sum([not await self._save_block(bundle, digest) for digest in digests])
         return f"no master has {lost} of its {len(digests)} blocks" if lost else ""
 
-    async def _save_block(self, digest: bytes) -> bytes | None:
-        if (data := copies.read_verified_block(self._path, digest)) is not None:
-            return data
-        if self._previous is not None and (data := copies.read_verified_block(self._previous, digest)) is not None:
-            target = copies.block_path(self._path, digest)
-            target.parent.mkdir(parents=True, exist_ok=True)
-            target.unlink(missing_ok=True)
-            copies.link_file(copies.block_path(self._previous, digest), target)
-        elif (data := await self._calls.fetch_block(digest)) is not None:
-            copies.write_block(self._path, digest, data)
-            self._taken.fetched_bytes += len(data)
+    async def _save_block(self, bundle: str, digest: bytes) -> bool:
+        if find_member(self.packs.catalog.db, digest.hex()) is None and await self._fetch_block(digest) is None:
+            return False
+        self.packs.catalog.attach(bundle, digest.hex())
+        self.packs.checkpoint_if_due()
+        return True
+
+    async def _fetch_block(self, digest: bytes) -> bytes | None:
+        data = None if self.previous is None else copies.read_verified_block(self.previous, digest)
+        if data is None and (data := await self.calls.fetch_block(digest)) is not None:
+            self.taken.fetched_bytes += len(data)
+        if data is not None:
+            self.packs.add_block(digest, data)
         return data

@@ -1,6 +1,7 @@
 """Restores the logs and artifacts that a restored state refers to, and reports which ones are lost.
 
 Each is taken from the first source that has an intact copy: the data directory itself, the backup, or the archive.
+A journal records what is verified, so that an interrupted restore continues.
 """
 
 from __future__ import annotations
@@ -8,30 +9,34 @@ from __future__ import annotations
 import shutil
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from itertools import islice
+from contextlib import ExitStack, closing, suppress
+from itertools import chain, islice
 from pathlib import Path
 from typing import Final
 
 from pistage import wire
+from pistage.client.backup import ProgressCallback, ignore_progress
 from pistage.core import ids
 from pistage.core.machine import meta
 from pistage.core.machine.cluster import restores
 from pistage.errors import Code, PistageError
-from pistage.master.backup import copies
+from pistage.master.backup import copies, packs
 from pistage.master.backup.copies import STATE, UnreadableItem
 from pistage.master.backup.create import newest_backup
 from pistage.master.files.archived_blocks import ArchivedBlocks
 from pistage.master.logs import run_index
 from pistage.master.logs.archive import archive_at
 from pistage.master.logs.archiver import fetch_stubs
+from pistage.master.logs.run_archive import unpack_run
+from pistage.master.state.backup_catalog import PackMember, find_member
 from pistage.master.state.layout import MasterPath
 from pistage.master.state.queries import backup_queries
 from pistage.master.state.queries.backup_queries import RunWithOutput
+from pistage.master.state.restore_journal import RestoreJournal
 from pistage.value import Frozen
 
 _THREADS: Final = 8  # parallel requests hide the archive's latency
-_RUNS_AT_ONCE: Final = 500
+_BATCH = 64  # the number of runs or artifacts between two commits of the journal
 
 
 class BackupSource(Frozen, kw_only=False):
@@ -47,7 +52,8 @@ def find_backup(path: Path) -> BackupSource:
     Raise PistageError `usage` if there is none.
     """
     if not path.is_dir():
-        return BackupSource(path, path.parent if path.name == STATE and (path.parent / "logs").is_dir() else None)
+        is_full = path.name == STATE and any((path.parent / name).is_dir() for name in ("logs", packs.PACKS))
+        return BackupSource(path, path.parent if is_full else None)
     found = path if (path / STATE).exists() else newest_backup(path)
     if found is None:
         raise PistageError(
@@ -70,18 +76,25 @@ class RestoredContents:
     def __init__(self, data_dir: Path, backup: Path | None, url: str, *, reads_all: bool = False) -> None:
         self._data_dir, self._backup, self._url, self._reads_all = data_dir, backup, url, reads_all
         self._cluster_id = ""
+        self._catalog: sqlite3.Connection | None = None
         # After the archive has failed once, it is not contacted again for each run.
         self._silent: PistageError | None = None
         self.unreadable: list[UnreadableItem] = []
         self.runs = self.artifacts = 0
         self.later_runs = 0  # runs missing from the state whose logs are on disk or in the archive
 
-    def bring_back(self, db: sqlite3.Connection) -> None:
+    def bring_back(self, db: sqlite3.Connection, progress: ProgressCallback = ignore_progress) -> None:
         """Restore all logs and artifacts into the data directory. Raise PistageError `storage` if writing fails."""
         self._cluster_id = meta.get(db, "cluster_id") or ""
         try:
-            self._bring_output(db)
-            self._bring_artifacts(db)
+            with ExitStack() as stack:
+                if self._backup is not None and _has_packs(self._backup):
+                    catalog = backup_queries.open_snapshot(self._backup / packs.PACKS / packs.CATALOG)
+                    self._catalog = stack.enter_context(closing(catalog))
+                journal = stack.enter_context(closing(RestoreJournal(self._data_dir)))
+                self._bring_output(db, journal, progress)
+                self._bring_artifacts(db, journal, progress)
+            progress("finishing", 0, 0)
             for entry in (MasterPath.OUTPUT, MasterPath.BLOCKS):
                 copies.sync_tree(entry.within(self._data_dir))
         except OSError as error:
@@ -92,39 +105,61 @@ class RestoredContents:
             ) from None
         self._count_later_runs(db)
 
+    def _find(self, name: str) -> PackMember | None:
+        return None if self._catalog is None else find_member(self._catalog, name)
+
     # --- output -------------------------------------------------------------------------------------------------
 
-    def _bring_output(self, db: sqlite3.Connection) -> None:
-        if self._backup is not None:
-            restores.record_lost_logs(db, sorted(path.stem for path in self._backup.glob(f"logs/*{copies.DROPPED}")))
-        archived = backup_queries.archived(db)
-        runs = backup_queries.runs_with_output(db)
+    def _bring_output(self, db: sqlite3.Connection, journal: RestoreJournal, progress: ProgressCallback) -> None:
+        if self._backup and (dropped := sorted(path.stem for path in self._backup.glob(f"logs/*{copies.DROPPED}"))):
+            restores.record_lost_logs(db, dropped)
+        total, seen = backup_queries.count_runs_with_output(db), 0
+
+        def is_wanted(run_id: str, finished_at: int | None) -> bool:
+            nonlocal seen
+            progress(f"restoring the logs of {total:,} runs", seen, total)
+            seen += 1
+            is_done = self._journal_entry(run_id, finished_at) in journal
+            self.runs += is_done
+            return not is_done
+
+        runs = backup_queries.runs_with_output(db, is_wanted)
         with ThreadPoolExecutor(_THREADS) as threads:
-            while some := list(islice(runs, _RUNS_AT_ONCE)):
-                results = threads.map(lambda run: self._bring_run(run, archived.get(run.id)), some)
+            while some := list(islice(runs, _BATCH)):
+                run_ids = [run.id for run in some]
+                archived = backup_queries.archived(db, run_ids)
+                results = threads.map(self._bring_run, some, map(archived.get, run_ids), map(self._find, run_ids))
                 for run, (flaw, place) in zip(some, results, strict=True):
                     self.runs += not flaw
                     if flaw:
                         self.unreadable.append(UnreadableItem(f"the logs of {run.title}", flaw))
+                    elif run.is_over and not place:  # a new `place` is lost if the restore is interrupted
+                        journal.add(self._journal_entry(run.id, run.finished_at))
                     if place:
                         restores.note_archived(db, run.id, self._url, place)
+                journal.commit()
 
-    def _bring_run(self, run: RunWithOutput, archived: tuple[str, str] | None) -> tuple[str, str]:
+    def _journal_entry(self, run_id: str, finished_at: int | None) -> str:
+        target = MasterPath.OUTPUT.within(self._data_dir) / run_id
+        return _fingerprint(f"{run_id} {finished_at} {self._reads_all}", list(target.rglob("*")))
+
+    def _bring_run(
+        self, run: RunWithOutput, archived: tuple[str, str] | None, member: PackMember | None
+    ) -> tuple[str, str]:
         """Restore one run's logs, and return a pair of strings.
 
         The first is the reason why the logs are incomplete, or "" if they are complete. The second is their location in
         the archive if the state does not record it yet, otherwise "".
         """
         target = MasterPath.OUTPUT.within(self._data_dir) / run.id
-        saved = None if self._backup is None else self._backup / "logs" / run.id
         flaw = copies.verify_logs(target, run)
-        if saved is not None and saved.is_dir() and _is_better(saved, target, run, has_flaw=bool(flaw)):
-            fresh = target.with_suffix(".mending")
+        fresh = target.with_suffix(".mending")
+        shutil.rmtree(fresh, ignore_errors=True)
+        if (flaw or not run.is_over or not target.exists()) and self._copy_saved_logs(run.id, member, fresh):
+            if _is_better(fresh, target, run, has_flaw=bool(flaw)):
+                _put_in_place(fresh, target)
+                flaw = copies.verify_logs(target, run)
             shutil.rmtree(fresh, ignore_errors=True)
-            fresh.mkdir(parents=True)
-            copies.copy_readable(saved, fresh)
-            _put_in_place(fresh, target)
-            flaw = copies.verify_logs(target, run)
         place = ""
         try:
             if flaw and run.is_over and (found := archived or self._place_in_archive(run.id)):
@@ -138,6 +173,21 @@ class RestoredContents:
                 self._silent = error
             flaw = error.message
         return flaw, place
+
+    def _copy_saved_logs(self, run_id: str, member: PackMember | None, into: Path) -> bool:
+        """Copy what is readable of a run's logs from the backup. Return False if the backup has none."""
+        if self._backup is None:
+            return False
+        if (saved := self._backup / "logs" / run_id).is_dir():
+            copies.copy_readable(saved, into)
+        elif member is not None:
+            pack, span = packs.pack_path(self._backup, member.pack), range(member.start, member.start + member.size)
+            try:
+                unpack_run(pack, into, span=span, prefix=f"logs/{run_id}/")
+            except (OSError, PistageError) as error:  # verification reports what is missing
+                if isinstance(error, OSError) and error.errno in copies.DISK_FULL:
+                    raise
+        return into.exists()
 
     def _place_in_archive(self, run_id: str) -> tuple[str, str] | None:
         """Search the archive for a run's logs that were uploaded after the backup was taken.
@@ -169,21 +219,31 @@ class RestoredContents:
         if self._url and self._silent is None:
             with suppress(PistageError):  # the count is only informational
                 found.update(archive_at(self._url).directories_below(self._cluster_id))
-        self.later_runs = sum(map(ids.is_id, found - backup_queries.known_runs(db)))
+        names = filter(ids.is_id, found)
+        while some := list(islice(names, _BATCH)):
+            self.later_runs += len(some) - len(backup_queries.known_runs(db, some))
 
     # --- artifacts ----------------------------------------------------------------------------------------------
 
-    def _bring_artifacts(self, db: sqlite3.Connection) -> None:
-        artifacts = backup_queries.artifacts(db)
-        flaws = {bundle: self._bring_bundle(bundle) for bundle in dict.fromkeys(bundle for _, bundle in artifacts)}
-        lost = [UnreadableItem(f"the artifact {title}", flaws[bundle]) for title, bundle in artifacts if flaws[bundle]]
-        self.unreadable += lost
-        self.artifacts = len(artifacts) - len(lost)
+    def _bring_artifacts(self, db: sqlite3.Connection, journal: RestoreJournal, progress: ProgressCallback) -> None:
+        total = backup_queries.count_artifacts(db)
+        flaws: dict[str, str] = {}
+        for number, (bundle, count) in enumerate(backup_queries.artifact_bundles(db), 1):
+            progress(f"restoring {total:,} artifacts", self.artifacts + len(flaws), total)
+            if flaw := self._bring_bundle(bundle, journal):
+                flaws[bundle] = flaw
+            else:
+                self.artifacts += count
+            if number % _BATCH == 0:
+                journal.commit()
+        journal.commit()
+        lost = backup_queries.artifacts(db, flaws) if flaws else []
+        self.unreadable += [UnreadableItem(f"the artifact {title}", flaws[bundle]) for title, bundle in lost]
         caches = backup_queries.cache_bundles(db)
         blocks = MasterPath.BLOCKS.within(self._data_dir)
         restores.forget_caches(db, [one for one in caches if not (blocks / one[:2] / one).exists()])
 
-    def _bring_bundle(self, bundle: str) -> str:
+    def _bring_bundle(self, bundle: str, journal: RestoreJournal) -> str:
         """Restore all available data blocks of one artifact.
 
         Return "" if it is complete, otherwise a description of what is missing.
@@ -196,7 +256,11 @@ class RestoredContents:
         if root is None:
             flaw = "its index is missing"
         else:
-            lost = sum(self._bring_block(digest) is None for digest in digests)
+            blocks = [copies.block_path(self._data_dir, digest) for digest in digests]
+            if all(map(Path.exists, blocks)) and _fingerprint(bundle, blocks) in journal:
+                return ""
+            if not (lost := sum(self._bring_block(digest) is None for digest in digests)):
+                journal.add(_fingerprint(bundle, blocks))
             flaw = f"{lost} of its {len(digests)} blocks are missing" if lost else ""
         return f"{flaw}, and {self._silent.message}" if flaw and self._silent else flaw
 
@@ -205,6 +269,8 @@ class RestoredContents:
             return data
         if self._backup is not None:
             data = copies.read_verified_block(self._backup, digest)
+            if data is None and (member := self._find(digest.hex())) is not None:
+                data = packs.read_block(self._backup, member)
         if data is None and self._url and self._silent is None:
             try:
                 data = ArchivedBlocks(archive_at(self._url), self._cluster_id).get(digest)
@@ -213,6 +279,24 @@ class RestoredContents:
         if data is not None:
             copies.write_block(self._data_dir, digest, data)
         return data
+
+
+def _fingerprint(name: str, paths: list[Path]) -> str:
+    """Return a journal entry for verified files. It changes if any of them is added, removed or modified."""
+    return f"{name} {len(paths)} {max((path.lstat().st_ctime_ns for path in paths), default=0)}"
+
+
+def _has_packs(backup: Path) -> bool:
+    """Return whether a backup has packs to read. Raise PistageError `storage` if they are useless without a catalog."""
+    if packs.has_intact_catalog(backup):
+        return True
+    if any(backup.glob(f"{packs.PACKS}/*.tar")) and not any(chain(backup.glob("logs/*/index"), backup.glob("files/*"))):
+        raise PistageError(
+            Code.STORAGE,
+            f"{backup / packs.PACKS / packs.CATALOG} is damaged or missing",
+            hint=f"run `for pack in {packs.PACKS}/*.tar; do tar -xf $pack; done` in {backup}, and restore again",
+        )
+    return False
 
 
 def _is_better(saved: Path, here: Path, run: RunWithOutput, *, has_flaw: bool) -> bool:

@@ -19,6 +19,7 @@ from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.connection import call_cluster, connected
 from pistage.cli.process import signals
 from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen.meter import progress_meter
 from pistage.client import Client
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config, load, read_token
@@ -93,8 +94,8 @@ async def remove(client: Client, *, master: str, fmt: str = "table") -> None:
     help="""Back up the cluster's state, logs and artifacts to DIRECTORY.
 
     The cluster keeps working during the backup. Each backup is a complete subdirectory with a timestamp as its name.
-    Files that are unchanged since the previous backup take no extra space. If data cannot be read, the command lists it
-    and fails. Restore with `pistage cluster restore`.
+    Data that the previous backup holds takes no extra space, and an interrupted backup continues. If data cannot be
+    read, the command lists it and fails. Restore with `pistage cluster restore`.
     """,
 )
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
@@ -111,7 +112,8 @@ def backup(*, directory: Path, config: Config[ClientConfig], fmt: str = "table")
                 "some masters do not support backups yet",
                 hint="use `pistage cluster snapshot`, and upgrade the masters",
             )
-        return await take_backup(client, directory), cluster["cluster_keys"]
+        with progress_meter() as progress:
+            return await take_backup(client, directory, progress), cluster["cluster_keys"]
 
     if not directory.absolute().parent.is_dir():
         raise PistageError(Code.USAGE, f"there is no directory {directory.absolute().parent}")
@@ -176,7 +178,8 @@ async def confirm(client: Client, fmt: str = "table", *, new_environments: bool 
 @options.client_options
 def snapshot(*, file: Path, stale: bool, config: Config[ClientConfig], fmt: str = "table") -> None:
     async def save(client: Client) -> tuple[int, list[str]]:
-        size = await client.save_snapshot(file, is_stale=stale)
+        with progress_meter() as progress:
+            size = await client.save_snapshot(file, is_stale=stale, progress=progress)
         return size, (await client.fetch_cluster()).get("cluster_keys") or []
 
     if not file.absolute().parent.is_dir():
@@ -390,7 +393,9 @@ def recover(*, force_new: bool, settings: MasterConfig) -> None:
     if not settings.data_dir.is_dir():
         raise recovery.no_master_in(settings.data_dir)
     with recovery.hold(settings.data_dir):
-        holding = _recoverable(settings.data_dir)
+        with progress_meter() as progress:
+            progress("checking the state", 0, 0)
+            holding = _recoverable(settings.data_dir)
         others = {url for url in (*holding.masters.values(), *settings.peers) if url.rstrip("/") != own}
         end = (holding.last_term, holding.last_index)
         group_id, token = holding.identity.group_id, read_token(settings)
@@ -403,7 +408,8 @@ def recover(*, force_new: bool, settings: MasterConfig) -> None:
                 hint="if the other masters are lost permanently, confirm with --force-new; if they can be brought back,"
                 " start them instead",
             )
-        made = recovery.recover(settings.data_dir, own)
+        with progress_meter() as progress:
+            made = recovery.recover(settings.data_dir, own, progress)
     _print_backup_location(made.aside)
     stdio.print_message(f"{settings.data_dir} is master {made.identity.node_id} now, the only master of its cluster")
     print_reverted_changes(settings.data_dir)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from pistage.cli import cluster_status
 from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen.meter import progress_meter
 from pistage.config.layers import read_token
 from pistage.config.services import MasterConfig
 from pistage.core.machine import meta
@@ -48,14 +49,16 @@ def restore_backup(
                 f"the cluster of this backup is running at {alive}",
                 hint="stop all its masters first; if a master lost its data, use `pistage cluster join`",
             )
-        made = recovery.restore(
-            settings.data_dir,
-            source.snapshot,
-            own,
-            choices=replace(choices, is_trial=choices.is_trial or bool(alive)),
-            check=partial(_try_cluster_key, settings=settings, is_lost=is_key_lost),
-            fill=contents.bring_back,
-        )
+        with progress_meter() as progress:
+            made = recovery.restore(
+                settings.data_dir,
+                source.snapshot,
+                own,
+                choices=replace(choices, is_trial=choices.is_trial or bool(alive)),
+                check=partial(_try_cluster_key, settings=settings, is_lost=is_key_lost),
+                fill=partial(contents.bring_back, progress=progress),
+                progress=progress,
+            )
         _tell_of_contents(settings.data_dir, source.directory or source.snapshot, contents)
         print_reverted_changes(settings.data_dir)
     if made.aside is not None:

@@ -1,46 +1,38 @@
-"""API routes for the cluster of masters: status, leadership transfer, removing a master, and state snapshots."""
+"""API routes for the cluster of masters: status, leadership transfer, and removing a master."""
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import json
 import shutil
-from collections.abc import Callable
-from typing import BinaryIO
 
 from aiohttp import web
 
 from pistage import __version__
 from pistage.api_types.cluster import ClusterAnswer, Leader, MasterOfGroup, Member, OwnState, RemovedMaster
 from pistage.api_types.requests.cluster import MasterBody
-from pistage.background import finish_even_if_cancelled, run_in_thread
 from pistage.config.addresses import is_loopback, split_address
 from pistage.config.services import MasterConfig
 from pistage.core import ids, limits
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
 from pistage.master.api.cluster.backups import restore_view
-from pistage.master.api.declaration import BYTES, By, Route, summary
+from pistage.master.api.declaration import By, Route, summary
 from pistage.master.api.leader_proxy import FORWARDED, fetch_from_master, forward
 from pistage.master.api.masters import Masters
 from pistage.master.api.read_consistency import freshness
-from pistage.master.audit.descriptions import BACKUP_ACTION
-from pistage.master.audit.recorder import AuditRecorder
-from pistage.master.audit.requests import entry_of
 from pistage.master.consensus.clock import MasterClock
 from pistage.master.consensus.members import Members
 from pistage.master.consensus.replica import Replica
 from pistage.master.state.queries import cluster_queries, secret_queries
 from pistage.master.state.queries.restore_queries import unconfirmed_restore
-from pistage.master.state.snapshots import Snapshots
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable, field
+from pistage.value import Mutable
 
 
 class ClusterHandlers(Mutable, kw_only=False):
-    """The routes under /api/v1/cluster, which show and change the set of masters and download the state."""
+    """The routes under /api/v1/cluster, which show and change the set of masters."""
 
     replica: Replica
     masters: Masters
@@ -48,12 +40,6 @@ class ClusterHandlers(Mutable, kw_only=False):
     callers: Callers
     settings: MasterConfig
     clock: MasterClock
-    snapshots: Snapshots
-    audit: AuditRecorder
-    refuse_unless_space: Callable[[], None]
-    #: Allows only one copy of the state at a time. Copies run in a small thread pool, which is also needed to resolve
-    #: the host names of masters.
-    _copying: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @Route("GET", "/api/v1/cluster", Permission.USER, By.THIS_MASTER, query="each", answers={200: ClusterAnswer})
     @summary("""Show the masters as this master sees them, and its own state. Only the leader knows the progress of
@@ -128,34 +114,6 @@ class ClusterHandlers(Mutable, kw_only=False):
             "last_heard_ms": replica.elapsed_ms(progress.heard_tick) if progress else None,
             "clock_offset_ms": self.clock.offset_of(node_id),
         }
-
-    @Route("GET", "/api/v1/cluster/snapshot", Permission.OPERATOR, By.READ, answers={200: BYTES})
-    @summary("Download a consistent copy of the state as a backup: a SQLite file, followed by its SHA-256 (32 bytes).")
-    async def snapshot(self, request: web.Request) -> web.StreamResponse:
-        self.refuse_unless_space()
-        async with self._copying:
-            loop = asyncio.get_running_loop()
-            copying = loop.run_in_executor(None, self.snapshots.copy, self.replica.reader.path)
-            # Hold the lock until the copy is done, even if the client hangs up.
-            copy = await finish_even_if_cancelled(copying, discard=lambda copy: loop.run_in_executor(None, copy.close))
-        try:
-            if request.method == "GET":  # audit before the first byte, because a partial download also exposes data
-                await self.audit.write_or_keep(entry_of(request, BACKUP_ACTION))
-            size = copy.seek(0, 2)
-            copy.seek(0)
-            response = web.StreamResponse(headers=freshness(self.masters))
-            response.content_type = "application/octet-stream"
-            response.content_length = size + hashlib.sha256().digest_size
-            await http.begin(request, response)
-            digest = hashlib.sha256()
-            while piece := await run_in_thread(_read_part, copy, digest.update):
-                await response.write(piece)
-            await response.write(digest.digest())
-            await response.write_eof()
-        finally:
-            # Closing frees the disk space, which is slow. It is not awaited, so that cancellation cannot prevent it.
-            loop.run_in_executor(None, copy.close)
-        return response
 
     @Route(
         "POST",
@@ -240,12 +198,6 @@ def _reference_in(body: bytes) -> str:
         raise PistageError(
             Code.INVALID, "the request body does not specify a master", hint='send {"master": id or URL}'
         ) from None
-
-
-def _read_part(file: BinaryIO, add_to_digest: Callable[[bytes], None]) -> bytes:
-    piece = file.read(limits.MIB)
-    add_to_digest(piece)
-    return piece
 
 
 def _is_open_without_tls(settings: MasterConfig) -> bool:

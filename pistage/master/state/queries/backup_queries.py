@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import sqlite3
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from itertools import groupby
+from operator import itemgetter
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from pistage.core.machine.cluster.invitations import IS_OPEN
 from pistage.core.machine.cluster.restores import RestoreMark
@@ -15,21 +18,14 @@ from pistage.value import Frozen
 #: SQL suffix that adds the project to a name, since names are unique only within a project.
 _IN_PROJECT: Final = "CASE {0}.project WHEN 'default' THEN '' ELSE ' (project ' || {0}.project || ')' END"
 _RUN_PROJECT: Final = _IN_PROJECT.format("run")
-_RUNS: Final = f"""
-SELECT id, name || '#' || number || {_RUN_PROJECT}, finished_at IS NOT NULL FROM run
-WHERE output_dropped_at IS NULL AND EXISTS (SELECT 1 FROM attempt WHERE attempt.run_id = run.id) ORDER BY id
-"""
+_RUN: Final = f"SELECT name || '#' || number, {_RUN_PROJECT}, finished_at FROM run WHERE id = ?"
+_RUNS: Final = "SELECT id, finished_at FROM run WHERE output_dropped_at IS NULL ORDER BY id"
 _STEPS: Final = """
 SELECT step.attempt_id, step.id, step.stdout_bytes - COALESCE(step.stdout_missing, 0), step.stdout_sha256,
   step.stderr_bytes - COALESCE(step.stderr_missing, 0), step.stderr_sha256
 FROM attempt JOIN step ON step.attempt_id = attempt.id WHERE attempt.run_id = ? ORDER BY step.attempt_id, step.id
 """
-_ARTIFACTS: Final = f"""
-SELECT run.name || '#' || run.number || ' ' || task.name || '/' || artifact.name || {_RUN_PROJECT}, artifact.bundle
-FROM artifact JOIN run ON run.id = artifact.run_id
-JOIN task ON task.run_id = artifact.run_id AND task.position = artifact.position
-ORDER BY artifact.run_id, artifact.position, artifact.name
-"""
+_ARTIFACTS: Final = "SELECT run_id, position, name, bundle FROM artifact ORDER BY run_id, position, name"
 
 
 class RunWithOutput(Frozen):
@@ -42,23 +38,68 @@ class RunWithOutput(Frozen):
     title: str
     is_over: bool
     streams: Mapping[tuple[str, str, int], tuple[int, str]]
+    finished_at: int | None = None
 
 
-def runs_with_output(db: sqlite3.Connection) -> Iterator[RunWithOutput]:
-    """Yield every run that may have logs, oldest first."""
-    for run_id, title, is_over in db.execute(_RUNS).fetchall():
-        streams = {
-            (row[0], row[1], stream): (row[2 * stream], row[2 * stream + 1])
-            for row in db.execute(_STEPS, (run_id,))
-            for stream in (1, 2)
-            if row[2 * stream]
-        }
-        yield RunWithOutput(id=run_id, title=title, is_over=bool(is_over), streams=streams)
+def runs_with_output(
+    db: sqlite3.Connection, is_wanted: Callable[[str, int | None], bool] = lambda run_id, finished_at: True
+) -> Iterator[RunWithOutput]:
+    """Yield every run that may have logs, oldest first. The details of a run are read only if it `is_wanted`."""
+    for run_id, finished_at in db.execute(_RUNS):
+        if is_wanted(run_id, finished_at) and (run := run_with_output(db, run_id)) is not None:
+            yield run
 
 
-def artifacts(db: sqlite3.Connection) -> list[tuple[str, str]]:
-    """Return each artifact's display name and the digest that identifies its stored files."""
-    return db.execute(_ARTIFACTS).fetchall()
+def run_with_output(db: sqlite3.Connection, run_id: str) -> RunWithOutput | None:
+    """Describe the logs of a run. Return None if it has no attempt, and therefore no logs."""
+    has_attempts, steps, _ = _read_details(db, run_id)
+    if not has_attempts:
+        return None
+    name, project, finished_at = db.execute(_RUN, (run_id,)).fetchone()
+    streams = {
+        (row[0], row[1], stream): (row[2 * stream], row[2 * stream + 1])
+        for row in steps
+        for stream in (1, 2)
+        if row[2 * stream]
+    }
+    is_over = finished_at is not None
+    return RunWithOutput(id=run_id, title=name + project, is_over=is_over, streams=streams, finished_at=finished_at)
+
+
+def artifacts(db: sqlite3.Connection, bundles: Collection[str] | None = None) -> list[tuple[str, str]]:
+    """Return each artifact's display name and the digest that identifies its stored files.
+
+    If `bundles` is given, return only the artifacts with these digests.
+    """
+    found = []
+    rows = (row for row in db.execute(_ARTIFACTS) if bundles is None or row[3] in bundles)
+    for run_id, of_run in groupby(rows, itemgetter(0)):
+        (run, project, _), (_, _, tasks) = db.execute(_RUN, (run_id,)).fetchone(), _read_details(db, run_id)
+        found += [(f"{run} {tasks[position]}/{name}{project}", bundle) for _, position, name, bundle in of_run]
+    return found
+
+
+def _read_details(db: sqlite3.Connection, run_id: str) -> tuple[bool, list[Any], dict[int, str]]:
+    """Return whether a run has attempts, its rows of `_STEPS`, and the names of its tasks by position.
+
+    This is slow for a compacted run, so call it only for runs whose data is copied, verified or lost.
+    """
+    has_attempts = db.execute("SELECT 1 FROM attempt WHERE run_id = ? LIMIT 1", (run_id,)).fetchone() is not None
+    tasks = dict(db.execute("SELECT position, name FROM task WHERE run_id = ?", (run_id,)))
+    return has_attempts, db.execute(_STEPS, (run_id,)).fetchall(), tasks
+
+
+def artifact_bundles(db: sqlite3.Connection) -> Iterator[tuple[str, int]]:
+    """Yield each digest that identifies the stored files of artifacts, with the number of those artifacts."""
+    return db.execute("SELECT bundle, COUNT(*) FROM artifact GROUP BY bundle ORDER BY bundle")
+
+
+def count_artifacts(db: sqlite3.Connection) -> int:
+    return _count(db, "artifact")
+
+
+def count_runs_with_output(db: sqlite3.Connection) -> int:
+    return _count(db, "run WHERE output_dropped_at IS NULL")
 
 
 def open_snapshot(path: Path) -> sqlite3.Connection:
@@ -74,14 +115,20 @@ def master_urls(db: sqlite3.Connection) -> dict[str, str]:
     return dict(db.execute("SELECT id, url FROM master ORDER BY id").fetchall())
 
 
-def archived(db: sqlite3.Connection) -> dict[str, tuple[str, str]]:
-    """Return the archive URL and location of each archived run, keyed by run id."""
-    return {row[0]: (row[1], row[2]) for row in db.execute("SELECT run_id, url, place FROM archived")}
+def archived(db: sqlite3.Connection, among: Sequence[str] | None = None) -> dict[str, tuple[str, str]]:
+    """Return the archive URL and location of each archived run, keyed by run id. `among` limits the runs."""
+    return {row[0]: (row[1], row[2]) for row in _rows_among(db, "SELECT run_id AS id, url, place FROM archived", among)}
 
 
-def known_runs(db: sqlite3.Connection) -> set[str]:
-    """Return the ids of all runs, including deleted runs that are still recorded."""
-    return set(_column(db, "SELECT id FROM run UNION ALL SELECT id FROM removed_run"))
+def known_runs(db: sqlite3.Connection, among: Sequence[str] | None = None) -> set[str]:
+    """Return the ids of all runs, including deleted runs that are still recorded. `among` limits the runs."""
+    return {row[0] for table in ("run", "removed_run") for row in _rows_among(db, f"SELECT id FROM {table}", among)}
+
+
+def _rows_among(db: sqlite3.Connection, select: str, among: Sequence[str] | None) -> sqlite3.Cursor:
+    if among is None:
+        return db.execute(select)
+    return db.execute(f"{select} WHERE id IN (SELECT value FROM json_each(?))", (json.dumps(among),))
 
 
 def ended_runs(db: sqlite3.Connection) -> set[str]:
@@ -121,7 +168,7 @@ def restore_effects(db: sqlite3.Connection, mark: RestoreMark) -> RestoreEffects
     """
     return RestoreEffects(
         unfinished_runs=_column(db, _UNFINISHED),
-        cancelled_runs=_column(db, _CANCELLED, mark.at),
+        cancelled_runs=[name for (name,) in db.execute(_CANCELLED, {"at": mark.at})],
         waiting_approvals=_column(db, _WAITING),
         admitted_agents=_column(db, _ADMITTED),
         users=_column(db, "SELECT name FROM user ORDER BY name"),
@@ -148,8 +195,8 @@ _UNFINISHED: Final = f"""
 SELECT name || '#' || number || {_RUN_PROJECT} FROM run WHERE finished_at IS NULL AND cancel_reason IS NULL ORDER BY id
 """
 _CANCELLED: Final = f"""
-SELECT run.name || '#' || run.number || {_RUN_PROJECT} FROM event JOIN run ON run.id = event.run_id
-WHERE event.kind = 'run_cancelling' AND event.at = ?
+SELECT run.name || '#' || run.number || {_RUN_PROJECT} FROM run CROSS JOIN event ON event.run_id = run.id
+WHERE (run.finished_at IS NULL OR run.finished_at >= :at) AND event.kind = 'run_cancelling' AND event.at = :at
 ORDER BY run.id
 """
 _WAITING: Final = f"""

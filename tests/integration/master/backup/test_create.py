@@ -16,7 +16,7 @@ from pistage.client.backup import BackupCalls
 from pistage.errors import PistageError
 from pistage.master.backup.create import newest_backup
 from pistage.master.logs.run_archive import pack_run, unpack_run
-from tests.support.master.backup.clusters import a_build, back_up, files_below, printed, read, restore
+from tests.support.master.backup.clusters import a_build, back_up, files_below, printed, read, restore, unpack
 from tests.support.master.fakes import a_master, an_agent
 
 
@@ -36,27 +36,6 @@ async def test_backup_is_sufficient_to_restore_logs_and_artifacts(tmp_path: Path
         for word, run_id in runs.items():
             assert await read(api, run_id) == (printed(word), printed(word))
         assert (await read(api, going["id"]))[0] == b"so far\n"
-
-
-async def test_incremental_backup_fetches_only_new_or_damaged_files(tmp_path: Path) -> None:
-    async with a_master(tmp_path / "m") as api:
-        await a_build(api, "kept", is_sealed=True)
-        rotten = await a_build(api, "rots")
-        first = (await back_up(api, tmp_path / "backups")).path
-        block = next(path for path in first.glob("files/*/*") if path.read_bytes().startswith(b"rots 0"))
-        [stream] = first.glob(f"logs/{rotten}/*/1.1")
-        for path in (block, stream):
-            path.write_bytes(path.read_bytes().upper())
-        await a_build(api, "new")
-        second = await back_up(api, tmp_path / "backups")
-    assert (newest_backup(tmp_path / "backups"), second.unreadable) == (second.path, [])
-    fetched = {name for name in files_below(first) if not (first / name).samefile(second.path / name)}
-    damaged = {path.relative_to(first) for path in (block, stream)}
-    assert fetched == {Path("state.backup"), Path(f"logs/{rotten}/index"), *damaged}
-    lost = [one.what for one in restore(tmp_path / "1", first).unreadable]
-    assert lost == ["the logs of Hello#2", "the artifact Hello#2 main/out"]
-    shutil.rmtree(first)
-    assert restore(tmp_path / "2", tmp_path / "backups").unreadable == []
 
 
 async def test_backup_lists_lost_data_and_saves_the_rest(tmp_path: Path) -> None:
@@ -101,6 +80,7 @@ async def test_unreadable_backup_file_affects_only_its_run(tmp_path: Path) -> No
     async with a_master(tmp_path / "old") as api:
         bad, _ = await a_build(api, "bad", is_sealed=True), await a_build(api, "good")
         taken = await back_up(api, tmp_path / "backups")
+    unpack(taken.path)
     [sealed] = taken.path.glob(f"logs/{bad}/*.sealed")
     sealed.unlink()
     sealed.symlink_to("nothing")
@@ -112,7 +92,8 @@ async def test_partial_snapshot_of_a_killed_backup_is_discarded(tmp_path: Path) 
     (tmp_path / "backups" / "unfinished").mkdir(parents=True)
     (tmp_path / "backups" / "unfinished" / ".state.backup.1.part").write_bytes(b"half")
     async with a_master(tmp_path / "m") as api:
-        assert files_below((await back_up(api, tmp_path / "backups")).path) == {Path("state.backup")}
+        taken = await back_up(api, tmp_path / "backups")
+    assert {path.name for path in taken.path.iterdir()} == {"state.backup", "packs"}
 
 
 async def test_backup_into_another_clusters_directory_is_rejected(tmp_path: Path) -> None:

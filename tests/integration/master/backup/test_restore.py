@@ -27,6 +27,7 @@ from tests.support.master.backup.clusters import (
     archive_until,
     back_up,
     context_of,
+    damage,
     files_below,
     printed,
     read,
@@ -120,7 +121,7 @@ async def test_truncated_object_does_not_mark_the_archive_unreachable(tmp_path: 
         await until_archived(api, await a_build(api, "long" * 200, is_sealed=True))
         await archive_until(api, lambda: any(tmp_path.glob("old/logs/*/*.stub")))
         taken = await back_up(api, tmp_path / "backups")
-    shutil.rmtree(taken.path / "files")
+    damage(taken.path, "files/*")
     next(tmp_path.glob("archive/*/*/*/*.sealed")).write_bytes(b"sealed")
     contents = restore(tmp_path / "new", taken.path, archive)
     assert (contents.artifacts, ["has lost the end of" in one.why for one in contents.unreadable]) == (1, [True])

@@ -24,7 +24,7 @@ from pistage.master import recovery
 from pistage.master.api.cluster.routes import _is_open_without_tls
 from pistage.master.consensus.raft_log import Identity, RaftLog
 from pistage.master.consensus.replica import Replica
-from pistage.master.state import snapshots
+from pistage.master.state import page_copy
 from pistage.master.state.checksums import PageChecksums
 from pistage.master.state.snapshots import read_position
 from pistage.wire.entries import pack_command
@@ -62,7 +62,7 @@ async def test_snapshot_is_a_complete_state_followed_by_its_checksum(tmp_path: P
             body = await response.read()
             assert (response.status, response.content_length) == (200, len(body))
             assert int(response.headers["Pistage-Applied-Index"]) > 0
-        assert not any((tmp_path / "data" / "snapshots").iterdir())  # no temporary file remains
+        await eventually(lambda: not any((tmp_path / "data" / "snapshots").iterdir()))  # no temporary file remains
     assert hashlib.sha256(body[:-32]).digest() == body[-32:]
     (tmp_path / "state.db").write_bytes(body[:-32])
     assert read_position(tmp_path / "state.db").base.index > 0
@@ -101,22 +101,23 @@ async def test_the_only_master_leads_and_cannot_be_removed(tmp_path: Path) -> No
 
 async def test_concurrent_backups_copy_the_state_one_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     copying, most, may_go_on = 0, 0, threading.Event()
-    copy_state = snapshots.copy_state
+    copy_verified = page_copy.copy_verified
 
-    def slow(*given: Any, **named: Any) -> None:
+    def slow(*given: Any, **named: Any) -> Any:
         nonlocal copying, most
         copying += 1
         most = max(most, copying)
         may_go_on.wait(60)
-        copy_state(*given, **named)
+        copied = copy_verified(*given, **named)
         copying -= 1
+        return copied
 
     async def back_up(api: Api) -> int:
         async with api.session.get(api.url + "/api/v1/cluster/snapshot") as response:
             await response.read()
             return response.status
 
-    monkeypatch.setattr(snapshots, "copy_state", slow)
+    monkeypatch.setattr(page_copy, "copy_verified", slow)
     async with a_master(tmp_path) as api, asyncio.TaskGroup() as tasks:
         backups = [tasks.create_task(back_up(api)) for _ in range(5)]
         await eventually(lambda: copying > 0)
@@ -130,15 +131,15 @@ async def test_cancelled_backup_finishes_before_the_next_one_starts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     copying, go_on, made = threading.Semaphore(0), threading.Event(), []
-    copy_state = snapshots.copy_state
+    copy_verified = page_copy.copy_verified
 
-    def slow(*arguments: Any, **options: Any) -> None:
+    def slow(*arguments: Any, **options: Any) -> Any:
         made.append(1)
         copying.release()
         assert go_on.wait(60)
-        copy_state(*arguments, **options)
+        return copy_verified(*arguments, **options)
 
-    monkeypatch.setattr("pistage.master.state.snapshots.copy_state", slow)
+    monkeypatch.setattr(page_copy, "copy_verified", slow)
     async with a_master(tmp_path) as api:
         tries = 0
         while not made or tries < 20:

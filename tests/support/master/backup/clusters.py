@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+import os
+import subprocess
+import tarfile
 from collections.abc import Callable
 from contextlib import closing
+from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
@@ -100,6 +104,25 @@ async def archive_until(api: Api, claim: Callable[[], bool]) -> None:
         return claim()
 
     await until(holds)
+
+
+def damage(backup: Path, name: str, *, is_silent: bool = False) -> None:
+    """Overwrite the first byte of the file `name` in a backup's packs. Silent damage keeps the modification time."""
+    for pack in backup.glob("packs/*.tar"):
+        status = pack.stat()
+        with tarfile.open(pack) as archive:
+            offsets = [member.offset_data for member in archive if fnmatch(member.name, name)]
+        if offsets:
+            with pack.open("r+b") as file:
+                os.pwrite(file.fileno(), b"?", offsets[0])
+            os.utime(pack, ns=(status.st_atime_ns, status.st_mtime_ns + (0 if is_silent else 10**9)))
+            return
+    raise AssertionError(f"{backup} has no {name}")
+
+
+def unpack(backup: Path) -> None:
+    """Extract a backup's packs in place, as the manual describes."""
+    subprocess.run("for pack in packs/*.tar; do tar -xf $pack; done", shell=True, cwd=backup, check=True)
 
 
 def files_below(directory: Path) -> set[Path]:

@@ -1,0 +1,217 @@
+"""Packs: the immutable tar archives that hold a backup's logs and content blocks.
+
+A backup hard-links the packs of the previous one, so it is self-contained at the cost of one link per 64 MiB.
+Extracting the packs in the order of their names yields `logs/` and `files/` as on a master.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+import tarfile
+import time
+import zlib
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from pistage.client.backup import ProgressCallback
+from pistage.core import limits
+from pistage.master.backup import copies
+from pistage.master.state.backup_catalog import BackupCatalog, PackMember
+from pistage.master.state.directories import sync_directory
+
+log = logging.getLogger(__name__)
+
+PACKS: Final = "packs"
+CATALOG: Final = "catalog.db"
+_CHECKSUM: Final = "catalog.sha256"
+_PACK_BYTES = 64 * limits.MIB
+_CHECKPOINT_S = 1.0  # a backup that is killed repeats at most this much work
+
+
+def pack_path(backup: Path, pack: int) -> Path:
+    return backup / PACKS / f"{pack:09}.tar"
+
+
+def has_intact_catalog(backup: Path) -> bool:
+    try:
+        return (backup / PACKS / _CHECKSUM).read_bytes() == _checksum_of(backup)
+    except OSError:
+        return False
+
+
+def read_block(backup: Path, member: PackMember) -> bytes | None:
+    """Read a content block from its pack. Return None if it is missing or corrupt."""
+    data = b"".join(_read_member(backup, member))[tarfile.BLOCKSIZE :]
+    return data if hashlib.sha256(data).hexdigest() == member.name else None
+
+
+class PackWriter:
+    """Writes the packs and the catalog of the backup at `path`.
+
+    It continues from the last checkpoint of an interrupted backup at `path`, or else from the backup `previous`.
+    """
+
+    def __init__(self, path: Path, previous: Path | None, progress: ProgressCallback) -> None:
+        self._path, self._previous, self._progress = path, previous, progress
+        self._file: BinaryIO | None = None
+        self._pack, self._checkpoint_at = 0, time.monotonic()
+        catalog = path / PACKS / CATALOG
+        catalog.parent.mkdir(exist_ok=True)
+        if previous is not None and not catalog.exists():
+            if has_intact_catalog(previous):
+                copies.copy_file(previous / PACKS / CATALOG, fresh := catalog.with_suffix(".part"))
+                fresh.rename(catalog)
+            elif (previous / PACKS).exists():
+                log.warning("the catalog of %s is damaged, so all logs and artifacts are downloaded again", previous)
+        self.catalog = BackupCatalog(catalog)
+
+    def close(self) -> None:
+        """Close the files, and discard the work since the last checkpoint."""
+        self.catalog.db.close()
+        if self._file is not None:
+            self._file.close()
+
+    def inherit(self) -> None:
+        """Link the packs that the catalog lists, and verify those that are due or whose files have changed."""
+        self._remove_unlisted()
+        suspects = []
+        for pack, size, mtime_ns, is_due in self.catalog.packs():
+            path = pack_path(self._path, pack)
+            if self._previous is not None and not path.exists():
+                with suppress(FileNotFoundError):
+                    copies.link_file(pack_path(self._previous, pack), path)
+            if is_due or _fingerprint(path) != (size, mtime_ns):
+                suspects.append(pack)
+        for done, pack in enumerate(suspects):
+            self._progress("checking old packs", done, len(suspects))
+            self._verify(pack)
+            self.catalog.record_check(pack)
+            self.catalog.record_file(pack, *_fingerprint(pack_path(self._path, pack)))
+            self.checkpoint_if_due()
+
+    def add_block(self, digest: bytes, data: bytes) -> None:
+        self._append(digest.hex(), [_header(copies.block_path(Path(), digest), len(data)), data])
+
+    def add_logs(self, run_id: str, directory: Path) -> None:
+        """Add the files in `directory` as the logs of a run, replacing any earlier version."""
+        self._append(run_id, _tar_entries(directory, Path("logs", run_id)))
+        self.catalog.attach(run_id, run_id)
+
+    def checkpoint_if_due(self) -> None:
+        if time.monotonic() - self._checkpoint_at >= _CHECKPOINT_S:
+            self._checkpoint()
+
+    def repack(self) -> bool:
+        """Drop the data that the state does not refer to. Return False if needed data turned out to be damaged."""
+        self._seal()
+        is_intact, wasteful = True, self.catalog.prune()
+        for done, pack in enumerate(wasteful):
+            self._progress("rewriting packs with deleted data", done, len(wasteful))
+            is_intact &= self._verify(pack)
+            for member in self.catalog.members_of(pack):
+                self._append(member.name, _read_member(self._path, member), expected=member.crc32)
+            self.catalog.remove_pack(pack)
+            self.checkpoint_if_due()
+        return is_intact
+
+    def finish(self) -> None:
+        self._seal()
+        self.catalog.finish()
+        self._remove_unlisted()
+        (self._path / PACKS / _CHECKSUM).write_bytes(_checksum_of(self._path))
+        copies.sync_file(self._path / PACKS / _CHECKSUM)
+
+    def _verify(self, pack: int) -> bool:
+        """Remove the damaged members of a pack from the catalog, and return whether there were none."""
+        damaged = 0
+        for member in self.catalog.members_of(pack):
+            crc32 = 0
+            for piece in _read_member(self._path, member):
+                crc32 = zlib.crc32(piece, crc32)
+            if crc32 != member.crc32:
+                self.catalog.remove(member.name)
+                damaged += 1
+        if damaged:
+            name = pack_path(Path(), pack)
+            log.warning("%s of earlier backups is damaged; downloading %d runs or blocks again", name, damaged)
+        return not damaged
+
+    def _append(self, name: str, pieces: Iterable[bytes], *, expected: int | None = None) -> None:
+        if self._file is None:
+            self._pack = self.catalog.add_pack()
+            self._file = pack_path(self._path, self._pack).open("xb")
+            sync_directory(self._path / PACKS)
+        start, crc32 = self._file.tell(), 0
+        for piece in pieces:
+            self._file.write(piece)
+            crc32 = zlib.crc32(piece, crc32)
+        if expected not in {None, crc32}:
+            raise OSError(f"{name} could not be read from its pack")
+        size = self._file.tell() - start
+        self._file.write(bytes(-size % tarfile.BLOCKSIZE))
+        self._file.flush()
+        self.catalog.put(PackMember(name, self._pack, start, size, crc32))
+        if start + size >= _PACK_BYTES:
+            self._seal()
+
+    def _checkpoint(self) -> None:
+        """Make the open pack a complete archive on disk, then commit the catalog."""
+        if self._file is not None:
+            self._file.seek(-self._file.write(bytes(2 * tarfile.BLOCKSIZE)), os.SEEK_CUR)
+            self._file.flush()
+            os.fsync(self._file.fileno())
+            self.catalog.record_file(self._pack, *_fingerprint(pack_path(self._path, self._pack)))
+        self.catalog.db.commit()
+        self._checkpoint_at = time.monotonic()
+
+    def _seal(self) -> None:
+        self._checkpoint()
+        if self._file is not None:
+            self._file.close()
+            self._file = None
+
+    def _remove_unlisted(self) -> None:
+        listed = {pack_path(self._path, pack) for pack, *_ in self.catalog.packs()}
+        for path in set((self._path / PACKS).glob("*.tar")) - listed:
+            path.unlink()
+
+
+def _read_member(backup: Path, member: PackMember) -> Iterator[bytes]:
+    """Yield the bytes of a member up to the first error, so the caller must verify them."""
+    with suppress(OSError), pack_path(backup, member.pack).open("rb", buffering=0) as file:
+        for at in range(0, member.size, limits.MIB):
+            yield os.pread(file.fileno(), min(limits.MIB, member.size - at), member.start + at)
+
+
+def _tar_entries(directory: Path, prefix: Path) -> Iterator[bytes]:
+    for path in sorted(filter(Path.is_file, directory.rglob("*"))):
+        size = path.stat().st_size
+        yield _header(prefix / path.relative_to(directory), size)
+        with path.open("rb") as file:
+            while piece := file.read(limits.MIB):
+                yield piece
+        yield bytes(-size % tarfile.BLOCKSIZE)
+
+
+def _header(name: Path, size: int) -> bytes:
+    entry = tarfile.TarInfo(str(name))
+    entry.size, entry.mode, entry.mtime = size, 0o640, int(time.time())
+    return entry.tobuf(tarfile.GNU_FORMAT)
+
+
+def _fingerprint(path: Path) -> tuple[int, int]:
+    """Return the size and modification time of a file, or zeros if it is missing."""
+    try:
+        status = path.stat()
+    except FileNotFoundError:
+        return 0, 0
+    return status.st_size, status.st_mtime_ns
+
+
+def _checksum_of(backup: Path) -> bytes:
+    with (backup / PACKS / CATALOG).open("rb") as file:
+        return f"{hashlib.file_digest(file, 'sha256').hexdigest()}  {CATALOG}\n".encode()

@@ -1,0 +1,150 @@
+"""Tests of incremental backups: what they read, share, repair and free."""
+
+import hashlib
+import shutil
+import tarfile
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pistage.client.backup import BackupCalls
+from pistage.errors import PistageError
+from pistage.master.backup import copies, packs
+from pistage.master.state import backup_catalog
+from pistage.master.state.queries import backup_queries
+from tests.support.master.backup.clusters import a_build, back_up, damage, files_below, printed, read, restore, unpack
+from tests.support.master.fakes import a_master
+
+
+@pytest.fixture
+def calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Record each download, and each read of logs, blocks or a run's details."""
+    made: list[str] = []
+
+    def spy(owner: object, name: str) -> None:
+        original = getattr(owner, name)
+
+        def recorded(*arguments: Any) -> Any:
+            made.append(name)
+            return original(*arguments)
+
+        monkeypatch.setattr(owner, name, recorded)
+
+    spy(BackupCalls, "save_output")
+    spy(BackupCalls, "fetch_block")
+    spy(copies, "verify_logs")
+    spy(packs, "_read_member")
+    spy(backup_queries, "_read_details")
+    return made
+
+
+def first_block(word: str) -> str:
+    data = printed(word)
+    return f"files/*/{hashlib.sha256(data[: len(data) // 2 + 1]).hexdigest()}"
+
+
+def packed_names(backup: Path) -> str:
+    names = []
+    for pack in backup.glob("packs/*.tar"):
+        with tarfile.open(pack) as archive:
+            names += archive.getnames()
+    return " ".join(names)
+
+
+async def test_a_backup_works_only_on_new_data_and_outlives_the_previous_one(tmp_path: Path, calls: list[str]) -> None:
+    async with a_master(tmp_path / "m") as api:
+        runs = {"first": await a_build(api, "first")}
+        await back_up(api, tmp_path / "backups")
+        for_one_run = calls.copy()
+        runs |= {word: await a_build(api, word, is_sealed=True) for word in ("a", "b", "c")}
+        earlier = (await back_up(api, tmp_path / "backups")).path
+        runs["new"] = await a_build(api, "new")
+        calls.clear()
+        taken = await back_up(api, tmp_path / "backups")
+    assert (calls, taken.runs, taken.artifacts) == (for_one_run, 5, 5)
+    assert [pack.samefile(taken.path / "packs" / pack.name) for pack in earlier.glob("packs/*.tar")] == [True, True]
+    shutil.copytree(taken.path, tmp_path / "elsewhere")
+    shutil.rmtree(tmp_path / "backups")
+    assert restore(tmp_path / "new", tmp_path / "elsewhere" / "state.backup").unreadable == []
+    async with a_master(tmp_path / "new") as api:
+        for word, run_id in runs.items():
+            assert await read(api, run_id) == (printed(word), printed(word))
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+async def test_damage_in_an_old_pack_is_found_and_repaired(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, calls: list[str], is_silent: bool
+) -> None:
+    monkeypatch.setattr(backup_catalog, "CHECK_PERIOD", 3)
+    async with a_master(tmp_path / "m") as api:
+        await a_build(api, "kept", is_sealed=True)
+        rotten = await a_build(api, "rots")
+        first = (await back_up(api, tmp_path / "backups")).path
+        for name in (first_block("rots"), f"logs/{rotten}/*/1.1"):
+            damage(first, name, is_silent=is_silent)
+        calls.clear()
+        for _ in range(3 if is_silent else 1):
+            last = await back_up(api, tmp_path / "backups")
+    assert (calls.count("save_output"), calls.count("fetch_block"), last.unreadable) == (1, 1, [])
+    lost = [one.what for one in restore(tmp_path / "1", first).unreadable]
+    assert lost == ["the logs of Hello#2", "the artifact Hello#2 main/out"]
+    assert restore(tmp_path / "2", tmp_path / "backups").unreadable == []
+
+
+@pytest.mark.parametrize("name", ["*.tar", "catalog.db"])
+async def test_a_backup_replaces_a_file_that_the_previous_one_has_lost(tmp_path: Path, name: str) -> None:
+    async with a_master(tmp_path / "m") as api:
+        await a_build(api, "kept")
+        next((await back_up(api, tmp_path / "backups")).path.glob(f"packs/{name}")).unlink()
+        await back_up(api, tmp_path / "backups")
+    contents = restore(tmp_path / "new", tmp_path / "backups")
+    assert (contents.runs, contents.artifacts, contents.unreadable) == (1, 1, [])
+
+
+@pytest.mark.parametrize(("removed", "backups"), [(1, 3), (3, 1), (4, 1)])
+async def test_deleted_runs_leave_the_packs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, removed: int, backups: int
+) -> None:
+    monkeypatch.setattr(backup_catalog, "CHECK_PERIOD", 3)
+    async with a_master(tmp_path / "m") as api:
+        runs = [await a_build(api, word) for word in "abcd"]
+        first = (await back_up(api, tmp_path / "backups")).path
+        for run_id in runs[:removed]:
+            await api.call("DELETE", f"/api/v1/runs/{run_id}")
+        for _ in range(backups):
+            last = (await back_up(api, tmp_path / "backups")).path
+    names = packed_names(last)
+    assert [run_id for run_id in runs if run_id in names] == runs[removed:]
+    assert [word for word in "abcd" if first_block(word)[-64:] in names] == list("abcd")[removed:]
+    for backup, count in ((first, 4), (last, 4 - removed)):
+        contents = restore(tmp_path / backup.name, backup)
+        assert (contents.runs, contents.artifacts, contents.unreadable) == (count, count, [])
+
+
+async def test_a_backup_with_plain_files_is_restored_and_continued(tmp_path: Path, calls: list[str]) -> None:
+    async with a_master(tmp_path / "m") as api:
+        await a_build(api, "old", is_sealed=True)
+        unpack(released := (await back_up(api, tmp_path / "backups")).path)
+        shutil.rmtree(released / "packs")
+        for part in ("logs", "files"):
+            assert files_below(released / part) <= files_below(tmp_path / "m" / part)
+        calls.clear()
+        taken = await back_up(api, tmp_path / "backups")
+    assert not {"save_output", "fetch_block"} & set(calls)
+    for backup in (released, taken.path):
+        contents = restore(tmp_path / backup.name, backup)
+        assert (contents.runs, contents.artifacts, contents.unreadable) == (1, 1, [])
+
+
+async def test_the_hint_for_a_damaged_catalog_makes_the_backup_restorable(tmp_path: Path) -> None:
+    async with a_master(tmp_path / "m") as api:
+        await a_build(api, "kept")
+        backup = (await back_up(api, tmp_path / "backups")).path
+    (backup / "packs" / "catalog.db").write_bytes(b"damaged")
+    with pytest.raises(PistageError, match=r"catalog\.db is damaged") as raised:
+        restore(tmp_path / "new", backup)
+    assert "`for pack in packs/*.tar; do tar -xf $pack; done`" in raised.value.hint
+    unpack(backup)
+    contents = restore(tmp_path / "new", backup)
+    assert (contents.runs, contents.artifacts, contents.unreadable) == (1, 1, [])

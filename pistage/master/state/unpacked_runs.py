@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import re
 import sqlite3
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final
 
 from pistage.core.machine.history.details import TABLES, CompactedRun
@@ -64,15 +64,3 @@ class UnpackedRuns:
                 if compacted is not None:
                     compacted.insert(db, table, schema="unpacked")
                 self._filled.add((run_id, table))
-
-
-def rows_of_run(db: sqlite3.Connection, run_id: str, sql: str, parameters: Sequence[object]) -> list[sqlite3.Row]:
-    """Run a query about one run on a blocking connection that was passed to `attach`."""
-    unpacked = UnpackedRuns()
-    db.execute("SAVEPOINT unpacked")
-    try:
-        unpacked.fill(db, unpacked.missing(sql, [one for one, _ in db.execute(SCOPE, (json.dumps([run_id]),))]))
-        return db.execute(redirected(sql), parameters).fetchall()
-    finally:
-        db.execute("ROLLBACK TO unpacked")
-        db.execute("RELEASE unpacked")

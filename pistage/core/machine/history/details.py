@@ -11,7 +11,7 @@ import json
 import sqlite3
 import zlib
 from collections import Counter
-from typing import Final
+from typing import Any, Final
 
 from pistage.core.machine.history import packing
 from pistage.core.machine.history.packing import Columns, PackedTables
@@ -60,7 +60,7 @@ class CompactedRun:
 
     def insert(self, db: sqlite3.Connection, table: str, *, schema: str = "main") -> None:
         """Insert the run's rows of `table` into the table of that name in `schema`."""
-        if not (columns := self._tables.columns_of(table)):
+        if not (columns := self.columns_of(table)):
             return
         if table != "step":
             columns["run_id"] = [self._run_id] * len(next(iter(columns.values())))
@@ -69,15 +69,16 @@ class CompactedRun:
         sql = f"INSERT INTO {schema}.{table} ({', '.join(columns)}) VALUES ({', '.join('?' * len(columns))})"
         db.executemany(sql, zip(*columns.values(), strict=True))
 
-    @property
-    def task_states(self) -> list[str]:
-        return [*self._tables.columns_of("task").get("state", ())]
+    def columns_of(self, table: str) -> Columns:
+        """Return the run's rows of `table`, without `run_id` and `spec`."""
+        return self._tables.columns_of(table)
 
 
 def pack(db: sqlite3.Connection, run_id: str, *, task_counts: str, keeps_source: bool) -> None:
     """Compact a finished run. With `keeps_source`, its pipeline file stays in `run.source`."""
     db.execute(f"UPDATE artifact SET task_name = {ARTIFACT_TASK} WHERE run_id = ?", (run_id,))
-    tables = {table: _take_rows(db, table, run_id) for table in TABLES}
+    tables = {table: _select(db, table, run_id) for table in TABLES}
+    _delete_rows(db, run_id)
     specs_id = _store_definition(db, json.dumps(tables["task"].pop("spec", ()), ensure_ascii=False))
     (source,) = db.execute("SELECT source FROM run WHERE id = ?", (run_id,)).fetchone()
     source_id = None if keeps_source else _store_definition(db, source)
@@ -106,8 +107,15 @@ def delete(db: sqlite3.Connection, run_id: str) -> None:
     """Delete the details of a run, whether or not it is compacted."""
     if (run := CompactedRun.load(db, run_id)) is not None:
         _delete_packed(db, run_id, run)
-    for table, (condition, _) in TABLES.items():  # a compacted run can have later events
-        db.execute(f"DELETE FROM {table} WHERE {condition}", (run_id,))
+    _delete_rows(db, run_id)  # a compacted run can have later events
+
+
+def load_rows(db: sqlite3.Connection, run_id: str, *tables: str) -> list[list[dict[str, Any]]]:
+    """Return a run's rows of each of `tables` without changing the database, which may have any released schema."""
+    may_be_compacted = db.execute("SELECT 1 FROM sqlite_master WHERE name = 'compacted_run'").fetchone()
+    run = CompactedRun.load(db, run_id) if may_be_compacted else None
+    found = [_select(db, table, run_id) if run is None else run.columns_of(table) for table in tables]
+    return [[dict(zip(one, row, strict=True)) for row in zip(*one.values(), strict=True)] for one in found]
 
 
 def text_of(packed: bytes) -> str:
@@ -115,15 +123,17 @@ def text_of(packed: bytes) -> str:
     return zlib.decompress(packed).decode()
 
 
-def _take_rows(db: sqlite3.Connection, table: str, run_id: str) -> Columns:
-    """Delete a run's rows from a table, and return them. The run's id is left out."""
+def _select(db: sqlite3.Connection, table: str, run_id: str) -> Columns:
+    """Return the rows of a run that are in `table` itself. The run's id is left out."""
     condition, order = TABLES[table]
     cursor = db.execute(f"SELECT * FROM {table} WHERE {condition} ORDER BY {order}", (run_id,))
     values = zip(*cursor.fetchall(), strict=True)
-    columns: Columns = {name: column for (name, *_), column in zip(cursor.description, values, strict=False)}
-    columns.pop("run_id", None)
-    db.execute(f"DELETE FROM {table} WHERE {condition}", (run_id,))
-    return columns
+    return {name: one for (name, *_), one in zip(cursor.description, values, strict=False) if name != "run_id"}
+
+
+def _delete_rows(db: sqlite3.Connection, run_id: str) -> None:
+    for table, (condition, _) in TABLES.items():
+        db.execute(f"DELETE FROM {table} WHERE {condition}", (run_id,))
 
 
 def _store_definition(db: sqlite3.Connection, text: str) -> int:
@@ -139,7 +149,7 @@ def _delete_packed(db: sqlite3.Connection, run_id: str, run: CompactedRun) -> No
     sql = "DELETE FROM compacted_run WHERE run_id = ? RETURNING source_id, specs_id"
     [definitions] = db.execute(sql, (run_id,)).fetchall()
     db.executemany(_DELETE_UNUSED, [(one,) for one in definitions])
-    _count_tasks(db, Counter(run.task_states), -1)
+    _count_tasks(db, Counter(run.columns_of("task").get("state", ())), -1)
 
 
 def _count_tasks(db: sqlite3.Connection, states: Counter[str], sign: int) -> None:

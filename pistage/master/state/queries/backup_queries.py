@@ -8,10 +8,11 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from pistage.core.machine.cluster.invitations import IS_OPEN
 from pistage.core.machine.cluster.restores import RestoreMark
+from pistage.core.machine.history import details
 from pistage.master.state.directories import read_only_uri
 from pistage.value import Frozen
 
@@ -20,11 +21,6 @@ _IN_PROJECT: Final = "CASE {0}.project WHEN 'default' THEN '' ELSE ' (project ' 
 _RUN_PROJECT: Final = _IN_PROJECT.format("run")
 _RUN: Final = f"SELECT name || '#' || number, {_RUN_PROJECT}, finished_at FROM run WHERE id = ?"
 _RUNS: Final = "SELECT id, finished_at FROM run WHERE output_dropped_at IS NULL ORDER BY id"
-_STEPS: Final = """
-SELECT step.attempt_id, step.id, step.stdout_bytes - COALESCE(step.stdout_missing, 0), step.stdout_sha256,
-  step.stderr_bytes - COALESCE(step.stderr_missing, 0), step.stderr_sha256
-FROM attempt JOIN step ON step.attempt_id = attempt.id WHERE attempt.run_id = ? ORDER BY step.attempt_id, step.id
-"""
 _ARTIFACTS: Final = "SELECT run_id, position, name, bundle FROM artifact ORDER BY run_id, position, name"
 
 
@@ -52,15 +48,15 @@ def runs_with_output(
 
 def run_with_output(db: sqlite3.Connection, run_id: str) -> RunWithOutput | None:
     """Describe the logs of a run. Return None if it has no attempt, and therefore no logs."""
-    has_attempts, steps, _ = _read_details(db, run_id)
-    if not has_attempts:
+    attempts, steps = details.load_rows(db, run_id, "attempt", "step")
+    if not attempts:
         return None
     name, project, finished_at = db.execute(_RUN, (run_id,)).fetchone()
     streams = {
-        (row[0], row[1], stream): (row[2 * stream], row[2 * stream + 1])
-        for row in steps
-        for stream in (1, 2)
-        if row[2 * stream]
+        (step["attempt_id"], step["id"], number): (size, step[f"{stream}_sha256"])
+        for step in steps
+        for number, stream in enumerate(("stdout", "stderr"), 1)
+        if step[f"{stream}_bytes"] and (size := step[f"{stream}_bytes"] - (step[f"{stream}_missing"] or 0))
     }
     is_over = finished_at is not None
     return RunWithOutput(id=run_id, title=name + project, is_over=is_over, streams=streams, finished_at=finished_at)
@@ -74,19 +70,10 @@ def artifacts(db: sqlite3.Connection, bundles: Collection[str] | None = None) ->
     found = []
     rows = (row for row in db.execute(_ARTIFACTS) if bundles is None or row[3] in bundles)
     for run_id, of_run in groupby(rows, itemgetter(0)):
-        (run, project, _), (_, _, tasks) = db.execute(_RUN, (run_id,)).fetchone(), _read_details(db, run_id)
+        run, project, _ = db.execute(_RUN, (run_id,)).fetchone()
+        tasks = {task["position"]: task["name"] for task in details.load_rows(db, run_id, "task")[0]}
         found += [(f"{run} {tasks[position]}/{name}{project}", bundle) for _, position, name, bundle in of_run]
     return found
-
-
-def _read_details(db: sqlite3.Connection, run_id: str) -> tuple[bool, list[Any], dict[int, str]]:
-    """Return whether a run has attempts, its rows of `_STEPS`, and the names of its tasks by position.
-
-    This is slow for a compacted run, so call it only for runs whose data is copied, verified or lost.
-    """
-    has_attempts = db.execute("SELECT 1 FROM attempt WHERE run_id = ? LIMIT 1", (run_id,)).fetchone() is not None
-    tasks = dict(db.execute("SELECT position, name FROM task WHERE run_id = ?", (run_id,)))
-    return has_attempts, db.execute(_STEPS, (run_id,)).fetchall(), tasks
 
 
 def artifact_bundles(db: sqlite3.Connection) -> Iterator[tuple[str, int]]:

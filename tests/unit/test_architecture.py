@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
+from typing import TypeGuard
 
 from tests.support.cases import assert_none
 from tests.support.manual import TABLES
@@ -511,3 +512,69 @@ def test_only_system_tests_need_an_engine_a_browser_or_kubernetes() -> None:
         if file.relative_to(TESTS).parts[0] in {"unit", "integration"}
         and re.search(r"mark\.(engine|browser|kubernetes)", text_of(file))
     )
+
+
+#: The modules that may cache a function with arguments by `functools`, and why its keys and values are small.
+CACHED_BY_COUNT = {
+    "agent/runtimes/oci/seccomp.py": "CPU architectures",
+    "agent/runtimes/supervisor/__init__.py": "CPU architectures",
+    "core/cron/zones.py": "existing time zones",
+    "core/field_versions.py": "classes",
+    "core/wording.py": "the initials of built-in messages",
+    "master/api/logs/formats.py": "timestamps",
+    "master/audit/descriptions.py": "classes",
+    "master/logs/archive.py": "URLs from the configuration",
+    "master/logs/index_blocks.py": "ids",
+    "master/logs/run_index.py": "ids",
+    "master/repositories/listing.py": "CA certificates that an administrator registered",
+    "validation.py": "classes",
+    "value.py": "classes",
+    "wire/peers.py": "message types",
+}
+
+
+def test_caches_of_arbitrary_text_are_bounded_in_bytes() -> None:
+    """Use `memoized` of `pistage/core/bounded_cache.py`. A cache that lasts for only one call is allowed."""
+    found = {file.relative_to(PACKAGE).as_posix() for file in FILES if caches_by_count(nodes_of(file)[0])}
+    assert found == set(CACHED_BY_COUNT)
+
+
+def caches_by_count(node: ast.AST) -> bool:
+    """Return whether `node` creates a long-lived `functools` cache for a function with arguments."""
+    match node:
+        case ast.FunctionDef(args=arguments) | ast.AsyncFunctionDef(args=arguments):
+            has_arguments = bool(ast.unparse(arguments))
+            stored = [one.value for one in ast.walk(node) if is_attribute_assignment(one)]
+            return any(map(caches_by_count, [*(node.decorator_list if has_arguments else ()), *stored]))
+        case ast.Name("cache" | "lru_cache", ast.Load()) | ast.Attribute(ast.Name("functools"), "cache" | "lru_cache"):
+            return True
+    return any(map(caches_by_count, ast.iter_child_nodes(node)))
+
+
+def is_attribute_assignment(node: ast.AST) -> TypeGuard[ast.Assign]:
+    """Return whether `node` has the form `something.name = call(...)`."""
+    return (
+        isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Attribute) and isinstance(node.value, ast.Call)
+    )
+
+
+def test_regular_expressions_from_users_text_stay_out_of_library_caches() -> None:
+    """`re2` needs `re2.purge()`. For `re`, a function that builds an expression compiles it with `compile_regex`."""
+    assert_none(
+        name_of(file) for file in FILES if "re2.compile(" in text_of(file) and "re2.purge()" not in text_of(file)
+    )
+    assert_none(
+        f"{name_of(file)}:{call.lineno}"
+        for file in FILES
+        if room_of(file) in {"core", "master", "agent"} and "importers" not in file.parts  # those run in the CLI
+        for function in nodes_of(file)
+        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef)
+        for call in ast.walk(function)
+        if isinstance(call, ast.Call) and isinstance(call.func, ast.Attribute) and call.args
+        if isinstance(call.func.value, ast.Name) and call.func.value.id == "re" and call.func.attr != "escape"
+        if isinstance(call.args[0], ast.JoinedStr) and interpolates_a_variable(call.args[0])
+    )
+
+
+def interpolates_a_variable(text: ast.JoinedStr) -> bool:
+    return any(isinstance(node, ast.Name) and not node.id.isupper() for node in ast.walk(text))

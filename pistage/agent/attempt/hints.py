@@ -6,6 +6,7 @@ import posixpath
 import re
 from pathlib import PurePosixPath
 
+from pistage.core.bounded_cache import compile_regex
 from pistage.core.paths.filters import expression_of_list
 from pistage.core.plans.plan import Context, Step, Task
 from pistage.core.reuse.obstacles import RUN_VARIABLE
@@ -55,7 +56,7 @@ def of_missing_file(task: Task, step: Step, last_words: str) -> str:
         return ""
     if not path.is_relative_to(step.workdir) or path.name in {"", ".."}:
         return ""
-    word = re.compile(rf"(?<![\w-]){re.escape(path.name)}(?![\w-])")
+    word = compile_regex(rf"(?<![\w-]){re.escape(path.name)}(?![\w-])")
     own = task.context_of(step)
     for earlier in task.steps():
         if earlier.id == step.id:

@@ -248,4 +248,6 @@ def _any_of(literals: set[bytes]) -> Any:
     options.never_capture = True
     options.log_errors = False
     options.max_mem = _AUTOMATON_BYTES_MAX
-    return re2.compile(b"|".join(map(re2.escape, sorted(literals))), options=options)
+    expression = re2.compile(b"|".join(map(re2.escape, sorted(literals))), options=options)
+    re2.purge()  # otherwise re2 caches the last 128 expressions, with their memory and the secrets in them
+    return expression

@@ -6,10 +6,11 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import date, datetime
-from functools import lru_cache
 from itertools import islice
 from typing import Final
 
+from pistage.core import limits
+from pistage.core.bounded_cache import memoized
 from pistage.core.cron.expressions import YEAR_LAST
 from pistage.core.cron.fire_times import last_between, next_after
 from pistage.core.cron.parsing import parse_cron
@@ -133,7 +134,7 @@ def local_time(at: int, timezone: str) -> str:
     return datetime.fromtimestamp(at // 1000, zone_named(timezone)).isoformat().replace("+00:00", "Z")
 
 
-@lru_cache(maxsize=1024)  # thousands of schedules may share an expression, and fire together
+@memoized(2 * limits.MIB)  # thousands of schedules may share an expression, and fire together
 def _logical_time(cron: str, timezone: str, at: int) -> ScheduledTime:
     previous = last_between(parse_cron(cron), zone_named(timezone), -1, at - 1)
     said = "" if previous is None else local_time(previous, timezone)

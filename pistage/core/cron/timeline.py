@@ -10,10 +10,11 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import date, timedelta
-from functools import lru_cache
 from itertools import chain
 from typing import Final
 
+from pistage.core import limits
+from pistage.core.bounded_cache import memoized
 from pistage.core.cron import days
 from pistage.core.cron.backfills import TimeState
 from pistage.core.cron.fire_times import last_between, next_after
@@ -346,7 +347,7 @@ def _first_date(period: Period) -> date:
     return period.recurrence.date_of(period.recurrence.last_time(BEGINNING, time - 1)) + _DAY
 
 
-@lru_cache(maxsize=4096)  # thousands of schedules may share an expression, and fire together
+@memoized(4 * limits.MIB)  # thousands of schedules may share an expression, and fire together
 def _only_time(recurrence: Recurrence, day: date) -> int | None:
     """Return the time at which the cron expression fires on `day`, or None unless it fires exactly once that day."""
     times = (time for time in recurrence.times(*recurrence.bounds(day, day)) if recurrence.date_of(time) == day)

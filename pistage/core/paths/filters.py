@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from itertools import takewhile
 from typing import Final
 
+from pistage.core.bounded_cache import compile_regex
 from pistage.core.paths.selection import Selection, expression_of
 
 NOT: Final = "!"
@@ -21,7 +22,7 @@ def expression_of_list(patterns: Sequence[str], *, is_whole: bool = False) -> re
     for one in patterns:
         own = expression_of(one.removeprefix(NOT), is_whole=is_whole).pattern
         text = rf"(?!{own}\Z)(?:{text})" if one.startswith(NOT) else f"{own}|{text}"
-    return re.compile(text, re.DOTALL)
+    return compile_regex(text, re.DOTALL)
 
 
 def reached_submodules(patterns: Sequence[str], submodules: Sequence[str]) -> list[str]:

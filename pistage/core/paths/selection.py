@@ -11,6 +11,8 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from pistage.core.bounded_cache import compile_regex
+
 _SPECIAL: Final = re.compile(r"[*?\[]")
 _CLASS: Final = re.compile(r"\[(!?)(\]?[^\]/]*)\]")
 _MEMBER: Final = re.compile(r"(.)-(.)|(.)", re.DOTALL)
@@ -93,7 +95,7 @@ def _expression(texts: Iterable[str], *, is_whole: bool = False) -> re.Pattern[s
     Unless `is_whole` is set, everything inside a matching directory matches too.
     """
     known = dict.fromkeys(texts)
-    return re.compile(f"(?:{'|'.join(known)})" + ("" if is_whole else "(?:/.*)?") if known else r"(?!)", re.DOTALL)
+    return compile_regex(f"(?:{'|'.join(known)})" + ("" if is_whole else "(?:/.*)?") if known else r"(?!)", re.DOTALL)
 
 
 def _text(pattern: str) -> str:

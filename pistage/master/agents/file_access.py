@@ -34,6 +34,7 @@ from pistage.wire.bundles import block_of, unpack_root
 log = logging.getLogger(__name__)
 
 _ATTEMPTS_KEPT: Final = 1_000  # attempts whose readable blocks are cached; others are looked up in the state again
+_DIGESTS_KEPT: Final = 250_000  # for all those attempts together; about 25 MiB
 
 
 class _Readable(Mutable, kw_only=False):
@@ -87,6 +88,13 @@ class AgentFileAccess:
                 readable.digests.add(bytes.fromhex(bundle))
             readable.digests.update(await self._digests_in(bundle))
             readable.bundles.add(bundle)
+            self._evict_oldest()
+
+    def _evict_oldest(self) -> None:
+        """Evict the least recently used attempts until the digests fit their limit. The newest attempt always stays."""
+        excess = sum(len(one.digests) for one in self._readable.values()) - _DIGESTS_KEPT
+        while excess > 0 and len(self._readable) > 1:
+            excess -= len(self._readable.popitem(last=False)[1].digests)
 
     async def _may_read(self, agent: InvitedAgent, digest: bytes) -> bool:
         attempts = await self._running(agent)

@@ -9,19 +9,20 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left, bisect_right
-from collections import OrderedDict
 from collections.abc import AsyncGenerator
 from itertools import accumulate
 from typing import Final
 
 from pistage.core import limits
+from pistage.core.bounded_cache import BoundedCache
 from pistage.master.files.store import BlockStore
 from pistage.value import Frozen
 from pistage.wire.bundles import BundleEntry, BundleRoot, unpack_entries, unpack_root
 
 #: How many file offsets are cached in memory. A user who browses an HTML report requests many files of the same
 #: artifact.
-_INDEXED_MAX: Final = 50_000
+_INDEX_BYTES_MAX: Final = 16 * limits.MIB  # about 50,000 files; the cache holds twice as much
+_ENTRY_BYTES: Final = 280  # memory for one file in an index, without its strings
 
 
 class PlacedEntry(Frozen, kw_only=False):
@@ -42,7 +43,7 @@ class BundleReader:
     def __init__(self, blocks: BlockStore) -> None:
         self._blocks = blocks
         self._slots = asyncio.Semaphore(limits.BLOCK_READERS_MAX)
-        self._indexes: OrderedDict[str, dict[str, PlacedEntry]] = OrderedDict()  # most recently used last
+        self._indexes = BoundedCache[dict[str, PlacedEntry]](2 * _INDEX_BYTES_MAX, entry_bytes_max=_INDEX_BYTES_MAX)
 
     async def root(self, bundle: str) -> BundleRoot:
         """Load the root block of an artifact or cache, which lists the blocks that hold its file entries and contents.
@@ -61,27 +62,21 @@ class BundleReader:
 
         Returns the file's metadata and the offset of its content in the bundle, or None if there is no such path.
         """
-        if bundle in self._indexes:
-            self._indexes.move_to_end(bundle)
-            return self._indexes[bundle].get(path)
+        if (known := self._indexes.get(bundle)) is not None:
+            return known.get(path)
         index: dict[str, PlacedEntry] = {}
-        found, offset, is_whole = None, 0, True
+        found, offset, size = None, 0, 0
         for number in range(len(root.entries)):
             placed, offset = _placed(await self.entries(root, number), offset)
             found = found or placed.get(path)
-            is_whole = is_whole and len(index) + len(placed) <= _INDEXED_MAX
-            if is_whole:
+            size += sum(_ENTRY_BYTES + len(name) + len(one.entry.target) for name, one in placed.items())
+            if size <= _INDEX_BYTES_MAX:
                 index |= placed
             elif found is not None:
                 return found
-        if is_whole:
-            self._keep(bundle, index)
+        if size <= _INDEX_BYTES_MAX:
+            self._indexes.keep(bundle, index, size)
         return found
-
-    def _keep(self, bundle: str, index: dict[str, PlacedEntry]) -> None:
-        self._indexes[bundle] = index
-        while sum(map(len, self._indexes.values())) > _INDEXED_MAX:
-            self._indexes.popitem(last=False)
 
     async def refuse_if_lost(self, root: BundleRoot, start: int, end: int) -> None:
         """Check that a byte range of an artifact or cache can still be read.

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
-from functools import lru_cache
 from itertools import pairwise
 from typing import Final
 
+from pistage.core import limits
+from pistage.core.bounded_cache import memoized
 from pistage.value import Frozen
 
 #: Matches `${{ … }}`, or up to the end of the string if the closing braces are missing.
@@ -135,7 +136,7 @@ _CALLS: Final = (
 )
 
 
-@lru_cache(maxsize=256)
+@memoized(512 * limits.KIB)
 def translated(expression: str) -> Translation:
     """Translate a GitHub Actions expression, given without its braces."""
     source = expression[:_CHARS_MAX]

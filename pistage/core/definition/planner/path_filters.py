@@ -9,6 +9,7 @@ from functools import cache
 from typing import Final
 
 from pistage.core import codec
+from pistage.core.bounded_cache import compile_regex
 from pistage.core.definition.planner.graph import Needs, all_upstream_of, with_needs_past_skipped
 from pistage.core.definition.repository.filters import ChangedFiles, NameFilter
 from pistage.core.definition.templates.runtime_expressions import NEEDS, paths_read_by
@@ -222,8 +223,7 @@ def _digest(plan: Plan, task: Task, *paths: NameFilter | None) -> str:
 
 def mask_commit(text: str, commit: str, mark: str = "\0") -> str:
     """Replace each full or abbreviated occurrence of a commit id in `text` with its length between two `mark`s."""
-    return re.sub(
-        f"{re.escape(commit[:_SHORT_COMMIT_CHARS])}[0-9a-f]*",
+    return compile_regex(f"{re.escape(commit[:_SHORT_COMMIT_CHARS])}[0-9a-f]*").sub(
         lambda found: f"{mark}{len(found[0])}{mark}" if commit.startswith(found[0]) else found[0],
         text,
     )

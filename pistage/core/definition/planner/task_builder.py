@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from pistage.core import limits
+from pistage.core.bounded_cache import compile_regex
 from pistage.core.definition.document.findings import DocumentReport, StopError
 from pistage.core.definition.keys.settings import SharedSettings
 from pistage.core.definition.readers.agent_labels import RuntimeConstraint
@@ -50,7 +50,7 @@ class ArgumentSizeChecker(Mutable, kw_only=False):
         texts = (*texts, *step.reentry, *step.failed, step.program.text if step.program else "")
         for parameter in omitted_parameters(step):
             variable = variable_of(parameter.name)
-            if any(re.search(rf"{variable}(?![A-Za-z0-9_])", text) for text in texts if variable in text):
+            if any(compile_regex(rf"{variable}(?![A-Za-z0-9_])").search(text) for text in texts if variable in text):
                 name, size = shortened(parameter.name, 40), bytes_of(parameter.value)
                 report.error(
                     at,

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from jinja2 import nodes
 
+from pistage.core.bounded_cache import compile_regex
 from pistage.core.definition.templates.expressions import QUOTED_TEXT, is_path, paths_of, walk
 from pistage.core.definition.templates.git_values import GIT, has_git_context
 from pistage.core.definition.templates.runtime_expressions import MATRIX
@@ -57,7 +58,7 @@ def _of_version(node: nodes.Compare, versions: Mapping[str, str]) -> Iterator[Co
     names = [path[1] for path in paths_of({MATRIX}, node) if len(path) == 2 and path[1] in versions]
     numbers = [str(one.value) for one in walk(node) if isinstance(one, nodes.Const) and isinstance(one.value, float)]
     for version in (versions[name] for name in names):
-        if any(re.fullmatch(rf"{version.partition('.')[0]}\.\d", number) for number in numbers):
+        if any(compile_regex(rf"{version.partition('.')[0]}\.\d").fullmatch(number) for number in numbers):
             hint = f"compare a version as a string: == '{version}', or in ['{version}', …]"
             yield ConditionProblem(
                 f"{version} is read as a decimal number, so 3.10 is 3.1 and less than 3.9", hint, is_slip=False

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from pistage.core.bounded_cache import compile_regex
 from pistage.value import Frozen
 
 _SYNTAX: Final = r"""[;&|<>()$`\\"'\n\r]|(?<!\S)#"""
@@ -164,7 +165,7 @@ class ShellReader:
             self._command += token
 
     def _skip_to(self, pattern: str) -> None:
-        found = re.compile(pattern, re.MULTILINE).search(self._script, self._at)
+        found = compile_regex(pattern, re.MULTILINE).search(self._script, self._at)
         self._at = found.end() if found else len(self._script) + 1
 
 

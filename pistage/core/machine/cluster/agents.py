@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Sequence
-from functools import lru_cache
 from typing import Any
 
-from pistage.core import codec
+from pistage.core import codec, limits
 from pistage.core import commands as c
+from pistage.core.bounded_cache import memoized
 from pistage.core.changes import AgentChanged, AgentRemoved
 from pistage.core.machine import deployments, meta
 from pistage.core.machine.outcome import TaskKey, Transaction
@@ -193,7 +193,7 @@ def agent_in(row: Sequence[Any]) -> AgentChanged:
     )
 
 
-@lru_cache(maxsize=4096)
+@memoized(4 * limits.MIB)
 def _info_in(text: str) -> AgentInfo:
     info: AgentInfo = codec.from_json(AgentInfo, text)
     return info

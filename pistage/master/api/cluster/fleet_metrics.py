@@ -9,11 +9,11 @@ import json
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from functools import lru_cache
 from sqlite3 import Row
 from typing import Final, Literal
 
-from pistage.core import codec
+from pistage.core import codec, limits
+from pistage.core.bounded_cache import memoized
 from pistage.core.demand import Demand, constraint_text
 from pistage.core.machine import Outcome
 from pistage.core.scheduler.demand import Shortage
@@ -135,7 +135,7 @@ def demand_values(found: Iterable[Shortage]) -> dict[str, Samples]:
     }
 
 
-@lru_cache(maxsize=1024)
+@memoized(2 * limits.MIB)
 def agent_label(demand_json: str) -> str:
     """Format a task's requirements on agent labels as a sorted, comma-separated string.
 

@@ -24,6 +24,7 @@ from pistage.api_types.definitions import (
 )
 from pistage.api_types.requests.runs import AcceptanceBody
 from pistage.core import limits
+from pistage.core.bounded_cache import BoundedCache
 from pistage.core.commands import AcceptAction, DeleteAction, PutAction, versions
 from pistage.core.definition import ActionText, file_description
 from pistage.core.definition.keys.json_schema import definition_schema
@@ -49,7 +50,8 @@ class ActionHandlers(ClientHandlers, kw_only=False):
 
     given_values: SecretInputStore
     planner: Planner
-    _about: dict[str, str] = field(default_factory=dict)  # action descriptions, by SHA-256 of the text
+    #: Action descriptions, by SHA-256 of the text.
+    _about: BoundedCache[str] = field(default_factory=lambda: BoundedCache(8 * limits.MIB))
 
     @Route(
         "PUT",
@@ -128,7 +130,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             rows = await action_queries.newest_versions(snapshot, project)
             applied_index = await snapshot.applied_index()
-            await self._describe(snapshot, project, rows)
+            described = await self._describe(snapshot, project, rows)
         items: dict[str, ListedAction] = {
             name: {
                 "name": name,
@@ -151,21 +153,23 @@ class ActionHandlers(ClientHandlers, kw_only=False):
                 "owner": row["owner"],
                 "allows_untrusted": bool(row["allows_untrusted"]),
             }
-        described = self._about | await asyncio.to_thread(_predefined_about)
+        described |= await asyncio.to_thread(_predefined_about)
         ordered = [items[name] | {"about": described[items[name]["sha256"]]} for name in sorted(items)]
         return http.answer({"items": ordered, "next": None, "applied_index": applied_index})
 
-    async def _describe(self, snapshot: Snapshot, project: str, rows: Sequence[Row]) -> None:
-        """Cache the description text of each registered action in `rows`.
+    async def _describe(self, snapshot: Snapshot, project: str, rows: Sequence[Row]) -> dict[str, str]:
+        """Return the description of each registered action in `rows`, by SHA-256 of its text.
 
-        An action version never changes, so its source is parsed only once.
+        An action version never changes, so descriptions are cached.
         """
+        described = {}
         for row in rows:
-            if row["sha256"] not in self._about:
+            if (about := self._about.get(row["sha256"])) is None:
                 action = await action_queries.action(snapshot, project, row["name"], row["version"])
-                self._about[row["sha256"]] = (
-                    "" if action is None else await asyncio.to_thread(file_description, action.text)
-                )
+                about = "" if action is None else await asyncio.to_thread(file_description, action.text)
+                self._about.keep(row["sha256"], about, len(about))
+            described[row["sha256"]] = about
+        return described
 
     @Route(
         "GET",

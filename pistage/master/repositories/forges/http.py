@@ -10,7 +10,6 @@ import asyncio
 import json
 import ssl
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from email.utils import mktime_tz, parsedate_tz
@@ -22,6 +21,7 @@ from yarl import URL
 from pistage import __version__
 from pistage.client.aio import through_proxy
 from pistage.core import limits
+from pistage.core.bounded_cache import BoundedCache
 from pistage.core.values.text import truncate_end
 from pistage.errors import Code, PistageError
 from pistage.files import tls_trusting
@@ -34,7 +34,7 @@ _ANSWER_BYTES_MAX = 32 * limits.MIB  # enough for a hundred pull requests with m
 REQUESTS_AT_ONCE: Final = 8  # per provider; further requests wait, within their timeout
 _PAUSE_S: Final = 60.0  # pause after a rate limit response without a reset time
 _PAUSE_MAX_S: Final = 3600.0
-_PAGES_KEPT: Final = 2 * limits.REPOSITORIES_MAX  # size of the LRU cache of pages for conditional requests
+_PAGES_BYTES_MAX: Final = 32 * limits.MIB  # size of the cache of pages for conditional requests
 _SAID_CHARS_MAX: Final = 200
 
 
@@ -108,7 +108,7 @@ class ForgeHttp:
         self._origin = str(URL(url).origin())
         self._turns = asyncio.Semaphore(REQUESTS_AT_ONCE)
         self._paused_until = 0.0
-        self._pages: OrderedDict[str, _Page] = OrderedDict()
+        self._pages = BoundedCache[_Page](_PAGES_BYTES_MAX)
 
     def with_own_limit(self) -> ForgeHttp:
         """Return a copy of this HTTP client for other credentials, which the provider rate limits separately.
@@ -169,11 +169,8 @@ class ForgeHttp:
                 has_next='rel="next"' in answer.headers.get("Link", ""),
                 total=_number_in(answer.headers, "X-Total-Count") or 0,
             )
-        self._pages.pop(path, None)
-        if known.etag:
-            self._pages[path] = known
-        if len(self._pages) > _PAGES_KEPT:
-            self._pages.popitem(last=False)
+            if known.etag:
+                self._pages.keep(path, known, len(path) + len(repr(known)))
         return known
 
     async def _ask(

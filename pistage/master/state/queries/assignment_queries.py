@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Callable, Sequence
-from functools import lru_cache
 from sqlite3 import Row
 
 from pistage import wire
-from pistage.core import codec
+from pistage.core import codec, limits
 from pistage.core import demand as demands
 from pistage.core.approvals import variables_of
+from pistage.core.bounded_cache import memoized
 from pistage.core.commands import Finished
 from pistage.core.commands.versions import DIGESTS_SINCE, SERVICE_LOGS_SINCE
 from pistage.core.machine.access.project_isolation import ARE_PROJECTS_ISOLATED
@@ -83,7 +83,7 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
         )
 
 
-@lru_cache(maxsize=1024)
+@memoized(4 * limits.MIB)
 def _mismatch(demand: str, info: str, *, is_untrusted: bool) -> str | None:
     """Return the reason why an agent cannot run a task, or None if it can.
 
@@ -94,7 +94,7 @@ def _mismatch(demand: str, info: str, *, is_untrusted: bool) -> str | None:
     return next(demands.mismatches_except_size(asked, codec.from_json(AgentInfo, info)), None)
 
 
-@lru_cache(maxsize=1024)
+@memoized(4 * limits.MIB)
 def _has(info: str, feature: Feature) -> bool:
     """Return whether an agent supports a feature. Older agents reject an assignment with an unknown field."""
     return feature in codec.from_json(AgentInfo, info).features
@@ -182,13 +182,13 @@ async def task_of_attempt(snapshot: Snapshot, attempt_id: str) -> Task | None:
     return None if row is None else with_runtime_values(_task_from(row["spec"]), json.loads(row["late"] or "[]"))
 
 
-@lru_cache(maxsize=4096)
+@memoized(2 * limits.MIB)
 def _task_from(spec: str) -> Task:
     task: Task = codec.from_json(Task, spec)
     return task
 
 
-@lru_cache(maxsize=4096)
+@memoized(limits.MIB)
 def _plan_from(text: str) -> Plan:
     plan: Plan = codec.from_json(Plan, text)
     return plan

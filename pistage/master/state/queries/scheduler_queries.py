@@ -6,10 +6,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Collection
-from functools import lru_cache
 from sqlite3 import Row
 
 from pistage.core import demand as demands
+from pistage.core import limits
+from pistage.core.bounded_cache import memoized
 from pistage.core.changes import (
     AgentChanged,
     AttemptEnded,
@@ -103,7 +104,7 @@ def schedulable(change: Change) -> Change:
     return change
 
 
-@lru_cache(maxsize=4096)
+@memoized(4 * limits.MIB)
 def _can_be_read(demand: str) -> bool:
     try:
         demands.from_json(demand)

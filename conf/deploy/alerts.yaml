@@ -18,6 +18,16 @@ groups:
         for: 5m
         annotations: {summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B free: below disk_free_min it rejects new runs"}
 
+      # The days until the disk is full: today's free space, divided by the daily loss over three days. The loss compares
+      # daily peaks of free space, so daily cleanups and temporary copies do not count. The quantile ignores short dips.
+      - alert: PistageDiskFullSoon
+        expr: >-
+          quantile_over_time(0.1, pistage_disk_free_bytes[1d])
+          / ((max_over_time(pistage_disk_free_bytes[4d]) - max_over_time(pistage_disk_free_bytes[1d])) / 3) < 7
+          and pistage_disk_free_bytes
+        for: 2h
+        annotations: {summary: "The disk of {{ $labels.instance }} will be full in {{ $value | printf \"%.1f\" }} days: see pistage cluster status"}
+
       - alert: PistageMasterBehind
         expr: scalar(max(pistage_applied_index)) - pistage_applied_index > 1000
         for: 5m

@@ -150,6 +150,43 @@ def test_alerts_fire_only_for_faults() -> None:
     promtool("test", "rules", Path(__file__).with_name("alerts_test.yaml"))
 
 
+def test_disk_trend_alert_fires_days_ahead_and_ignores_churn(tmp_path: Path) -> None:
+    free_gb = {  # by hour
+        "filling": lambda hour: 100 - 10 * hour / 24,
+        "filling with daily cleanups": lambda hour: 110 - 10 * (hour // 24) - hour % 24,
+        "filling slowly": lambda hour: 100 - 2 * hour / 24,
+        "daily churn": lambda hour: 30 - hour % 24,
+        "nightly copy": lambda hour: 100 - hour / 24 - 90 * (hour % 24 == 2),
+        "one long copy": lambda hour: 100 - 90 * (90 < hour < 105),
+        "enlarged": lambda hour: 100 - 10 * hour / 24 + 500 * (hour > 118),
+    }
+    series = [
+        {
+            "series": f'pistage_disk_free_bytes{{instance="{name}"}}',
+            "values": " ".join(str(free(hour) * 1e9) for hour in range(121)),
+        }
+        for name, free in free_gb.items()
+    ]
+    firing = 'ALERTS{alertname="PistageDiskFullSoon",alertstate="firing"}'
+    filling = ["filling", "filling with daily cleanups"]
+    checks = [
+        {
+            "expr": f"group by (instance) ({query})",
+            "eval_time": at,
+            "exp_samples": [{"labels": f'{{instance="{name}"}}', "value": 1} for name in names],
+        }
+        for query, at, names in [
+            (f"count_over_time({firing}[5d])", "2d", []),
+            (f"count_over_time({firing}[5d])", "5d", [*filling, "enlarged"]),
+            (firing, "5d", filling),
+        ]
+    ]
+    test = {"interval": "1h", "input_series": series, "promql_expr_test": checks}
+    suite = {"rule_files": [str(DEPLOY / "alerts.yaml")], "evaluation_interval": "1h", "tests": [test]}
+    (tmp_path / "trend.yaml").write_text(json.dumps(suite), encoding="utf-8")
+    promtool("test", "rules", tmp_path / "trend.yaml")
+
+
 def test_dashboard_queries_are_valid_promql(tmp_path: Path) -> None:
     board = json.loads((DEPLOY / "grafana.json").read_text(encoding="utf-8"))
     rules = [{"record": f"panel:{n}", "expr": query} for n, query in enumerate(expressions(board))]

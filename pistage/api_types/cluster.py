@@ -28,6 +28,7 @@ class ClusterAnswer(TypedDict, total=False):
     is_open_without_tls: bool  # whether other machines can reach this master over plain HTTP
     is_disk_full: bool
     disk_free_bytes: int
+    disk_usage: NotRequired[DiskUsage | None]  # with ?disk=1, for cluster administrators; null until it is measured
     restore: UnconfirmedRestore | None
     projects: list[str]
     masters: list[MasterOfGroup]
@@ -53,6 +54,17 @@ class OwnState(TypedDict, total=False):
     applied_index: int
     disk_free_bytes: int
     is_disk_full: bool
+    disk_usage: NotRequired[DiskUsage | None]
+
+
+class DiskUsage(TypedDict, total=False):
+    """What uses the space in one master's data directory."""
+
+    # Keys: state, state_free_pages, raft_log, logs, artifacts_and_caches, mirrors, snapshots, other.
+    used_bytes: dict[str, int]
+    estimated: list[str]  # the keys of `used_bytes` that were extrapolated from a sample
+    total_bytes: int  # the size of the file system
+    measured_at: str | None
 
 
 class Leader(TypedDict, total=False):

@@ -25,23 +25,33 @@ SET_TLS: Final = "set `tls` on the masters (docs/operations/tls.md)"
 _PATIENCE_S: Final = 3.0  # timeout per master; a master that misses it is shown as unreachable
 _ID_CHARS: Final = 8
 _NO_NEWS: Final = ("in sync", "-")  # results of `clock` that need no warning
+_DISK_HEADINGS: Final = {
+    "state": "STATE",
+    "state_free_pages": "FREE PAGES",
+    "raft_log": "RAFT LOG",
+    "logs": "LOGS",
+    "artifacts_and_caches": "ARTIFACTS+CACHES",
+    "mirrors": "MIRRORS",
+    "snapshots": "SNAPSHOTS",
+    "other": "OTHER",
+}
 Cluster = dict[str, Any]
 
 
 # --- the status table ------------------------------------------------------------------------------------------------
 
 
-async def fetch_group_status(client: Client) -> Cluster:
+async def fetch_group_status(client: Client, *, with_disk_usage: bool = False) -> Cluster:
     """Fetch the leader's view of the cluster, and add the figures that each master reports about itself.
 
     Without a leader, the view of the first master that responds is used.
     """
     first = await client.fetch_cluster()
     urls = {master["id"]: master["url"] for master in first["masters"] if master.get("url")}
-    answers = _fetch_all(client, urls)
+    answers = _fetch_all(client, urls, with_disk_usage=with_disk_usage)
     # The masters are behind a proxy, so only another master can reach them by their own URLs.
     if isinstance(answers.get(first["node"]), PistageError):
-        first = await client.fetch_cluster(asks_each=True)
+        first = await client.fetch_cluster(asks_each=True, with_disk_usage=with_disk_usage)
         answers |= {one["id"]: one["own"] | {"node": one["id"]} for one in first["masters"] if one.get("own")}
     leader = answers.get(first["leader"] or "")
     view = leader if isinstance(leader, dict) and leader["node"] == leader.get("leader") else first
@@ -77,6 +87,7 @@ def _master(seen: Mapping[str, Any], said: Cluster | PistageError | None, furthe
         "is_open_without_tls": known.get("is_open_without_tls"),
         "is_disk_full": known.get("is_disk_full"),
         "disk_free_bytes": known.get("disk_free_bytes"),
+        "disk_usage": known.get("disk_usage"),
         "error": None if known else _why_silent(said),
     }
 
@@ -107,6 +118,19 @@ def columns(masters: Sequence[Mapping[str, Any]]) -> dict[str, stdio.Cell]:
         "DISK": _disk,
         "ANSWERS": lambda master: "yes" if master["error"] is None else f"no: {master['error']}",
     }
+
+
+def disk_columns(masters: Sequence[Mapping[str, Any]]) -> dict[str, stdio.Cell]:
+    """Return the columns of the table that shows what uses each master's disk."""
+    used = {heading: functools.partial(_used, kind) for kind, heading in _DISK_HEADINGS.items()}
+    return {"MASTER": columns(masters)["MASTER"], **used, "DISK": _disk}
+
+
+def _used(kind: str, master: Mapping[str, Any]) -> str:
+    """Format the space that one kind of data uses, with `~` before an estimate."""
+    if not (usage := master["disk_usage"]):  # the master is unreachable, or too old to report it
+        return "-"
+    return ("~" if kind in usage["estimated"] else "") + stdio.size(usage["used_bytes"][kind])
 
 
 def health_summary(status: Mapping[str, Any]) -> str:
@@ -194,24 +218,27 @@ def _disk(master: Mapping[str, Any]) -> str:
 # --- checks before changing the cluster's membership -----------------------------------------------------------------
 
 
-def _fetch_all(client: Client, urls: Mapping[str, str]) -> dict[str, Cluster | PistageError]:
+def _fetch_all(
+    client: Client, urls: Mapping[str, str], *, with_disk_usage: bool = False
+) -> dict[str, Cluster | PistageError]:
     """Request the cluster status from all URLs concurrently, and return each master's response or error."""
     answers: dict[str, Cluster | PistageError] = dict.fromkeys(
         urls, PistageError(Code.UNAVAILABLE, "no answer in time")
     )
     deadline = time.monotonic() + _PATIENCE_S
+    fetch = functools.partial(_fetch, with_disk_usage=with_disk_usage)
     with Workers(client) as workers:
-        for worker in [workers.start(functools.partial(_fetch, name, url)) for name, url in urls.items()]:
+        for worker in [workers.start(functools.partial(fetch, name, url)) for name, url in urls.items()]:
             for told in workers.told_until(worker, timeout_s=deadline - time.monotonic()):
                 name, answer = cast("tuple[str, Cluster | PistageError]", told)
                 answers[name] = answer
     return answers
 
 
-async def _fetch(name: str, url: str, client: Client, tell: SendResult) -> None:
+async def _fetch(name: str, url: str, client: Client, tell: SendResult, *, with_disk_usage: bool) -> None:
     try:
         async with client.at(url) as master:
-            tell((name, await master.fetch_cluster()))
+            tell((name, await master.fetch_cluster(with_disk_usage=with_disk_usage)))
     except PistageError as error:
         tell((name, error))
 

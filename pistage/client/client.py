@@ -560,13 +560,14 @@ class Client(
         request = Request(method="DELETE", path=f"{API}/agents/{quoted(agent_id)}", parameters=parameters)
         return cast(dict[str, Any], await self._transport.fetch_json(request))
 
-    async def fetch_cluster(self, *, asks_each: bool = False) -> dict[str, Any]:
+    async def fetch_cluster(self, *, asks_each: bool = False, with_disk_usage: bool = False) -> dict[str, Any]:
         """Fetch the status of the cluster and its masters, as known to the master that handles the request.
 
         With `asks_each`, that master also asks every other master for its status. Each master's report about itself is
-        returned under the key `own`.
+        returned under the key `own`. `with_disk_usage` adds the key `disk_usage` for cluster administrators.
         """
-        return cast(dict[str, Any], await self._get("/cluster", {"each": "1"} if asks_each else None))
+        query = {name: "1" for name, is_set in (("each", asks_each), ("disk", with_disk_usage)) if is_set}
+        return cast(dict[str, Any], await self._get("/cluster", query or None))
 
     async def transfer_leadership(self, master: str = "") -> dict[str, Any]:
         """Transfer leadership to a master, given by id, id prefix or URL. The default is the most up-to-date master."""

@@ -90,6 +90,7 @@ from pistage.master.secrets.stored_passwords import PasswordMigration
 from pistage.master.secrets.vault import VaultReader
 from pistage.master.sso.refusal_page import sso_error_page_middleware
 from pistage.master.state.directories import locked, refuse_unless_space
+from pistage.master.state.disk_usage import DiskMeter
 from pistage.master.state.layout import MasterPath
 from pistage.master.state.queries.restore_queries import CONFIRM, unconfirmed_restore
 from pistage.master.state.queries.run_list_queries import newest_id
@@ -255,6 +256,7 @@ class Master:
         )
         await context.directory.load()
         await stack.enter_async_context(running(context.directory.serve(), context.gate.serve()))
+        await stack.enter_async_context(running(context.disk_meter.serve()))
         is_trial = context.audit.is_trial = await _is_trial(replica)
         if not is_trial:
             context = self.context = _with_provider(stack, context, self._identity_provider)
@@ -460,9 +462,16 @@ class Master:
             readers=ReaderResources(logs, directory.is_lone),
             files=files,
             planner=planner,
-            feed=ClusterFeed(replica, directory.is_lone),
-            run_signals=_run_signals(replica),
+            **self._observer_parts(replica, clock, directory),
         )
+
+    def _observer_parts(self, replica: Replica, clock: MasterClock, directory: Directory) -> dict[str, Any]:
+        """Create the components through which clients watch the cluster."""
+        return {
+            "feed": ClusterFeed(replica, directory.is_lone),
+            "run_signals": _run_signals(replica),
+            "disk_meter": DiskMeter(self._settings.data_dir, replica.reader, clock.now_ms),
+        }
 
 
 def _others_have(replica: Replica, peers: Peers, fingerprint: str) -> bool:

@@ -11,9 +11,13 @@ import { watched } from '../watched.js'
 
 const LOOK_MS = 3000
 const FAR_BEHIND = 1000 // entries of the log
+const DISK_KINDS = [
+  ['state', 'State'], ['state_free_pages', 'Free pages of the state'], ['raft_log', 'Raft log'], ['logs', 'Logs'],
+  ['artifacts_and_caches', 'Artifacts and caches'], ['mirrors', 'Mirrors'], ['snapshots', 'Snapshots'], ['other', 'Other files'],
+]
 
 export function open(place, frame) {
-  const cluster = watched(frame, (signal) => get('/cluster', { each: 1 }, { signal }), ['master'], { everyMs: LOOK_MS })
+  const cluster = watched(frame, (signal) => get('/cluster', { each: 1, disk: 1 }, { signal }), ['master'], { everyMs: LOOK_MS })
   const change = async (path, master, said) => {
     if (await frame.act(said, 'POST', `/cluster/${path}`, { master: master.id })) cluster.refresh()
   }
@@ -44,6 +48,12 @@ function summary({ masters, leader }) {
 
 const isSilent = ({ own }) => own === null
 
+function diskFacts(usage) {
+  if (!usage) return []
+  const { used_bytes: used, estimated } = usage
+  return DISK_KINDS.map(([kind, label]) => [label, used[kind] > 0 && `${estimated.includes(kind) ? 'about ' : ''}${bytes(used[kind])}`])
+}
+
 function card(master, { masters }, change) {
   const { own } = master
   const isLeader = master.role === 'leader'
@@ -56,6 +66,7 @@ function card(master, { masters }, change) {
     facts([
       ['Replication', own && (behind < FAR_BEHIND ? 'up to date' : `${behind} changes behind`)],
       ['Disk', own && `${bytes(own.disk_free_bytes)} free${own.is_disk_full ? ', too low to accept new runs' : ''}`],
+      ...diskFacts(own?.disk_usage),
       ['Voting', !master.is_voter && 'not yet: catching up'],
       ['Last seen', master.last_heard_ms > 0 && `${duration(master.last_heard_ms)} ago`],
       ['Clock skew', Math.abs(master.clock_offset_ms ?? 0) > 500 && duration(Math.abs(master.clock_offset_ms))],

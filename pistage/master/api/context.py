@@ -42,6 +42,7 @@ from pistage.master.secrets.id_tokens import IdTokenSigner
 from pistage.master.secrets.secret_inputs import SecretInputStore
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.directories import refuse_unless_space
+from pistage.master.state.disk_usage import DiskMeter
 from pistage.master.state.signals import Signals
 from pistage.master.state.snapshots import Snapshots
 from pistage.master.traces.status import ExportStatus
@@ -70,6 +71,7 @@ class ApiContext(Masters, kw_only=False):
     authority: str  # CA certificate of the masters, in the format of the agents' `tls_ca`; "" without TLS
     clock: MasterClock
     snapshots: Snapshots
+    disk_meter: DiskMeter
     sessions: Sessions
     shell_relay: ShellRelay
     dispatcher: Dispatcher

@@ -43,16 +43,19 @@ cluster_verb = CommandGroup(
 
 @cluster_verb.command(
     "status",
-    help="Show the leader, the voters, their replication lag, and how many masters can fail.",
+    help="Show the leader, the voters, their replication lag, how many masters can fail, and what uses their disks.",
 )
 @stdio.format_option("table", "json", "yaml")
 @connected()
 async def cluster_status(client: Client, *, fmt: str) -> None:
-    picture = await group_status.fetch_group_status(client)
+    picture = await group_status.fetch_group_status(client, with_disk_usage=True)
     if fmt != "table":
         stdio.print_value(picture, fmt=fmt)
         return
     stdio.print_items(picture["masters"], group_status.columns(picture["masters"]), fmt=fmt)
+    if any(master["disk_usage"] for master in picture["masters"]):
+        terminal.echo("")
+        stdio.print_items(picture["masters"], group_status.disk_columns(picture["masters"]), fmt=fmt)
     stdio.print_message(group_status.health_summary(picture))
     if picture["restore"]:
         stdio.print_message(group_status.restore_note(picture["restore"]), fg="yellow")

@@ -18,6 +18,7 @@ from pistage.master.api.declaration import TEXT, By, Route, summary
 from pistage.master.consensus.clock import MasterClock
 from pistage.master.consensus.replica import Replica
 from pistage.master.logs.compactor import LogCompactor
+from pistage.master.state.disk_usage import DiskMeter
 from pistage.master.state.queries import cluster_queries
 from pistage.master.traces.status import ExportStatus
 from pistage.master.triggers.webhook_inbox import WebhookInbox
@@ -40,6 +41,10 @@ METRICS: Final = {
     "pistage_agents": Metric("Number of agents, by the label `state` (`up` or `lost`).", "Any lost agent", ("state",)),
     "pistage_leading": Metric("1 on the leader, 0 on other masters.", "A sum other than 1 for a minute"),
     "pistage_disk_free_bytes": Metric("Free space in this master's data directory.", "A value near `disk_free_min`"),
+    "pistage_disk_size_bytes": Metric("Size of the file system of this master's data directory."),
+    "pistage_disk_used_bytes": Metric(
+        "Space used in this master's data directory, by the label `kind`.", "Steady growth", ("kind",)
+    ),
     "pistage_clock_offset_seconds": Metric("Clock offset of this master.", "More than a second"),
     "pistage_agents_clock_offset_max_seconds": Metric("Largest clock offset of any agent.", "More than a second"),
     "pistage_deliveries_waiting": Metric("Webhook deliveries waiting for a leader.", "Above 0 for minutes"),
@@ -62,6 +67,7 @@ class HealthHandlers(Mutable, kw_only=False):
     sessions: Sessions
     inbox: WebhookInbox
     sealer: LogCompactor
+    disk_meter: DiskMeter
     trace_status: ExportStatus = field(default_factory=ExportStatus)
     dispatcher: Dispatcher | None = None
     _fleet: FleetMetrics | None = None
@@ -98,9 +104,13 @@ class HealthHandlers(Mutable, kw_only=False):
             values |= await self._fleet.values(snapshot)
         if self.dispatcher is not None:
             values |= demand_values(await self.dispatcher.load_shortages() or ())
+        if usage := await self.disk_meter.usage():
+            values["pistage_disk_used_bytes"] = [((kind,), size) for kind, size in usage["used_bytes"].items()]
+        disk = shutil.disk_usage(self.settings.data_dir)
         return values | {
             "pistage_leading": self.replica.is_leading,
-            "pistage_disk_free_bytes": shutil.disk_usage(self.settings.data_dir).free,
+            "pistage_disk_free_bytes": disk.free,
+            "pistage_disk_size_bytes": disk.total,
             "pistage_clock_offset_seconds": self.clock.offset_ms / 1000,
             "pistage_agents_clock_offset_max_seconds": self.sessions.clock_offset_max_ms / 1000,
             "pistage_deliveries_waiting": self.inbox.count,

@@ -31,6 +31,7 @@ from pistage.master.audit.requests import entry_of
 from pistage.master.consensus.clock import MasterClock
 from pistage.master.consensus.members import Members
 from pistage.master.consensus.replica import Replica
+from pistage.master.state.disk_usage import DiskMeter
 from pistage.master.state.queries import cluster_queries, secret_queries
 from pistage.master.state.queries.restore_queries import unconfirmed_restore
 from pistage.master.state.snapshots import Snapshots
@@ -51,13 +52,15 @@ class ClusterHandlers(Mutable, kw_only=False):
     snapshots: Snapshots
     audit: AuditRecorder
     refuse_unless_space: Callable[[], None]
+    disk_meter: DiskMeter
     #: Allows only one copy of the state at a time. Copies run in a small thread pool, which is also needed to resolve
     #: the host names of masters.
     _copying: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    @Route("GET", "/api/v1/cluster", Permission.USER, By.THIS_MASTER, query="each", answers={200: ClusterAnswer})
+    @Route("GET", "/api/v1/cluster", Permission.USER, By.THIS_MASTER, query="each disk", answers={200: ClusterAnswer})
     @summary("""Show the masters as this master sees them, and its own state. Only the leader knows the progress of
-    each master. ?each=1 adds each master's own report, as `own`.""")
+    each master. ?each=1 adds each master's own report, as `own`. ?disk=1 adds `disk_usage` for cluster
+    administrators.""")
     async def cluster(self, request: web.Request) -> web.Response:
         replica = self.replica
         async with replica.reader.snapshot() as snapshot:
@@ -87,6 +90,8 @@ class ClusterHandlers(Mutable, kw_only=False):
             "projects": self.callers.projects_of(request),
             "masters": [self._master(node_id) for node_id in replica.membership.members],
         }
+        if http.is_set(request, "disk") and self.callers.may(request, Permission.OPERATOR):
+            body["disk_usage"] = await self.disk_meter.usage()
         if http.is_set(request, "each") and FORWARDED not in request.headers:
             async with asyncio.TaskGroup() as group:
                 asked = [group.create_task(self._with_own_state(request, one, body)) for one in body["masters"]]
@@ -111,6 +116,8 @@ class ClusterHandlers(Mutable, kw_only=False):
             disk_free_bytes=said["disk_free_bytes"],
             is_disk_full=said["is_disk_full"],
         )
+        if "disk_usage" in said:
+            own["disk_usage"] = said["disk_usage"]
         return master | {"own": own}
 
     def _master(self, node_id: str) -> MasterOfGroup:

@@ -5,6 +5,7 @@ They cover status, membership, snapshots, `join`, `recover` and `restore`, again
 
 import hashlib
 import json
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -141,6 +142,21 @@ def test_status_queries_unreachable_masters_through_a_reachable_one(
     out, err = capsys.readouterr()
     assert [line.endswith("yes") for line in out.splitlines()[1:]] == [True, False, True]
     assert "none of 2 voting masters may fail; no answer from n2;" in err
+
+
+def test_status_shows_the_disk_usage_of_the_masters_that_report_it(
+    pistage: Pistage, master: Group, capsys: pytest.CaptureFixture[str]
+) -> None:
+    kinds = ("state", "state_free_pages", "raft_log", "logs", "artifacts_and_caches", "mirrors", "snapshots", "other")
+    usage = {"used_bytes": {kind: n << 30 for n, kind in enumerate(kinds, 11)}, "estimated": ["logs"]}
+    master.changed = {"disk_usage": usage}
+    assert pistage("cluster", "status") == 0
+    headings, own, _, silent = capsys.readouterr().out.partition("\n\n")[2].splitlines()
+    assert headings.split()[:2] == ["MASTER", "STATE"]
+    assert re.findall(r"~?1\d", own) == ["11", "12", "13", "~14", "15", "16", "17", "18"]
+    assert silent.split() == ["n3", *"-" * 9]
+    assert pistage("cluster", "status", "-o", "json") == 0
+    assert [one["disk_usage"] for one in json.loads(capsys.readouterr().out)["masters"]] == [usage, None, None]
 
 
 def test_a_master_with_a_full_disk_counts_as_failed(

@@ -156,7 +156,8 @@ def test_each_role_can_run_only_its_own_commands(served: Served, verb: Verb, tmp
     assert refused.code == 4
     assert "pistage member add viewer --role runner --project data" in refused.err
     assert "this requires a cluster administrator" in verb("agent ls", tokens["editor"]).err
-    assert "leader" in verb("cluster status", tokens["viewer"]).out
+    status = verb("cluster status", tokens["viewer"]).out
+    assert "leader" in status and "RAFT LOG" not in status  # disk usage is for cluster administrators
 
 
 def test_missing_approval_input_error_suggests_the_with_option(served: Served, verb: Verb) -> None:

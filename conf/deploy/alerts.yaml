@@ -26,7 +26,7 @@ groups:
           / ((max_over_time(pistage_disk_free_bytes[4d]) - max_over_time(pistage_disk_free_bytes[1d])) / 3) < 7
           and pistage_disk_free_bytes
         for: 2h
-        annotations: {summary: "The disk of {{ $labels.instance }} will be full in {{ $value | printf \"%.1f\" }} days: see pistage cluster status"}
+        annotations: {summary: "The disk of {{ $labels.instance }} will be full in {{ $value | printf \"%.1f\" }} days: see pistage cluster status and docs/operations/sizing.md"}
 
       - alert: PistageMasterBehind
         expr: scalar(max(pistage_applied_index)) - pistage_applied_index > 1000

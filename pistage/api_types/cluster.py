@@ -29,6 +29,7 @@ class ClusterAnswer(TypedDict, total=False):
     is_disk_full: bool
     disk_free_bytes: int
     disk_usage: NotRequired[DiskUsage | None]  # with ?disk=1, for cluster administrators; null until it is measured
+    runs_to_compact: NotRequired[int]  # finished runs that wait for history compaction; present with `disk_usage`
     restore: UnconfirmedRestore | None
     projects: list[str]
     masters: list[MasterOfGroup]

@@ -57,6 +57,8 @@ async def cluster_status(client: Client, *, fmt: str) -> None:
         terminal.echo("")
         stdio.print_items(picture["masters"], group_status.disk_columns(picture["masters"]), fmt=fmt)
     stdio.print_message(group_status.health_summary(picture))
+    if picture["runs_to_compact"]:
+        stdio.print_message(f"finished runs that wait for history compaction: {picture['runs_to_compact']:,}")
     if picture["restore"]:
         stdio.print_message(group_status.restore_note(picture["restore"]), fg="yellow")
 

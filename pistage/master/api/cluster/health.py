@@ -19,7 +19,7 @@ from pistage.master.consensus.clock import MasterClock
 from pistage.master.consensus.replica import Replica
 from pistage.master.logs.compactor import LogCompactor
 from pistage.master.state.disk_usage import DiskMeter
-from pistage.master.state.queries import cluster_queries
+from pistage.master.state.queries import cluster_queries, history_queries
 from pistage.master.traces.status import ExportStatus
 from pistage.master.triggers.webhook_inbox import WebhookInbox
 from pistage.master.web.permissions import Permission
@@ -45,6 +45,7 @@ METRICS: Final = {
     "pistage_disk_used_bytes": Metric(
         "Space used in this master's data directory, by the label `kind`.", "Steady growth", ("kind",)
     ),
+    "pistage_runs_to_compact": Metric("Finished runs that wait for history compaction.", "Growth over hours"),
     "pistage_clock_offset_seconds": Metric("Clock offset of this master.", "More than a second"),
     "pistage_agents_clock_offset_max_seconds": Metric("Largest clock offset of any agent.", "More than a second"),
     "pistage_deliveries_waiting": Metric("Webhook deliveries waiting for a leader.", "Above 0 for minutes"),
@@ -101,6 +102,7 @@ class HealthHandlers(Mutable, kw_only=False):
                 # Report zero for states without a row: an alert on a missing metric never fires.
                 counts = dict.fromkeys(map(str, states), 0) | await cluster_queries.counts_by_state(snapshot, table)
                 values[f"pistage_{table}s"] = [((state,), count) for state, count in counts.items()]
+            values["pistage_runs_to_compact"] = await history_queries.compaction_backlog(snapshot)
             values |= await self._fleet.values(snapshot)
         if self.dispatcher is not None:
             values |= demand_values(await self.dispatcher.load_shortages() or ())

@@ -32,7 +32,7 @@ from pistage.master.consensus.clock import MasterClock
 from pistage.master.consensus.members import Members
 from pistage.master.consensus.replica import Replica
 from pistage.master.state.disk_usage import DiskMeter
-from pistage.master.state.queries import cluster_queries, secret_queries
+from pistage.master.state.queries import cluster_queries, history_queries, secret_queries
 from pistage.master.state.queries.restore_queries import unconfirmed_restore
 from pistage.master.state.snapshots import Snapshots
 from pistage.master.web import http
@@ -59,8 +59,8 @@ class ClusterHandlers(Mutable, kw_only=False):
 
     @Route("GET", "/api/v1/cluster", Permission.USER, By.THIS_MASTER, query="each disk", answers={200: ClusterAnswer})
     @summary("""Show the masters as this master sees them, and its own state. Only the leader knows the progress of
-    each master. ?each=1 adds each master's own report, as `own`. ?disk=1 adds `disk_usage` for cluster
-    administrators.""")
+    each master. ?each=1 adds each master's own report, as `own`. ?disk=1 adds `disk_usage` and `runs_to_compact` for
+    cluster administrators.""")
     async def cluster(self, request: web.Request) -> web.Response:
         replica = self.replica
         async with replica.reader.snapshot() as snapshot:
@@ -92,6 +92,8 @@ class ClusterHandlers(Mutable, kw_only=False):
         }
         if http.is_set(request, "disk") and self.callers.may(request, Permission.OPERATOR):
             body["disk_usage"] = await self.disk_meter.usage()
+            async with replica.reader.snapshot() as snapshot:
+                body["runs_to_compact"] = await history_queries.compaction_backlog(snapshot)
         if http.is_set(request, "each") and FORWARDED not in request.headers:
             async with asyncio.TaskGroup() as group:
                 asked = [group.create_task(self._with_own_state(request, one, body)) for one in body["masters"]]

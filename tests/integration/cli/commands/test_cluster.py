@@ -149,9 +149,11 @@ def test_status_shows_the_disk_usage_of_the_masters_that_report_it(
 ) -> None:
     kinds = ("state", "state_free_pages", "raft_log", "logs", "artifacts_and_caches", "mirrors", "snapshots", "other")
     usage = {"used_bytes": {kind: n << 30 for n, kind in enumerate(kinds, 11)}, "estimated": ["logs"]}
-    master.changed = {"disk_usage": usage}
+    master.changed = {"disk_usage": usage, "runs_to_compact": 1_200}
     assert pistage("cluster", "status") == 0
-    headings, own, _, silent = capsys.readouterr().out.partition("\n\n")[2].splitlines()
+    out, err = capsys.readouterr()
+    assert "finished runs that wait for history compaction: 1,200" in err
+    headings, own, _, silent = out.partition("\n\n")[2].splitlines()
     assert headings.split()[:2] == ["MASTER", "STATE"]
     assert re.findall(r"~?1\d", own) == ["11", "12", "13", "~14", "15", "16", "17", "18"]
     assert silent.split() == ["n3", *"-" * 9]

@@ -49,6 +49,7 @@ async def test_status_and_metrics_show_each_kind_of_data_from_one_measurement(tm
         write(tmp_path / "logs" / "added" / "later", 400)
         async with api.session.get(f"{api.url}/metrics") as answer:
             metrics = await answer.text()
+        assert cluster["runs_to_compact"] == 0 and "\npistage_runs_to_compact 0\n" in metrics
         assert all(f'pistage_disk_used_bytes{{kind="{kind}"}} {size}\n' in metrics for kind, size in used.items())
 
 

@@ -18,11 +18,15 @@ from pistage.master.backup.create import newest_backup
 from pistage.master.logs.run_archive import pack_run, unpack_run
 from tests.support.master.backup.clusters import a_build, back_up, files_below, printed, read, restore, unpack
 from tests.support.master.fakes import a_master, an_agent
+from tests.support.master.history import compact_history
 
 
-async def test_backup_is_sufficient_to_restore_logs_and_artifacts(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_compacted", [False, True])
+async def test_backup_is_sufficient_to_restore_logs_and_artifacts(tmp_path: Path, is_compacted: bool) -> None:
     async with a_master(tmp_path / "old") as api:
         runs = {word: await a_build(api, word, is_sealed=word == "sealed") for word in ("plain", "sealed")}
+        if is_compacted:
+            assert await compact_history(api.master.context.replica) == 2
         async with an_agent(api) as (agent, _):
             going = await api.submit()
             assign = await agent.receive(wire.Assign)
@@ -38,9 +42,12 @@ async def test_backup_is_sufficient_to_restore_logs_and_artifacts(tmp_path: Path
         assert (await read(api, going["id"]))[0] == b"so far\n"
 
 
-async def test_backup_lists_lost_data_and_saves_the_rest(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_compacted", [False, True])
+async def test_backup_lists_lost_data_and_saves_the_rest(tmp_path: Path, is_compacted: bool) -> None:
     async with a_master(tmp_path / "m") as api:
         lost, _ = await a_build(api, "lost"), await a_build(api, "whole")
+        if is_compacted:
+            assert await compact_history(api.master.context.replica) == 2
     shutil.rmtree(tmp_path / "m" / "logs" / lost)
     next(path for path in tmp_path.glob("m/files/*/*") if path.read_bytes().startswith(b"lost 0")).unlink()
     async with a_master(tmp_path / "m") as api:

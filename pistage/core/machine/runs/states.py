@@ -61,7 +61,9 @@ def settle(tx: Transaction, run_id: str) -> None:
     if State.PENDING in (states := _states_in(tx, run_id)):
         _settle_tasks(tx, run_id)
         states = _states_in(tx, run_id)
-    _settle_run(tx, run_id, states)
+    # A late command may name a run that has been compacted or removed.
+    if states or tx.db.execute("SELECT 1 FROM run WHERE id = ? AND task_counts IS NULL", (run_id,)).fetchone():
+        _settle_run(tx, run_id, states)
 
 
 def _states_in(tx: Transaction, run_id: str) -> set[State]:

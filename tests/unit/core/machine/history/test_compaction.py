@@ -90,6 +90,7 @@ def test_the_runs_that_a_retry_reads_stay_unpacked_until_it_ends(cluster: Cluste
     [
         c.CancelRun(run_id="r1", owner="o", reason=""),
         c.CancelTask(run_id="r1", task="a", owner="o", reason=""),
+        c.ResolveTasks(resolutions=(c.Resolution(run_id="r1", position=1),)),
         c.RemoveRuns(removals=(Drop(run_id="r1", reason=""),), owner="o"),
         c.RetryRun(run_id="r3", retry_of="r2", owner="o", kept=("a", "b")),
     ],

@@ -13,7 +13,7 @@ class OnRepair(Enum):
     MOVE_ASIDE = auto()
     KEEP = auto()  # left in place; it shows that a master ran here, so a restore needs --replace
     REUSE = auto()  # left in place; useful or harmless to any master
-    DELETE = auto()  # left over from an interrupted repair
+    DELETE = auto()  # left over from an interrupted repair, or made invalid by any repair
 
 
 class MasterPath(Enum):
@@ -38,6 +38,7 @@ class MasterPath(Enum):
     BLOCKS = "files", OnRepair.REUSE
     MIRRORS = "mirrors", OnRepair.REUSE
     CLOCK = "clock", OnRepair.REUSE
+    CHECKS = "checks", OnRepair.DELETE  # the progress of full checks, which must start over after a repair
     INBOX = "inbox", OnRepair.KEEP  # webhook senders will not resend these deliveries
     RESTORING = "restoring", OnRepair.DELETE
     RESTORE_JOURNAL = "restore-journal", OnRepair.REUSE

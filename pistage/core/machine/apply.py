@@ -78,6 +78,7 @@ def apply(db: sqlite3.Connection, index: int, command: c.Command, audited: c.Aud
         changes=tuple(tx.changes),
         dropped=tuple(tx.dropped),
         schedules=tuple(tx.schedules),
+        bundles=tuple(tx.bundles),
         has_new_actions=tx.has_new_actions,
         has_due_afters=tx.has_due_afters,
         has_due_tasks=tx.has_due_tasks,

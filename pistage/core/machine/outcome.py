@@ -110,6 +110,7 @@ class Outcome(Frozen):
     runs: tuple[str, ...] = ()  # changed runs, for clients that follow them
     changes: tuple[Change, ...] = ()  # for the scheduler
     dropped: tuple[str, ...] = ()  # runs whose logs every master must delete
+    bundles: tuple[str, ...] = ()  # bundles that gained or lost an artifact or cache, for each master's block index
     has_new_actions: bool = False  # actions were added or removed
     has_due_tasks: bool = False  # tasks are waiting for the leader to evaluate runtime expressions or decide on them
     has_due_afters: bool = False  # a finished run may activate `after` triggers; the leader checks all of them
@@ -144,6 +145,7 @@ class Transaction:
         "_rows",
         "access",
         "at",
+        "bundles",
         "changes",
         "db",
         "decisions",
@@ -169,6 +171,7 @@ class Transaction:
         self.access: list[AccessChange] = []
         self.decisions: list[AuditEntry] = []
         self.dropped: list[str] = []
+        self.bundles: list[str] = []
         self.schedules: list[str] = []
         self.subjects: list[Subject] = []
         self.timings: list[AttemptTiming] = []

@@ -194,6 +194,7 @@ def _names(tx: Transaction, select: str, project: str) -> list[str]:
 
 
 def _remove_rest(tx: Transaction, name: str) -> None:
+    tx.bundles.extend(bundle for (bundle,) in tx.db.execute("SELECT bundle FROM cache WHERE project = ?", (name,)))
     for sql in _LEFTOVERS:
         tx.db.execute(sql, (name,))
     stored_bytes.forget(tx, name)

@@ -628,6 +628,7 @@ CREATE TABLE cache (
   used_at INTEGER NOT NULL, -- may lag by some hours
   PRIMARY KEY (project, pipeline, is_untrusted, stranger, action, repository_id, git_ref, key, files_hash)
 ) WITHOUT ROWID;
+CREATE INDEX cache_by_bundle ON cache (bundle);
 CREATE INDEX cache_by_use ON cache (used_at);
 CREATE INDEX cache_by_ref ON cache (repository_id, git_ref);
 

@@ -141,3 +141,4 @@ UPDATE task_result SET (agent_id, finished_at) = (
   SELECT attempt.agent_id, task.finished_at FROM task LEFT JOIN attempt ON attempt.id = task.attempt_id
   WHERE task.run_id = task_result.run_id AND task.position = task_result.position)
 WHERE key != '';
+CREATE INDEX cache_by_bundle ON cache (bundle);

@@ -24,11 +24,12 @@ SET attempt_id = excluded.attempt_id, bundle = excluded.bundle, files = excluded
     at = excluded.at, kept_until = excluded.kept_until
 """
 _REPLACED_ARTIFACT: Final = """
-SELECT size FROM artifact WHERE (run_id, position) = (SELECT run_id, position FROM attempt WHERE id = ?) AND name = ?
+SELECT size, bundle FROM artifact
+WHERE (run_id, position) = (SELECT run_id, position FROM attempt WHERE id = ?) AND name = ?
 """
 _REMOVE_ARTIFACT: Final = f"""
 DELETE FROM artifact WHERE run_id = ? AND position = ? AND name = ? AND (?4 = 0 OR kept_until <= ?4)
-RETURNING size, {ARTIFACT_TASK}
+RETURNING size, bundle, {ARTIFACT_TASK}
 """
 #: The primary key of `cache`: the fields of `CacheOwner`, plus `key` and `files_hash`.
 CACHE_KEY: Final = "project, pipeline, is_untrusted, stranger, action, repository_id, git_ref, key, files_hash"
@@ -51,8 +52,9 @@ def store_artifact(tx: Transaction, event: c.ArtifactStored, *, run_id: str, tas
     """
     kept_until = None if event.keep_ms is None else min(tx.at + event.keep_ms, INSTANT_MAX)
     about = (event.name, event.bundle, event.files, event.size, tx.at, kept_until, event.keep_ms, event.attempt_id)
-    replaced = _size_in(tx.db.execute(_REPLACED_ARTIFACT, (event.attempt_id, event.name)))
+    replaced = _release(tx, tx.db.execute(_REPLACED_ARTIFACT, (event.attempt_id, event.name)))
     tx.db.execute(_PUT_ARTIFACT, about)
+    tx.bundles.append(event.bundle)
     stored_bytes.count_for_run(tx, run_id, event.size - replaced)
     tx.record(
         run_id,
@@ -77,8 +79,9 @@ def store_cache(tx: Transaction, event: c.CacheStored, *, run_id: str) -> None:
     if owner.repository_id and not tx.db.execute(_HAS_HEAD, (owner.repository_id, owner.git_ref)).fetchone():
         return
     about = (event.key, event.files_hash, run_id, event.bundle, event.files, event.size, tx.at, tx.at)
-    replaced = _size_in(tx.db.execute(f"SELECT size FROM cache {_CACHE}", (*astuple(owner), *about[:2])))
+    replaced = _release(tx, tx.db.execute(f"SELECT size, bundle FROM cache {_CACHE}", (*astuple(owner), *about[:2])))
     tx.db.execute(_PUT_CACHE, (*astuple(owner), *about))
+    tx.bundles.append(event.bundle)
     stored_bytes.count(tx, owner.project, event.size - replaced, is_untrusted=owner.is_untrusted)
 
 
@@ -86,14 +89,16 @@ def remove_caches_of(tx: Transaction, project: str, repository_id: str, ref: str
     """Remove the caches of a repository, or of one of its refs."""
     sql = "DELETE FROM cache WHERE repository_id = ? AND git_ref = COALESCE(?, git_ref) AND is_untrusted = ?"
     for is_untrusted in (False, True):
-        gone = tx.db.execute(f"{sql} RETURNING size", (repository_id, ref, is_untrusted))
-        stored_bytes.count(tx, project, -_size_in(gone), is_untrusted=is_untrusted)
+        gone = tx.db.execute(f"{sql} RETURNING size, bundle", (repository_id, ref, is_untrusted))
+        stored_bytes.count(tx, project, -_release(tx, gone), is_untrusted=is_untrusted)
 
 
 def delete_artifacts_with_logs(tx: Transaction, run_id: str) -> None:
     """Delete the artifacts of a run whose logs are being deleted, except those with their own `keep` period."""
-    gone = tx.db.execute("DELETE FROM artifact WHERE run_id = ? AND kept_until IS NULL RETURNING size", (run_id,))
-    stored_bytes.count_for_run(tx, run_id, -_size_in(gone))
+    gone = tx.db.execute(
+        "DELETE FROM artifact WHERE run_id = ? AND kept_until IS NULL RETURNING size, bundle", (run_id,)
+    )
+    stored_bytes.count_for_run(tx, run_id, -_release(tx, gone))
     task_results.forget_incomplete(tx, run_id)
 
 
@@ -116,7 +121,8 @@ def _remove_artifacts(tx: Transaction, command: c.RemoveArtifacts) -> dict[str, 
     removed = 0
     for key in command.keys:
         gone = tx.db.execute(_REMOVE_ARTIFACT, (key.run_id, key.position, key.name, command.expired_by)).fetchall()
-        for size, task in gone:
+        for size, bundle, task in gone:
+            tx.bundles.append(bundle)
             removed += 1
             task_results.forget_incomplete(tx, key.run_id, key.position)
             stored_bytes.count_for_run(tx, key.run_id, -size)
@@ -130,14 +136,19 @@ def _remove_caches(tx: Transaction, command: c.RemoveCaches) -> dict[str, object
         if key.is_result:
             removed += task_results.forget_key(tx, key.files_hash, key.git_ref)
             continue
-        gone = tx.db.execute(f"DELETE FROM cache {_CACHE} RETURNING size", _cache_key(key)).fetchall()
+        gone = tx.db.execute(f"DELETE FROM cache {_CACHE} RETURNING size, bundle", _cache_key(key)).fetchall()
         removed += len(gone)
-        stored_bytes.count(tx, key.project, -_size_in(gone), is_untrusted=key.is_untrusted)
+        stored_bytes.count(tx, key.project, -_release(tx, gone), is_untrusted=key.is_untrusted)
     return {"removed": removed}
 
 
-def _size_in(rows: Iterable[tuple[int]]) -> int:
-    return sum(size for (size,) in rows)
+def _release(tx: Transaction, rows: Iterable[tuple[int, str]]) -> int:
+    """Report the bundles of artifacts or caches that are being removed, and return their total size."""
+    total = 0
+    for size, bundle in rows:
+        tx.bundles.append(bundle)
+        total += size
+    return total
 
 
 def _cache_key(key: c.CacheKey) -> tuple[object, ...]:

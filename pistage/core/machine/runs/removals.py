@@ -86,6 +86,7 @@ def remove_run(tx: Transaction, run_id: str, reason: str) -> None:
     commit_statuses.forget_run(tx, run_id)
     deployments.forget_run(tx, run_id)
     details.delete(tx.db, run_id)
+    tx.bundles.extend(bundle for (bundle,) in tx.db.execute("SELECT bundle FROM artifact WHERE run_id = ?", (run_id,)))
     for sql in _ROWS:
         tx.db.execute(sql, (run_id,))
     told = (run_id, tx.at, reason[: limits.REASON_CHARS_MAX])

@@ -116,6 +116,14 @@ class Archive:
             except FileNotFoundError:
                 return None
 
+    def modified_s(self, name: str) -> float | None:
+        """Return the modification time of an object in Unix seconds, or None if it does not exist."""
+        with self._translating_errors(f"{name} could not be checked"):
+            try:
+                return float(self._obstore.head(self._store, name)["last_modified"].timestamp())
+            except FileNotFoundError:
+                return None
+
     def read(self, name: str, offset: int, length: int) -> bytes:
         """Read a byte range of an object. Raises PistageError `storage` if the object is missing or too short."""
         if not length:

@@ -117,15 +117,14 @@ async def overdue_cleanups(snapshot: Snapshot, now: int) -> list[str]:
 
 
 _OVERDUE_CLEANUPS = """
-SELECT DISTINCT run_id FROM task
+SELECT DISTINCT run_id FROM task INDEXED BY task_cleaning
 WHERE cleanup_until <= ? AND cancel_reason IS NULL AND finished_at IS NULL ORDER BY run_id
 """
 _TO_EVICT = """
 SELECT attempt.id, attempt.agent_id, agent.drain_until
-FROM agent JOIN attempt ON attempt.agent_id = agent.id
-WHERE agent.state = 'up' AND (
-  agent.drain_until <= ? AND attempt.state IN ('queued', 'running')
-  OR attempt.state = 'queued' AND attempt.assigned_at <= ?)
+FROM agent CROSS JOIN attempt INDEXED BY attempt_by_agent ON attempt.agent_id = agent.id
+WHERE agent.state = 'up' AND attempt.state IN ('queued', 'running')
+  AND (agent.drain_until <= ? OR attempt.state = 'queued' AND attempt.assigned_at <= ?)
 ORDER BY attempt.id
 """
 

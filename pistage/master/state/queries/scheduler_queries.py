@@ -85,7 +85,11 @@ SELECT attempt.id, attempt.agent_id, attempt.run_id, attempt.position, run.owner
 FROM attempt JOIN run ON run.id = attempt.run_id
 JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
 """
-_LIVE_ATTEMPTS = f"{_ATTEMPTS} WHERE attempt.state IN ('queued', 'running') ORDER BY attempt.fence, attempt.id"
+# An agent is never removed while it has live attempts. Naming the agents lets the query use an index.
+_LIVE_ATTEMPTS = f"""{_ATTEMPTS}
+WHERE attempt.agent_id IN (SELECT id FROM agent) AND attempt.state IN ('queued', 'running')
+ORDER BY attempt.fence, attempt.id
+"""
 # The latest attempt of co-located tasks, finished or not, identifies the agent that has their networks and volumes.
 _GANG_ATTEMPTS = f"""{_ATTEMPTS}
 WHERE run.state = 'running' AND (task.gang IS NOT NULL OR task.has_volumes) AND attempt.is_returned IS NULL

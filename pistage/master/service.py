@@ -619,7 +619,7 @@ async def _lead(context: ApiContext, work: list[_Work]) -> None:
             context.approval_timeouts.serve(),
             context.notifier.serve(),
             context.credentials.serve(),
-            context.given_values.serve(),
+            context.given_values.serve(MasterPath.CHECKS.within(context.settings.data_dir)),
             PasswordMigration(replica, context.given_values).serve(),
             context.archiver.lead(),
             context.files.archiver.lead(),

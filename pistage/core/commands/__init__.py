@@ -164,6 +164,7 @@ from pistage.core.commands.secrets import (
     ForgetLog,
     KeepGiven,
     PutSecret,
+    RecordRedacted,
     ReplaceTexts,
     SealAnew,
     SecretCommand,

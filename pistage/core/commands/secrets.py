@@ -109,4 +109,13 @@ class ForgetLog(Tagged, tag="forget_log", since=3):
     at: int = 0
 
 
-SecretCommand = PutSecret | DeleteSecret | SealAnew | KeepGiven | ForgetGiven | ReplaceTexts | ForgetLog
+class RecordRedacted(Tagged, tag="record_redacted", since=6):
+    """Record that no run with an id below `before` has a plaintext registry password in its source or its tasks."""
+
+    at: int = 0
+    before: str
+
+
+SecretCommand = (
+    PutSecret | DeleteSecret | SealAnew | KeepGiven | ForgetGiven | ReplaceTexts | ForgetLog | RecordRedacted
+)

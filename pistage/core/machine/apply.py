@@ -212,7 +212,7 @@ def _carry_out_other(  # noqa: PLR0911, PLR0912 - one branch per command group
             return invitations.carry_out(tx, command)
         case c.PutSecret() | c.DeleteSecret() | c.SealAnew() | c.KeepGiven() | c.ForgetGiven():
             return secrets.carry_out(tx, command)
-        case c.ReplaceTexts() | c.ForgetLog():
+        case c.ReplaceTexts() | c.ForgetLog() | c.RecordRedacted():
             return source_redaction.carry_out(tx, command)
         case c.PutWebhook() | c.DeleteWebhook() | c.DeliverWebhook():
             return webhooks.carry_out(tx, command)

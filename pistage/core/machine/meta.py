@@ -17,6 +17,8 @@ WAS_RESTORED: Final = "was_restored"  # environments missing from the state may 
 BACKUP_AT: Final = "backup_at"
 #: The id of the last event whose traces have been exported.
 TRACED_UNTIL: Final = "traced_until"
+#: Runs with a lower id contain no plaintext registry passwords.
+REDACTED_BEFORE: Final = "redacted_before"
 
 
 class Position(Frozen):

@@ -30,11 +30,11 @@ _HASHED: Final = frozenset({TextOf.ACTION, TextOf.SCHEDULE})  # they have a colu
 _FORGOTTEN: Final = "log_forgotten_to"
 
 
-def carry_out(tx: Transaction, command: c.ReplaceTexts | c.ForgetLog) -> dict[str, object]:
+def carry_out(tx: Transaction, command: c.ReplaceTexts | c.ForgetLog | c.RecordRedacted) -> dict[str, object]:
     """Apply a command that removes plaintext secrets from the masters.
 
     `ReplaceTexts` overwrites stored pipeline sources with redacted versions. `ForgetLog` records that all earlier Raft
-    log entries must be deleted.
+    log entries must be deleted. `RecordRedacted` records which runs need no further search.
     """
     match command:
         case c.ReplaceTexts():
@@ -43,6 +43,8 @@ def carry_out(tx: Transaction, command: c.ReplaceTexts | c.ForgetLog) -> dict[st
                     _replace(tx, one)
         case c.ForgetLog():
             meta.put(tx.db, {_FORGOTTEN: str(tx.index)})
+        case c.RecordRedacted():
+            meta.put(tx.db, {meta.REDACTED_BEFORE: command.before})
         case _:
             assert_never(command)
     return {}

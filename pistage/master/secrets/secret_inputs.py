@@ -9,6 +9,7 @@ import asyncio
 import logging
 import re
 from collections.abc import Mapping
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -21,12 +22,14 @@ from pistage.core.plans.secrets import KEPT_PASSWORD, SECRET_GIVEN
 from pistage.errors import PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.secrets.store import SecretStore
+from pistage.master.state.full_checks import FullCheck
 from pistage.master.state.queries import agent_queries, secret_queries
 
 log = logging.getLogger(__name__)
 
 _NAME: Final = re.compile(rf"(?:{KEPT_PASSWORD}|{SECRET_GIVEN})[0-9a-f]{{32}}")
 _LOOK_EVERY_S: Final = 3_600.0
+_SEARCH_EVERY_S: Final = 86_400.0
 _KEPT_MS: Final = 86_400_000  # minimum retention even if unreferenced: a run may be about to be created
 
 
@@ -94,14 +97,21 @@ class SecretInputStore:
         async with self._replica.reader.single() as snapshot:
             return await agent_queries.all_have(snapshot, Feature.KEPT_PASSWORDS)
 
-    async def serve(self) -> None:
-        """Periodically delete the secret values that were submitted with runs and are no longer referenced, until
-        cancelled.
+    async def serve(self, checks: Path) -> None:
+        """Delete the secret values that are no longer referenced once a day, until cancelled.
+
+        Finding the references may read every stored definition, so the time of the last search is saved in `checks`.
         """
+        check = FullCheck(checks / "secret-inputs", interval_s=_SEARCH_EVERY_S)
+
+        async def search(_: str) -> str:  # a single step, because references move between rows
+            await self.forget(wire.now_ms() - _KEPT_MS)
+            return ""
+
         while True:
             await asyncio.sleep(_LOOK_EVERY_S)
             try:
-                await self.forget(wire.now_ms() - _KEPT_MS)
+                await check.run(search)
             except PistageError as error:
                 log.info("deleting unused secret inputs failed; will retry: %s", error)
 
@@ -112,13 +122,17 @@ class SecretInputStore:
         """
         async with self._replica.reader.single() as snapshot:
             old = await secret_queries.given_until(snapshot, since)
-        named = await asyncio.to_thread(_named_in, self._replica.reader.path) if old else set()
-        gone = [one for one in old if one[1] not in named]
+        names = {name for _, name in old}
+        unnamed = await asyncio.to_thread(_unnamed_in, self._replica.reader.path, names) if old else set()
+        gone = [one for one in old if one[1] in unnamed]
         for start in range(0, len(gone), limits.STORED_REMOVALS_MAX):
-            names = tuple(gone[start : start + limits.STORED_REMOVALS_MAX])
-            await self._store.forget_given(names, since)
+            await self._store.forget_given(tuple(gone[start : start + limits.STORED_REMOVALS_MAX]), since)
 
 
-def _named_in(state: Path) -> set[str]:
-    """Return the names of all secret inputs and stored passwords that are referenced anywhere in the state."""
-    return {name for text in secret_queries.sources_with_given_secrets(state) for name in _NAME.findall(text)}
+def _unnamed_in(state: Path, names: set[str]) -> set[str]:
+    """Return those of the secret inputs and stored passwords that are not referenced anywhere in the state."""
+    unnamed = set(names)
+    with closing(secret_queries.sources_with_given_secrets(state)) as texts:
+        while unnamed and (text := next(texts, None)) is not None:
+            unnamed.difference_update(_NAME.findall(text))
+    return unnamed

@@ -1,6 +1,7 @@
 """Migrates plaintext registry passwords in stored pipeline files and tasks to encrypted storage.
 
-These passwords were stored while a master or an agent was too old to support password references.
+These passwords were stored while a master or an agent was too old to support password references. The state records
+up to which run the search has come, so that a new leader reads only the newer runs.
 """
 
 from __future__ import annotations
@@ -8,13 +9,15 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import time
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from typing import Final
 
-from pistage.core import limits
-from pistage.core.commands import ForgetLog, ReplaceTexts, StoredText, TextOf
+from pistage import wire
+from pistage.core import ids, limits
+from pistage.core.commands import ForgetLog, RecordRedacted, ReplaceTexts, StoredText, TextOf, versions
 from pistage.core.definition.source.registry_passwords import has_passwords, without_passwords
 from pistage.core.plans.secrets import KEPT_PASSWORD
 from pistage.errors import PistageError
@@ -28,6 +31,8 @@ from pistage.value import Hidden, Mutable, field
 log = logging.getLogger(__name__)
 
 _LOOK_EVERY_S: Final = 60.0
+_RECORD_EVERY_S: Final = 3_600.0
+_COMMITTED_WITHIN_MS: Final = 600_000  # a run gets its id shortly before it is committed
 _OWNER: Final = "pistage"
 _AT_ONCE: Final = 100  # documents per Raft command
 
@@ -59,26 +64,44 @@ class PasswordMigration:
         Runs until cancelled.
         """
         self._given.has_passwords_left = True  # a previous leader may have stored some
+        record_at_s = time.monotonic() + _RECORD_EVERY_S
         while True:
             try:
-                if self._given.has_passwords_left and await self._given.may_take_passwords():
-                    self._given.has_passwords_left = False
-                    if await self._take_all():  # scan again: more passwords may have been stored during this scan
-                        self._given.has_passwords_left = True
+                is_due = self._given.has_passwords_left or (self._may_record and time.monotonic() >= record_at_s)
+                if is_due and await self._given.may_take_passwords():
+                    self._given.has_passwords_left, record_at_s = False, time.monotonic() + _RECORD_EVERY_S
+                    await self._search()
             except PistageError as error:
                 self._given.has_passwords_left = True
                 log.info("encrypting stored passwords failed; will retry: %s", error)
             await asyncio.sleep(_LOOK_EVERY_S)
 
-    async def _take_all(self) -> int:
-        """Move plaintext registry passwords out of all stored pipeline files and tasks, into encrypted storage.
+    @property
+    def _may_record(self) -> bool:
+        return self._replica.command_version >= versions.SINCE[RecordRedacted]
 
-        Return how many files and tasks were changed.
+    async def _search(self) -> None:
+        """Encrypt the passwords that were stored since the recorded search, or record that there are none."""
+        before = ids.make_id(max(0, wire.now_ms() - _COMMITTED_WITHIN_MS), bytes(10))
+        async with self._replica.reader.snapshot() as snapshot:
+            recorded = await secret_queries.redacted_before(snapshot)
+            # A record from a clock that was ahead would hide new runs.
+            first_run = "" if recorded and ids.time_of(recorded) > wire.now_ms() else recorded
+            has_news = await secret_queries.has_runs_between(snapshot, first_run, before)
+        if await self._take_all(first_run):  # search again: more passwords may have been stored meanwhile
+            self._given.has_passwords_left = True
+        elif has_news and self._may_record:
+            await self._replica.propose(RecordRedacted(before=before))
+
+    async def _take_all(self, first_run: str) -> int:
+        """Move plaintext registry passwords out of stored pipeline files and tasks, into encrypted storage.
+
+        Runs with an id below `first_run` are skipped. Return how many files and tasks were changed.
         """
         count = 0
         for of in TextOf:
             row = 0
-            while (found := await asyncio.to_thread(self._next, of, row)) is not None:
+            while (found := await asyncio.to_thread(self._next, of, row, first_run)) is not None:
                 row = found.row
                 if not found.texts:
                     continue
@@ -95,7 +118,7 @@ class PasswordMigration:
             await self._replica.propose(ForgetLog())  # purge the entries added meanwhile, and flush the state
         return count
 
-    def _next(self, of: TextOf, after: int) -> _Found | None:
+    def _next(self, of: TextOf, after: int, first_run: str) -> _Found | None:
         """Read the next batch of stored pipeline files or tasks that contain plaintext passwords, and rewrite them in
         memory without the passwords.
 
@@ -103,7 +126,7 @@ class PasswordMigration:
         """
         found, size = _Found(after), 0
         with closing(connect_reader(self._replica.reader.path)) as db:
-            for row, text, owner, *key in secret_queries.texts_with_passwords(db, of, after):
+            for row, text, owner, *key in secret_queries.texts_with_passwords(db, of, after, first_run):
                 found.row = row
                 changed = _without(of, text, partial(self._name, found.passwords.setdefault(owner, {})))
                 if changed != text:

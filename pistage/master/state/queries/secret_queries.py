@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import json
 import sqlite3
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 from sqlite3 import Row
 from typing import Any, Final
 
 from pistage.core.commands import TextOf
-from pistage.core.machine import SOURCE_COLUMNS
+from pistage.core.machine import SOURCE_COLUMNS, meta
 from pistage.core.machine.environment_scopes import IDENTITY
 from pistage.core.plans.secrets import SECRET_GIVEN, SECRET_OF_REGISTRY
 from pistage.master.state.checksums import open_read_only
@@ -129,7 +129,7 @@ async def given_until(snapshot: Snapshot, at: int) -> list[tuple[str, str]]:
     return [(project, name) for project, name in await snapshot.rows(_OLD, (at,))]
 
 
-def sources_with_given_secrets(state: Path) -> Iterator[str]:
+def sources_with_given_secrets(state: Path) -> Generator[str, None, None]:
     """Yield each stored pipeline file that may refer to a secret that was submitted along with a run.
 
     The names of such secrets start with `SECRET_GIVEN`, so the files are searched for that text. This call blocks while
@@ -142,21 +142,34 @@ def sources_with_given_secrets(state: Path) -> Iterator[str]:
                 yield text
 
 
-def texts_with_passwords(db: sqlite3.Connection, of: TextOf, after: int) -> Iterator[Any]:
+async def redacted_before(snapshot: Snapshot) -> str:
+    """Return the id below which runs are known to contain no plaintext registry passwords; "" if none are."""
+    return str(await snapshot.value("SELECT value FROM meta WHERE key = ?", (meta.REDACTED_BEFORE,)) or "")
+
+
+async def has_runs_between(snapshot: Snapshot, first: str, before: str) -> bool:
+    """Return whether any run has an id from `first` up to, but excluding, `before`."""
+    return await snapshot.row("SELECT 1 FROM run WHERE id >= ? AND id < ? LIMIT 1", (first, before)) is not None
+
+
+def texts_with_passwords(db: sqlite3.Connection, of: TextOf, after: int, first_run: str = "") -> Iterator[Any]:
     """Find stored pipeline files or tasks whose text may contain a container registry password.
 
-    The parameter `of` selects the table to search. Only rows with a rowid above `after` are searched.
+    The parameter `of` selects the table to search. Only rows with a rowid above `after` are searched, and no
+    runs with an id below `first_run`.
 
     Each result row has the rowid, the text, the project, and then the table's key columns.
     """
     table, column, keys = SOURCE_COLUMNS[of]
     project = "(SELECT project FROM run WHERE id = run_id)" if of is TextOf.TASK else "project"
     sign = '"password":"' if of is TextOf.TASK else "auth"
+    is_limited = first_run and of in {TextOf.RUN, TextOf.TASK}
+    recent = f"rowid IN (SELECT rowid FROM {table} WHERE {keys[0]} >= :first_run) AND" if is_limited else ""
     sql = (
         f"SELECT rowid, {column}, {project}, {', '.join(keys)} FROM {table}"
-        f" WHERE rowid > ? AND instr(lower({column}), ?) ORDER BY rowid"
+        f" WHERE {recent} rowid > :after AND instr(lower({column}), :sign) ORDER BY rowid"
     )
-    return db.execute(sql, (after, sign))
+    return db.execute(sql, {"first_run": first_run, "after": after, "sign": sign})
 
 
 _ENVIRONMENTS: Final = f"""

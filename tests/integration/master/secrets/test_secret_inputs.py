@@ -7,6 +7,7 @@ Raft log.
 
 from __future__ import annotations
 
+import asyncio
 import hmac
 import json
 from functools import partial
@@ -18,10 +19,12 @@ import pytest
 
 from pistage import wire
 from pistage.background import running
+from pistage.core import ids
 from pistage.core.commands import ForgetLog
 from pistage.core.model import Feature
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
+from pistage.master.secrets import stored_passwords
 from pistage.master.secrets.cluster_key import make_key_file, replace_key
 from pistage.master.secrets.stored_passwords import PasswordMigration
 from pistage.wire import Assign
@@ -249,6 +252,37 @@ async def test_reelected_leader_migrates_passwords_stored_in_the_meantime(
         async with running(PasswordMigration(api.master.context.replica, values).serve()):
             await until(partial(given, api))
         assert [value for _, value in await given(api)] == [VALUE]
+
+
+async def test_new_leader_searches_only_runs_after_the_recorded_search(
+    tmp_path: Path, key: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def wait(_: PasswordMigration) -> None:
+        await asyncio.Event().wait()
+
+    async def unchanged(text: str, project: str, owner: str) -> str:
+        return text
+
+    read: list[str] = []
+    without = stored_passwords._without
+    monkeypatch.setattr(PasswordMigration, "serve", wait)
+    monkeypatch.setattr(stored_passwords, "_COMMITTED_WITHIN_MS", 0)
+    monkeypatch.setattr(
+        stored_passwords, "_without", lambda of, text, name: read.append(text) or without(of, text, name)
+    )
+    async with a_master(tmp_path / "m", **key) as api:
+        old = await api.submit(pipeline("an old password").replace('"P"', '"Old"').replace('"t"', '"Old"'))
+        await until(lambda: wire.now_ms() > ids.time_of(old["id"]))
+        await PasswordMigration(api.master.context.replica, api.master.context.given_values)._search()
+        assert any("Old" in text for text in read)
+    read.clear()
+    async with a_master(tmp_path / "m", **key) as api:
+        values = api.master.context.given_values
+        monkeypatch.setattr(values, "take_passwords", unchanged)
+        await api.submit(pipeline())
+        await PasswordMigration(api.master.context.replica, values)._search()
+        assert VALUE in [value for _, value in await given(api)]
+        assert not any("Old" in text for text in read)
 
 
 async def test_data_under_a_lost_key_can_be_replaced_or_recovered_later(tmp_path: Path) -> None:

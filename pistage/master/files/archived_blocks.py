@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import re
+from collections.abc import Iterator
 from hashlib import sha256
-from typing import Final
 
 from pistage.master.consensus.replica import Replica
+from pistage.master.files.block_files import DIGEST
 from pistage.master.logs.archive import Archive, archive_at
 from pistage.master.state.queries import cluster_queries
-
-_DIGEST: Final = re.compile(r"[0-9a-f]{64}")
 
 
 class ArchivedBlocks:
@@ -38,10 +36,14 @@ class ArchivedBlocks:
     def delete(self, digest: bytes) -> None:
         self._archive.delete(self._name(digest))
 
-    def listed(self) -> dict[bytes, float]:
-        """Return the digests of all archived blocks, each with the Unix time in seconds at which it was stored."""
+    def stored_s(self, digest: bytes) -> float | None:
+        """Return the Unix time at which a block was stored, or None if the archive lacks it."""
+        return self._archive.modified_s(self._name(digest))
+
+    def listed(self) -> Iterator[tuple[bytes, float]]:
+        """Yield the digests of all archived blocks, each with the Unix time in seconds at which it was stored."""
         found = self._archive.objects_below(self._directory)
-        return {bytes.fromhex(name): at_s for name, at_s in found if _DIGEST.fullmatch(name)}
+        return ((bytes.fromhex(name), at_s) for name, at_s in found if DIGEST.fullmatch(name))
 
     def _name(self, digest: bytes) -> str:
         return f"{self._directory}/{digest.hex()}"

@@ -6,102 +6,177 @@ The masters retain their own copies. Caches are not archived, because they can b
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
 from typing import Final
 
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.files.archived_blocks import ArchivedBlocks, archived_blocks
+from pistage.master.files.block_files import DIGEST
+from pistage.master.files.bundle_tracker import PAGE, SAMPLE, BundleTracker, blocks_in
 from pistage.master.files.store import BlockStore
+from pistage.master.state.block_index import BlockQueue
+from pistage.master.state.full_checks import FullCheck
 from pistage.master.state.queries import file_queries
 from pistage.master.state.queries.restore_queries import unconfirmed_restore
-from pistage.wire.bundles import unpack_root
 
 log = logging.getLogger(__name__)
 
 _EVERY_S: Final = 60.0
-_COMPARE_EVERY_S: Final = 3_600.0  # object stores charge for listing
+_LOST_AGAIN_S: Final = 3_600.0  # retry delay for an artifact whose blocks are lost
+_CHECK_EVERY_S: Final = 7 * 86_400.0
+# Positions of the full check, which lists the archive and then checks the bundles in the order of their names.
+_LISTING: Final = "listing"
+_LISTED: Final = "0"
 
 
 class BlockArchiver:
-    """Copies artifact data to the archive (an object store), and deletes data there that no artifact needs.
+    """Copies artifact data to the archive (an object store), and deletes data there that nothing references.
 
-    Run `lead` while this master is the leader.
+    Run `lead` while this master is the leader. The progress of the full check is saved in the directory `checks`.
 
     Uploaded data stays in the archive for at least `kept_s` seconds.
     """
 
-    def __init__(self, replica: Replica, blocks: BlockStore, *, url: str, kept_s: float) -> None:
+    def __init__(
+        self, replica: Replica, blocks: BlockStore, *, tracker: BundleTracker, checks: Path, url: str, kept_s: float
+    ) -> None:
         self._replica, self._blocks, self._url, self._kept_s = replica, blocks, url, kept_s
-        self._there: dict[bytes, float] = {}  # blocks known to be in the archive, with their upload times
+        self._tracker, self._index = tracker, tracker.index
+        self._check = FullCheck(checks / "archived-blocks", interval_s=_CHECK_EVERY_S)
+        self._listing: Iterator[tuple[bytes, float]] | None = None
+        self._in_turn = asyncio.Lock()  # a deletion must not overlap the upload of a bundle with the same block
+        self._uploads = 0
 
     async def lead(self) -> None:
-        """Copy new artifacts to the archive (an object store) every minute, until cancelled.
-
-        Once an hour, the whole archive is checked: missing data is uploaded, and old unreferenced data is deleted.
-        """
-        compare_at_s, last_error = 0.0, ""
+        """Upload new artifacts and delete released blocks every minute, and advance the full check, until cancelled."""
+        round_at_s, step_at_s, is_sampled, last_error = 0.0, 0.0, False, ""
         while self._url:
             try:
-                if time.monotonic() >= compare_at_s:
-                    await self.compare()
-                    compare_at_s = time.monotonic() + _COMPARE_EVERY_S
-                else:
+                if time.monotonic() >= round_at_s:
                     await self.store_new()
-                last_error = ""
+                    await self._delete_released()
+                    round_at_s = time.monotonic() + _EVERY_S
+                if not is_sampled:
+                    await self._sample()
+                    is_sampled = True
+                if time.monotonic() >= step_at_s:
+                    step_at_s = await self._advance() + time.monotonic()
+                rest_s, last_error = min(round_at_s, step_at_s) - time.monotonic(), ""
             except PistageError as refusal:
                 if str(refusal) != last_error:
                     log.warning("archiving of artifacts failed; will retry: %s", refusal)
-                last_error = str(refusal)
-            await asyncio.sleep(_EVERY_S)
+                rest_s, last_error = _EVERY_S, str(refusal)
+            await asyncio.sleep(rest_s)
 
     async def store_new(self) -> None:
-        """Upload the artifacts that are not in the archive yet.
-
-        An artifact counts as archived once its root block, which lists its other blocks, is there. That block is
-        therefore always uploaded last.
-        """
-        archive = await archived_blocks(self._replica, self._url)
-        async for bundle, artifact in file_queries.bundles(self._replica.reader):
-            if artifact is not None and bytes.fromhex(bundle) not in self._there:
-                await self._store(archive, bytes.fromhex(bundle))
+        """Upload the artifacts that were stored recently."""
+        await self._tracker.catch_up()
+        async with self._in_turn:
+            while due := await self._blocks.run(self._index.due, BlockQueue.ARCHIVE, time.time(), SAMPLE):
+                lost = await self._store([digest.hex() for digest in due])
+                postponed = dict.fromkeys(lost, time.time() + _LOST_AGAIN_S)
+                await self._blocks.run(self._index.settle, BlockQueue.ARCHIVE, due, postponed)
 
     async def compare(self) -> None:
-        """Synchronize the archive (an object store) with the cluster's current artifacts.
+        """Run the full check without pauses: upload what the archive lacks, and delete old unreferenced blocks."""
+        await self._tracker.catch_up()
+        await self._tracker.compare_all()
+        async with self._in_turn:
+            position = await self._step("")
+            while position:
+                position = await self._step(position)
+        await self._delete_released()
 
-        Artifact data that the archive lacks is uploaded. Old archived data that no artifact references is deleted.
+    async def _sample(self) -> None:
+        """Restart the full check if the archive lacks one of a few artifacts, as a new archive does."""
+        async with self._replica.reader.single() as snapshot:
+            names = await file_queries.bundle_names(snapshot, "", SAMPLE)
+        async with self._in_turn:
+            uploads = self._uploads
+            await self._store(names)
+            if self._uploads > uploads:
+                self._check.position, self._listing = _LISTING, None
+
+    async def _advance(self) -> float:
+        """Run one step of the full check if it is due, and return the seconds until the next."""
+        if self._check.due_in_s or self._index.compared_to is not None:
+            return _EVERY_S
+        async with self._in_turn:
+            uploads = self._uploads
+            pause_s = await self._check.advance(self._step)
+            return 0.0 if self._uploads > uploads else pause_s
+
+    async def _step(self, after: str) -> str:
+        if after in {"", _LISTING}:
+            return await self._list(None if after == "" else self._listing)
+        async with self._replica.reader.single() as snapshot:
+            names = await file_queries.bundle_names(snapshot, after, PAGE)
+        await self._store(await self._blocks.run(self._index.unlisted, names))
+        return names[-1] if len(names) == PAGE else ""
+
+    async def _list(self, begun: Iterator[tuple[bytes, float]] | None) -> str:
+        """Record the next page of the archive's listing, and queue its unreferenced blocks for deletion."""
+        self._listing = None  # a listing cannot continue after an error or a cancellation
+        listing = begun or (await archived_blocks(self._replica, self._url)).listed()
+        page = await asyncio.to_thread(lambda: dict(itertools.islice(listing, PAGE)))
+        await self._blocks.run(self._index.note_listed, page, begun is None)
+        unreferenced = await self._blocks.run(self._index.unreferenced, page)
+        queued = {digest: page[digest] + self._kept_s for digest in unreferenced}
+        await self._blocks.run(self._index.enqueue, BlockQueue.UNARCHIVE, queued)
+        if len(page) < PAGE:
+            return _LISTED
+        self._listing = listing
+        return _LISTING
+
+    async def _delete_released(self) -> None:
+        """Delete the queued blocks that nothing references, once they have been in the archive for long enough."""
+        if await unconfirmed_restore(self._replica.reader):
+            return
+        deleted, now_s = 0, time.time()
+        async with self._in_turn:
+            while due := await self._blocks.run(self._index.due, BlockQueue.UNARCHIVE, now_s, SAMPLE):
+                await self._tracker.catch_up()
+                if not await self._tracker.knows_all_blocks():
+                    break
+                archive, postponed = await archived_blocks(self._replica, self._url), {}
+                for digest in await self._blocks.run(self._index.unreferenced, due):
+                    if (stored_s := await asyncio.to_thread(archive.stored_s, digest)) is None:
+                        continue
+                    if stored_s + self._kept_s < now_s:
+                        await asyncio.to_thread(archive.delete, digest)
+                        deleted += 1
+                    else:
+                        postponed[digest] = stored_s + self._kept_s
+                await self._blocks.run(self._index.settle, BlockQueue.UNARCHIVE, due, postponed)
+        if deleted:
+            log.info("deleted %d unreferenced blocks from the archive", deleted)
+
+    async def _store(self, names: Iterable[str]) -> list[bytes]:
+        """Upload the blocks that the archive lacks of those bundles that are artifacts, each root last.
+
+        Returns the roots of the bundles with lost blocks, which the sweeper reports.
         """
-        archive = await archived_blocks(self._replica, self._url)
-        self._there = await asyncio.to_thread(archive.listed)
-        unnamed = {digest for digest, at_s in self._there.items() if at_s < time.time() - self._kept_s}
-        is_known = True  # whether the block list of every artifact could be read
-        async for bundle, artifact in file_queries.bundles(self._replica.reader):
-            if artifact is not None:
-                named = await self._store(archive, bytes.fromhex(bundle))
-                unnamed.difference_update(named)
-                is_known = is_known and bool(named)
-        if unnamed and is_known and not await unconfirmed_restore(self._replica.reader):
-            for digest in unnamed:
-                del self._there[digest]
-                await asyncio.to_thread(archive.delete, digest)
-            log.info("deleted %d unreferenced blocks from the archive", len(unnamed))
+        async with self._replica.reader.single() as snapshot:
+            stored = await file_queries.stored_bundles(snapshot, list(filter(DIGEST.fullmatch, names)))
+        roots, lost = [bytes.fromhex(name) for name, at in stored.items() if at is not None], []
+        if roots:
+            archive = await archived_blocks(self._replica, self._url)
+            lost = [root for root in roots if not await self._store_bundle(archive, root)]
+        return lost
 
-    async def _store(self, archive: ArchivedBlocks, bundle: bytes) -> list[bytes]:
-        """Copy one artifact to the archive, uploading only the data blocks that are not there yet.
-
-        `bundle` is the digest of the artifact's root block, which lists the others. Returns the digests of all its
-        blocks, or an empty list if the root block is lost.
-        """
-        digests: list[bytes] = []
+    async def _store_bundle(self, archive: ArchivedBlocks, root: bytes) -> bool:
         try:
-            root = unpack_root(await self._blocks.get(bundle))
-            digests = [*(block.digest for block in (*root.contents, *root.entries)), bundle]
-            for digest in digests:
-                if digest not in self._there:
+            for digest in blocks_in(root, await self._blocks.get(root)):
+                if not await asyncio.to_thread(archive.has, digest):
                     await asyncio.to_thread(archive.put, digest, await self._blocks.get(digest))
-                    self._there[digest] = time.time()
+                    self._uploads += 1
         except PistageError as error:
-            if error.code not in {Code.NOT_FOUND, Code.INVALID}:  # the sweeper reports lost blocks
+            if error.code not in {Code.NOT_FOUND, Code.INVALID}:
                 raise
-        return digests
+            return False
+        return True

@@ -1,7 +1,6 @@
 """Artifact and cache blocks on this master's disk: one file per block, named by its SHA-256 digest.
 
-Garbage collection uses two timestamps of each file. The modification time records when an upload last needed the block.
-The access time records when an artifact or cache was last found to reference the block.
+A file's modification time records when an upload last needed the block, which postpones its garbage collection.
 
 Every method is blocking and thread-safe.
 """
@@ -12,8 +11,8 @@ import errno
 import itertools
 import logging
 import os
+import re
 import threading
-import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from hashlib import sha256
@@ -25,6 +24,8 @@ from pistage.master.state.directories import disk_full, sync_directory
 
 log = logging.getLogger(__name__)
 
+DIGEST: Final = re.compile(r"[0-9a-f]{64}")
+_WRITTEN_MAX: Final = 100_000  # further blocks are left to the next scan of the directory
 _UNFINISHED: Final = "unfinished"
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 
@@ -41,6 +42,7 @@ class BlockFiles:
         # an intact block that has just replaced a damaged one.
         self._removing = threading.Lock()
         self._numbers = itertools.count()
+        self._written: list[bytes] = []
 
     def open(self) -> None:
         """Create the directory, and delete incomplete files left by a previous process."""
@@ -69,6 +71,8 @@ class BlockFiles:
                 self._create_directory(path.parent)
                 with self._removing:
                     unfinished.replace(path)
+                    if len(self._written) < _WRITTEN_MAX:
+                        self._written.append(digest)
             except BaseException:
                 unfinished.unlink(missing_ok=True)
                 raise
@@ -126,38 +130,43 @@ class BlockFiles:
             found.append(digest)
         return found
 
-    def mark(self, digests: Collection[bytes]) -> list[bytes]:
-        """Check which of these blocks are on this disk, and return their digests.
+    def take_written(self) -> list[bytes]:
+        """Return the digests of the blocks that were stored since the previous call."""
+        with self._removing:
+            written, self._written = self._written, []
+        return written
 
-        Each block that is found is marked as still referenced, which protects it from garbage collection.
+    def listed(self, after: str, count: int) -> tuple[list[bytes], str]:
+        """List the block directories that follow the one named `after`, until at least `count` blocks are found.
+
+        Returns their digests and the name of the last directory, which is "" if no more follow.
         """
-        found = []
-        for digest in digests:
-            path = self._path(digest)
-            with self._removing, suppress(OSError):
-                os.utime(path, ns=(time.time_ns(), path.stat().st_mtime_ns))
-                found.append(digest)
-        return found
+        found: list[bytes] = []
+        for name in sorted(path.name for path in self._directory.glob("[0-9a-f][0-9a-f]") if path.name > after):
+            found += map(bytes.fromhex, filter(DIGEST.fullmatch, os.listdir(self._directory / name)))  # noqa: PTH208 - no `Path` per block
+            if len(found) >= count:
+                return found, name
+        return found, ""
 
     def present(self, digests: Collection[bytes]) -> list[bytes]:
         """Return the digests of the blocks that are on this disk, without changing their timestamps."""
         return [digest for digest in digests if self._path(digest).exists()]
 
-    def remove_before(self, wall_s: float, marked_s: float | None = None) -> int:
-        """Delete unused artifact and cache data from this disk, and return the number of blocks deleted.
+    def remove(self, digests: Collection[bytes], before_s: float) -> tuple[int, dict[bytes, float]]:
+        """Delete those of the blocks that no upload has needed since the Unix time `before_s`.
 
-        A block of data is unused if both conditions hold: no upload has needed it since `wall_s`, and garbage
-        collection has not found a reference to it since `marked_s`. Both are Unix times, and `marked_s` defaults to
-        `wall_s`.
+        Returns the number of deleted blocks, and when each of the remaining blocks was last needed.
         """
-        removed = 0
-        for path in self._directory.glob("[0-9a-f][0-9a-f]/*"):
-            with self._removing, suppress(FileNotFoundError):  # a reader may have just deleted a damaged block
-                status = path.stat()
-                if status.st_mtime < wall_s and status.st_atime < (wall_s if marked_s is None else marked_s):
+        removed, remaining = 0, {}
+        for digest in digests:
+            path = self._path(digest)
+            with self._removing, suppress(FileNotFoundError):
+                if (needed_s := path.stat().st_mtime) < before_s:
                     path.unlink()
                     removed += 1
-        return removed
+                else:
+                    remaining[digest] = needed_s
+        return removed, remaining
 
     def _create_directory(self, directory: Path) -> None:
         """Create one of the 256 block directories on first use, because most masters store few files or none."""

@@ -32,6 +32,13 @@ class FileRetention:
     def __init__(self, replica: Replica, quotas: FileQuotas, earliest_ms: Callable[[], int]) -> None:
         self._replica, self._quotas, self._earliest_ms = replica, quotas, earliest_ms
         self._used: dict[CacheKey, None] = {}
+        self._bytes = self._count = 0  # totals of all caches
+        self._are_totals_stale = True
+        replica.on_applied(lambda outcome: self._forget_totals() if outcome.bundles else None)
+        replica.on_installed(self._forget_totals)
+
+    def _forget_totals(self) -> None:
+        self._are_totals_stale = True
 
     def note_use(self, cache: Row) -> None:
         """Note that a step restored this cache, so that other caches are evicted before it."""
@@ -40,6 +47,7 @@ class FileRetention:
 
     async def serve(self) -> None:
         """Apply the retention rules once a minute, until cancelled."""
+        self._forget_totals()  # the previous term may have ended while they were read
         while True:
             try:
                 await self.check()
@@ -73,13 +81,18 @@ class FileRetention:
     async def _remove_caches(self) -> None:
         while True:
             async with self._replica.reader.snapshot() as snapshot:
+                if self._are_totals_stale:
+                    self._are_totals_stale = False
+                    self._bytes = await file_queries.cache_bytes(snapshot)
+                    self._count = await file_queries.cache_count(snapshot)
                 keys = await file_queries.least_used_caches(
                     snapshot,
-                    await file_queries.cache_bytes(snapshot) - self._quotas.cache_bytes_max(),
-                    count=await file_queries.cache_count(snapshot) - limits.CACHES_MAX,
+                    self._bytes - self._quotas.cache_bytes_max(),
+                    count=self._count - limits.CACHES_MAX,
                     unused_since=self._earliest_ms() - limits.CACHE_UNUSED_MS,
                 )
             if not keys:
                 return
             await self._replica.propose(RemoveCaches(keys=tuple(keys)))
+            self._forget_totals()
             log.info("evicted %d least recently used caches", len(keys))

@@ -270,33 +270,14 @@ class BlockStore:
 
         Each block that is found is timestamped as newly uploaded, which postpones its garbage collection.
         """
-        return await self._in_parts(self._files.renew, digests)
-
-    async def mark_here(self, digests: Sequence[bytes]) -> list[bytes]:
-        """Check which of these blocks of artifact or cache data are on this master's disk, and return their digests.
-
-        Each block that is found is marked as still referenced, which protects it from garbage collection.
-        """
-        return await self._in_parts(self._files.mark, digests)
-
-    async def _in_parts(self, look: Callable[[Sequence[bytes]], list[bytes]], digests: Sequence[bytes]) -> list[bytes]:
         found: list[bytes] = []
         for begin in range(0, len(digests), _ASKED_AT_ONCE):
-            found += await self.run(look, digests[begin : begin + _ASKED_AT_ONCE])
+            found += await self.run(self._files.renew, digests[begin : begin + _ASKED_AT_ONCE])
         return found
 
     async def present_here(self, digests: Sequence[bytes]) -> list[bytes]:
         """Return the digests of the blocks that are on this master, without changing their timestamps."""
         return await self.run(self._files.present, digests)
-
-    async def remove_here(self, before_s: float, marked_s: float | None = None) -> int:
-        """Delete unused artifact and cache data from this master's disk; return the number of blocks deleted.
-
-        A block of data is unused if both conditions hold: no upload has needed it since `before_s`, and garbage
-        collection has not found a reference to it since `marked_s`. Both are Unix times; see
-        `BlockFiles.remove_before`.
-        """
-        return await self.run(self._files.remove_before, before_s, marked_s)
 
     async def run(self, work: Callable[..., T], *arguments: Any) -> T:
         """Call the blocking function `work` in one of this store's worker threads, and return its result.

@@ -1,11 +1,11 @@
 """Garbage collection and repair of the artifact and cache blocks on this master's disk.
 
-A periodic sweep fetches missing blocks, and marks each block that an artifact or cache references. A block that the
-sweep did not mark is unused and can be deleted, unless it belongs to an upload in progress. Uploads therefore have
-`grace_s` seconds to finish.
+A block is queued for deletion when it is stored, and when it loses its last reference. After `grace_s` seconds, which
+is the time that an upload has to finish, the block is deleted unless the block index shows that it is needed. While
+disk space is low, an unreferenced block is retained only as long as an attempt that could have uploaded it is still
+running.
 
-While disk space is low, an unreferenced block is retained only as long as an attempt that could have uploaded it is
-still running.
+Two slow full checks find what the queue misses: blocks that no bundle references, and bundles that lack blocks.
 """
 
 from __future__ import annotations
@@ -13,107 +13,212 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from pistage.background import wait_at_most
 from pistage.core.machine import Outcome
-from pistage.errors import TRANSIENT_CODES, Code, PistageError
+from pistage.errors import PistageError
 from pistage.master.consensus.freshness import until_fresh
 from pistage.master.consensus.replica import Replica
+from pistage.master.files.block_files import BlockFiles
+from pistage.master.files.bundle_tracker import ARCHIVE_WORK_KEPT_S, PAGE, SAMPLE, BundleTracker
 from pistage.master.files.placement import belongs_to
 from pistage.master.files.store import BlockStore
-from pistage.master.state.queries import artifact_queries, file_queries
+from pistage.master.state.block_index import BlockQueue
+from pistage.master.state.full_checks import SHARE, FullCheck
+from pistage.master.state.queries import file_queries
 from pistage.master.state.queries.restore_queries import CONFIRM, unconfirmed_restore
-from pistage.wire.bundles import BundleRoot, unpack_root
 
 log = logging.getLogger(__name__)
 
-_EVERY_S: Final = 3_600.0
-_AGAIN_S: Final = 60.0  # retry delay after an incomplete sweep
-_SOON_S: Final = 2.0  # minimum interval between sweeps, and between checks of free disk space
-_REST: Final = 4  # after a sweep, pause for this multiple of its duration
-_FETCHED_AT_ONCE: Final = 4
-_NAMED_AT_ONCE: Final = 20  # artifacts listed per log line
+_EVERY_S: Final = 60.0
+_SOON_S: Final = 2.0  # interval between checks of free disk space, and between rounds while it is low
+_REST: Final = 4  # while disk space is low, pause for this multiple of the time spent working
+_CHECK_EVERY_S: Final = 7 * 86_400.0
+_SHORT_SCAN_EVERY_S: Final = 86_400.0
+_IDLE_SHARE: Final = SHARE / 10  # an idle master uses only about twice as much for everything else
+_PAUSE_MAX_S: Final = 600.0
+_HURRY_S: Final = 60.0  # how long checks run without pauses after a sign that this master lacks blocks
+_RESTART: Final = "0"  # a position before every digest and block directory
 _CLOCK_SET_S: Final = 60.0  # a larger jump of the wall clock means that it was set
 _COARSE_S: Final = 2.0  # timestamp resolution of some file systems
 
 
 class BlockSweeper:
-    """Periodically deletes unused artifact and cache data from this master, and fetches missing data.
+    """Deletes unused artifact and cache data from this master, and fetches missing data.
 
-    Run `serve` on every master. The callback `is_short` returns whether disk space is low.
+    Run `serve` on every master. The callback `is_short` returns whether disk space is low. The progress of the full
+    checks is saved in the directory `checks`.
     """
 
     def __init__(
-        self, replica: Replica, blocks: BlockStore, *, grace_s: float, is_short: Callable[[], bool] = lambda: False
+        self,
+        replica: Replica,
+        blocks: BlockStore,
+        *,
+        files: BlockFiles,
+        tracker: BundleTracker,
+        checks: Path,
+        grace_s: float,
+        is_short: Callable[[], bool] = lambda: False,
     ) -> None:
         self._replica, self._blocks, self._grace_s, self._is_short = replica, blocks, grace_s, is_short
+        self._files, self._tracker, self._index = files, tracker, tracker.index
+        self._bundle_check = FullCheck(checks / "bundles", interval_s=_CHECK_EVERY_S)
+        self._block_scan = FullCheck(checks / "blocks", interval_s=_CHECK_EVERY_S)
         self._members: Sequence[str] = ()
-        self._has_new_members = asyncio.Event()
+        self._wake_up, self._in_turn = asyncio.Event(), asyncio.Lock()
+        self._round_at_s = self._short_round_at_s = self._step_at_s = 0.0  # these and the next are monotonic times
+        self._short_scan_at_s = self._hurry_until_s = 0.0
         self._clock = _WallClock()
-        self._told: frozenset[str] = frozenset()  # bundles already reported as lost
         self._has_told_of_restore = False
         replica.on_applied(self._on_applied)
+        replica.on_installed(self._hurry)
 
     def _on_applied(self, outcome: Outcome) -> None:
         if self._replica.membership.members != self._members:
-            self._has_new_members.set()
+            self._wake_up.set()
+
+    def _hurry(self) -> None:
+        self._hurry_until_s, self._step_at_s = time.monotonic() + _HURRY_S, 0.0
 
     async def serve(self) -> None:
-        """Periodically garbage collect and repair this master's artifact and cache data, until cancelled.
+        """Handle the changed bundles and due blocks once a minute, and advance the full checks, until cancelled.
 
-        The interval is never longer than the grace period for uploads. A change of the cluster's membership triggers a
-        pass at once, and passes are frequent while disk space is low.
+        The interval is never longer than the grace period for uploads, and is short while disk space is low. Nothing is
+        done while this master is not a cluster member, because all its blocks would appear to belong to other masters.
         """
-        due_s = 0.0
         while True:
-            began_s = time.monotonic()
-            is_due = began_s >= due_s or self._has_new_members.is_set()
-            self._has_new_members.clear()
+            self._wake_up.clear()
+            rest_s = _SOON_S
             try:
-                if is_due:
-                    due_s = began_s  # stays due until a sweep succeeds
-                    due_s += min(self._grace_s, _EVERY_S if await self.sweep() else _AGAIN_S)
-                elif self._is_short():
-                    await self.sweep(is_mending=False)
-                rest_s = _REST * (time.monotonic() - began_s)
+                if self._replica.node_id in self._replica.membership.members:
+                    async with self._in_turn:
+                        await self._work()
+                    rest_s = min(rest_s, self._step_at_s - time.monotonic())
             except (PistageError, OSError) as error:  # no quorum, or a disk failure
                 log.warning("artifact and cache cleanup failed; will retry: %s", error)
-                rest_s = _AGAIN_S
-            await wait_at_most(self._has_new_members, max(_SOON_S, rest_s))
+                rest_s = min(self._grace_s, _EVERY_S)
+            await wait_at_most(self._wake_up, rest_s)
 
     async def sweep(self, *, is_mending: bool = True) -> bool:
-        """Delete unreferenced blocks of artifact and cache data from this master, and fetch missing blocks.
+        """Run both full checks without pauses, and delete unreferenced blocks. Return whether no artifact lacks blocks.
 
-        Returns whether this master has all the artifact data that it should store. If `is_mending` is False, missing
-        blocks are neither fetched nor reported.
-
-        Nothing is done if this master is not a cluster member, because all its blocks would appear to belong to other
-        masters. Raises PistageError `unavailable` without a quorum, because recently stored files might then appear
-        unreferenced.
+        If `is_mending` is False, the bundles that the index already has are not checked. Raises PistageError
+        `unavailable` without a quorum, because recently stored files might then appear unreferenced.
         """
+        if self._replica.node_id not in self._replica.membership.members:
+            return False
+        async with self._in_turn:
+            await self._tracker.catch_up()
+            await self._tracker.compare_all()
+            position = _RESTART
+            while is_mending and position:
+                position = await self._tracker.check(position)
+            await self._blocks.run(self.queue_written)
+            position = _RESTART
+            while position:
+                position = await self._blocks.run(self._scan, position, True)
+            await self._remove_unneeded()
+            return not await self._blocks.run(self._index.failed, 1)
+
+    def queue_written(self) -> None:
+        """Queue the newly stored blocks for deletion, in case nothing comes to reference them. This blocks."""
+        if written := self._files.take_written():
+            self._index.enqueue(BlockQueue.DELETE, dict.fromkeys(written, time.time()))
+
+    async def _work(self) -> None:
+        if self._replica.membership.members != self._members:
+            await self._note_members()
+        began_s, is_short = time.monotonic(), self._is_short()
+        if is_short and began_s >= self._short_scan_at_s:  # a crash may have left blocks that are not queued
+            self._short_scan_at_s, self._step_at_s = began_s + _SHORT_SCAN_EVERY_S, 0.0
+            self._block_scan.position = self._block_scan.position or _RESTART
+        if began_s >= self._step_at_s:
+            self._step_at_s = await self._step(is_short=is_short)
+        began_s = time.monotonic()
+        is_due = began_s >= self._round_at_s
+        if is_due:
+            await self._tracker.retry(is_unread=is_short)
+            if self._index.has_archive and not self._replica.is_leading:
+                await self._blocks.run(self._index.drop_archive_work, time.time() - ARCHIVE_WORK_KEPT_S)
+            self._round_at_s = began_s + min(self._grace_s, _EVERY_S)
+        if is_due or (is_short and began_s >= self._short_round_at_s):
+            await self._remove_unneeded()
+            self._short_round_at_s = began_s + (1 + _REST) * (time.monotonic() - began_s)
+
+    # --- full checks ---
+
+    async def _note_members(self) -> None:
+        """Restart the full checks if the members have changed, or if a sample at startup finds blocks to fetch."""
+        await self._tracker.catch_up()
+        members, repairs = self._replica.membership.members, self._tracker.fetched + self._tracker.deferred
+        has_more = await self._tracker.check("", SAMPLE)
+        if self._members or self._tracker.fetched + self._tracker.deferred > repairs:
+            self._bundle_check.position = self._block_scan.position = _RESTART
+            self._hurry()
+        elif not has_more:
+            self._block_scan.position = self._block_scan.position or _RESTART
+        self._members = members
+
+    async def _step(self, *, is_short: bool) -> float:
+        """Advance the most urgent check by one step, and return the monotonic time at which the next step is due."""
+        began_s, fetched = time.monotonic(), self._tracker.fetched
+        rest = 1 / _IDLE_SHARE
+        if self._index.compared_to is not None:
+            await self._tracker.compare()
+            has_more = self._index.compared_to is not None
+            if is_short:
+                rest = _REST
+            elif await self._blocks.run(self._index.due, BlockQueue.DELETE, time.time() - self._grace_s, 1):
+                rest = 1 / SHARE  # deletions wait for the comparison
+        elif not self._block_scan.due_in_s and (
+            is_short or began_s >= self._hurry_until_s or self._bundle_check.due_in_s
+        ):
+            await self._block_scan.advance(lambda after: self._blocks.run(self._scan, after, False))
+            has_more, rest = bool(self._block_scan.position), _REST if is_short else rest
+        elif not self._bundle_check.due_in_s:
+            await self._bundle_check.advance(self._tracker.check)
+            has_more = bool(self._bundle_check.position)
+        else:
+            return began_s + _EVERY_S
+        if self._tracker.fetched > fetched:
+            self._hurry()
+        if not has_more:
+            self._round_at_s = 0.0
+        now_s = time.monotonic()
+        return now_s + min(_PAUSE_MAX_S, rest * (now_s - began_s)) if has_more and now_s >= self._hurry_until_s else 0.0
+
+    def _scan(self, after: str, is_due: bool) -> str:
+        """Queue the unneeded blocks of some directories. With `is_due`, queued blocks become due too. This blocks."""
+        digests, last = self._files.listed(after, PAGE)
+        unreferenced, surplus = self._unneeded(digests)
+        self._index.enqueue(BlockQueue.DELETE, dict.fromkeys((*unreferenced, *surplus), 0.0), replaces=is_due)
+        return last
+
+    # --- deletion ---
+
+    async def _remove_unneeded(self) -> None:
         began_s = time.time() - _COARSE_S
         await until_fresh(self._replica)
-        self._members = self._replica.membership.members
-        if self._replica.node_id not in self._members:
-            return False
-        # Read this first: an attempt may finish, and reference its blocks, during the sweep.
+        # Read this first: an attempt may finish, and reference its blocks, before the blocks are deleted.
         uploading_s = await self._uploading_s()
-        is_known = True  # whether the block list of every artifact could be read
-        unread: dict[str, PistageError] = {}
-        async for bundle, artifact in file_queries.bundles(self._replica.reader):
-            root = await self._root(bundle)
-            error = root if isinstance(root, PistageError) else await self._keep(root, is_mending=is_mending)
-            # Lost caches are ignored: the next step that uses one stores it again.
-            if artifact is not None and error is not None:
-                unread[bundle] = error
-                is_known = is_known and not isinstance(root, PistageError)
-        if is_mending:
-            await self._tell_of(unread)
-        if is_known and self._clock.steady_s() >= self._grace_s:
-            await self._remove_unnamed(began_s, uploading_s)
-        return not unread
+        await self._tracker.catch_up()
+        with suppress(PistageError):  # a full disk must not prevent deletions, and the scan finds these blocks
+            await self._blocks.run(self.queue_written)
+        if not await self._tracker.knows_all_blocks() or self._clock.steady_s() < self._grace_s:
+            return
+        if await unconfirmed_restore(self._replica.reader):
+            if self._is_short() and not self._has_told_of_restore:
+                self._has_told_of_restore = True
+                log.warning("disk space is low, but this cluster was restored: %s", CONFIRM)
+        elif self._is_short():
+            await self._remove_due(began_s, began_s - min(uploading_s, self._grace_s))
+        else:
+            await self._remove_due(began_s - self._grace_s, began_s - self._grace_s)
 
     async def _uploading_s(self) -> float:
         """Return how many seconds ago, at most, any unfinished artifact or cache upload has started.
@@ -125,97 +230,30 @@ class BlockSweeper:
             first_ms = await file_queries.storing_since(snapshot)
         return 0.0 if first_ms is None else (self._replica.now_ms() - first_ms) / 1000 + _CLOCK_SET_S
 
-    async def _remove_unnamed(self, began_s: float, uploading_s: float) -> None:
-        if await unconfirmed_restore(self._replica.reader):
-            if self._is_short() and not self._has_told_of_restore:
-                self._has_told_of_restore = True
-                log.warning("disk space is low, but this cluster was restored: %s", CONFIRM)
-            return
-        if self._is_short():
-            removed = await self._blocks.remove_here(began_s - min(uploading_s, self._grace_s), began_s)
-        else:
-            removed = await self._blocks.remove_here(began_s - self._grace_s)
-        if removed:
-            log.info("removed %d unreferenced blocks", removed)
+    async def _remove_due(self, queued_s: float, uploaded_s: float) -> None:
+        """Delete the unneeded blocks that were queued before `queued_s` and last uploaded before `uploaded_s`.
 
-    async def _tell_of(self, unread: Mapping[str, PistageError]) -> None:
-        """Log every artifact that has been lost since the previous sweep."""
-        lost = [bundle for bundle, error in unread.items() if error.code not in TRANSIENT_CODES]
-        if later := [error for error in unread.values() if error.code in TRANSIENT_CODES]:
-            log.warning("could not fetch the missing blocks of %d artifacts; will retry: %s", len(later), later[0])
-        named: list[str] = []
-        for bundle in lost:
-            if bundle not in self._told:
-                async with self._replica.reader.snapshot() as snapshot:
-                    keys = await artifact_queries.with_bundle(snapshot, bundle)
-                    named += [await file_queries.artifact_title(snapshot, key) for key in keys]
-        self._told = frozenset(lost)
-        for begin in range(0, len(named), _NAMED_AT_ONCE):
-            log.error(
-                "artifacts whose files are lost: %s (no master has all their blocks). Restore files/ from a backup,"
-                " or remove them with `pistage artifact rm`; until then, old files may not be deleted",
-                ", ".join(named[begin : begin + _NAMED_AT_ONCE]),
-            )
-
-    async def _root(self, bundle: str) -> BundleRoot | PistageError:
-        """Return a bundle's root block, which lists its other blocks, or the error that prevented reading it.
-
-        Every master stores every root block, because each sweep reads all of them.
+        A block that belongs on other masters is retained until all of them have it.
         """
-        try:
-            digest = bytes.fromhex(bundle)
-            packed = await self._blocks.get_here(digest)
-            if packed is None:
-                packed = await self._blocks.get(digest)
-                await self._store_here(digest, packed)
-            await self._blocks.mark_here([digest])
-            return unpack_root(packed)
-        except PistageError as error:
-            return error
-        except ValueError:
-            return PistageError(Code.INVALID, f"{bundle[:100]!r} is not a digest")
+        total = 0
+        while due := await self._blocks.run(self._index.due, BlockQueue.DELETE, queued_s, PAGE):
+            unreferenced, surplus = await self._blocks.run(self._unneeded, due)
+            surplus = await self._blocks.present_here(surplus)
+            in_place = await self._blocks.in_place(surplus) if surplus else set()
+            removed, remaining = await self._blocks.run(self._files.remove, unreferenced | in_place, uploaded_s)
+            remaining |= dict.fromkeys(set(surplus) - in_place, time.time())
+            postponed = {digest: max(since_s, queued_s) for digest, since_s in remaining.items()}
+            await self._blocks.run(self._index.settle, BlockQueue.DELETE, due, postponed)
+            total += removed
+        if total:
+            log.info("removed %d unreferenced blocks", total)
 
-    async def _keep(self, root: BundleRoot, *, is_mending: bool) -> PistageError | None:
-        """Protect the data blocks of one artifact or cache from garbage collection, by marking them as referenced.
-
-        If `is_mending` is set, also fetch the blocks that this master should store but lacks. Returns the first fetch
-        error, if any.
-        """
-        digests = [block.digest for block in (*root.contents, *root.entries)]
-        ours, others = await self._blocks.run(_split, self._replica.node_id, self._members, digests)
-        held = set(await self._blocks.mark_here(ours))
-        missing = [digest for digest in dict.fromkeys(ours) if is_mending and digest not in held]
-        error = None
-        for begin in range(0, len(missing), _FETCHED_AT_ONCE):
-            errors = await asyncio.gather(*map(self._fetch, missing[begin : begin + _FETCHED_AT_ONCE]))
-            error = error or next(filter(None, errors), None)
-        await self._keep_surplus(others)
-        return error
-
-    async def _fetch(self, digest: bytes) -> PistageError | None:
-        try:
-            await self._blocks.get(digest)
-        except PistageError as error:
-            return error
-        return None
-
-    async def _keep_surplus(self, digests: Sequence[bytes]) -> None:
-        """Retain local blocks of file data that belong on other masters, until those masters have them.
-
-        Such blocks are protected from garbage collection by marking them as referenced. A block that has reached all
-        its masters is no longer marked, so the local copy is eventually deleted.
-        """
-        if here := await self._blocks.present_here(digests):
-            in_place = await self._blocks.in_place(here)
-            await self._blocks.mark_here([digest for digest in here if digest not in in_place])
-
-    async def _store_here(self, digest: bytes, data: bytes) -> None:
-        try:
-            await self._blocks.put_here(digest, data)
-        except PistageError as refusal:
-            if refusal.code is not Code.STORAGE:
-                raise
-            log.warning("could not store a local copy of a bundle's root block: %s", refusal)
+    def _unneeded(self, digests: Sequence[bytes]) -> tuple[set[bytes], list[bytes]]:
+        """Return the blocks that nothing references, and the other data blocks that belong elsewhere. This blocks."""
+        node_id, members = self._replica.node_id, self._replica.membership.members
+        unreferenced = self._index.unreferenced(digests)
+        others = {one for one in digests if node_id in members and not belongs_to(node_id, one, members)} - unreferenced
+        return unreferenced, sorted(others - self._index.roots(others))
 
 
 class _WallClock:
@@ -230,15 +268,3 @@ class _WallClock:
         if abs(offset_s - self._offset_s) > _CLOCK_SET_S:
             self._offset_s, self._set_at_s = offset_s, now_s
         return now_s - self._set_at_s
-
-
-def _split(node_id: str, members: Sequence[str], digests: Sequence[bytes]) -> tuple[list[bytes], list[bytes]]:
-    """Split the digests of file data blocks by whether the master `node_id` should store them.
-
-    Returns two lists: the blocks that belong on that master, and the rest.
-    """
-    ours: list[bytes] = []
-    others: list[bytes] = []
-    for digest in digests:
-        (ours if belongs_to(node_id, digest, members) else others).append(digest)
-    return ours, others

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import posixpath
 import shlex
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -274,6 +275,26 @@ ORDER BY {CACHE_KEY} LIMIT ?13
 """
 
 
+async def bundle_names(snapshot: Snapshot, after: str, count: int) -> list[str]:
+    """Return a page of the distinct bundles that artifacts and caches refer to, in order."""
+    return [name for (name,) in await snapshot.rows(_BUNDLE_NAMES, (after, count))]
+
+
+async def stored_bundles(snapshot: Snapshot, names: Sequence[str]) -> dict[str, int | None]:
+    """Map those of the bundles that are in use to the time of their newest artifact; None if only caches use them."""
+    return {name: at for name, at in await snapshot.rows(_STORED_BUNDLES, (json.dumps(names),))}  # noqa: C416 - rows are no tuples
+
+
+_BUNDLE_NAMES: Final = """
+SELECT bundle FROM artifact WHERE bundle > ?1 UNION SELECT bundle FROM cache WHERE bundle > ?1 ORDER BY 1 LIMIT ?2
+"""
+_STORED_BUNDLES: Final = """
+SELECT value, (
+  SELECT at FROM artifact INDEXED BY artifact_by_bundle WHERE bundle = value ORDER BY run_id DESC LIMIT 1) AS at
+FROM json_each(?) WHERE at IS NOT NULL OR EXISTS (SELECT 1 FROM cache WHERE bundle = value)
+"""
+
+
 async def bundles(reader: Reader) -> AsyncIterator[tuple[str, ArtifactKey | None]]:
     """Yield (digest of the stored files, artifact key) for the artifacts and caches that exist.
 
@@ -357,6 +378,8 @@ async def least_used_caches(snapshot: Snapshot, size: int, *, count: int = 0, un
     that uses the most.
     """
     found: list[CacheKey] = []
+    if size <= 0 and count <= 0 and await snapshot.row(_IS_UNUSED, (unused_since,)) is None:
+        return found
     for row in await snapshot.rows(_LEAST_USED, (unused_since, size > 0, limits.STORED_REMOVALS_MAX)):
         if size <= 0 and len(found) >= count and row["used_at"] > unused_since:
             break
@@ -365,6 +388,7 @@ async def least_used_caches(snapshot: Snapshot, size: int, *, count: int = 0, un
     return found
 
 
+_IS_UNUSED: Final = "SELECT 1 FROM cache WHERE used_at <= ? LIMIT 1"
 _LEAST_USED: Final = f"""
 SELECT {CACHE_KEY}, size, used_at FROM cache
 ORDER BY used_at > ?, is_untrusted DESC,

@@ -1,7 +1,7 @@
 """Tests of how a real master expires artifacts and caches and frees their disk space.
 
-Files are stored as blocks, which an index lists for each artifact or cache. A periodic sweep retains referenced blocks,
-and removes all others after a grace period.
+Files are stored as blocks, which an index lists for each artifact or cache. A sweep retains referenced blocks, and
+removes all others after a grace period.
 """
 
 import asyncio

@@ -1,0 +1,220 @@
+"""Keeps the block index in step with the state's artifacts and caches, and fetches the blocks that this master lacks.
+
+Applied commands name the bundles that they add or remove. After a restart or a snapshot, those names are incomplete,
+so the index is compared with the state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Final
+
+from pistage.core.machine import Outcome
+from pistage.errors import TRANSIENT_CODES, Code, PistageError
+from pistage.master.consensus.freshness import until_fresh
+from pistage.master.consensus.replica import Replica
+from pistage.master.files.block_files import DIGEST, BlockFiles
+from pistage.master.files.placement import belongs_to
+from pistage.master.files.store import BlockStore
+from pistage.master.state.block_index import BlockIndex, BlockQueue
+from pistage.master.state.queries import artifact_queries, file_queries
+from pistage.wire.bundles import unpack_root
+
+log = logging.getLogger(__name__)
+
+#: Bundles or blocks per step.
+PAGE: Final = 500
+#: Names are digests, so the first few bundles are a random sample of all.
+SAMPLE: Final = 32
+#: For this long, a master remembers work for the archive in case it becomes the leader.
+ARCHIVE_WORK_KEPT_S: Final = 86_400.0
+_CHANGED_MAX: Final = 100_000  # above this, the names are dropped and the index is compared with the state
+_FETCHED_AT_ONCE: Final = 4
+_NAMED_AT_ONCE: Final = 20  # artifacts listed per log line
+
+
+class BundleTracker:
+    """Updates `index` from the state, and repairs the bundles that it looks at.
+
+    `fetched` counts the blocks that were repaired, and `deferred` the repairs that failed for a transient reason.
+    """
+
+    def __init__(self, replica: Replica, blocks: BlockStore, files: BlockFiles, index: BlockIndex) -> None:
+        self._replica, self._blocks, self._files, self.index = replica, blocks, files, index
+        self._changed: set[str] = set()
+        self._told: set[str] = set()  # bundles already reported as lost
+        self._in_turn = asyncio.Lock()
+        self.fetched = self.deferred = 0
+        replica.on_applied(self._on_applied)
+        replica.on_installed(index.invalidate)
+
+    def _on_applied(self, outcome: Outcome) -> None:
+        self._changed.update(outcome.bundles)
+        if len(self._changed) > _CHANGED_MAX:
+            self._changed.clear()
+            self.index.invalidate()
+
+    async def catch_up(self) -> None:
+        """Apply every change that the cluster has acknowledged. Raise PistageError `unavailable` without a quorum."""
+        await until_fresh(self._replica)
+        async with self._in_turn:
+            names, self._changed = list(self._changed), set()
+            try:
+                while names:
+                    await self._update(names[-PAGE:])
+                    del names[-PAGE:]
+            finally:
+                self._changed.update(names)
+
+    async def knows_all_blocks(self) -> bool:
+        """Return whether the index has the blocks of every artifact. Until then, nothing may be deleted."""
+        unread = await self._blocks.run(lambda: self.index.failed(1, is_unread=True))
+        return self.index.compared_to is None and not unread
+
+    async def compare(self) -> None:
+        """Compare the next page of bundles with the state, unless all have been compared."""
+        if (after := self.index.compared_to) is not None:
+            invalidations = self.index.invalidations
+            last = await self.check(after, is_thorough=False)
+            if self.index.invalidations == invalidations:
+                self.index.compared_to = last or None
+
+    async def compare_all(self) -> None:
+        """Finish the comparison with the state, without pauses."""
+        while self.index.compared_to is not None:
+            await self.compare()
+
+    async def check(self, after: str, count: int = 0, *, is_thorough: bool = True) -> str:
+        """Check and repair a page of bundles. Return the name of the last, or "" if no more follow.
+
+        Without `is_thorough`, only the bundles that either the state or the index lacks are looked at.
+        """
+        count = count or PAGE
+        async with self._in_turn:
+            async with self._replica.reader.single() as snapshot:
+                stored = await file_queries.bundle_names(snapshot, after, count)
+            indexed = await self._blocks.run(self.index.names, after, count)
+            page = sorted({*stored, *indexed})[:count]
+            agreed = set() if is_thorough else set(stored).intersection(indexed)
+            await self._update([name for name in page if name not in agreed])
+        return page[-1] if len(page) == count else ""
+
+    async def retry(self, *, is_unread: bool) -> None:
+        """Try again to complete a page of incomplete bundles, and more pages for as long as that helps."""
+        while names := await self._blocks.run(lambda: self.index.failed(PAGE, is_unread=is_unread)):
+            fetched = self.fetched
+            async with self._in_turn:
+                await self._update(names)
+            if self.fetched == fetched:
+                return
+
+    async def _update(self, names: Sequence[str]) -> None:
+        if not names:
+            return
+        async with self._replica.reader.single() as snapshot:
+            stored = await file_queries.stored_bundles(snapshot, names)
+        if self.index.has_archive:
+            since_ms = self._replica.now_ms() - ARCHIVE_WORK_KEPT_S * 1000
+            new = [name for name, at in stored.items() if (at or 0) > since_ms and DIGEST.fullmatch(name)]
+            queued = dict.fromkeys(map(bytes.fromhex, new), time.time())
+            await self._blocks.run(self.index.enqueue, BlockQueue.ARCHIVE, queued)
+        incomplete: list[str] = []
+        await self._blocks.run(self.index.record, self._read(names, stored, incomplete))
+        errors: dict[str, PistageError] = {}
+        for begin in range(0, len(incomplete), _FETCHED_AT_ONCE):
+            some = incomplete[begin : begin + _FETCHED_AT_ONCE]
+            for name, (digests, error) in zip(some, await asyncio.gather(*map(self._repair, some)), strict=True):
+                # Lost caches are ignored: the next step that uses one stores it again.
+                if error is not None and (stored[name] is not None or error.code in TRANSIENT_CODES):
+                    errors[name] = error
+                await self._blocks.run(self.index.record, [(name, digests)], name in errors)
+        self.deferred += sum(error.code in TRANSIENT_CODES for error in errors.values())
+        await self._tell_of(names, errors)
+
+    def _read(
+        self, names: Sequence[str], stored: Mapping[str, int | None], incomplete: list[str]
+    ) -> Iterator[tuple[str, list[bytes] | None]]:
+        """Yield what the index must record about each bundle, or add the bundle to `incomplete`. This blocks."""
+        for name in names:
+            if name not in stored:
+                yield name, None
+                continue
+            digests: list[bytes] = []
+            with suppress(ValueError, PistageError):
+                digests = blocks_in(bytes.fromhex(name), self._files.read(bytes.fromhex(name)) or b"")
+            if digests and not self._missing(digests):
+                yield name, digests
+            else:
+                incomplete.append(name)
+
+    def _missing(self, digests: Sequence[bytes]) -> list[bytes]:
+        """Return the data blocks of a bundle that this master should store but lacks. This blocks."""
+        node_id, members = self._replica.node_id, self._replica.membership.members
+        ours = [digest for digest in digests[:-1] if belongs_to(node_id, digest, members)]
+        return sorted(set(ours).difference(self._files.present(ours)))
+
+    async def _repair(self, name: str) -> tuple[list[bytes], PistageError | None]:
+        """Fetch what this master lacks of a bundle. Return its blocks, if they are known, and the first error."""
+        try:
+            root = bytes.fromhex(name)
+            digests = blocks_in(root, await self._root(root))
+        except PistageError as error:
+            return [], error
+        except ValueError:
+            return [], PistageError(Code.INVALID, f"{name[:100]!r} is not a digest")
+        missing, first = await self._blocks.run(self._missing, digests), None
+        for begin in range(0, len(missing), _FETCHED_AT_ONCE):
+            errors = await asyncio.gather(*map(self._fetch, missing[begin : begin + _FETCHED_AT_ONCE]))
+            first = first or next(filter(None, errors), None)
+        return digests, first
+
+    async def _root(self, digest: bytes) -> bytes:
+        """Read a root block, and store it here. Every master stores every root, to build its index from local data."""
+        if (packed := await self._blocks.get_here(digest)) is None:
+            packed = await self._blocks.get(digest)
+            try:
+                await self._blocks.put_here(digest, packed)
+                self.fetched += 1
+            except PistageError as refusal:
+                log.warning("could not store a local copy of a bundle's root block: %s", refusal)
+        return packed
+
+    async def _fetch(self, digest: bytes) -> PistageError | None:
+        try:
+            await self._blocks.get(digest)
+        except PistageError as error:
+            return error
+        if not await self._blocks.present_here([digest]):
+            return PistageError(Code.UNAVAILABLE, "this master could not store them")
+        self.fetched += 1
+        return None
+
+    async def _tell_of(self, checked: Sequence[str], errors: Mapping[str, PistageError]) -> None:
+        """Log every artifact that has been lost since it was last checked."""
+        lost = [bundle for bundle, error in errors.items() if error.code not in TRANSIENT_CODES]
+        if later := [error for error in errors.values() if error.code in TRANSIENT_CODES]:
+            log.warning("could not fetch the missing blocks of %d artifacts; will retry: %s", len(later), later[0])
+        named: list[str] = []
+        for bundle in lost:
+            if bundle not in self._told:
+                async with self._replica.reader.snapshot() as snapshot:
+                    keys = await artifact_queries.with_bundle(snapshot, bundle)
+                    named += [await file_queries.artifact_title(snapshot, key) for key in keys]
+        self._told.difference_update(checked)
+        self._told.update(lost)
+        for begin in range(0, len(named), _NAMED_AT_ONCE):
+            log.error(
+                "artifacts whose files are lost: %s (no master has all their blocks). Restore files/ from a backup,"
+                " or remove them with `pistage artifact rm`; until then, old files may not be deleted",
+                ", ".join(named[begin : begin + _NAMED_AT_ONCE]),
+            )
+
+
+def blocks_in(root: bytes, packed: bytes) -> list[bytes]:
+    """Return the distinct digests of a bundle's blocks, with the root last. `packed` is the content of the root."""
+    unpacked = unpack_root(packed)
+    return [*dict.fromkeys(block.digest for block in (*unpacked.contents, *unpacked.entries)), root]

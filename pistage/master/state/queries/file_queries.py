@@ -11,6 +11,7 @@ from typing import Final
 
 from pistage.core import limits
 from pistage.core.commands import ArtifactKey, ArtifactStored, CacheKey
+from pistage.core.machine.history.details import ARTIFACT_TASK
 from pistage.core.machine.runs.artifacts_and_caches import CACHE_KEY
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
 from pistage.core.machine.runs.logs import ARE_LOGS_NEEDED
@@ -327,15 +328,15 @@ async def artifact_title(snapshot: Snapshot, key: ArtifactKey) -> str:
     """Return the command-line arguments with which a user can name an artifact in `pistage artifact rm`: `pipeline#42
     task/artifact`, quoted for a shell.
 
-    Return "" if the artifact's run was deleted.
+    Return "" if the artifact was deleted.
     """
-    row = await snapshot.row(_TITLE, (key.run_id, key.position))
+    row = await snapshot.row(_TITLE, (key.run_id, key.position, key.name))
     return "" if row is None else shlex.join([f"{row['run']}#{row['number']}", f"{row['task']}/{key.name}"])
 
 
-_TITLE: Final = """
-SELECT run.name AS run, run.number, task.name AS task FROM run JOIN task ON task.run_id = run.id
-WHERE run.id = ? AND task.position = ?
+_TITLE: Final = f"""
+SELECT run.name AS run, run.number, {ARTIFACT_TASK} AS task FROM run JOIN artifact ON artifact.run_id = run.id
+WHERE run.id = ? AND artifact.position = ? AND artifact.name = ?
 """
 
 

@@ -78,6 +78,7 @@ def apply(db: sqlite3.Connection, index: int, command: c.Command, audited: c.Aud
         changes=tuple(tx.changes),
         dropped=tuple(tx.dropped),
         schedules=tuple(tx.schedules),
+        bundles=tuple(tx.bundles),
         has_new_actions=tx.has_new_actions,
         has_due_afters=tx.has_due_afters,
         has_due_tasks=tx.has_due_tasks,
@@ -211,7 +212,7 @@ def _carry_out_other(  # noqa: PLR0911, PLR0912 - one branch per command group
             return invitations.carry_out(tx, command)
         case c.PutSecret() | c.DeleteSecret() | c.SealAnew() | c.KeepGiven() | c.ForgetGiven():
             return secrets.carry_out(tx, command)
-        case c.ReplaceTexts() | c.ForgetLog():
+        case c.ReplaceTexts() | c.ForgetLog() | c.RecordRedacted():
             return source_redaction.carry_out(tx, command)
         case c.PutWebhook() | c.DeleteWebhook() | c.DeliverWebhook():
             return webhooks.carry_out(tx, command)

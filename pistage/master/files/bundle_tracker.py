@@ -208,7 +208,7 @@ class BundleTracker:
         self._told.update(lost)
         for begin in range(0, len(named), _NAMED_AT_ONCE):
             log.error(
-                "artifacts whose files are lost: %s (no master has all their blocks). Restore files/ from a backup,"
+                "artifacts whose files are lost: %s (no master has all their blocks). Extract files/ from a backup,"
                 " or remove them with `pistage artifact rm`; until then, old files may not be deleted",
                 ", ".join(named[begin : begin + _NAMED_AT_ONCE]),
             )

@@ -172,7 +172,7 @@ class BlockStore:
         return PistageError(
             Code.NOT_FOUND,
             f"stored files are lost: no master has the block {digest.hex()}{nor}",
-            hint="rerun the task that created them, or copy files/ from a backup to a master",
+            hint="rerun the task that created them, or extract files/ from a backup on a master",
         )
 
     def _others(self, digest: bytes) -> list[str]:

@@ -12,25 +12,32 @@ import logging
 import math
 import random
 import shutil
+import sqlite3
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Protocol, TypeVar, assert_never
+from typing import Any, Protocol, TypeVar, assert_never
 
 from pistage import raft
-from pistage.background import running
+from pistage.background import finish_even_if_cancelled, run_in_thread, running
 from pistage.core import limits
 from pistage.core.machine import Outcome
 from pistage.errors import Code, PistageError
+from pistage.master.consensus.kept_log import KeptLog
+from pistage.master.consensus.next_state import NextState, write_rebuilt
 from pistage.master.consensus.raft_log import RaftLog
 from pistage.master.consensus.trimming import LogTrimming
-from pistage.master.state.checksums import REPLACE_HINT
-from pistage.master.state.database import AppliedBatch, Reader, StateDatabase
+from pistage.master.state import snapshots
+from pistage.master.state.checksums import REPLACE_HINT, DamagedError
+from pistage.master.state.database import AppliedBatch, Reader, StateDatabase, VacuumResult
 from pistage.master.state.layout import MasterPath, state_path
-from pistage.master.state.snapshots import read_position
+from pistage.master.state.page_copy import size_of
+from pistage.master.state.progress import ProgressLog
+from pistage.raft.progress import FeedMode
 from pistage.value import Frozen, field
 
 log = logging.getLogger(__name__)
@@ -38,6 +45,10 @@ T = TypeVar("T")
 
 _SPACE_RETRY_S = 0.5
 _FETCH_RETRY_S = 1.0
+_UPKEEP_EVERY_S = 1.0
+_VACUUM_PAUSE_S = 0.04  # leaves most of the time for applying entries
+_REBUILD_RETRY_S = 600.0
+_KEPT_BYTES_MIN = 256 * limits.MIB
 _LATE_TICKS = 4  # a tick delayed by more than this is logged: the event loop was blocked, not just busy
 _ELECTION_TICKS = 16
 _SLICE_MIN_S, _SLICE_MAX_S = 0.005, 0.05  # bounds of an event loop time slice for applying entries
@@ -49,8 +60,14 @@ class PeerTransport(Protocol):
     def send(self, message: raft.Message) -> None:
         """Send a message without waiting. It may be lost."""
 
-    async def fetch_snapshot(self, source: str, index: int, path: Path) -> None:
-        """Download a verified snapshot at `index` or later to `path`, or raise `PistageError` or `OSError`."""
+    async def fetch_snapshot(self, source: str, index: int, path: Path, progress: ProgressLog | None = None) -> None:
+        """Download a verified snapshot to `path` and sync it, or raise `PistageError` or `OSError`.
+
+        The snapshot is at `index` or later, or `fetch_entries` can bring it there.
+        """
+
+    async def fetch_entries(self, source: str, after: int) -> Sequence[raft.Entry]:
+        """Download a batch of applied entries after an index, or raise `PistageError` (`not_found`: they are gone)."""
 
 
 class Observer(Protocol):
@@ -121,7 +138,7 @@ class Driver:
         self._deferred_calls: list[Callable[[], None]] = []
         self._sends_after_write: deque[raft.Send] = deque()
         self._applies: deque[raft.Entry] = deque()
-        self._is_applying = self._is_installing = False
+        self._is_applying = self._is_paused = False
         self._applying_since = 0.0
         self._led_at_s = -math.inf
         self._apply_idle = asyncio.Event()  # set while no batch is being applied
@@ -130,6 +147,11 @@ class Driver:
         self._durable = asyncio.Event()  # set and replaced after each write
         self._wanted_snapshot: raft.InstallSnap | None = None
         self._snapshot_wanted = asyncio.Event()
+        self.fetch_progress: ProgressLog | None = None
+        self.kept_log = KeptLog(MasterPath.SNAPSHOTS.within(data_dir) / "log")
+        self._next = NextState(state_path(data_dir, durable_log.generation + 1))
+        self._next_used_s, self._rebuild_after_s = time.monotonic(), 0.0
+        self._needs_upkeep = asyncio.Event()
         self._wants_ticks = asyncio.Event()
         self.is_closed = False
         self._lag_s = self._lag_until = 0.0
@@ -149,12 +171,13 @@ class Driver:
             files.callback(self._log_thread.submit, self._log.close)
             self.state = await self._run_on(self._apply_thread, self._open_state)
             files.callback(lambda: self._apply_thread.submit(self.state.close))
+            files.callback(self.kept_log.close)
             self._remove_other_generations()
             self.node = self._new_node()
             self.reader = Reader(self.state.path)
             await self.reader.open()
             try:
-                async with running(self._tick(), self._fetch_snapshots(), self._watch_for_failure()):
+                async with running(self._tick(), self._maintain_state(), self._watch_for_failure()):
                     self._campaign_if_alone()
                     yield
             finally:
@@ -162,6 +185,7 @@ class Driver:
                 self.state.stop_waiting_for_space()
                 self._observer.role_changed()
                 await self.reader.close()
+                await self._next.close()
 
     def _open_state(self) -> StateDatabase:
         path = state_path(self._data_dir, self._log.generation)
@@ -171,12 +195,10 @@ class Driver:
         return StateDatabase(path, membership=self._log.base.config.encode().decode())
 
     def _remove_other_generations(self) -> None:
-        """Delete all copies of the state database except the one in use.
-
-        These are Raft snapshots that were fetched but not installed, and old databases that a snapshot has replaced.
-        """
+        """Delete all copies of the state database except the one in use and a download that may be resumed."""
+        kept = {self.state.path.parent, self._next.path.parent if self._next.is_started else None}
         for directory in MasterPath.STATE.within(self._data_dir).iterdir():
-            if directory != self.state.path.parent:
+            if directory not in kept:
                 shutil.rmtree(directory, ignore_errors=True)
 
     def _new_node(self) -> raft.Node:
@@ -400,7 +422,7 @@ class Driver:
     # --- the state -----------------------------------------------------------------------------------------------
 
     def _apply_next(self) -> None:
-        if self._is_applying or self._is_installing or not self._applies or self.is_closed:
+        if self._is_applying or self._is_paused or not self._applies or self.is_closed:
             return
         batch = [self._applies.popleft() for _ in range(min(len(self._applies), limits.APPLY_BATCH_MAX))]
         self._is_applying = True
@@ -457,71 +479,196 @@ class Driver:
         """
         durable = self.state.durable_index
         self._log.forgotten_to = forgotten = min(self.state.log_forgotten_to, durable)
-        if (through := self._trimming.cut(self.node.log, applied, durable=durable, forgotten=forgotten)) is not None:
+        live, kept = self.node.log, self.kept_log
+        through = self._trimming.cut(
+            live, applied, durable=durable, forgotten=forgotten, is_awaited=bool(kept.receivers)
+        )
+        if forgotten > kept.oldest_index(live):  # these entries may hold secrets
+            kept.clear()
+        if through is not None:
+            if forgotten <= live.base.index:
+                kept.keep(live, through, bytes_max=max(size_of(self.state.path), _KEPT_BYTES_MIN))
             self.step(raft.Compact(index=through))
+        self._needs_upkeep.set()
 
-    # --- snapshots -----------------------------------------------------------------------------------------------
+    # --- serving snapshots ---------------------------------------------------------------------------------------
 
-    async def _fetch_snapshots(self) -> None:
+    def is_waiting_for_snapshot(self, node_id: str) -> bool:
+        """Return whether this master leads, and that follower needs a snapshot and has responded recently."""
+        progress = self.node.leadership.followers.get(node_id) if self.node.leadership else None
+        if progress is None or progress.feed is not FeedMode.SNAPSHOT:
+            return False
+        return (self.node.now - progress.heard_tick) * self.tick_s < snapshots.UNUSED_S
+
+    async def load_entries(self, after: int) -> Sequence[raft.Entry]:
+        """Return a batch of the applied entries after an index. Raise PistageError `not_found` if they are gone."""
+        return await self.kept_log.load(self.node.log, after, lambda: self.state.position.index)
+
+    # --- replacing and shrinking the state -----------------------------------------------------------------------
+
+    async def _maintain_state(self) -> None:
+        """Fetch a snapshot whenever the Raft node asks for one, and return unused disk space in between.
+
+        A new request interrupts the preparation of the next state, but never the switch to it.
+        """
         while True:
-            await self._snapshot_wanted.wait()
-            self._snapshot_wanted.clear()
-            wanted, path = self._wanted_snapshot, state_path(self._data_dir, self._log.generation + 1)
-            assert wanted is not None, "set before the event"
-            async with asyncio.TaskGroup() as group:
-                fetching = group.create_task(self._fetch(wanted, path))
-                replaced = group.create_task(self._snapshot_wanted.wait())
-                await asyncio.wait((fetching, replaced), return_when=asyncio.FIRST_COMPLETED)
-                fetching.cancel()
-                replaced.cancel()
-            if not fetching.cancelled() and (fetched := fetching.result()) is not None:
-                await self._install(path, fetched)
+            if self._snapshot_wanted.is_set():
+                self._snapshot_wanted.clear()
+                assert self._wanted_snapshot is not None, "set before the event"
+                if state := await _unless_set(self._snapshot_wanted, self._fetch(self._wanted_snapshot)):
+                    await self._install(state)
+                self._next_used_s = time.monotonic()
+            elif state := await _unless_set(self._snapshot_wanted, self._free_space()):
+                await self._use_rebuilt(state)
 
-    async def _fetch(self, wanted: raft.InstallSnap, path: Path) -> raft.SnapInstalled | None:
+    async def _fetch(self, wanted: raft.InstallSnap) -> StateDatabase | None:
+        """Download a snapshot and bring it up to date, or continue to. Return None after a failure."""
         log.info("fetching a snapshot at index=%d or later from master=%s", wanted.index, wanted.source)
+        progress = self.fetch_progress = ProgressLog("fetching a snapshot")
         try:
-            await asyncio.to_thread(_empty, path.parent)
-            await self._transport.fetch_snapshot(wanted.source, wanted.index, path)
-            return await asyncio.to_thread(read_position, path)
+            state = await self._next.open(
+                lambda path: self._transport.fetch_snapshot(wanted.source, wanted.index, path, progress), progress
+            )
+            try:
+                await self._next.catch_up(partial(self._transport.fetch_entries, wanted.source), progress)
+            except PistageError as error:
+                if error.code is not Code.NOT_FOUND:
+                    raise
+                if state.position.index < wanted.index:
+                    await self._next.discard()
+                    raise
+            await self._next.make_durable()
         except (PistageError, OSError) as error:
             log.warning("fetching a snapshot from master=%s failed; will retry: %s", wanted.source, error)
-            await asyncio.to_thread(shutil.rmtree, path.parent, ignore_errors=True)  # it may have filled the disk
+            progress.note(f"will retry: {error}")
+            if not isinstance(error, PistageError) or error.code is Code.STORAGE:
+                await self._next.discard()  # it is damaged, or may have filled the disk
             await asyncio.sleep(_FETCH_RETRY_S)
             self.step(raft.SnapFailed())
             return None
+        return state
 
-    async def _install(self, path: Path, fetched: raft.SnapInstalled) -> None:
+    async def _install(self, state: StateDatabase) -> None:
         """Offer a downloaded snapshot to the Raft node, and replace the state with it if the node accepts it.
 
         The state is replaced only after the installation is durably recorded in the Raft log.
         """
-        self._is_installing = True
-        try:
-            await self._apply_idle.wait()
+        position, self.fetch_progress = state.position, None
+        config = raft.Membership.decode(position.membership.encode())
+        base = raft.Base(index=position.index, term=position.term, config=config)
+        async with self._applying_paused():
             before = self.node.writes.last_seq
-            self.step(fetched)
+            self.step(raft.SnapInstalled(base=base, digest=position.digest))
             taken = [write.seq for write in self._writes if write.install is not None and write.seq > before]
             if not taken:
-                await asyncio.to_thread(shutil.rmtree, path.parent, ignore_errors=True)
+                if self.node.commit >= base.index:  # otherwise the leader has changed, and the next request resumes
+                    await self._next.discard()
                 return
             # Drop the queued entries. Each is either in the snapshot, or is queued again once the snapshot is durable.
             self._applies.clear()
-            while self._durable_seq < taken[0]:
-                await self._durable.wait()
-            state = await self._run_on(self._apply_thread, lambda: StateDatabase.open_fetched(path))
-            await self.reader.move(path)
-            # Switch to the new state only after the reader has switched, so that `applied_index` is never ahead of what
-            # a read sees.
-            former, self.state = self.state, state
-            await self._run_on(self._apply_thread, former.close)
-            await asyncio.to_thread(shutil.rmtree, former.path.parent, ignore_errors=True)
-            log.info("installed a snapshot at index=%d", fetched.base.index)
-            self._observer.installed(fetched.base.index)
+            self.kept_log.clear()
+            try:
+                while self._durable_seq < taken[0]:
+                    await self._durable.wait()
+                former = await self._switch_to(state)
+            except BaseException:
+                self.is_closed = True  # the following entries must not be applied to the former state
+                raise
+            log.info("installed a snapshot at index=%d", base.index)
+            self._observer.installed(base.index)
+        await self._delete_former(former)
+
+    async def _free_space(self) -> StateDatabase:
+        """Delete unused temporary files and vacuum the state, after each change. Return only with a rebuilt state."""
+        while True:
+            kept = self.kept_log
+            kept.receivers = set(filter(self.is_waiting_for_snapshot, kept.receivers))
+            if not kept.receivers:
+                kept.clear()
+            has_download = self._next.is_started
+            if self.node.leadership is not None or time.monotonic() - self._next_used_s > snapshots.UNUSED_S:
+                self.fetch_progress = None
+                if has_download:
+                    await self._next.discard()
+            self._needs_upkeep.clear()
+            async with self._applying_paused():
+                stepping = asyncio.get_running_loop().run_in_executor(self._apply_thread, self.state.vacuum)
+                result = await finish_even_if_cancelled(stepping)
+            if result is VacuumResult.NEEDS_REBUILD and not has_download and (state := await self._rebuild()):
+                return state
+            await asyncio.sleep(_VACUUM_PAUSE_S if result is VacuumResult.UNFINISHED else _UPKEEP_EVERY_S)
+            if result is VacuumResult.DONE and not (kept.receivers or has_download or self.fetch_progress):
+                await self._needs_upkeep.wait()
+
+    async def _rebuild(self) -> StateDatabase | None:
+        """Copy the state into a smaller file that supports incremental vacuum. Return None if that fails."""
+        if time.monotonic() < self._rebuild_after_s:
+            return None
+        self._rebuild_after_s = time.monotonic() + _REBUILD_RETRY_S
+        log.info("rebuilding %s to return its free space", self.state.path)
+        progress = ProgressLog("rebuilding the state")
+        self.kept_log.receivers.add(self.node.id)
+        try:
+            state = await self._next.open(lambda path: write_rebuilt(self.state, path, progress), progress)
+            await self._next.catch_up(self.load_entries, progress)
+        except (PistageError, OSError, sqlite3.DatabaseError) as error:
+            await self._next.discard()
+            if isinstance(error, DamagedError):
+                raise
+            log.warning("rebuilding the state failed; will retry: %s", error)
+            return None
+        return state
+
+    async def _use_rebuilt(self, state: StateDatabase) -> None:
+        """Apply the last entries to the rebuilt state, and continue with it."""
+        try:
+            async with self._applying_paused():
+                await self._next.catch_up(self.load_entries, ProgressLog("rebuilding the state"))
+                await self._next.make_durable()
+                if state.position != self.state.position:
+                    raise PistageError(Code.STORAGE, "it differs from the state in use")
+                await self._run_on(self._log_thread, self._log.use_next_generation)
+                former = await self._switch_to(state)
+        except PistageError as error:
+            log.warning("rebuilding the state failed; will retry: %s", error)
+            await self._next.discard()
+            return
+        await self._delete_former(former)
+        log.info("rebuilt the state in %s", state.path)
+
+    @asynccontextmanager
+    async def _applying_paused(self) -> AsyncIterator[None]:
+        """Wait for the current batch of entries, and apply no other until the block exits."""
+        self._is_paused = True
+        try:
+            await self._apply_idle.wait()
+            yield
         finally:
-            self._is_installing = False
-        self._apply_next()
+            self._is_paused = False
+            self._apply_next()
+
+    async def _switch_to(self, state: StateDatabase) -> StateDatabase:
+        """Use the state that the Raft log has recorded as its generation, and return the former one."""
+        await self.reader.move(state.path)
+        # Switch to the new state only after the reader has switched, so that `applied_index` is never ahead of what a
+        # read sees.
+        former, self.state = self.state, state
+        self._next = NextState(state_path(self._data_dir, self._log.generation + 1))
+        return former
+
+    async def _delete_former(self, former: StateDatabase) -> None:
+        await run_in_thread(former.close)
+        await asyncio.to_thread(shutil.rmtree, former.path.parent, ignore_errors=True)
 
 
-def _empty(directory: Path) -> None:
-    shutil.rmtree(directory, ignore_errors=True)
-    directory.mkdir(parents=True)
+async def _unless_set(event: asyncio.Event, work: Coroutine[Any, Any, T]) -> T | None:
+    """Return the result of `work`, or cancel it and return None as soon as `event` is set."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            working, waiting = group.create_task(work), group.create_task(event.wait())
+            await asyncio.wait((working, waiting), return_when=asyncio.FIRST_COMPLETED)
+            working.cancel()
+            waiting.cancel()
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+    return None if working.cancelled() else working.result()

@@ -14,8 +14,8 @@ import socket
 import ssl
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,7 +23,7 @@ import aiohttp
 from aiohttp import WSMsgType, web
 
 from pistage import raft
-from pistage.background import run_in_thread
+from pistage.background import run_concurrently, run_in_thread
 from pistage.core import limits, machine
 from pistage.core.backoff import BackoffDelay
 from pistage.core.clocks import ClockReading, measure, preferred_reading
@@ -35,8 +35,9 @@ from pistage.master.consensus.handshake import (
     key_mismatch_error,
     why_unreachable,
 )
+from pistage.master.consensus.kept_log import unpack_entries
 from pistage.master.state import snapshots
-from pistage.master.state.directories import sync_directory
+from pistage.master.state.progress import ProgressLog
 from pistage.master.web.credentials import headers_of_master
 from pistage.value import replace
 from pistage.wire import clock
@@ -56,14 +57,16 @@ log = logging.getLogger(__name__)
 
 STREAM_PATH: Final = "/raft/v1/stream"
 SNAPSHOT_PATH: Final = "/raft/v1/snapshot"
+ENTRIES_PATH: Final = "/raft/v1/entries"
 _CONNECT_S = 1.0
 _HELLO_S = 5.0
 _BACKOFF_FIRST_S, _BACKOFF_MAX_S = 0.05, 1.0
 _CLOCK_EVERY_S = 2.0
 _IDLE_S = 60.0  # a link to a non-member is closed after being idle this long
 _UNANSWERED_MS = 3_000  # TCP_USER_TIMEOUT, so that a severed link is detected and reconnected
-_SNAPSHOT_S = 600.0  # the other master may need a long time to copy a large state
-_PART_S = 30.0
+_SILENCE_S = 30.0  # a download fails if no byte arrives for this long
+_OFFER_SILENCE_S = 600.0  # on an earlier release, each repeated request for a manifest would occupy a thread
+_PARTS_AT_ONCE = 4
 _PART_TRIES = 5
 _LINK_ERRORS: Final = (*UNREACHABLE, PistageError, TypeError)
 
@@ -226,50 +229,84 @@ class Peers:
         self._is_closing = True
         await asyncio.gather(*(stream.close() for stream in self._accepted))
 
-    async def fetch_snapshot(self, source: str, index: int, path: Path) -> None:
-        """Download a snapshot at `index` or later from master `source` to `path`, verifying each part.
+    async def fetch_snapshot(self, source: str, index: int, path: Path, progress: ProgressLog | None = None) -> None:
+        """Download a snapshot from master `source` to `path`, verifying each part. Intact parts in `path` are kept.
 
-        Raise `PistageError`: `unavailable` if that master is unreachable, or `storage` for a corrupt part.
+        The snapshot is at `index` or later, or `fetch_entries` can bring it there. Raise `PistageError`: `unavailable`
+        if that master is unreachable, or `storage` for a corrupt part.
         """
-        url = self._urls.get(source)
-        if url is None:
+        progress = progress or ProgressLog("fetching a snapshot")
+        with self._reaching(source) as url:
+            manifest = await self._fetch_manifest(url, index, progress)
+            await run_in_thread(path.touch)
+            with path.open("r+b", buffering=0) as file:
+                await self._fetch_parts(url, manifest, file.fileno(), progress)
+                await run_in_thread(file.truncate, manifest.size)
+                await run_in_thread(os.fsync, file.fileno())
+
+    async def fetch_entries(self, source: str, after: int) -> Sequence[raft.Entry]:
+        """Download a batch of the entries that master `source` has applied after the index `after`.
+
+        Raise `PistageError`: `not_found` if they are gone or that master is too old to offer them, or `unavailable`.
+        """
+        with self._reaching(source) as url:
+            parameters = {"after": str(after), "receiver": self._node_id}
+            return unpack_entries(await self._fetch(url + ENTRIES_PATH, parameters))
+
+    @contextmanager
+    def _reaching(self, source: str) -> Iterator[str]:
+        """Yield the URL of a master, and convert network errors in the block to `unavailable`."""
+        if (url := self._urls.get(source)) is None:
             raise PistageError(Code.UNAVAILABLE, f"the URL of master {source} is not known")
         try:
-            text = await self._fetch(
-                f"{url}{SNAPSHOT_PATH}", {"index": str(index), "schema": str(machine.SCHEMA)}, _SNAPSHOT_S
-            )
-            manifest = snapshots.manifest_from_json(text)
-            with path.open("xb") as file:
-                for number in range(len(manifest.sha256)):
-                    part = await self._fetch_part(url, manifest, number)
-                    await run_in_thread(file.write, part)
-                file.flush()
-                await run_in_thread(os.fsync, file.fileno())
+            yield url
         except (aiohttp.ClientError, TimeoutError, ValueError) as error:
-            raise PistageError(Code.UNAVAILABLE, f"{url}: {error or type(error).__name__}") from None
-        await asyncio.to_thread(sync_directory, path.parent)
-        await asyncio.to_thread(sync_directory, path.parent.parent)
+            raise PistageError(Code.UNAVAILABLE, f"{url}: {str(error) or type(error).__name__}") from None
 
-    async def _fetch_part(self, url: str, manifest: snapshots.Manifest, number: int) -> bytes:
+    async def _fetch_manifest(self, url: str, index: int, progress: ProgressLog) -> snapshots.Manifest:
+        """Poll another master until its snapshot is ready."""
+        parameters = {"index": str(index), "schema": str(machine.SCHEMA), "receiver": self._node_id}
+        while True:
+            try:
+                answer = snapshots.answer_from_json(
+                    await self._fetch(url + SNAPSHOT_PATH, parameters, _OFFER_SILENCE_S)
+                )
+            except aiohttp.SocketTimeoutError:  # an earlier release is silent until its copy is complete
+                progress.note("waiting for the other master to create it")
+                continue
+            if isinstance(answer, snapshots.Manifest):
+                return answer
+            progress.report(answer.done_bytes, answer.total_bytes, "the other master has copied")
+
+    async def _fetch_parts(self, url: str, manifest: snapshots.Manifest, fd: int, progress: ProgressLog) -> None:
+        numbers, present_bytes = iter(range(len(manifest.sha256))), os.fstat(fd).st_size
+
+        async def fetch_some() -> None:
+            for number in numbers:
+                offset = number * snapshots.PART_BYTES
+                progress.report(offset, manifest.size, "downloaded")
+                if offset >= present_bytes or not await run_in_thread(snapshots.has_part, manifest, number, fd):
+                    await self._fetch_part(url, manifest, number, fd)
+
+        await run_concurrently(*(fetch_some() for _ in range(_PARTS_AT_ONCE)))
+
+    async def _fetch_part(self, url: str, manifest: snapshots.Manifest, number: int, fd: int) -> None:
         for left in reversed(range(_PART_TRIES)):
             try:
-                part = await self._fetch(f"{url}{SNAPSHOT_PATH}/{manifest.index}", {"part": str(number)}, _PART_S)
-                snapshots.check_part(manifest, number, part)
+                part = await self._fetch(f"{url}{SNAPSHOT_PATH}/{manifest.index}", {"part": str(number)})
+                return await run_in_thread(snapshots.write_part, manifest, number, part, fd)
             except (aiohttp.ClientError, TimeoutError, PistageError) as error:
                 if not left or (isinstance(error, PistageError) and error.code is Code.NOT_FOUND):
                     raise
                 await asyncio.sleep(_BACKOFF_MAX_S)
-            else:
-                return part
-        raise AssertionError("the last try returns or raises")
 
-    async def _fetch(self, url: str, parameters: Mapping[str, str], timeout_s: float) -> bytes:
-        timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=_CONNECT_S)
+    async def _fetch(self, url: str, parameters: Mapping[str, str], silence_s: float = _SILENCE_S) -> bytes:
+        timeout = aiohttp.ClientTimeout(total=None, sock_connect=_CONNECT_S, sock_read=silence_s)
         async with self.http.get(url, params=parameters, timeout=timeout) as response:
             body = await response.read()
             if response.status != 200:
                 code = Code.NOT_FOUND if response.status == 404 else Code.UNAVAILABLE
-                raise PistageError(code, f"{url} answered {response.status}")
+                raise PistageError(code, f"{url} answered {response.status}: {body[:500].decode(errors='replace')}")
             return body
 
 

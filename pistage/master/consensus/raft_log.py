@@ -184,6 +184,15 @@ class RaftLog:
         if self._unmoved_bytes > _CHECKPOINT_BYTES:
             self._checkpoint()
 
+    def use_next_generation(self) -> None:
+        """Durably record that the state has been rebuilt in the next generation's directory."""
+        self.generation += 1
+        try:
+            self.write(())
+        except PistageError:
+            self.generation -= 1
+            raise
+
     def _overwrite_free_pages(self) -> None:
         """Overwrite the file's free pages with zeros, because they still contain removed entries.
 

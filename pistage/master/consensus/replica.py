@@ -28,6 +28,7 @@ from pistage.master.consensus.pending import PendingRequests, Proposal, outcome_
 from pistage.master.consensus.raft_log import RaftLog
 from pistage.master.state.database import Reader
 from pistage.master.state.directories import disk_full
+from pistage.master.state.progress import ProgressLog
 from pistage.value import replace
 from pistage.wire.entries import pack_command
 
@@ -108,7 +109,11 @@ class NoPeers:
     def send(self, message: raft.Message) -> None:
         """Discard a Raft message, because a single-master cluster has no other master to send it to."""
 
-    async def fetch_snapshot(self, source: str, index: int, path: Path) -> None:
+    async def fetch_snapshot(self, source: str, index: int, path: Path, progress: ProgressLog | None = None) -> None:
+        """Raise `PistageError`, because there is no other master."""
+        raise PistageError(Code.UNAVAILABLE, f"no master {source}")
+
+    async def fetch_entries(self, source: str, after: int) -> Sequence[raft.Entry]:
         """Raise `PistageError`, because there is no other master."""
         raise PistageError(Code.UNAVAILABLE, f"no master {source}")
 
@@ -272,6 +277,24 @@ class Replica:
     def lag_s(self) -> float:
         """Return the longest event loop delay of the last ten seconds, in seconds, as a measure of overload."""
         return self._driver.lag_s
+
+    @property
+    def catching_up(self) -> str | None:
+        """Return the progress of the snapshot that this master is fetching, as text, or None if it fetches none."""
+        return self._driver.fetch_progress.text if self._driver.fetch_progress else None
+
+    def keep_log_for(self, receiver: str) -> int:
+        """Keep the Raft log for a follower until it has installed a snapshot or stops responding.
+
+        Return the lowest index of a snapshot that `load_entries` can bring up to date.
+        """
+        if self._driver.is_waiting_for_snapshot(receiver):
+            self._driver.kept_log.receivers.add(receiver)
+        return self._driver.kept_log.oldest_index(self.node.log)
+
+    async def load_entries(self, after: int) -> Sequence[raft.Entry]:
+        """Return a batch of the applied entries after an index. Raise PistageError `not_found` if they are gone."""
+        return await self._driver.load_entries(after)
 
     def on_applied(self, listener: Listener) -> None:
         """Register a callback that receives the outcome of each applied Raft command, in log order.

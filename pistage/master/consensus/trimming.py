@@ -15,6 +15,8 @@ from pistage.raft.log import Log
 #: The memory budget per retained Raft log entry, on average. An entry that submits one run needs half of this, but an
 #: entry that submits a batch can take megabytes.
 _ENTRY_BYTES: Final = 2 * limits.KIB
+#: Enough entries to cover the installation of an up-to-date snapshot, however few are configured.
+AWAITED_ENTRIES_MIN = 10_000
 
 
 class LogTrimming:
@@ -25,27 +27,31 @@ class LogTrimming:
     """
 
     def __init__(self, entries_kept: int) -> None:
-        self._entries_kept, self._bytes_kept = entries_kept, entries_kept * _ENTRY_BYTES
+        self._entries_kept = entries_kept
         # Bytes applied since the last compaction. The initial value forces one, because the size after a restart is
         # unknown.
-        self._grown_bytes = self._bytes_kept
+        self._grown_bytes = entries_kept * _ENTRY_BYTES
 
-    def cut(self, log: Log, applied: Sequence[raft.Entry], *, durable: int, forgotten: int) -> int | None:
+    def cut(
+        self, log: Log, applied: Sequence[raft.Entry], *, durable: int, forgotten: int, is_awaited: bool = False
+    ) -> int | None:
         """Return the index up to which old Raft log entries should be deleted now, or None to delete nothing.
 
         `applied` holds the entries that were just applied to the state. `durable` is the index up to which the state is
         safely on disk. `forgotten` forces a deletion: entries up to that index are deleted even if the log is within
-        its size limits.
+        its size limits. `is_awaited` means that a master is about to install a snapshot and then needs the log.
         """
+        kept = max(self._entries_kept, AWAITED_ENTRIES_MIN if is_awaited else 0)
+        bytes_kept = kept * _ENTRY_BYTES
         self._grown_bytes += sum(len(entry.payload) for entry in applied)
-        base, through = log.base.index, durable - self._entries_kept
-        is_large = self._grown_bytes >= self._bytes_kept // 2
-        if not (is_large or forgotten > base or through - base >= self._entries_kept // 2):
+        base, through = log.base.index, durable - kept
+        is_large = self._grown_bytes >= bytes_kept // 2
+        if not (is_large or forgotten > base or through - base >= kept // 2):
             return None
         self._grown_bytes = size = 0
         for entry in reversed(log.entries(max(through, base) + 1, max(durable, base))):
             size += len(entry.payload)
-            if size > self._bytes_kept:
+            if size > bytes_kept:
                 through = entry.index
                 break
         return max(through, forgotten)

@@ -18,18 +18,20 @@ import struct
 import sys
 import zlib
 from array import array
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from tempfile import TemporaryFile
 
 from pistage.errors import Code, PistageError
 from pistage.master.state.directories import sync_directory
+from pistage.master.state.progress import ProgressLog
 
 # The header of the checksum file: magic bytes, page size, progress marker (see `checkpoint`) and page count. It is
 # followed by one checksum per page and a checksum of the whole file.
 _HEAD = struct.Struct("<8sIQI")
 _MAGIC = b"pistage1"
 _WAL_MAGIC, _WAL_HEAD, _FRAME_HEAD = 0x377F0682, 32, 24  # https://www.sqlite.org/fileformat2.html#walformat
+_PAGES_PER_READ = 256
 _NOT_DAMAGE = {
     sqlite3.SQLITE_CANTOPEN,
     sqlite3.SQLITE_READONLY,
@@ -115,14 +117,14 @@ class PageChecksums:
         if not self._sums_path.exists():
             return 0
         mark = self._read()
-        in_log = _pages_sqlite_reads(self._wal_path)
-        pages = len(self._sums)
-        with self.path.open("rb") as file:
-            for number in range(1, max(pages, -(-os.fstat(file.fileno()).st_size // self._page_size)) + 1):
-                page = file.read(self._page_size)
-                if number in in_log:
-                    continue
-                if number > pages or zlib.crc32(page) != self._sums[number - 1]:
+        in_log, smallest = _pages_sqlite_reads(self._wal_path)
+        pages, progress = len(self._sums), ProgressLog(f"verifying {self.path}")
+        with self.path.open("rb", buffering=0) as file:
+            last = max(pages, -(-os.fstat(file.fileno()).st_size // self._page_size))
+            # A checkpoint may already have cut off the pages that a vacuum freed. Any that are in use again are in the
+            # WAL.
+            for number, found in self._computed(file.fileno(), 1, min(last, smallest), progress):
+                if (number > pages or found != self._sums[number - 1]) and number not in in_log:
                     raise damaged(self.path, f"page {number} does not match its checksum")
         return mark
 
@@ -132,12 +134,21 @@ class PageChecksums:
         Return None if there are no checksums. No checkpoint can pass an open transaction, and the WAL is emptied only
         after the checksums are written. The WAL is therefore read first.
         """
-        in_log = self._pages_in_log()
+        in_log, _ = self._pages_in_log()
         try:
             self._read()
         except FileNotFoundError:
             return None
         return self._sums, in_log
+
+    def verify_in_read(self, fd: int, pages: int, is_cancelled: Callable[[], bool]) -> None:
+        """Verify the first `pages` of the open database file `fd` like `verify`, during a read transaction."""
+        sums, in_log = self.of_open_read() or ((), set())
+        for number, found in self._computed(fd, 1, min(pages, len(sums)), ProgressLog(f"verifying {self.path}")):
+            if is_cancelled():
+                raise InterruptedError
+            if found != sums[number - 1] and number not in in_log:
+                raise damaged(self.path, f"page {number} does not match its checksum")
 
     def opened(self, *, timeout_s: float = 5.0, cached_statements: int = 128) -> ChecksummedConnection:
         """Open a writable SQLite connection to the checksummed database.
@@ -172,7 +183,7 @@ class PageChecksums:
         checksums, and `verify` returns it at the next start. A database that is then behind that number has lost data.
         """
         self._page_size = self._page_size or int(db.execute("PRAGMA page_size").fetchone()[0])
-        changed = self._pages_in_log()
+        changed, smallest = self._pages_in_log()
         if self._sums:  # there are no checksums before the first checkpoint
             # The mark must not become durable before the data that it covers, and SQLite syncs the WAL only later.
             self._sync_log()
@@ -180,11 +191,14 @@ class PageChecksums:
         busy, in_log, moved = db.execute("PRAGMA wal_checkpoint(FULL)").fetchone()
         if busy or in_log != moved:
             return False
-        pages, known = os.fstat(db.file).st_size // self._page_size, len(self._sums)
-        self._sums.extend([0] * (pages - known))
+        pages = os.fstat(db.file).st_size // self._page_size
+        known = min(len(self._sums), pages, smallest)
+        del self._sums[known:]
         # A frame that SQLite discarded after a power loss may refer to a page that never reached the file.
-        for number in {number for number in changed if 0 < number <= pages} | set(range(known + 1, pages + 1)):
+        for number in (number for number in changed if 0 < number <= known):
             self._sums[number - 1] = zlib.crc32(os.pread(db.file, self._page_size, (number - 1) * self._page_size))
+        progress = ProgressLog(f"computing the checksums of {self.path}")
+        self._sums.extend(found for _, found in self._computed(db.file, known + 1, pages, progress))
         try:
             self._write(mark)
             sync_directory(self.path.parent)  # some file systems make later writes durable before an earlier rename
@@ -218,6 +232,15 @@ class PageChecksums:
             db.sums_path = None
         db.close()
 
+    def _computed(self, fd: int, first: int, last: int, progress: ProgressLog) -> Iterator[tuple[int, int]]:
+        """Yield the number and the actual checksum of each page from `first` to `last`."""
+        size = self._page_size
+        for start in range(first, last + 1, _PAGES_PER_READ):
+            count = min(_PAGES_PER_READ, last + 1 - start)
+            view = memoryview(os.pread(fd, count * size, (start - 1) * size))
+            yield from enumerate([zlib.crc32(view[at : at + size]) for at in range(0, count * size, size)], start)
+            progress.report(start * size, last * size)
+
     def _sync_log(self) -> None:
         try:
             with self._wal_path.open("rb", buffering=0) as file:
@@ -225,22 +248,26 @@ class PageChecksums:
         except FileNotFoundError:
             pass
 
-    def _pages_in_log(self) -> set[int]:
-        """Return the numbers of all database pages that appear in SQLite's write-ahead log (WAL).
+    def _pages_in_log(self) -> tuple[set[int], int]:
+        """Return the numbers of all database pages that appear in SQLite's write-ahead log (WAL), and the smallest
+        number of pages that the database had after any of its transactions.
 
-        This includes pages in leftover records that SQLite itself ignores.
+        This includes leftover records that SQLite itself ignores.
         """
         pages: set[int] = set()
+        smallest = sys.maxsize
         try:
             with self._wal_path.open("rb", buffering=0) as file:
                 at, end = _WAL_HEAD, os.fstat(file.fileno()).st_size
                 page_size = self._page_size or int.from_bytes(os.pread(file.fileno(), 4, 8), "big")
                 while at + _FRAME_HEAD <= end:
-                    pages.add(int.from_bytes(os.pread(file.fileno(), 4, at), "big"))
+                    head = os.pread(file.fileno(), 8, at)
+                    pages.add(int.from_bytes(head[:4], "big"))
+                    smallest = min(smallest, int.from_bytes(head[4:], "big") or smallest)
                     at += _FRAME_HEAD + page_size
         except FileNotFoundError:
             pass
-        return pages
+        return pages, smallest
 
     def _read(self) -> int:
         raw = self._sums_path.read_bytes()
@@ -264,25 +291,26 @@ class PageChecksums:
         fresh.replace(self._sums_path)
 
 
-def _pages_sqlite_reads(wal_path: Path) -> set[int]:
+def _pages_sqlite_reads(wal_path: Path) -> tuple[set[int], int]:
     """Return the numbers of the database pages that SQLite will read from the write-ahead log (WAL) instead of the main
-    file.
+    file, and the smallest number of pages that the database had after any transaction in the WAL.
 
     Only complete transactions before the first corrupt WAL frame count.
     """
     try:
         raw = wal_path.read_bytes()
     except FileNotFoundError:
-        return set()
+        return set(), sys.maxsize
     magic, page_size = int.from_bytes(raw[:4], "big"), int.from_bytes(raw[8:12], "big")
     if magic not in {_WAL_MAGIC, _WAL_MAGIC | 1} or len(raw) < _WAL_HEAD:
-        return set()
+        return set(), sys.maxsize
     sums_are_big = bool(magic & 1)
     running = _wal_checksum((0, 0), raw[:24], sums_are_big)
     pages: set[int] = set()
     pending: set[int] = set()
+    smallest = sys.maxsize
     if raw[24:32] != struct.pack(">II", *running):
-        return pages
+        return pages, smallest
     for at in range(_WAL_HEAD, len(raw) - _FRAME_HEAD - page_size + 1, _FRAME_HEAD + page_size):
         number, commit = struct.unpack_from(">II", raw, at)
         page = raw[at + _FRAME_HEAD : at + _FRAME_HEAD + page_size]
@@ -293,7 +321,8 @@ def _pages_sqlite_reads(wal_path: Path) -> set[int]:
         if commit:
             pages |= pending
             pending.clear()
-    return pages
+            smallest = min(smallest, commit)
+    return pages, smallest
 
 
 def _wal_checksum(before: tuple[int, int], data: bytes, is_big: bool) -> tuple[int, int]:

@@ -13,8 +13,9 @@ import os
 import sqlite3
 import threading
 import time
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, closing, contextmanager
+from enum import Enum, auto
 from functools import partial
 from hashlib import blake2b
 from pathlib import Path
@@ -28,6 +29,8 @@ from pistage.errors import PistageError
 from pistage.master.state import unpacked_runs
 from pistage.master.state.checksums import PageChecksums, damaged, is_disk_full, open_error, open_read_only
 from pistage.master.state.directories import disk_full, sync_directory
+from pistage.master.state.page_copy import INCREMENTAL, read_layout, size_of
+from pistage.master.state.progress import ProgressLog
 from pistage.master.state.read_connection import LoopTurn, ReadConnection
 from pistage.master.state.step_budget import OverBudgetError, StepBudget
 from pistage.value import Frozen, Mutable, field, replace
@@ -38,6 +41,9 @@ log = logging.getLogger(__name__)
 _CHECKPOINT_BYTES = 8 << 20  # WAL growth that triggers a checkpoint
 _CHECKPOINT_ENTRIES = 2_000
 _SPACE_RETRY_S = 1.0
+_FREE_PAGES_MIN = 1_000  # fewer are not worth a vacuum
+_VACUUM_STEP_PAGES, _VACUUM_STEP_S = 1_000, 0.02
+_STEPS_PER_REPORT = 100_000
 _SMALL_ENTRY_BYTES = 16 * limits.KIB
 _UNWRITTEN_PAGES = 4_000  # dirty pages in a transaction before SQLite spills some ahead of the commit
 _DIGESTED = json.JSONEncoder(sort_keys=True, separators=(",", ":"))
@@ -49,6 +55,15 @@ class AppliedBatch(Frozen, kw_only=False):
 
     outcomes: list[Outcome]
     digests: tuple[bytes, ...]
+
+
+class VacuumResult(Enum):
+    """What remains to be done after a step of `StateDatabase.vacuum`."""
+
+    DONE = auto()
+    UNFINISHED = auto()
+    BLOCKED = auto()  # by a reader or a full disk
+    NEEDS_REBUILD = auto()  # the file of an earlier release is half empty, and cannot shrink in place
 
 
 class _OpenBatch(Mutable, kw_only=False):
@@ -86,14 +101,15 @@ class StateDatabase:
                         )
             # No timeout: there is no other writer, and a checkpoint must not wait for a reader.
             self._db = self._sums.opened(timeout_s=0, cached_statements=512)
+            if not size_of(path):  # SQLite can enable this only in an empty file
+                self._db.execute("PRAGMA auto_vacuum = INCREMENTAL")
+            self._db.execute("PRAGMA secure_delete = ON")  # snapshots copy free pages too
             self._db.execute("PRAGMA journal_mode = WAL")
             # After a power loss, the latest changes are replayed from the Raft log.
             self._db.execute("PRAGMA synchronous = NORMAL")
             self._db.execute("PRAGMA wal_autocheckpoint = 0")
             self._db.execute(f"PRAGMA cache_spill = {_UNWRITTEN_PAGES}")
-            self._db.execute("BEGIN IMMEDIATE")
-            machine.create_tables(self._db)
-            self._db.execute("COMMIT")
+            self._migrate()
             self.position = machine.position(self._db)
         except sqlite3.DatabaseError as error:
             raise open_error(path, error) from None
@@ -105,7 +121,20 @@ class StateDatabase:
         self.command_version = machine.command_version(self._db)
         self.log_forgotten_to = machine.log_forgotten_to(self._db)  # older Raft log entries must be deleted
         self._checkpoint_at = self._checkpoint_after = 0
+        self._is_vacuuming = False
         self.checkpoint()
+
+    def _migrate(self) -> None:
+        progress = ProgressLog(f"migrating {self.path}")
+
+        def report() -> None:
+            progress.note(f"{self._sums.log_bytes // limits.MIB:,} MiB written")
+
+        self._db.set_progress_handler(report, _STEPS_PER_REPORT)
+        self._db.execute("BEGIN IMMEDIATE")
+        machine.create_tables(self._db)
+        self._db.execute("COMMIT")
+        self._db.set_progress_handler(None, 0)
 
     @classmethod
     def open_fetched(cls, path: Path) -> StateDatabase:
@@ -157,6 +186,12 @@ class StateDatabase:
                 raise disk_full()
         self._checkpoint_if_due()
         return applied
+
+    def apply_or_fail(self, entries: Sequence[raft.Entry]) -> None:
+        """Apply entries like `apply`, but raise PistageError `storage` at once if the disk is full."""
+        if self._apply_unless_full(entries) is None:
+            raise disk_full()
+        self._checkpoint_if_due()
 
     def _apply_unless_full(self, entries: Sequence[raft.Entry]) -> AppliedBatch | None:
         try:
@@ -248,6 +283,48 @@ class StateDatabase:
             self._checkpoint_at = self._sums.log_bytes + _CHECKPOINT_BYTES
             self._checkpoint_after = self.position.index + _CHECKPOINT_ENTRIES
 
+    def vacuum(self) -> VacuumResult:
+        """Return some free pages to the file system, in one short step, if the file has enough of them.
+
+        Do not call this between `prepare` and `apply`.
+        """
+        mode, pages, free, _ = read_layout(self._db)
+        if mode != INCREMENTAL:
+            return VacuumResult.NEEDS_REBUILD if free >= max(_FREE_PAGES_MIN, pages // 2) else VacuumResult.DONE
+        # A few free pages are left alone, because new rows will soon fill them.
+        self._is_vacuuming = self._is_vacuuming or free >= max(_FREE_PAGES_MIN, pages // 20)
+        if not self._is_vacuuming:
+            return VacuumResult.DONE
+        if not free or self._sums.log_bytes >= _CHECKPOINT_BYTES:
+            self.checkpoint()  # shrinks the file
+            if self._sums.log_bytes:  # a reader or a full disk prevents it, and the WAL must not keep growing
+                return VacuumResult.BLOCKED
+        self._is_vacuuming = free > 0
+        return self._free_some_pages(free) if free else VacuumResult.DONE
+
+    def _free_some_pages(self, free: int) -> VacuumResult:
+        until_s = time.monotonic() + _VACUUM_STEP_S
+        try:
+            self._db.execute("BEGIN IMMEDIATE")
+            for _ in range(min(free, _VACUUM_STEP_PAGES)):
+                self._db.execute("PRAGMA incremental_vacuum(1)").fetchall()
+                if time.monotonic() > until_s:
+                    break
+            self._db.execute("COMMIT")
+        except sqlite3.OperationalError as error:
+            if not is_disk_full(error, self.path):
+                raise
+            return VacuumResult.BLOCKED
+        finally:
+            self._roll_back()
+        return VacuumResult.UNFINISHED
+
+    def verify(self, is_cancelled: Callable[[], bool]) -> None:
+        """Raise DamagedError if a page of the file does not match its checksum. Thread-safe."""
+        with closing(open_read_only(self.path)) as db:
+            db.execute("BEGIN")
+            PageChecksums(self.path).verify_in_read(self._db.file, read_layout(db)[1], is_cancelled)
+
     def mark_damaged(self, reason: str) -> None:
         """Mark this state as diverged from the other masters, so that no master opens it again."""
         try:
@@ -311,6 +388,7 @@ def offline_transaction(path: Path) -> Iterator[sqlite3.Connection]:
     The WAL is checkpointed afterwards, so the whole state is in one file.
     """
     with closing(sqlite3.connect(path, isolation_level=None)) as db:
+        db.execute("PRAGMA secure_delete = ON")
         db.execute("BEGIN IMMEDIATE")
         yield db
         db.execute("COMMIT")

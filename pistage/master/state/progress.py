@@ -19,14 +19,13 @@ class ProgressLog:
         self.text = self._activity = activity
         self._due_s = time.monotonic() + _EVERY_S
 
-    def report(self, done: int, total: int, unit: str = "") -> None:
-        """Record that `done` of `total` are finished. Without a `unit`, both are bytes."""
-        scale = 1 if unit else limits.MIB
-        self.text = f"{self._activity}: {done // scale:,} of {total // scale:,} {unit or 'MiB'}"
-        self.log_if_due()
+    def report(self, done_bytes: int, total_bytes: int, phase: str = "") -> None:
+        """Record how many bytes are finished."""
+        self.note(f"{phase} {done_bytes // limits.MIB:,} of {total_bytes // limits.MIB:,} MiB".lstrip())
 
-    def log_if_due(self) -> None:
-        """Log the latest progress, unless the previous message is recent."""
+    def note(self, detail: str) -> None:
+        """Record the current progress, and log it unless the previous message is recent."""
+        self.text = f"{self._activity}: {detail}"
         if time.monotonic() >= self._due_s:
             self._due_s = time.monotonic() + _EVERY_S
             log.info("%s", self.text)

@@ -54,6 +54,7 @@ class _Copy(Mutable):
     source: Path
     users: set[str] = field(default_factory=set)
     used_s: float = field(default_factory=time.monotonic)
+    is_started: bool = False
     done_bytes: int = 0
     has_ended: asyncio.Event = field(default_factory=asyncio.Event)
     manifest: Manifest | None = None
@@ -118,18 +119,26 @@ class Snapshots:
 
     async def serve(self) -> None:
         """Create the requested snapshots and delete the unused ones, until cancelled. Then delete all of them."""
-        async with asyncio.TaskGroup() as self._group:
-            try:
-                while True:
-                    self._changed.clear()
-                    while unused := [one for one in self._copies if one.has_ended.is_set() and one.is_abandoned]:
-                        self._copies.remove(unused[0])
-                        if (manifest := unused[0].manifest) is not None:
-                            await self._delete(self._path(manifest.index))
-                    await wait_at_most(self._changed, UNUSED_S / 10 if self._copies else None)
-            finally:
-                self._is_stopping = True
-                await run_in_thread(shutil.rmtree, self._directory, True)
+        try:
+            async with asyncio.TaskGroup() as group:
+                try:
+                    while True:
+                        self._changed.clear()
+                        await self._delete_unused()
+                        if self._copies and not (newest := self._copies[-1]).is_started:
+                            newest.is_started = True
+                            group.create_task(self._make(newest))
+                        await wait_at_most(self._changed, UNUSED_S / 10 if self._copies else None)
+                finally:
+                    self._is_stopping = True  # interrupts the thread, which the group waits for
+        finally:
+            await run_in_thread(shutil.rmtree, self._directory, True)
+
+    async def _delete_unused(self) -> None:
+        while copy := next((one for one in self._copies if one.has_ended.is_set() and one.is_abandoned), None):
+            self._copies.remove(copy)
+            if copy.manifest is not None:
+                await run_in_thread(self._path(copy.manifest.index).unlink, True)
 
     def _use(self, state_path: Path, index: int, user: str) -> _Copy:
         """Register `user` with the first snapshot that is recent enough or unfinished, and start one if none is."""
@@ -144,7 +153,6 @@ class Snapshots:
                 break
         else:
             self._copies.append(copy := _Copy(source=state_path))
-            self._group.create_task(self._make(copy))
         copy.users.add(user)
         copy.used_s = time.monotonic()
         return copy
@@ -157,8 +165,7 @@ class Snapshots:
             copy.manifest = manifest
         except (PistageError, OSError, sqlite3.DatabaseError) as error:
             copy.error = _copy_error(copy.source, error)
-        finally:
-            await self._delete(fresh)  # a partial copy may have filled the disk
+            await run_in_thread(fresh.unlink, True)  # a partial copy may have filled the disk
         copy.has_ended.set()
         self._changed.set()
 
@@ -174,15 +181,6 @@ class Snapshots:
         refuse_unless_copy_fits(copy.source)
         index, hashes = page_copy.copy_verified(copy.source, to, report)
         return Manifest(index=index, size=to.stat().st_size, sha256=hashes)
-
-    async def _delete(self, path: Path) -> None:
-        """Delete a file at once, and free its space in a thread, because that is slow."""
-        with suppress(OSError):
-            fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-            try:
-                path.unlink()
-            finally:
-                await run_in_thread(os.close, fd)
 
     def _path(self, index: int) -> Path:
         return self._directory / f"{index}.db"
@@ -252,6 +250,27 @@ def check_part(manifest: Manifest, number: int, part: bytes) -> None:
     """Raise PistageError `storage` unless a snapshot chunk matches its checksum in the manifest."""
     if hashlib.sha256(part).hexdigest() != manifest.sha256[number]:
         raise PistageError(Code.STORAGE, f"part {number} of the snapshot is damaged", hint="it will be fetched again")
+
+
+def write_part(manifest: Manifest, number: int, part: bytes, fd: int) -> None:
+    """Verify a snapshot chunk like `check_part`, and write it to its place in the file `fd`."""
+    check_part(manifest, number, part)
+    written = 0
+    while written < len(part):
+        written += os.pwrite(fd, part[written:], number * PART_BYTES + written)
+
+
+def has_part(manifest: Manifest, number: int, fd: int) -> bool:
+    """Return whether the file `fd` already holds an intact chunk of the snapshot."""
+    return hashlib.sha256(os.pread(fd, PART_BYTES, number * PART_BYTES)).hexdigest() == manifest.sha256[number]
+
+
+def answer_from_json(text: bytes) -> Manifest | SnapshotProgress:
+    """Parse another master's result of `Snapshots.prepare`. Raise PistageError if it is invalid."""
+    with suppress(PistageError):
+        progress: SnapshotProgress = codec.from_json(SnapshotProgress, text)
+        return progress
+    return manifest_from_json(text)
 
 
 def manifest_to_json(manifest: Manifest) -> object:

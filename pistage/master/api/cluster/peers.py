@@ -10,12 +10,12 @@ from pistage.core import codec, limits, machine
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, Route, summary
 from pistage.master.consensus.handshake import HELLO_PATH
+from pistage.master.consensus.kept_log import pack_entries
 from pistage.master.consensus.members import JOIN_PATH, Members
-from pistage.master.consensus.peers import SNAPSHOT_PATH, STREAM_PATH, Peers
+from pistage.master.consensus.peers import ENTRIES_PATH, SNAPSHOT_PATH, STREAM_PATH, Peers
 from pistage.master.consensus.replica import Replica
 from pistage.master.logins.sessions import USES_PATH, Logins
 from pistage.master.logs.replication import BODY_BYTES_MAX, OUTPUT_PATH, OutputReplication
-from pistage.master.state import snapshots
 from pistage.master.state.checksums import DamagedError
 from pistage.master.state.snapshots import Snapshots
 from pistage.master.web import http
@@ -24,6 +24,7 @@ from pistage.value import Mutable, replace
 from pistage.wire.log_replication import pack_copy_answer, unpack_copy_question
 from pistage.wire.peers import pack_hello, unpack_hello
 
+_PROGRESS_EVERY_S = 2.0
 _FIRST_SCHEMA = 7  # schema of the first release, whose masters do not send their schema version
 
 
@@ -73,8 +74,9 @@ class PeerHandlers(Mutable, kw_only=False):
         self.logins.note_used(digests)
         return http.answer({})
 
-    @Route("GET", SNAPSHOT_PATH, Permission.PEER, By.THIS_MASTER, query="index")
-    @summary("Show the manifest of a snapshot at ?index= or later, creating the snapshot if necessary.")
+    @Route("GET", SNAPSHOT_PATH, Permission.PEER, By.THIS_MASTER, query="index receiver")
+    @summary("""Show the manifest of a snapshot at ?index= or later, creating the snapshot if necessary. With the id of
+    a master as ?receiver=, show the progress while it is created, and keep the entries after it.""")
     async def snapshot(self, request: web.Request) -> web.Response:
         index = http.number_in(request, "index", 0)
         # The requesting master is too old for this state.
@@ -87,13 +89,25 @@ class PeerHandlers(Mutable, kw_only=False):
             raise PistageError(
                 Code.UNAVAILABLE, f"this master is only at index {replica.applied_index}", hint="try again"
             )
+        if receiver := request.query.get("receiver", ""):
+            index = replica.keep_log_for(receiver)
         try:
-            manifest = await offered.prepare(replica.reader.path, index, "master")
-            assert isinstance(manifest, snapshots.Manifest), "the wait has no limit"
+            answer = await offered.prepare(
+                replica.reader.path, index, f"master {receiver}", wait_s=_PROGRESS_EVERY_S if receiver else None
+            )
         except DamagedError as error:
             replica.stop(error)  # a master with a damaged state cannot help others catch up, so it must not lead
             raise
-        return http.answer(snapshots.manifest_to_json(manifest))
+        return http.answer(codec.to_jsonable(type(answer), answer))
+
+    @Route("GET", ENTRIES_PATH, Permission.PEER, By.THIS_MASTER, query="after receiver")
+    @summary("Download Raft log entries after the index ?after=, for the master ?receiver= that has its snapshot.")
+    async def entries(self, request: web.Request) -> web.Response:
+        after, receiver = http.number_in(request, "after", 0), request.query.get("receiver", "")
+        self.snapshots.release(f"master {receiver}")
+        self.replica.keep_log_for(receiver)
+        body = pack_entries(await self.replica.load_entries(after))
+        return web.Response(body=body, content_type="application/octet-stream")
 
     @Route("GET", SNAPSHOT_PATH + "/{index}", Permission.PEER, By.THIS_MASTER, query="part")
     @summary("Download the 1 MiB part of a snapshot with the number ?part=.")

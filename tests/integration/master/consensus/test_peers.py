@@ -9,6 +9,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 from aiohttp import web
+from aiohttp.test_utils import TestServer
 
 from pistage import wire
 from pistage.background import running
@@ -19,6 +20,7 @@ from pistage.master.consensus import handshake as hellos
 from pistage.master.consensus.handshake import HELLO_PATH
 from pistage.master.consensus.peers import SNAPSHOT_PATH, STREAM_PATH, Peers
 from pistage.master.secrets.cluster_key import make_key_file
+from pistage.master.state import snapshots
 from pistage.master.tls.certificates import read_authorities
 from pistage.raft.messages import Vote
 from pistage.wire import clock
@@ -46,6 +48,36 @@ async def test_an_invalid_url_of_one_master_does_not_stop_the_others(
         assert isinstance(await hellos.fetch_hello(peers.http, url), PistageError)
         with pytest.raises(PistageError):
             await peers.fetch_snapshot("m2", 1, Path("nowhere"))
+
+
+async def test_download_outlasts_a_silent_master_and_fetches_only_missing_parts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    parts = [bytes([n]) * snapshots.PART_BYTES for n in range(3)]
+    (tmp_path / "source").write_bytes(b"".join(parts))
+    (tmp_path / "state.db").write_bytes(parts[0] + bytes(snapshots.PART_BYTES) + parts[2] + b"surplus")
+    manifest = snapshots.manifest_to_json(snapshots.manifest_of(tmp_path / "source", 7))
+    answers, fetched = [None, {"done_bytes": 1, "total_bytes": 2}], set()
+
+    async def offer(request: web.Request) -> web.Response:
+        if (answer := answers.pop(0) if answers else manifest) is None:  # as earlier releases do while they copy
+            monkeypatch.undo()
+            await asyncio.Event().wait()
+        return web.json_response(answer)
+
+    async def part(request: web.Request) -> web.Response:
+        fetched.add(number := int(request.query["part"]))
+        return web.Response(body=parts[number])
+
+    monkeypatch.setattr("pistage.master.consensus.peers._OFFER_SILENCE_S", 0.05)
+    app = web.Application()
+    app.add_routes([web.get(SNAPSHOT_PATH, offer), web.get(SNAPSHOT_PATH + "/7", part)])
+    peers = Peers(a_hello, None)
+    async with TestServer(app) as server, running(peers.serve()):
+        await asyncio.sleep(0)
+        peers.learn_urls({"m2": f"http://127.0.0.1:{server.port}"})
+        await peers.fetch_snapshot("m2", 1, tmp_path / "state.db")
+    assert ((tmp_path / "state.db").read_bytes() == b"".join(parts), fetched) == (True, {1})
 
 
 async def test_a_snapshot_manifest_that_is_not_text_fails_the_fetch(tmp_path: Path) -> None:

@@ -1,14 +1,16 @@
 """In-process Raft replicas, connected by links that a test can cut."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 from pistage import raft
+from pistage.background import run_in_thread
 from pistage.core import commands as c
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.driver import RaftTiming
+from pistage.master.consensus.kept_log import pack_entries, unpack_entries
 from pistage.master.consensus.raft_log import Identity, RaftLog
 from pistage.master.consensus.replica import Replica
 from pistage.master.state.snapshots import copy_state
@@ -24,6 +26,7 @@ class Links:
         self.replicas: dict[str, Replica] = {}
         self.away: set[str] = set()
         self.snapshots = 0
+        self.during_transfer: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
 
     def transport_of(self, node_id: str) -> "_Carrier":
         return _Carrier(self, node_id)
@@ -41,17 +44,28 @@ class _Carrier:
         if receiver is not None and not {message.src, message.dst} & self._links.away:
             receiver.receive(message)
 
-    async def fetch_snapshot(self, source: str, index: int, path: Path) -> None:
-        if {source, self._node_id} & self._links.away:
-            raise PistageError(Code.UNAVAILABLE, "cut off")
+    async def fetch_snapshot(self, source: str, index: int, path: Path, progress: object = None) -> None:
+        replica = self._reach(source)
         self._links.snapshots += 1
-        await asyncio.to_thread(copy_state, self._links.replicas[source].reader.path, path)
+        await run_in_thread(path.unlink, True)
+        await run_in_thread(copy_state, replica.reader.path, path)
+        await self._links.during_transfer()
+
+    async def fetch_entries(self, source: str, after: int) -> Sequence[raft.Entry]:
+        return unpack_entries(pack_entries(await self._reach(source).load_entries(after)))
+
+    def _reach(self, source: str) -> Replica:
+        if {source, self._node_id} & self._links.away or source not in self._links.replicas:
+            raise PistageError(Code.UNAVAILABLE, "cut off")
+        self._links.replicas[source].keep_log_for(self._node_id)
+        return self._links.replicas[source]
 
 
 class Group:
     """A Raft group whose members can be started and stopped individually."""
 
-    def __init__(self, directory: Path, entries_kept: int) -> None:
+    def __init__(self, directory: Path, entries_kept: int, election_timeout_s: float = 0.3) -> None:
+        self._timing = RaftTiming.of(election_timeout_s=election_timeout_s)
         self.links = Links()
         self._directory, self._entries_kept = directory, entries_kept
         self._stacks: dict[str, AsyncExitStack] = {}
@@ -71,7 +85,7 @@ class Group:
             RaftLog(data_dir / "raft.db"),
             data_dir,
             transport=self.links.transport_of(name),
-            timing=RaftTiming.of(election_timeout_s=0.3),
+            timing=self._timing,
             entries_kept=self._entries_kept,
         )
         self._stacks[name] = AsyncExitStack()
@@ -120,8 +134,10 @@ async def eventually(condition: Callable[[], bool]) -> None:
 
 
 @asynccontextmanager
-async def a_group(directory: Path, *, entries_kept: int = 10_000) -> AsyncIterator[Group]:
-    group = Group(directory, entries_kept)
+async def a_group(
+    directory: Path, *, entries_kept: int = 10_000, election_timeout_s: float = 0.3
+) -> AsyncIterator[Group]:
+    group = Group(directory, entries_kept, election_timeout_s)
     try:
         for name in NAMES:
             await group.start(name)

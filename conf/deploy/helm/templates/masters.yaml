@@ -71,7 +71,8 @@ spec:
           ports: [{name: https, containerPort: 8470}]
           resources: {{ toJson $master.resources }}
           # A master checks all of its state before it listens.
-          startupProbe: {httpGet: {path: /livez, port: https, scheme: HTTPS}, periodSeconds: 2, timeoutSeconds: 10, failureThreshold: 900}
+          # Verifying and migrating a large state can take hours, and a restart would begin again.
+          startupProbe: {httpGet: {path: /livez, port: https, scheme: HTTPS}, periodSeconds: 2, timeoutSeconds: 10, failureThreshold: 43200}
           livenessProbe: {httpGet: {path: /livez, port: https, scheme: HTTPS}, periodSeconds: 10, timeoutSeconds: 10, failureThreshold: 6}
           readinessProbe: {httpGet: {path: /readyz, port: https, scheme: HTTPS}, periodSeconds: 2, timeoutSeconds: 10, failureThreshold: 5}
           volumeMounts: {{- include "pistage.masterMounts" . | nindent 12 }}

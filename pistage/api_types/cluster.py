@@ -26,6 +26,7 @@ class ClusterAnswer(TypedDict, total=False):
     loop_lag_ms: int
     cluster_keys: list[str]  # fingerprints of the cluster keys that decrypt secrets
     is_open_without_tls: bool  # whether other machines can reach this master over plain HTTP
+    catching_up: str | None  # the progress of the snapshot that this master is fetching
     is_disk_full: bool
     disk_free_bytes: int
     disk_usage: NotRequired[DiskUsage | None]  # with ?disk=1, for cluster administrators; null until it is measured
@@ -53,6 +54,7 @@ class OwnState(TypedDict, total=False):
     """The replication progress and disk status that a master reports about itself."""
 
     applied_index: int
+    catching_up: str | None
     disk_free_bytes: int
     is_disk_full: bool
     disk_usage: NotRequired[DiskUsage | None]

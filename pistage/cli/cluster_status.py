@@ -82,6 +82,7 @@ def _master(seen: Mapping[str, Any], said: Cluster | PistageError | None, furthe
         "version": known.get("version", seen.get("version")),
         "applied_index": applied,
         "lag": None if applied is None else max(0, furthest - applied),
+        "catching_up": known.get("catching_up"),
         "digest": known.get("digest"),
         "last_heard_ms": seen.get("last_heard_ms"),
         "clock_offset_ms": seen.get("clock_offset_ms"),
@@ -151,6 +152,9 @@ def health_summary(status: Mapping[str, Any]) -> str:
     away = f"; no answer from {', '.join(silent)}" if silent else ""
     away += "".join(
         f"; the disk of {one['url'] or one['id']} is full" for one in status["masters"] if one["is_disk_full"]
+    )
+    away += "".join(
+        f"; {one['url'] or one['id']} is {one['catching_up']}" for one in status["masters"] if one.get("catching_up")
     )
     led = "" if status["leader"] else "no leader; "
     clocks += f"; {UNENCRYPTED_WARNING}: {SET_TLS}" if is_unencrypted(status["masters"]) else ""

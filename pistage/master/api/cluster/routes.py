@@ -64,6 +64,7 @@ class ClusterHandlers(Mutable, kw_only=False):
             "last_index": replica.node.log.last_index,
             "last_term": replica.node.log.last_term,
             "applied_index": replica.applied_index,
+            "catching_up": replica.catching_up,
             "digest": replica.digest.hex(),
             "command_version": replica.command_version,
             "version": __version__,
@@ -101,6 +102,7 @@ class ClusterHandlers(Mutable, kw_only=False):
             return master | {"own": None}
         own = OwnState(
             applied_index=said["applied_index"],
+            catching_up=said.get("catching_up"),
             disk_free_bytes=said["disk_free_bytes"],
             is_disk_full=said["is_disk_full"],
         )

@@ -170,6 +170,14 @@ def test_a_master_with_a_full_disk_counts_as_failed(
     assert err.startswith("2 of 2 voting masters must come back") and f"the disk of {master.url} is full" in err
 
 
+def test_status_shows_the_progress_of_a_snapshot(
+    pistage: Pistage, master: Group, capsys: pytest.CaptureFixture[str]
+) -> None:
+    master.changed = {"catching_up": "fetching a snapshot: downloaded 3 of 9 MiB"}
+    assert pistage("cluster", "status") == 0
+    assert f"{master.url} is fetching a snapshot: downloaded 3 of 9 MiB" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("is_open", [True, False])
 def test_status_and_doctor_warn_about_missing_tls(
     pistage: Pistage, master: Group, is_open: bool, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

@@ -524,7 +524,7 @@ class Driver:
     async def _fetch(self, wanted: raft.InstallSnap) -> StateDatabase | None:
         """Download a snapshot and bring it up to date, or continue to. Return None after a failure."""
         log.info("fetching a snapshot at index=%d or later from master=%s", wanted.index, wanted.source)
-        progress = self.fetch_progress = ProgressLog("fetching a snapshot")
+        progress = self.fetch_progress = ProgressLog("catching up from a snapshot")
         try:
             state = await self._next.open(
                 lambda path: self._transport.fetch_snapshot(wanted.source, wanted.index, path, progress), progress

@@ -235,7 +235,7 @@ class Peers:
         The snapshot is at `index` or later, or `fetch_entries` can bring it there. Raise `PistageError`: `unavailable`
         if that master is unreachable, or `storage` for a corrupt part.
         """
-        progress = progress or ProgressLog("fetching a snapshot")
+        progress = progress or ProgressLog("catching up from a snapshot")
         with self._reaching(source) as url:
             manifest = await self._fetch_manifest(url, index, progress)
             await run_in_thread(path.touch)

@@ -173,9 +173,9 @@ def test_a_master_with_a_full_disk_counts_as_failed(
 def test_status_shows_the_progress_of_a_snapshot(
     pistage: Pistage, master: Group, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    master.changed = {"catching_up": "fetching a snapshot: downloaded 3 of 9 MiB"}
+    master.changed = {"catching_up": "catching up from a snapshot: downloaded 3 of 9 MiB"}
     assert pistage("cluster", "status") == 0
-    assert f"{master.url} is fetching a snapshot: downloaded 3 of 9 MiB" in capsys.readouterr().err
+    assert f"{master.url} is catching up from a snapshot: downloaded 3 of 9 MiB" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("is_open", [True, False])

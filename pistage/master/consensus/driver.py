@@ -580,7 +580,9 @@ class Driver:
 
     async def _free_space(self) -> StateDatabase:
         """Delete unused temporary files and vacuum the state, after each change. Return only with a rebuilt state."""
+        result = VacuumResult.DONE
         while True:
+            await asyncio.sleep(_VACUUM_PAUSE_S if result is VacuumResult.UNFINISHED else _UPKEEP_EVERY_S)
             kept = self.kept_log
             kept.receivers = set(filter(self.is_waiting_for_snapshot, kept.receivers))
             if not kept.receivers:
@@ -596,7 +598,6 @@ class Driver:
                 result = await finish_even_if_cancelled(stepping)
             if result is VacuumResult.NEEDS_REBUILD and not has_download and (state := await self._rebuild()):
                 return state
-            await asyncio.sleep(_VACUUM_PAUSE_S if result is VacuumResult.UNFINISHED else _UPKEEP_EVERY_S)
             if result is VacuumResult.DONE and not (kept.receivers or has_download or self.fetch_progress):
                 await self._needs_upkeep.wait()
 

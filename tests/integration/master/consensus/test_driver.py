@@ -92,9 +92,10 @@ async def test_damaged_master_stops_even_if_it_cannot_record_the_damage(
         return [raft.Fatal(reason="it differs", is_state_damaged=True)]
 
     with pytest.raises(PistageError, match="it differs"):
-        async with asyncio.timeout(60), a_replica(tmp_path):
+        async with asyncio.timeout(60), a_replica(tmp_path) as replica:
             (tmp_path / "state" / "1" / "refused").mkdir()  # no file can be written there
             monkeypatch.setattr(raft.Node, "step", fatal)
+            replica._driver.step(raft.Tick())  # a leader without followers has no timer
             await asyncio.Event().wait()
 
 

@@ -268,10 +268,12 @@ CREATE INDEX run_by_commit ON run (project, git_commit, git_file, id) WHERE git_
 CREATE INDEX run_by_pull_request ON run (project, pull_request, repository, id) WHERE pull_request IS NOT NULL;
 CREATE INDEX run_in_queue ON run (queue) WHERE state = 'running';
 CREATE UNIQUE INDEX run_by_number ON run (project, name, number);
--- The last two columns are constant in this index, but including them makes it a covering index.
-CREATE INDEX run_with_output
-  ON run (project, name, finished_at, id, output_bytes, is_untrusted, output_dropped_at, is_pinned)
+CREATE INDEX run_with_logs ON run (id) WHERE output_dropped_at IS NULL AND COALESCE(started_at, finished_at) IS NOT NULL;
+CREATE INDEX run_by_drop ON run (output_dropped_at, id) WHERE output_dropped_at IS NOT NULL;
+CREATE INDEX run_to_drop ON run (project, name, is_untrusted IS NOT NULL, finished_at, id)
   WHERE finished_at IS NOT NULL AND output_dropped_at IS NULL AND is_pinned = 0;
+CREATE INDEX run_to_remove ON run (project, name, is_untrusted IS NOT NULL, id)
+  WHERE finished_at IS NOT NULL AND is_pinned = 0;
 CREATE INDEX run_to_compact ON run (COALESCE(postponed_to, finished_at))
   WHERE finished_at IS NOT NULL AND task_counts IS NULL;
 
@@ -1066,6 +1068,47 @@ CREATE TABLE retention (
   history_runs_max INTEGER,
   PRIMARY KEY (project, name)
 ) WITHOUT ROWID;
+
+-- The totals of each pipeline's finished, unpinned runs, which retention compares with its limits.
+CREATE TABLE retained_total (
+  project TEXT NOT NULL,
+  name TEXT NOT NULL,
+  is_untrusted INTEGER NOT NULL,
+  runs INTEGER NOT NULL,
+  runs_with_logs INTEGER NOT NULL,
+  output_bytes INTEGER NOT NULL,
+  PRIMARY KEY (project, name, is_untrusted)
+) WITHOUT ROWID;
+CREATE TRIGGER retained_added AFTER INSERT ON run BEGIN
+  INSERT INTO retained_total (project, name, is_untrusted, runs, runs_with_logs, output_bytes)
+  SELECT new.project, new.name, new.is_untrusted IS NOT NULL, 1, new.output_dropped_at IS NULL,
+    (new.output_dropped_at IS NULL) * COALESCE(new.output_bytes, 0)
+  WHERE new.finished_at IS NOT NULL AND new.is_pinned = 0
+  ON CONFLICT (project, name, is_untrusted) DO UPDATE SET runs = runs + 1,
+    runs_with_logs = runs_with_logs + excluded.runs_with_logs, output_bytes = output_bytes + excluded.output_bytes;
+END;
+CREATE TRIGGER retained_moved
+AFTER UPDATE OF project, name, is_untrusted, finished_at, is_pinned, output_bytes, output_dropped_at ON run BEGIN
+  INSERT INTO retained_total (project, name, is_untrusted, runs, runs_with_logs, output_bytes)
+  SELECT new.project, new.name, new.is_untrusted IS NOT NULL, 1, new.output_dropped_at IS NULL,
+    (new.output_dropped_at IS NULL) * COALESCE(new.output_bytes, 0)
+  WHERE new.finished_at IS NOT NULL AND new.is_pinned = 0
+  ON CONFLICT (project, name, is_untrusted) DO UPDATE SET runs = runs + 1,
+    runs_with_logs = runs_with_logs + excluded.runs_with_logs, output_bytes = output_bytes + excluded.output_bytes;
+  UPDATE retained_total SET runs = runs - 1, runs_with_logs = runs_with_logs - (old.output_dropped_at IS NULL),
+    output_bytes = output_bytes - (old.output_dropped_at IS NULL) * COALESCE(old.output_bytes, 0)
+  WHERE project = old.project AND name = old.name AND is_untrusted = (old.is_untrusted IS NOT NULL)
+    AND old.finished_at IS NOT NULL AND old.is_pinned = 0;
+END;
+CREATE TRIGGER retained_removed AFTER DELETE ON run BEGIN
+  UPDATE retained_total SET runs = runs - 1, runs_with_logs = runs_with_logs - (old.output_dropped_at IS NULL),
+    output_bytes = output_bytes - (old.output_dropped_at IS NULL) * COALESCE(old.output_bytes, 0)
+  WHERE project = old.project AND name = old.name AND is_untrusted = (old.is_untrusted IS NOT NULL)
+    AND old.finished_at IS NOT NULL AND old.is_pinned = 0;
+END;
+CREATE TRIGGER retained_emptied AFTER UPDATE ON retained_total WHEN new.runs = 0 BEGIN
+  DELETE FROM retained_total WHERE project = new.project AND name = new.name AND is_untrusted = new.is_untrusted;
+END;
 
 -- Recently deleted runs, so that a master that was offline also deletes its files for them.
 CREATE TABLE removed_run (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable
 
 from pistage.background import wait_at_most
@@ -19,6 +20,7 @@ from pistage.master.state.queries.retention_queries import Pipeline
 log = logging.getLogger(__name__)
 
 _CHECK_EVERY_S = 60.0
+_HELD_PER_CHECK = 500  # a pipeline skips one check for every this many runs that are due but still needed
 _OWNER = "retention"
 _SEEN_EVERY_MS = 86_400_000
 
@@ -39,11 +41,13 @@ class Cleanup:
         self._replica, self._sessions, self._earliest_ms = replica, sessions, earliest_ms
         self._lost_agents_kept_ms = round(lost_agents_kept_s * 1000)
         self._left: dict[str, int] = {}  # agents that have left permanently: registration epoch by agent id
+        self._skip_until: dict[tuple[Pipeline, bool], float] = {}  # monotonic seconds, by pipeline and trust
         self._wake_up = asyncio.Event()
         sessions.on_left(self._on_left)
 
     def wake(self) -> None:
         """Trigger a cleanup immediately, because the retention settings changed or a run was unpinned."""
+        self._skip_until.clear()
         self._wake_up.set()
 
     def _on_left(self, agent_id: str, epoch: int) -> None:
@@ -103,13 +107,17 @@ class Cleanup:
             settings = await retention_queries.retention_settings(snapshot)
             if all(one.history is None for one in settings.bounds.values()):
                 return
-            pipelines = await retention_queries.every_pipeline(snapshot)
-        for pipeline in pipelines:
-            if (bounds := settings.of(pipeline).history) is not None:
-                for is_untrusted in (False, True):
-                    await self._remove_runs_of(pipeline, bounds, is_untrusted=is_untrusted)
+            due = await retention_queries.exceeding(snapshot, settings, self._earliest_ms(), is_history=True)
+        for pipeline, is_untrusted in due:
+            bounds = settings.of(pipeline).history
+            if bounds is not None and self._skip_until.get((pipeline, is_untrusted), 0.0) <= time.monotonic():
+                held = await self._remove_runs_of(pipeline, bounds, is_untrusted=is_untrusted)
+                if skipped := held // _HELD_PER_CHECK:
+                    self._skip_until[pipeline, is_untrusted] = time.monotonic() + skipped * _CHECK_EVERY_S
 
-    async def _remove_runs_of(self, pipeline: Pipeline, bounds: Retention, *, is_untrusted: bool) -> None:
+    async def _remove_runs_of(self, pipeline: Pipeline, bounds: Retention, *, is_untrusted: bool) -> int:
+        """Remove the runs that exceed `bounds`, and return how many runs were passed over because they are needed."""
+        held = 0
         last, kept, now = "", RetainedTotals(runs=0, output_bytes=0), self._earliest_ms()
         if bounds.runs_max is not None:
             async with self._replica.reader.single() as snapshot:
@@ -120,9 +128,10 @@ class Cleanup:
                     snapshot, pipeline, last, REMOVALS_MAX, now=now, is_untrusted=is_untrusted
                 )
             decision = decide(bounds, runs, kept, now)
+            held += kept.runs - decision.kept.runs - len(decision.drops)
             if decision.drops:
                 outcome = await self._replica.propose(RemoveRuns(removals=decision.drops, owner=_OWNER))
                 log.info("removed %d runs of %s", len(outcome.dropped), pipeline[1])
             if decision.is_all or len(runs) < REMOVALS_MAX:
-                return
+                return held
             kept, last = decision.kept, runs[-1].run_id

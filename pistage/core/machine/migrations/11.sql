@@ -142,3 +142,53 @@ UPDATE task_result SET (agent_id, finished_at) = (
   WHERE task.run_id = task_result.run_id AND task.position = task_result.position)
 WHERE key != '';
 CREATE INDEX cache_by_bundle ON cache (bundle);
+DROP INDEX run_with_output;
+CREATE INDEX run_with_logs ON run (id) WHERE output_dropped_at IS NULL AND COALESCE(started_at, finished_at) IS NOT NULL;
+CREATE INDEX run_by_drop ON run (output_dropped_at, id) WHERE output_dropped_at IS NOT NULL;
+CREATE INDEX run_to_drop ON run (project, name, is_untrusted IS NOT NULL, finished_at, id)
+  WHERE finished_at IS NOT NULL AND output_dropped_at IS NULL AND is_pinned = 0;
+CREATE INDEX run_to_remove ON run (project, name, is_untrusted IS NOT NULL, id)
+  WHERE finished_at IS NOT NULL AND is_pinned = 0;
+CREATE TABLE retained_total (
+  project TEXT NOT NULL,
+  name TEXT NOT NULL,
+  is_untrusted INTEGER NOT NULL,
+  runs INTEGER NOT NULL,
+  runs_with_logs INTEGER NOT NULL,
+  output_bytes INTEGER NOT NULL,
+  PRIMARY KEY (project, name, is_untrusted)
+) WITHOUT ROWID;
+CREATE TRIGGER retained_added AFTER INSERT ON run BEGIN
+  INSERT INTO retained_total (project, name, is_untrusted, runs, runs_with_logs, output_bytes)
+  SELECT new.project, new.name, new.is_untrusted IS NOT NULL, 1, new.output_dropped_at IS NULL,
+    (new.output_dropped_at IS NULL) * COALESCE(new.output_bytes, 0)
+  WHERE new.finished_at IS NOT NULL AND new.is_pinned = 0
+  ON CONFLICT (project, name, is_untrusted) DO UPDATE SET runs = runs + 1,
+    runs_with_logs = runs_with_logs + excluded.runs_with_logs, output_bytes = output_bytes + excluded.output_bytes;
+END;
+CREATE TRIGGER retained_moved
+AFTER UPDATE OF project, name, is_untrusted, finished_at, is_pinned, output_bytes, output_dropped_at ON run BEGIN
+  INSERT INTO retained_total (project, name, is_untrusted, runs, runs_with_logs, output_bytes)
+  SELECT new.project, new.name, new.is_untrusted IS NOT NULL, 1, new.output_dropped_at IS NULL,
+    (new.output_dropped_at IS NULL) * COALESCE(new.output_bytes, 0)
+  WHERE new.finished_at IS NOT NULL AND new.is_pinned = 0
+  ON CONFLICT (project, name, is_untrusted) DO UPDATE SET runs = runs + 1,
+    runs_with_logs = runs_with_logs + excluded.runs_with_logs, output_bytes = output_bytes + excluded.output_bytes;
+  UPDATE retained_total SET runs = runs - 1, runs_with_logs = runs_with_logs - (old.output_dropped_at IS NULL),
+    output_bytes = output_bytes - (old.output_dropped_at IS NULL) * COALESCE(old.output_bytes, 0)
+  WHERE project = old.project AND name = old.name AND is_untrusted = (old.is_untrusted IS NOT NULL)
+    AND old.finished_at IS NOT NULL AND old.is_pinned = 0;
+END;
+CREATE TRIGGER retained_removed AFTER DELETE ON run BEGIN
+  UPDATE retained_total SET runs = runs - 1, runs_with_logs = runs_with_logs - (old.output_dropped_at IS NULL),
+    output_bytes = output_bytes - (old.output_dropped_at IS NULL) * COALESCE(old.output_bytes, 0)
+  WHERE project = old.project AND name = old.name AND is_untrusted = (old.is_untrusted IS NOT NULL)
+    AND old.finished_at IS NOT NULL AND old.is_pinned = 0;
+END;
+CREATE TRIGGER retained_emptied AFTER UPDATE ON retained_total WHEN new.runs = 0 BEGIN
+  DELETE FROM retained_total WHERE project = new.project AND name = new.name AND is_untrusted = new.is_untrusted;
+END;
+INSERT INTO retained_total (project, name, is_untrusted, runs, runs_with_logs, output_bytes)
+SELECT project, name, is_untrusted IS NOT NULL, COUNT(*), SUM(output_dropped_at IS NULL),
+  TOTAL((output_dropped_at IS NULL) * output_bytes)
+FROM run WHERE finished_at IS NOT NULL AND is_pinned = 0 GROUP BY 1, 2, 3;

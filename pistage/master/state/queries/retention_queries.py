@@ -24,8 +24,9 @@ _IS_RESUMED: Final = """
     UNION SELECT retry.retry_of FROM tried JOIN run AS retry ON retry.id = tried.id WHERE retry.retry_of IS NOT NULL)
   SELECT id FROM tried))
 """
-# Filters by a query's `is_untrusted` parameter: only untrusted runs, only trusted runs, or all runs for None.
-_IS_OF_TRUST: Final = "COALESCE(? = (run.is_untrusted IS NOT NULL), 1)"
+# The expression by which the indexes `run_to_drop` and `run_to_remove` separate untrusted runs.
+_IS_UNTRUSTED: Final = "(run.is_untrusted IS NOT NULL)"
+_IS_IN_HISTORY: Final = "run.finished_at IS NOT NULL AND run.is_pinned = 0"
 
 Pipeline = tuple[str, str]  # project and pipeline name
 
@@ -70,6 +71,42 @@ _SHORT_NAMES = "SELECT project, name, short_name FROM pipeline WHERE short_name 
 _SETTINGS = "SELECT project, name, age_ms, bytes_max, runs_max, history_age_ms, history_runs_max FROM retention"
 
 
+async def exceeding(
+    snapshot: Snapshot, settings: RetentionSettings, now: int, *, is_history: bool
+) -> list[tuple[Pipeline, bool]]:
+    """Return the pipelines that exceed their limits for logs or, with `is_history`, for runs.
+
+    Each pipeline comes with whether its untrusted or its trusted runs exceed the limits.
+    """
+    found: list[tuple[Pipeline, bool]] = []
+    for project, name, is_untrusted, runs, output_bytes, oldest in await snapshot.rows(
+        _HISTORY_TOTALS if is_history else _LOG_TOTALS
+    ):
+        policy = settings.of((project, name))
+        if (limits := policy.history if is_history else policy) is not None and (
+            (limits.age_ms is not None and oldest + limits.age_ms <= now)
+            or (limits.runs_max is not None and runs > limits.runs_max)
+            or (limits.bytes_max is not None and output_bytes > limits.bytes_max and runs > 1)
+        ):
+            found.append(((project, name), bool(is_untrusted)))
+    return found
+
+
+_OF_TOTAL: Final = f"run.project = total.project AND run.name = total.name AND {_IS_UNTRUSTED} = +total.is_untrusted"
+_LOG_TOTALS: Final = f"""
+SELECT project, name, is_untrusted, runs_with_logs, output_bytes, (
+  SELECT run.finished_at FROM run INDEXED BY run_to_drop WHERE {_OF_TOTAL} AND {IS_SUBJECT_TO_RETENTION}
+  ORDER BY run.finished_at LIMIT 1)
+FROM retained_total AS total WHERE runs_with_logs > 0 ORDER BY project, name, is_untrusted
+"""
+_HISTORY_TOTALS: Final = f"""
+SELECT project, name, is_untrusted, runs, 0, (
+  SELECT run.finished_at FROM run INDEXED BY run_to_remove WHERE {_OF_TOTAL} AND {_IS_IN_HISTORY}
+  ORDER BY run.id LIMIT 1)
+FROM retained_total AS total ORDER BY project, name, is_untrusted
+"""
+
+
 async def pipelines(snapshot: Snapshot) -> AsyncIterator[tuple[Pipeline, int]]:
     """Yield each pipeline that has logs subject to retention, with the finish time of its oldest such run."""
     at = ("", "")
@@ -95,14 +132,14 @@ async def usage(snapshot: Snapshot, pipeline: Pipeline, *, is_untrusted: bool | 
     The name "*" selects the whole project.
     """
     sql, parameters = (KEPT_OF_ALL, pipeline[:1]) if pipeline[1] == ALL_PIPELINES else (KEPT, pipeline)
-    [row] = await snapshot.rows(f"{sql} AND {_IS_OF_TRUST}", (*parameters, is_untrusted))
-    return RetainedTotals(runs=row["runs"], output_bytes=int(row["output_bytes"]))
+    [row] = await snapshot.rows(f"{sql} AND COALESCE(? = is_untrusted, 1)", (*parameters, is_untrusted))
+    return RetainedTotals(runs=int(row["runs"]), output_bytes=int(row["output_bytes"]))
 
 
 # TOTAL instead of SUM: the sizes that agents report could overflow an integer.
-_COUNTED = "SELECT COUNT(*) AS runs, TOTAL(run.output_bytes) AS output_bytes FROM run"
-KEPT: Final = f"{_COUNTED} WHERE run.project = ? AND run.name = ? AND {IS_SUBJECT_TO_RETENTION}"
-KEPT_OF_ALL: Final = f"{_COUNTED} WHERE run.project = ? AND {IS_SUBJECT_TO_RETENTION}"
+_COUNTED = "SELECT TOTAL(runs_with_logs) AS runs, TOTAL(output_bytes) AS output_bytes FROM retained_total"
+KEPT: Final = f"{_COUNTED} WHERE project = ? AND name = ?"
+KEPT_OF_ALL: Final = f"{_COUNTED} WHERE project = ?"
 
 
 async def oldest(
@@ -117,14 +154,14 @@ async def oldest(
             output_bytes=row["output_bytes"],
             is_read=bool(row["is_read"]),
         )
-        for row in await snapshot.rows(OLDEST, (*pipeline, *begin, is_untrusted, limit))
+        for row in await snapshot.rows(OLDEST.format(_of_trust(is_untrusted)), (*pipeline, *begin, limit))
     ]
 
 
 OLDEST: Final = f"""
 SELECT run.id, run.finished_at, run.output_bytes, {ARE_LOGS_NEEDED} OR {IS_REUSED} OR {_IS_RESUMED} AS is_read
 FROM run WHERE run.project = ? AND run.name = ? AND {IS_SUBJECT_TO_RETENTION}
-AND (run.finished_at, run.id) > (?, ?) AND {_IS_OF_TRUST}
+AND (run.finished_at, run.id) > (?, ?) AND {{}}
 ORDER BY run.finished_at, run.id LIMIT ?
 """
 
@@ -139,8 +176,8 @@ async def history(snapshot: Snapshot, pipeline: Pipeline, *, is_untrusted: bool 
 
     Runs whose logs were already deleted are counted too.
     """
-    sql = "SELECT COUNT(*) FROM run WHERE project = ? AND name = ? AND finished_at IS NOT NULL AND is_pinned = 0"
-    count = await snapshot.value(f"{sql} AND {_IS_OF_TRUST}", (*pipeline, is_untrusted))
+    sql = "SELECT TOTAL(runs) FROM retained_total WHERE project = ? AND name = ? AND COALESCE(? = is_untrusted, 1)"
+    count = await snapshot.value(sql, (*pipeline, is_untrusted))
     return RetainedTotals(runs=int(count), output_bytes=0)
 
 
@@ -152,7 +189,7 @@ async def oldest_runs(
     """
     return [
         EndedRun(run_id=row["id"], finished_at=row["finished_at"], output_bytes=0, is_read=bool(row["is_needed"]))
-        for row in await snapshot.rows(OLDEST_RUNS, (now, *pipeline, after, is_untrusted, limit))
+        for row in await snapshot.rows(OLDEST_RUNS.format(_of_trust(is_untrusted)), (now, *pipeline, after, limit))
     ]
 
 
@@ -160,6 +197,10 @@ OLDEST_RUNS: Final = f"""
 SELECT run.id, run.finished_at,
   {IS_SHOWN} OR {IS_FOLLOWED} OR {_IS_TOLD} OR {IS_UNPOSTED} OR {_IS_RESUMED} OR {IS_RELEASE}
   OR COALESCE({KEPT_UNTIL} > ?, 0) AS is_needed
-FROM run WHERE run.project = ? AND run.name = ? AND run.id > ? AND run.finished_at IS NOT NULL AND run.is_pinned = 0
-AND {_IS_OF_TRUST} ORDER BY run.id LIMIT ?
+FROM run WHERE run.project = ? AND run.name = ? AND run.id > ? AND {_IS_IN_HISTORY} AND {{}} ORDER BY run.id LIMIT ?
 """
+
+
+def _of_trust(is_untrusted: bool | None) -> str:
+    """Return the SQL condition for only untrusted runs, only trusted runs, or all runs if the argument is None."""
+    return "1" if is_untrusted is None else f"{_IS_UNTRUSTED} = {int(is_untrusted)}"

@@ -135,3 +135,21 @@ async def join(api: Api, agent_id: str) -> None:
 
 def proof(invitation: str) -> dict[str, str]:
     return {PROOF: proof_of(digest_of(TOKEN), invitation)}
+
+
+async def test_needed_runs_beyond_the_limits_are_not_read_at_every_check(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pistage.master.agents.cleanup._HELD_PER_CHECK", 0.001)
+    async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
+        failed = await failed_chain(api, agent)
+        _, again = await retry(api, failed["id"], {"failed": True})
+        await work(agent, b"built\n")
+        await work(agent, b"shipped\n")
+        await api.ended(again["id"])
+        cleanup = api.master.context.cleanup  # type: ignore[attr-defined]
+        await keep(api, "Chain", history_runs_max=1)
+        await until(lambda: bool(cleanup._skip_until))
+        monkeypatch.delattr("pistage.master.state.queries.retention_queries.oldest_runs")
+        await cleanup._remove_runs()
+        assert await names_of(api) == ["Chain#2", "Chain#1"]

@@ -264,15 +264,9 @@ async def test_each_project_has_its_own_retention(tmp_path: Path) -> None:
 async def test_the_queries_of_retention_use_an_index() -> None:
     explained = Explained()
     last = EndedRun(run_id="x", finished_at=1, output_bytes=0)
-    await retention_queries.oldest(explained, ("p", "n"), last, 9)
-    assert "run_with_output (project=? AND name=? AND (finished_at,id)>(?,?))" in explained.steps[0], explained.steps
-    assert any("task_kept (kept_from=?)" in step for step in explained.steps), explained.steps
-    for sql, parameters in ((retention_queries.KEPT, ("p", "n")), (retention_queries.KEPT_OF_ALL, ("p",))):
-        await explained.rows(sql, parameters)
-        assert "COVERING INDEX run_with_output" in explained.steps[-1], explained.steps
-    async for _ in retention_queries.pipelines(explained):
-        pass
-    assert "COVERING INDEX run_with_output (project=? AND name=?" in explained.steps[-1], explained.steps
+    await retention_queries.oldest(explained, ("p", "n"), last, 9, is_untrusted=True)
+    assert "run_to_drop (project=? AND name=? AND <expr>=? AND " in explained.steps[0], explained.steps
+    assert any("kept_task_by_origin (kept_from=?" in step for step in explained.steps), explained.steps
     await log_queries.output_dropped(explained, ["x"])
     assert "run (id=?)" in explained.steps[-1] or "(id=?)" in explained.steps[-1], explained.steps
     assert not any(step.startswith(("SCAN run", "SCAN task", "USE TEMP")) for step in explained.steps), explained.steps

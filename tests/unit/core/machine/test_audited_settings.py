@@ -37,7 +37,7 @@ OTHER_TABLES = """
     untrusted_stored deployment
     run task run_count task_count task_values task_key approval attempt step hold artifact cache test_report event
     last_pass compacted_run definition kept_task
-    time_result time_follower former_schedule backfill run_total
+    time_result time_follower former_schedule backfill run_total retained_total
     scheduled_commit fire webhook_delivery head repository_event commit_status task_result after_pipeline after_due
     push delivery removed_run archived last_result
 """

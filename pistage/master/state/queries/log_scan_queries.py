@@ -1,0 +1,53 @@
+"""Queries that page through runs for the background work on their logs.
+
+A page lists run ids, newest first. It comes with the position of the next page, which is "" after the last one.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final
+
+from pistage.master.state.database import Snapshot
+from pistage.master.state.timestamps import FOREVER
+
+
+async def retained_runs(snapshot: Snapshot, before: str, limit: int) -> tuple[list[str], str]:
+    """Return a page of the runs that may have logs, with ids below `before` unless that is empty."""
+    run_ids = [row[0] for row in await snapshot.rows(_RETAINED, (before or "~", limit))]
+    return run_ids, run_ids[-1] if len(run_ids) == limit else ""
+
+
+async def after_oldest(snapshot: Snapshot, count: int) -> str:
+    """Return the id that follows the `count` oldest runs that may have logs, or "" if there is none."""
+    return str(await snapshot.value(_AFTER_OLDEST, (count,)) or "")
+
+
+async def dropped_runs(snapshot: Snapshot, before: str, limit: int) -> tuple[list[str], str]:
+    """Return a page of the runs that were removed or whose logs were dropped, by the time of the deletion."""
+    at, _, run_id = before.partition(" ")
+    rows = await snapshot.rows(_DROPPED, (int(at) if at.isdecimal() else FOREVER - 1, run_id, limit))
+    return [row["id"] for row in rows], f"{rows[-1]['at']} {rows[-1]['id']}" if len(rows) == limit else ""
+
+
+async def dropped_in_archive(snapshot: Snapshot, run_ids: Sequence[str]) -> dict[str, str]:
+    """Map the id of each given run whose logs were dropped, but are still archived, to the URL of the archive."""
+    return {row["run_id"]: row["url"] for row in await snapshot.rows(_DROPPED_IN_ARCHIVE, (json.dumps(run_ids),))}
+
+
+_DROPPED_IN_ARCHIVE: Final = """
+SELECT archived.run_id, archived.url FROM json_each(?) AS asked CROSS JOIN archived ON archived.run_id = asked.value
+LEFT JOIN run ON run.id = archived.run_id WHERE run.id IS NULL OR run.output_dropped_at IS NOT NULL
+"""
+_WITH_LOGS: Final = """
+SELECT id FROM run INDEXED BY run_with_logs
+WHERE output_dropped_at IS NULL AND COALESCE(started_at, finished_at) IS NOT NULL
+"""
+_RETAINED: Final = f"{_WITH_LOGS} AND id < ? ORDER BY id DESC LIMIT ?"
+_AFTER_OLDEST: Final = f"{_WITH_LOGS} ORDER BY id LIMIT 1 OFFSET ?"
+_DROPPED: Final = """
+SELECT output_dropped_at AS at, id FROM run WHERE output_dropped_at IS NOT NULL AND (output_dropped_at, id) < (?1, ?2)
+UNION ALL SELECT at, id FROM removed_run WHERE (at, id) < (?1, ?2)
+ORDER BY at DESC, id DESC LIMIT ?3
+"""

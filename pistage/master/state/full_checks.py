@@ -61,13 +61,16 @@ class FullCheck:
         self.position = await step(self.position)
         if not self.position:
             self._completed_s = time.time()
-        await asyncio.to_thread(self._save)
+        await asyncio.to_thread(
+            save_progress, self._file, {"position": self.position, "completed_s": self._completed_s}
+        )
         return min(_PAUSE_MAX_S, (time.monotonic() - began_s) * (1 / self._share - 1))
 
-    def _save(self) -> None:
-        # A position that is lost to a crash or a full disk only causes work to be repeated.
-        with contextlib.suppress(OSError):
-            self._file.parent.mkdir(exist_ok=True)
-            fresh = self._file.with_name(f"{self._file.name}.new")
-            fresh.write_text(json.dumps({"position": self.position, "completed_s": self._completed_s}))
-            fresh.replace(self._file)
+
+def save_progress(file: Path, progress: object) -> None:
+    """Replace `file` with `progress` as JSON. Errors are ignored, because lost progress only causes repeated work."""
+    with contextlib.suppress(OSError):
+        file.parent.mkdir(exist_ok=True)
+        fresh = file.with_name(f"{file.name}.new")
+        fresh.write_text(json.dumps(progress))
+        fresh.replace(file)

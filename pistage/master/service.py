@@ -62,6 +62,7 @@ from pistage.master.files.storage import FileStorage
 from pistage.master.logins.sessions import Logins
 from pistage.master.logs.archiver import Archiver
 from pistage.master.logs.compactor import LogCompactor
+from pistage.master.logs.inventory import StateInventory
 from pistage.master.logs.repair import OutputRepair
 from pistage.master.logs.replication import HttpReplicationTransport, OutputReplication
 from pistage.master.logs.retention import OutputRemover, OutputRetention, dropped_runs_by
@@ -492,8 +493,9 @@ def _sealer(
 def _replication(
     settings: MasterConfig, replica: Replica, store: OutputStore, transport: HttpReplicationTransport
 ) -> OutputReplication:
+    dropped, inventory = dropped_runs_by(replica), StateInventory(replica, store.directory)
     return OutputReplication(
-        replica, store, transport, replicas=settings.log_replicas, dropped=dropped_runs_by(replica)
+        replica, store, transport, replicas=settings.log_replicas, dropped=dropped, inventory=inventory
     )
 
 

@@ -3,8 +3,8 @@
 `store` queues log frames for the thread in `writer`, which maintains each run's files and index (`run_index`,
 `run_state`, `index_blocks`). `replication`, `replication_leader`, `follower_feed` and `feed_policy` copy them to other
 masters. `compactor` compresses finished attempts into a `compacted_file`, using `repair` for damaged data. `archiver`
-moves old logs to the `archive`, `retention` deletes them, and `run_archive` packs them for backups. `reading` serves
-readers.
+moves old logs to the `archive`, `retention` deletes them, and `run_archive` packs them for backups. `scans` finds
+the runs that need such background work. `reading` serves readers.
 
 See docs/internals/decisions/0006-log-replication.md and docs/internals/decisions/0009-log-format.md.
 """

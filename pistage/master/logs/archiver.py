@@ -13,13 +13,16 @@ import logging
 import os
 import shutil
 import threading
-from collections.abc import AsyncIterator, Sequence
+from collections import deque
+from collections.abc import Sequence
 from pathlib import Path
-from sqlite3 import Row
 
 from pistage import wire
-from pistage.background import run_in_thread, wait_at_most
+from pistage.background import run_in_thread, running, wait_at_most
+from pistage.core import ids
+from pistage.core.changes import RunEnded
 from pistage.core.commands import ArchiveOutput, ForgetArchive
+from pistage.core.machine import Outcome
 from pistage.core.retention import DROPS_MAX
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
@@ -28,14 +31,16 @@ from pistage.master.logs.archive import STOP_UPLOAD, Archive, archive_at
 from pistage.master.logs.compacted_file import CompactedFile, stub_of
 from pistage.master.logs.replication import OutputReplication
 from pistage.master.logs.run_state import put_stub
+from pistage.master.logs.scans import RunScan
 from pistage.master.logs.store import OutputStore
-from pistage.master.state.queries import cluster_queries, log_queries
+from pistage.master.state.queries import cluster_queries, log_queries, log_scan_queries
 from pistage.master.state.queries.restore_queries import unconfirmed_restore
 from pistage.value import Frozen
 
 log = logging.getLogger(__name__)
 
 _CHECK_EVERY_S = 300.0
+_INHERITED_MAX = 1_000  # how many of the latest changes a follower remembers, in case it becomes the leader
 
 
 class ArchivableRun(Frozen, kw_only=False):
@@ -76,6 +81,36 @@ class Archiver:
         self.last_error = ""  # error of the last pass, or "" if it succeeded
         if url:
             Archive(url)
+        self._ended: deque[str] = deque(maxlen=_INHERITED_MAX)
+        self._dropped: deque[str] = deque(maxlen=_INHERITED_MAX)
+        self._is_leading = False
+        self._unreachable: dict[str, PistageError] = {}  # archives in which a deletion failed in this round, by URL
+        self._evictions = RunScan(directory, "log-eviction", lambda: replica.reader, self._replace_old_files)
+        self._uploads = RunScan(directory, "log-upload", lambda: replica.reader, self._upload_sealed)
+        self._downloads = RunScan(directory, "log-download", lambda: replica.reader, self._bring_back)
+        self._deletions = RunScan(
+            directory,
+            "log-deletion",
+            lambda: replica.reader,
+            self._delete_archived,
+            is_of_dropped=True,
+            on_pass=self._mark_forgotten,
+        )
+        replica.on_applied(self._on_applied)
+        store.on_change(lambda run_id: self._on_changed((run_id,)))
+
+    def _on_applied(self, outcome: Outcome) -> None:
+        self._on_changed(outcome.runs)
+        if self._is_leading:
+            self._deletions.mark(outcome.dropped)
+        else:
+            self._ended.extend(change.run_id for change in outcome.changes if isinstance(change, RunEnded))
+            self._dropped.extend(outcome.dropped)
+
+    def _on_changed(self, run_ids: Sequence[str]) -> None:
+        self._evictions.mark(run_ids)
+        if self._is_leading:
+            self._uploads.mark(run_ids)
 
     def wake(self) -> None:
         """Make the log archiver check for work now, instead of at its next interval."""
@@ -86,14 +121,14 @@ class Archiver:
         """Free disk space by replacing old log files that are already archived with small pointers to the archive,
         until cancelled.
         """
-        while True:
-            wake_up = self._wake_up
-            try:
-                if await self._has_archived_runs():
-                    await self._replace_old_files()
-            except PistageError as refusal:
-                log.warning("could not remove local copies of archived logs; will retry: %s", refusal)
-            await wait_at_most(wake_up, _CHECK_EVERY_S)
+        async with running(self._evictions.check_all()):
+            while True:
+                wake_up = self._wake_up
+                try:
+                    await self._evictions.check_recent(self._first_recent_id())
+                except PistageError as refusal:
+                    log.warning("could not remove local copies of archived logs; will retry: %s", refusal)
+                await wait_at_most(wake_up, _CHECK_EVERY_S)
 
     async def lead(self) -> None:
         """Maintain the log archive (an object store) on the leader, until cancelled.
@@ -101,52 +136,64 @@ class Archiver:
         Each round uploads compressed logs, and deletes the archived logs that retention has removed. It also downloads
         the log indexes that no master has any more.
         """
-        while True:
-            wake_up = self._wake_up
-            errors: list[str] = []
-            # Each of these jobs runs even if an earlier one fails.
-            for work in (self._bring_back, self._delete_dropped, self._upload_sealed):
-                try:
-                    await work()
-                except PistageError as refusal:
-                    errors.append(str(refusal))
-            last_error = "; ".join(dict.fromkeys(errors))
-            if last_error not in {"", self.last_error}:
-                log.warning("archive: %s", last_error)
-            self.last_error = last_error
-            await wait_at_most(wake_up, _CHECK_EVERY_S)
+        self._is_leading = True
+        self._uploads.mark(self._ended)
+        self._deletions.mark(self._dropped)
+        try:
+            async with running(*(scan.check_all() for scan in (self._downloads, self._deletions, self._uploads))):
+                while True:
+                    wake_up = self._wake_up
+                    await self._maintain()
+                    await wait_at_most(wake_up, _CHECK_EVERY_S)
+        finally:
+            self._is_leading = False
 
-    async def _ended_runs(self) -> AsyncIterator[list[ArchivableRun]]:
-        async with contextlib.aclosing(self._store.run_ids()) as pages:
-            async for run_ids in pages:
-                async with self._replica.reader.single() as snapshot:
-                    ended = [ArchivableRun(*row) for row in await log_queries.archivable(snapshot, run_ids)]
-                yield ended
+    async def _maintain(self) -> None:
+        errors: list[str] = []
+        # Each of these jobs runs even if an earlier one fails.
+        for work in (self._downloads.check_recent, self._delete_dropped, self._uploads.check_recent):
+            try:
+                await work()
+            except PistageError as refusal:
+                errors.append(str(refusal))
+        last_error = "; ".join(dict.fromkeys(errors))
+        if last_error not in {"", self.last_error}:
+            log.warning("archive: %s", last_error)
+        self.last_error = last_error
+
+    async def _ended_among(self, run_ids: Sequence[str]) -> list[ArchivableRun]:
+        async with self._replica.reader.single() as snapshot:
+            if not self._url and not await log_queries.has_archived(snapshot):
+                return []
+            return [ArchivableRun(*row) for row in await log_queries.archivable(snapshot, run_ids)]
 
     # --- on the leader ------------------------------------------------------------------------------------------
 
-    async def _upload_sealed(self) -> None:
+    async def _upload_sealed(self, run_ids: Sequence[str]) -> int:
+        """Upload those of the runs that are ready for it, and return their number."""
         if not self._url:
-            return
+            return 0
         async with self._replica.reader.single() as snapshot:
             cluster_id = await cluster_queries.cluster_id(snapshot)
         # Each pass uploads to its own directory in the archive. An upload thread of a former leader or of a cancelled
         # pass may still be writing or deleting objects, and must not damage a newer, successful upload of the same run.
-        place = wire.new_id()
+        place, count = wire.new_id(), 0
         stored: list[str] = []
-        async for runs in self._ended_runs():
-            for run in runs:
-                if not run.url and await self._upload(f"{cluster_id}/{run.run_id}/{place}", run.run_id):
-                    stored.append(run.run_id)
-                if len(stored) == DROPS_MAX:
-                    await self._propose_archived(stored, place)
+        for run in await self._ended_among(run_ids):
+            if not run.url and await self._upload(f"{cluster_id}/{run.run_id}/{place}", run.run_id):
+                stored.append(run.run_id)
+                count += 1
+            if len(stored) == DROPS_MAX:
+                await self._propose_archived(stored, place)
         await self._propose_archived(stored, place)
+        return count
 
     async def _propose_archived(self, stored: list[str], place: str) -> None:
         if stored:
             command = ArchiveOutput(run_ids=tuple(stored), url=self._url, place=place)
             await self._replica.propose(command)
             log.info("archived the logs of %d runs", len(stored))
+            self._deletions.mark(stored)  # in case they were dropped during the upload
             stored.clear()
 
     async def _upload(self, name: str, run_id: str) -> bool:
@@ -165,23 +212,19 @@ class Archiver:
         finally:
             stop.set()  # shutdown or loss of leadership must not wait for a slow upload
 
-    async def _bring_back(self) -> None:
-        """Download the log index from the archive for each archived run whose logs no master has any more, so that they
-        can be read again.
-        """
-        last = ""
-        while self._replication is not None:
-            async with self._replica.reader.single() as snapshot:
-                cluster_id = await cluster_queries.cluster_id(snapshot)
-                rows = await log_queries.archived(snapshot, last, DROPS_MAX, is_dropped=False)
-            if not rows:
-                return
-            for row in await asyncio.to_thread(_without_index, self._directory, rows):
-                if row["run_id"] not in self._lost and not await self._replication.readable(row["run_id"]):
-                    name = f"{cluster_id}/{row['run_id']}/{row['place']}"
-                    await self._bring_back_run(row["run_id"], row["url"], name)
-                    self._replication.drop([row["run_id"]])  # forces replication to determine the log's length again
-            last = rows[-1]["run_id"]
+    async def _bring_back(self, run_ids: Sequence[str]) -> int:
+        """Download the log index of each archived run that no master has any more. Return how many were restored."""
+        archived = [run for run in await self._ended_among(run_ids) if run.url and run.run_id not in self._lost]
+        if self._replication is None or not archived:
+            return 0
+        async with self._replica.reader.single() as snapshot:
+            cluster_id = await cluster_queries.cluster_id(snapshot)
+        missing = await asyncio.to_thread(_without_index, self._directory, archived)
+        for run in missing:
+            if not await self._replication.readable(run.run_id):
+                await self._bring_back_run(run.run_id, run.url, f"{cluster_id}/{run.run_id}/{run.place}")
+                self._replication.drop([run.run_id])  # forces replication to determine the log's length again
+        return sum(run.run_id not in self._lost for run in missing)
 
     async def _bring_back_run(self, run_id: str, url: str, name: str) -> None:
         fresh = self._directory / f"{run_id}.fetching"
@@ -198,65 +241,79 @@ class Archiver:
             shutil.rmtree(fresh, ignore_errors=True)
 
     async def _delete_dropped(self) -> None:
-        if await unconfirmed_restore(self._replica.reader):
-            return
-        last = ""
-        unreachable: dict[str, PistageError] = {}  # by URL, because there may be several archives
-        while True:
-            async with self._replica.reader.single() as snapshot:
-                cluster_id = await cluster_queries.cluster_id(snapshot)
-                dropped = await log_queries.archived(snapshot, last, DROPS_MAX, is_dropped=True)
-            if not dropped:
-                break
-            gone: list[str] = []
-            for row in dropped:
-                if row["url"] not in unreachable:
+        self._unreachable.clear()
+        await self._deletions.check_recent()
+        if self._unreachable:
+            raise next(iter(self._unreachable.values()))
+
+    async def _mark_forgotten(self) -> None:
+        """Find the archived logs of runs that were removed too long ago to be listed among the drops."""
+        async with self._replica.reader.single() as snapshot:
+            rows = await log_queries.archived(snapshot, "", _INHERITED_MAX, is_dropped=True)
+        self._deletions.mark(row["run_id"] for row in rows)
+
+    async def _delete_archived(self, run_ids: Sequence[str]) -> int:
+        """Delete the dropped logs of these runs from the archive, and return how many of the runs it had."""
+        async with self._replica.reader.snapshot() as snapshot:
+            cluster_id = await cluster_queries.cluster_id(snapshot)
+            urls = await log_scan_queries.dropped_in_archive(snapshot, run_ids)
+        gone: list[str] = []
+        if urls and not await unconfirmed_restore(self._replica.reader):
+            for run_id, url in urls.items():
+                if url not in self._unreachable:
                     try:
-                        await asyncio.to_thread(_delete, row["url"], f"{cluster_id}/{row['run_id']}")
+                        await asyncio.to_thread(_delete, url, f"{cluster_id}/{run_id}")
                     except PistageError as refusal:
-                        unreachable[row["url"]] = refusal
+                        self._unreachable[url] = refusal
                     else:
-                        gone.append(row["run_id"])
-            if gone:
-                await self._replica.propose(ForgetArchive(run_ids=tuple(gone)))
-            last = dropped[-1]["run_id"]
-        if unreachable:
-            raise next(iter(unreachable.values()))
+                        gone.append(run_id)
+        self._deletions.mark(urls.keys() - gone)
+        for start in range(0, len(gone), DROPS_MAX):
+            await self._replica.propose(ForgetArchive(run_ids=tuple(gone[start : start + DROPS_MAX])))
+        return len(gone)
 
     # --- on every master ----------------------------------------------------------------------------------------
 
-    async def _has_archived_runs(self) -> bool:
-        async with self._replica.reader.single() as snapshot:
-            return await log_queries.has_archived(snapshot)
+    def _first_recent_id(self) -> str:
+        """Return the lowest id of a run that was created less than `archive_after` ago."""
+        return ids.make_id(max(0, self._replica.now_ms() - self._after_ms), bytes(10))
 
-    async def _replace_old_files(self) -> None:
+    async def _replace_old_files(self, run_ids: Sequence[str]) -> int:
+        """Replace the old archived files of these runs with stubs. Return for how many runs that is done or planned."""
+        archived = [run for run in await self._ended_among(run_ids) if run.url and run.run_id < self._first_recent_id()]
+        local = await asyncio.to_thread(
+            lambda: [run for run in archived if _sealed_files_in(self._directory / run.run_id)]
+        )
         unreachable: set[str] = set()
-        async for runs in self._ended_runs():
-            for run in runs:
-                if (
-                    run.url
-                    and run.url not in unreachable
-                    and run.finished_at + self._after_ms <= self._replica.now_ms()
-                ):
-                    try:
-                        await self._replace_files(run)
-                    except PistageError as refusal:
-                        log.warning("run=%s could not remove archived logs; will retry: %s", run.run_id, refusal)
-                        if refusal.code is not Code.STORAGE:  # damage affects only one file, not the whole archive
-                            unreachable.add(run.url)
+        count = 0
+        for run in local:
+            if run.url in unreachable or run.finished_at + self._after_ms > self._replica.now_ms():
+                count += not self._evictions.is_marked(run.run_id)
+                self._evictions.mark((run.run_id,))
+                continue
+            try:
+                count += await self._replace_files(run)
+            except PistageError as refusal:
+                log.warning("run=%s could not remove archived logs; will retry: %s", run.run_id, refusal)
+                self._evictions.mark((run.run_id,))
+                if refusal.code is not Code.STORAGE:  # damage affects only one file, not the whole archive
+                    unreachable.add(run.url)
+        return count
 
-    async def _replace_files(self, run: ArchivableRun) -> None:
+    async def _replace_files(self, run: ArchivableRun) -> bool:
         async with self._replica.reader.single() as snapshot:
             cluster_id = await cluster_queries.cluster_id(snapshot)
-        directory = self._directory / run.run_id
+        directory, is_replaced = self._directory / run.run_id, False
         for path in await asyncio.to_thread(_sealed_files_in, directory):
             name = f"{cluster_id}/{run.run_id}/{run.place}/{path.name}"
             try:
                 stub = await asyncio.to_thread(_stub_if_same, path, run.url, name)
             except FileNotFoundError:  # the run was removed in the meantime
-                return
+                break
             if stub and await self._store.archive(run.run_id, path.stem, stub):
                 log.info("attempt=%s logs are read from the archive from now on", path.stem)
+                is_replaced = True
+        return is_replaced
 
 
 def fetch_stubs(url: str, name: str, into: Path) -> None:
@@ -285,8 +342,8 @@ def fetch_stubs(url: str, name: str, into: Path) -> None:
         raise PistageError(Code.UNAVAILABLE, f"{into} cannot be written: {error.strerror}") from None
 
 
-def _without_index(directory: Path, rows: Sequence[Row]) -> list[Row]:
-    return [row for row in rows if not run_index.extent(directory / row["run_id"] / "index")[0]]
+def _without_index(directory: Path, runs: Sequence[ArchivableRun]) -> list[ArchivableRun]:
+    return [run for run in runs if not run_index.extent(directory / run.run_id / "index")[0]]
 
 
 def _files_in(directory: Path) -> list[Path]:

@@ -34,6 +34,7 @@ from pistage.master.logs.compacted_file import StepStream, StreamFile
 from pistage.master.logs.repair import OutputRepair
 from pistage.master.logs.run_index import StreamKey
 from pistage.master.logs.run_state import FileStamps, Stream, file_stamps
+from pistage.master.logs.scans import RunScan
 from pistage.master.logs.store import OutputStore
 from pistage.master.state.database import Reader
 from pistage.master.state.queries import log_queries
@@ -45,9 +46,9 @@ log = logging.getLogger(__name__)
 _DELAY_S = 10.0  # delay after an attempt finishes, because replication lags and live readers are still active
 _UNREPORTED_WAIT_MS = 3_600_000  # a lost agent that returns may still deliver logs that it had not reported
 _PAUSE_S, _PAUSE_MAX_S = 10.0, 3_600.0  # retry delay, doubled after each failure
-_SCAN_EVERY_S = 3_600.0  # the scan finds attempts that were expanded again or overflowed the queue
+_SCAN_EVERY_S = 3_600.0  # the scan finds attempts that arrived late, were expanded again or overflowed the queue
 _WAITING_MAX = 10_000  # maximum queue length; the next scan finds the remaining attempts
-_ATTEMPTS_AT_ONCE = 64  # their steps are read from the state with one query
+_ATTEMPTS_AT_ONCE = 64  # the steps of a run's attempts are read from the state with one query
 _ROWS_AT_ONCE = 500
 _CHECK_EVERY_S = 60.0
 _TURN_S = 0.02  # work for this long, then pause for the same time
@@ -134,10 +135,16 @@ class LogCompactor:
         self._stopping = threading.Event()
         self._due: list[tuple[float, str]] = []  # a heap of (monotonic seconds, attempt id)
         self._pauses: dict[str, float] = {}  # next retry delay in seconds, for each attempt in the heap
+        # For each attempt in the heap, the runs among which it is found after history compaction.
+        self._scopes: dict[str, tuple[str, ...]] = {}
         self._has_queued, self._has_room = asyncio.Event(), asyncio.Event()
         self._codec = codecs.available()[-1]
         self.damaged: dict[str, bool] = {}  # for each damaged attempt, True if no other master can repair it
         self.sealed_count = 0
+        self._runs = RunScan(directory, "log-compaction", reader, self._queue_plain, on_pass=self._remove_leftovers)
+        self._damaged_runs: dict[str, str] = {}  # run id by damaged attempt
+        self._sealing = asyncio.Lock()  # held while temporary files are in use
+        store.on_change(lambda run_id: self._runs.mark((run_id,)))
 
     def on_applied(self, outcome: Outcome) -> None:
         """Queue the logs of newly finished attempts for compression.
@@ -146,13 +153,13 @@ class LogCompactor:
         """
         for change in outcome.changes:
             if isinstance(change, AttemptEnded):
-                self._enqueue(change.attempt_id, self._delay_s)
+                self._enqueue(change.attempt_id, self._delay_s, outcome.runs)
 
     async def serve(self) -> None:
         """Compress the log files of each finished attempt into a single file, until cancelled."""
-        await self._in_thread(self._remove_leftovers)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._scan_periodically())
+            tasks.create_task(self._runs.check_all())
             tasks.create_task(self._seal_due())
 
     def close(self) -> None:
@@ -162,9 +169,9 @@ class LogCompactor:
 
     # --- the queue of attempts ----------------------------------------------------------------------------------
 
-    def _enqueue(self, attempt_id: str, after_s: float = 0.0) -> None:
+    def _enqueue(self, attempt_id: str, after_s: float = 0.0, run_ids: tuple[str, ...] = ()) -> None:
         if attempt_id not in self._pauses and len(self._pauses) < _WAITING_MAX:
-            self._pauses[attempt_id] = _PAUSE_S
+            self._pauses[attempt_id], self._scopes[attempt_id] = _PAUSE_S, run_ids
             heapq.heappush(self._due, (time.monotonic() + after_s, attempt_id))
             self._has_queued.set()
 
@@ -201,6 +208,8 @@ class LogCompactor:
         if outcome is CompactionOutcome.LATER and pause_s < _PAUSE_MAX_S:
             self._pauses[attempt_id] = min(2 * pause_s, _PAUSE_MAX_S)
             heapq.heappush(self._due, (time.monotonic() + pause_s, attempt_id))
+        else:
+            del self._scopes[attempt_id]
 
     async def _scan_periodically(self) -> None:
         while True:
@@ -211,37 +220,51 @@ class LogCompactor:
             await asyncio.sleep(_SCAN_EVERY_S)
 
     async def _scan(self) -> None:
-        """Queue every finished attempt whose logs are not compacted yet."""
-        gone = set(self.damaged)
-        async with contextlib.aclosing(self._store.run_ids()) as pages:
-            async for run_ids in pages:
-                plain = await self._in_thread(lambda run_ids=run_ids: self._plain_attempts(run_ids))  # type: ignore[misc]
-                for start in range(0, len(plain), _ROWS_AT_ONCE):
-                    asked = plain[start : start + _ROWS_AT_ONCE]
-                    async with self._reader().single() as snapshot:
-                        over = await log_queries.ended_among(snapshot, asked)
-                    while len(self._pauses) + len(over) > _WAITING_MAX // 2:
-                        self._has_room.clear()
-                        await self._has_room.wait()
-                    for attempt_id in over:
-                        if not self.damaged.get(attempt_id):
-                            self._enqueue(attempt_id)
-                    gone.difference_update(over)
-        for attempt_id in gone:  # their runs were removed
-            self.damaged.pop(attempt_id, None)
+        """Queue the finished attempts of changed and recent runs whose logs are not compacted yet."""
+        await self._runs.check_recent()
+        self._damaged_runs = {key: run_id for key, run_id in self._damaged_runs.items() if key in self.damaged}
+        for attempt_id, run_id in list(self._damaged_runs.items()):
+            if not (self._directory / run_id / attempt_id).exists():  # its run was removed
+                del self.damaged[attempt_id]
 
-    def _plain_attempts(self, run_ids: Iterable[str]) -> list[str]:
-        found: list[str] = []
+    async def _queue_plain(self, run_ids: Sequence[str]) -> int:
+        """Queue the finished attempts of these runs that have plain files. Return how many such runs are new."""
+        by_run = await self._in_thread(lambda: self._plain_attempts(run_ids))
+        new_count = sum(not self._runs.is_marked(run_id) for run_id in by_run)
+        self._runs.mark(by_run)  # until all their attempts are compacted
+        for run_id, plain in by_run.items():
+            for start in range(0, len(plain), _ROWS_AT_ONCE):
+                async with self._reader().snapshot() as snapshot:
+                    details = await snapshot.of_runs([run_id])
+                    over = await log_queries.ended_among(details, plain[start : start + _ROWS_AT_ONCE])
+                while len(self._pauses) + len(over) > _WAITING_MAX // 2:
+                    self._has_room.clear()
+                    await self._has_room.wait()
+                for attempt_id in over:
+                    if not self.damaged.get(attempt_id):
+                        self._enqueue(attempt_id, run_ids=(run_id,))
+        return new_count
+
+    def _plain_attempts(self, run_ids: Iterable[str]) -> dict[str, list[str]]:
+        found: dict[str, list[str]] = {}
         for run_id in run_ids:
             with contextlib.suppress(FileNotFoundError), os.scandir(self._directory / run_id) as entries:
-                found += [entry.name for entry in entries if ids.is_id(entry.name) and entry.is_dir()]
+                if names := [entry.name for entry in entries if ids.is_id(entry.name) and entry.is_dir()]:
+                    found[run_id] = names
         return found
 
-    def _remove_leftovers(self) -> None:
-        for path in self._directory.glob("*.sealing"):
-            path.unlink(missing_ok=True)
-        for path in self._directory.glob("*.mending"):
-            shutil.rmtree(path, ignore_errors=True)
+    async def _remove_leftovers(self) -> None:
+        """Delete the temporary files that a crash has left."""
+
+        def remove() -> None:
+            for path in self._directory.glob("*.*ing"):
+                if path.suffix == ".sealing":
+                    path.unlink(missing_ok=True)
+                elif path.suffix == ".mending":
+                    shutil.rmtree(path, ignore_errors=True)
+
+        async with self._sealing:
+            await self._in_thread(remove)
 
     # --- compaction ---
 
@@ -253,11 +276,17 @@ class LogCompactor:
         Raises PistageError if the master is stopping.
         """
         outcomes = dict.fromkeys(attempt_ids, CompactionOutcome.NOTHING)
-        async with self._reader().single() as snapshot:
-            rows = await log_queries.reported_streams(snapshot, attempt_ids)
+        by_scope: dict[tuple[str, ...], list[str]] = {}
+        for attempt_id in attempt_ids:
+            by_scope.setdefault(self._scopes.get(attempt_id, ()), []).append(attempt_id)
+        rows: list[Row] = []
+        for run_ids, asked in by_scope.items():
+            async with self._reader().snapshot() as snapshot:
+                rows += await log_queries.reported_streams(await snapshot.of_runs(run_ids), asked)
         ended = [_ended_attempt(list(group)) for _, group in groupby(rows, lambda row: str(row["id"]))]
         for run_id, group in groupby(sorted(ended, key=lambda attempt: attempt.run_id), lambda attempt: attempt.run_id):
-            outcomes |= await self._seal_run(run_id, list(group))
+            async with self._sealing:
+                outcomes |= await self._seal_run(run_id, list(group))
         for attempt_id, outcome in outcomes.items():
             self.sealed_count += outcome is CompactionOutcome.SEALED
             if outcome is not CompactionOutcome.DAMAGED:
@@ -400,7 +429,7 @@ class LogCompactor:
 
     def _report_damaged(self, attempt: _EndedAttempt, what: str) -> None:
         if attempt.id not in self.damaged:
-            self.damaged[attempt.id] = False
+            self.damaged[attempt.id], self._damaged_runs[attempt.id] = False, attempt.run_id
             log.error("%s", what)
 
     async def _in_thread(self, work: Callable[[], T]) -> T:

@@ -39,7 +39,7 @@ class ReplicationTiming(Frozen):
     slow_follower_s: float = 1.0  # after this long without progress, the other followers are fed too
     backoff_first_s: float = 0.1  # delay before resending a rejected batch; doubles up to `backoff_max_s`
     backoff_max_s: float = 2.0
-    sweep_interval_s: float = 60.0  # between full log comparisons with the same follower
+    sweep_interval_s: float = 60.0  # between comparisons of the newest logs with the same follower
     sweep_check_s: float = 5.0  # between checks for a follower whose comparison is due
 
 
@@ -161,7 +161,7 @@ class FollowerFeed:
         self.node_id = node_id
         self.due: dict[str, ReplicatedRun] = {}
         self.last_error = ""  # why the follower rejects logs, or "" if it accepts them
-        self.compared_at = float("-inf")  # time of the last full comparison, in monotonic seconds
+        self.compared_at = float("-inf")  # when the newest logs were last compared, in monotonic seconds
         self._term, self._store, self._transport, self._on_match = term, store, transport, on_match
         self._timing = timing
         self._has_due = asyncio.Event()

@@ -2,9 +2,42 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
+from pathlib import Path
 
+from pistage.master.consensus.freshness import until_fresh
+from pistage.master.consensus.replica import Replica
+from pistage.master.logs import run_index
+from pistage.master.state.queries import log_scan_queries
 from pistage.wire.log_replication import Extent
+
+
+class StateInventory:
+    """The inventory of the logs in `directory`. It takes the runs from the state, so each page has a fixed cost."""
+
+    def __init__(self, replica: Replica, directory: Path) -> None:
+        self._replica, self._directory = replica, directory
+
+    async def inventory(self, before: str, limit: int) -> tuple[Extent, ...]:
+        """Return how much this master has of up to `limit` runs that are older than `before`, newest first.
+
+        Raises PistageError while this master's state is behind, because logs of unknown runs would seem to be missing.
+        """
+        await until_fresh(self._replica)
+        async with self._replica.reader.single() as snapshot:
+            run_ids, _ = await log_scan_queries.retained_runs(snapshot, before, limit)
+        return await asyncio.to_thread(extents_in, self._directory, run_ids)
+
+    async def after_oldest(self, count: int) -> str:
+        """Return the value of `before` that selects the `count` oldest runs, or "" if there are no other runs."""
+        async with self._replica.reader.single() as snapshot:
+            return await log_scan_queries.after_oldest(snapshot, count)
+
+
+def extents_in(directory: Path, run_ids: Sequence[str]) -> tuple[Extent, ...]:
+    """Read the length and the last term of each run's log index, without validating it."""
+    return tuple(Extent(run_id, *run_index.extent(directory / run_id / "index")) for run_id in run_ids)
 
 
 def differing_runs(ours: Sequence[Extent], theirs: Sequence[Extent], page_runs: int) -> tuple[dict[str, int], str]:

@@ -19,6 +19,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.consensus.handshake import UNREACHABLE
 from pistage.master.consensus.peers import Peers
 from pistage.master.logs.follower_feed import COPY_BYTES, RUNS_AT_ONCE, ReplicationTiming, ReplicationTransport
+from pistage.master.logs.inventory import StateInventory
 from pistage.master.logs.replication_leader import (
     LISTED_AT_ONCE,
     SURVEYED_AT_ONCE,
@@ -70,9 +71,10 @@ class OutputReplication:
         replicas: int,
         dropped: FindDroppedRuns | None = None,
         timing: ReplicationTiming | None = None,
+        inventory: StateInventory | None = None,
     ) -> None:
         self._group, self._store, self._transport, self._replicas = group, store, transport, replicas
-        self._dropped = dropped or _nothing_dropped
+        self._dropped, self._inventory = dropped or _nothing_dropped, inventory
         self._timing = timing or ReplicationTiming()
         self._leader: ReplicationLeader | None = None
         self._began = asyncio.Event()
@@ -122,6 +124,7 @@ class OutputReplication:
                 replicas=self._replicas,
                 dropped=self._dropped,
                 timing=self._timing,
+                inventory=self._inventory,
             )
             self._leader = leader
             self._began.set()
@@ -160,7 +163,7 @@ class OutputReplication:
             case Survey(term=term, run_ids=run_ids) if len(run_ids) <= SURVEYED_AT_ONCE:
                 return Extents(await self._store.survey(term, run_ids))
             case Inventory(before=before, limit=limit) if 0 < limit <= LISTED_AT_ONCE:
-                return Extents(await self._store.inventory(before, limit))
+                return Extents(await (self._inventory or self._store).inventory(before, limit))
             case Copy(term=term, batches=batches) if len(batches) <= RUNS_AT_ONCE:
                 return Copied(await self._store.extend(term, batches))
             case Fetch(term=term, run_id=run_id, start=start, before=before):

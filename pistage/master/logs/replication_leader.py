@@ -13,8 +13,10 @@ import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from typing import Protocol
+from urllib.parse import quote
 
 from pistage import raft
 from pistage.background import fail_future
@@ -32,7 +34,8 @@ from pistage.master.logs.follower_feed import (
     UnstoredFrame,
     deadline_in,
 )
-from pistage.master.logs.inventory import differing_runs
+from pistage.master.logs.inventory import StateInventory, differing_runs
+from pistage.master.logs.scans import LogScan, is_backlog
 from pistage.master.logs.store import OutputStore
 from pistage.master.logs.writer import AppendResult
 from pistage.wire import OutputFrame, OutputGap
@@ -93,9 +96,10 @@ class ReplicationLeader:
         replicas: int,
         dropped: FindDroppedRuns,
         timing: ReplicationTiming,
+        inventory: StateInventory | None = None,
     ) -> None:
         self.term = group.term
-        self._dropped, self._timing = dropped, timing
+        self._dropped, self._timing, self._inventory = dropped, timing, inventory
         self._group, self._store, self._transport, self._replicas = group, store, transport, replicas
         self._runs: dict[str, ReplicatedRun] = {}
         self._to_survey: dict[str, ReplicatedRun] = {}
@@ -173,7 +177,6 @@ class ReplicationLeader:
             tasks.create_task(self._follow_membership())
             tasks.create_task(self._survey_runs())
             tasks.create_task(self._expire_frames())
-            tasks.create_task(self._sweep())
 
     # --- frames -------------------------------------------------------------------------------------------------
 
@@ -267,7 +270,7 @@ class ReplicationLeader:
                         on_match=self._acknowledge,
                     )
                     self._feed_policy.feeds[node_id] = feed
-                    tasks[node_id] = group.create_task(feed.serve())
+                    tasks[node_id] = group.create_task(self._serve_follower(feed))
                     for run in self._runs.values():
                         if run.is_open:
                             feed.offer(run)
@@ -301,8 +304,7 @@ class ReplicationLeader:
     def _evict_idle_runs(self) -> None:
         """Free memory by discarding the replication state of some runs that have no logs in transit.
 
-        A follower may still lack logs of these runs. The next periodic comparison with that follower detects the
-        difference.
+        A follower may still lack logs of these runs. A later comparison with that follower detects the difference.
         """
         idle = [run_id for run_id, run in self._runs.items() if run.is_idle and run_id not in self._to_survey]
         for run_id in idle[: _RUNS_MAX // 4]:
@@ -432,34 +434,41 @@ class ReplicationLeader:
 
     # --- anti-entropy -------------------------------------------------------------------------------------------
 
-    async def _sweep(self) -> None:
-        """Periodically compare all logs with each follower, newest runs first, and repair any differences."""
-        while True:
-            for feed in list(self._feed_policy.feeds.values()):
+    async def _serve_follower(self, feed: FollowerFeed) -> None:
+        """Send new logs to a follower, and periodically compare the older logs and repair any differences."""
+        name = f"logs-of-{quote(feed.node_id, safe='')}"
+        oldest = self._inventory.after_oldest if self._inventory else None
+        scan = LogScan(self._store.directory, name, partial(self._compare_with, feed), oldest=oldest)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(feed.serve())
+            tasks.create_task(scan.check_all())
+            while True:
                 if time.monotonic() - feed.compared_at > self._timing.sweep_interval_s:
                     with contextlib.suppress(PistageError):
-                        await self._compare_with(feed)
+                        await scan.check_recent()
                         feed.compared_at = time.monotonic()
-            await self._pause(self._timing.sweep_check_s if self._feed_policy.feeds else self._timing.check_interval_s)
+                await asyncio.sleep(self._timing.sweep_check_s)
 
-    async def _compare_with(self, feed: FollowerFeed) -> None:
-        before = ""
-        while True:
-            matching = {run.run_id: run.position_of(feed.node_id).match for run in self._runs.values() if run.is_open}
-            question = Inventory(self.term, before, LISTED_AT_ONCE)
-            answer = await self._transport.ask(feed.node_id, question, _FETCH_S)
-            assert isinstance(answer, Extents)
-            ours = await self._store.inventory(before, LISTED_AT_ONCE)
-            differing, before = differing_runs(ours, answer.extents, LISTED_AT_ONCE)
-            # Skip runs whose logs were dropped. One master may have deleted them already, and they must not be copied
-            # back from the other.
-            dropped = await self._dropped(list(differing)) if differing else ()
-            for run_id, count in differing.items():
-                if run_id not in dropped:
-                    await self._resync(run_id, feed, count, has_lost=count < matching.get(run_id, 0))
-            if not before:
-                return
-            await asyncio.sleep(_SWEEP_PAUSE_S)
+    async def _compare_with(self, feed: FollowerFeed, before: str, limit: int) -> tuple[str, bool]:
+        """Compare one page of logs with a follower, and start to repair the differences. This is a `ScanStep`."""
+        limit = min(limit, LISTED_AT_ONCE)
+        matching = {run.run_id: run.position_of(feed.node_id).match for run in self._runs.values() if run.is_open}
+        answer = await self._transport.ask(feed.node_id, Inventory(self.term, before, limit), _FETCH_S)
+        assert isinstance(answer, Extents)
+        ours = await (self._inventory or self._store).inventory(before, limit)
+        differing, before = differing_runs(ours, answer.extents, limit)
+        # Skip runs whose logs were dropped. One master may have deleted them already, and they must not be copied
+        # back from the other.
+        dropped = await self._dropped(list(differing)) if differing else ()
+        differing = {run_id: count for run_id, count in differing.items() if run_id not in dropped}
+        for run_id, count in differing.items():
+            await self._resync(run_id, feed, count, has_lost=count < matching.get(run_id, 0))
+        # Runs of this term are sent anyway, so they do not show whether the follower lacks older logs.
+        with_logs = {one.run_id for one in (*ours, *answer.extents) if one.count and one.run_id >= before}
+        if older := with_logs - matching.keys():
+            return before, is_backlog(len(older & differing.keys()), len(older))
+        was_away = feed.compared_at == float("-inf")
+        return before, bool(with_logs) and (was_away or is_backlog(len(differing), len(with_logs)))
 
     async def _resync(self, run_id: str, feed: FollowerFeed, count: int, *, has_lost: bool) -> None:
         while len(self._to_survey) + len(feed.due) > _SWEPT_AT_ONCE:

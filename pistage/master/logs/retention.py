@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import time
 from collections.abc import Callable, Collection, Sequence
 
-from pistage.background import wait_at_most
+from pistage.background import running, wait_at_most
 from pistage.core.commands import DropOutput
 from pistage.core.machine import Outcome
 from pistage.core.retention import DROPS_MAX, Drop, RetainedTotals, decide
@@ -16,6 +15,7 @@ from pistage.errors import PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.logs.replication import OutputReplication
 from pistage.master.logs.replication_leader import FindDroppedRuns
+from pistage.master.logs.scans import RunScan
 from pistage.master.logs.store import OutputStore
 from pistage.master.state.queries import log_queries, retention_queries
 from pistage.master.state.queries.restore_queries import unconfirmed_restore
@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 _CHECK_EVERY_S = 60.0
 _SWEEP_EVERY_S = 600.0
 _RETRY_S = 60.0  # retry delay after a failed deletion
-_DUE_MAX = 10_000  # maximum queue length; above it, a full sweep finds the runs instead
+_DUE_MAX = 10_000  # maximum queue length; above it, the scan finds the runs instead
 
 
 class OutputRetention:
@@ -60,15 +60,10 @@ class OutputRetention:
         async with self._replica.reader.snapshot() as snapshot:
             settings = await retention_queries.retention_settings(snapshot)
             now = self._earliest_ms()
-            due = [
-                pipeline
-                async for pipeline, oldest in retention_queries.pipelines(snapshot)
-                if _may_exceed(settings, pipeline, oldest, now)
-            ]
+            due = await retention_queries.exceeding(snapshot, settings, now, is_history=False)
         drops: list[Drop] = []
-        for pipeline in due:
-            for is_untrusted in (False, True):
-                await self._decide(pipeline, settings, now, drops, is_untrusted=is_untrusted)
+        for pipeline, is_untrusted in due:
+            await self._decide(pipeline, settings, now, drops, is_untrusted=is_untrusted)
         await self._propose(drops)
 
     async def _decide(
@@ -102,25 +97,28 @@ class OutputRetention:
             log.info("deleted the logs of %d runs", len(outcome.dropped))
 
 
-def _may_exceed(settings: RetentionSettings, pipeline: Pipeline, oldest: int, now: int) -> bool:
-    retention = settings.of(pipeline)
-    is_counted = retention.runs_max is not None or retention.bytes_max is not None
-    return is_counted or (retention.age_ms is not None and oldest + retention.age_ms <= now)
-
-
 class OutputRemover:
     """Deletes from this master's disk the logs that retention has marked for deletion. Run `serve` on every master.
 
-    Logs are normally deleted as soon as they are marked. A scan at startup and every ten minutes finds those that were
-    marked while the master was down, or by a change that arrived in a Raft snapshot.
+    Logs are normally deleted as soon as they are marked. A scan of the latest drops, at startup and every ten minutes,
+    finds those that were marked while the master was down, or by a change that arrived in a Raft snapshot.
     """
 
     def __init__(self, replica: Replica, store: OutputStore, replication: OutputReplication) -> None:
-        self._replica, self._store, self._replication = replica, store, replication
+        self._store, self._replication, self._find_dropped = store, replication, dropped_runs_by(replica)
         self._due: dict[str, None] = {}
         self._has_due = asyncio.Event()
         self._sweep_at = float("-inf")  # monotonic seconds
+        self._drops = RunScan(
+            store.directory,
+            "log-removal",
+            lambda: replica.reader,
+            self._remove_present,
+            is_of_dropped=True,
+            on_pass=store.finish_removals,
+        )
         replica.on_applied(self._on_applied)
+        replica.on_installed(self._sweep_soon)
 
     def _on_applied(self, outcome: Outcome) -> None:
         if not outcome.dropped:
@@ -129,40 +127,48 @@ class OutputRemover:
         self._due.update(dict.fromkeys(outcome.dropped))
         if len(self._due) > _DUE_MAX:
             self._due.clear()
-            self._sweep_at = float("-inf")
+            self._sweep_soon()
+        self._has_due.set()
+
+    def _sweep_soon(self) -> None:
+        self._sweep_at = float("-inf")
         self._has_due.set()
 
     async def serve(self) -> None:
         """Delete from this master's disk the logs that the leader has marked for deletion, until cancelled."""
-        while True:
-            self._has_due.clear()
-            try:
-                await self._remove_due()
-                if time.monotonic() >= self._sweep_at:
-                    self._sweep_at = time.monotonic() + _SWEEP_EVERY_S
-                    await self._sweep()
-            except PistageError as refusal:  # the disk is full, or this master is stopping
-                log.warning("could not delete dropped logs; will retry: %s", refusal)
-                self._sweep_at = time.monotonic() + _RETRY_S
-            await wait_at_most(self._has_due, max(0.0, self._sweep_at - time.monotonic()))
+        async with running(self._drops.check_all()):
+            while True:
+                self._has_due.clear()
+                try:
+                    # The scan goes first, because it stops at the first drops that need no work.
+                    if time.monotonic() >= self._sweep_at:
+                        self._sweep_at = time.monotonic() + _SWEEP_EVERY_S
+                        await self._drops.check_recent()
+                    await self._remove_due()
+                except PistageError as refusal:  # the disk is full, or this master is stopping
+                    log.warning("could not delete dropped logs; will retry: %s", refusal)
+                    self._sweep_at = time.monotonic() + _RETRY_S
+                await wait_at_most(self._has_due, max(0.0, self._sweep_at - time.monotonic()))
 
     async def _remove_due(self) -> None:
         while self._due:
             run_id = next(iter(self._due))
             del self._due[run_id]
-            await self._store.remove(run_id)
+            try:
+                await self._store.remove(run_id)
+            except PistageError:
+                self._drops.mark((run_id,))
+                raise
             log.debug("run=%s logs removed", run_id)
 
-    async def _sweep(self) -> None:
-        await self._store.finish_removals()
-        async with contextlib.aclosing(self._store.run_ids()) as pages:
-            async for run_ids in pages:
-                async with self._replica.reader.single() as snapshot:
-                    dropped = await log_queries.output_dropped(snapshot, run_ids)
-                for run_id in dropped:
-                    await self._store.remove(run_id)
-                if dropped:
-                    log.info("removed the previously dropped logs of %d runs", len(dropped))
+    async def _remove_present(self, run_ids: Sequence[str]) -> int:
+        # A marked run may have returned since, if the state was replaced by a backup.
+        present = await self._find_dropped(await self._store.present(run_ids))
+        for run_id in present:
+            await self._store.remove(run_id)
+        if present:
+            log.info("removed the previously dropped logs of %d runs", len(present))
+        return len(present)
 
 
 def dropped_runs_by(replica: Replica) -> FindDroppedRuns:

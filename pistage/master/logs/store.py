@@ -25,6 +25,7 @@ from pistage.background import fail_future
 from pistage.core import ids
 from pistage.errors import Code, PistageError
 from pistage.master.logs import run_index
+from pistage.master.logs.inventory import extents_in
 from pistage.master.logs.run_index import StreamKey
 from pistage.master.logs.run_state import FileStamps, Stream
 from pistage.master.logs.writer import AppendResult, FullDiskError, IncomingFrame, OutputLimits, OutputWriter
@@ -56,7 +57,16 @@ class OutputStore:
         self._thread = ThreadPoolExecutor(1, "logs")
         self._queue: asyncio.Queue[_QueuedFrame | _QueuedJob] = asyncio.Queue(maxsize=_QUEUE_FRAMES)
         self._is_refusing = self._is_working = False
+        self._listeners: list[Callable[[str], None]] = []
         self.signals = Signals()  # by run id: more logs are readable, or the run has finished
+
+    def on_change(self, listener: Callable[[str], None]) -> None:
+        """Register a callback that receives a run's id whenever logs of the run arrive or are compacted."""
+        self._listeners.append(listener)
+
+    def _report_change(self, run_id: str) -> None:
+        for listener in self._listeners:
+            listener(run_id)
 
     async def serve(self) -> None:
         """Write queued log chunks to disk in batches, until cancelled."""
@@ -110,6 +120,7 @@ class OutputStore:
             raise PistageError(Code.INVALID, "a frame must carry the ids of its run, attempt and step")
         queued = _QueuedFrame(IncomingFrame(run_id, frame, term), asyncio.get_running_loop().create_future())
         await self._queue.put(queued)
+        self._report_change(run_id)
         return queued.answer
 
     async def promise(self, term: int) -> None:
@@ -142,21 +153,23 @@ class OutputStore:
 
         `batches` must contain at most one batch per run.
         """
-        return await self._run_job(lambda: self._writer.extend(term, batches))
+        fits = await self._run_job(lambda: self._writer.extend(term, batches))
+        for batch in batches:
+            self._report_change(batch.run_id)
+        return fits
 
     async def inventory(self, before: str, limit: int) -> tuple[Extent, ...]:
         """List the runs that have logs on this master, newest first, each with its number of index records and the Raft
         term of the last one.
 
         Returns up to `limit` runs that are older than the run id `before`, or starts at the newest if that is "". The
-        indexes are not validated.
+        indexes are not validated. Each call lists the whole directory, so a master uses `StateInventory` instead.
         """
         return await asyncio.to_thread(self._inventory, before, limit)
 
     def _inventory(self, before: str, limit: int) -> tuple[Extent, ...]:
         names = (name for name in _run_ids_in(self.directory) if not before or name < before)
-        newest = heapq.nlargest(limit, names)
-        return tuple(Extent(name, *run_index.extent(self.directory / name / "index")) for name in newest)
+        return extents_in(self.directory, heapq.nlargest(limit, names))
 
     async def read_batch(self, run_id: str, start: int, end: int, bytes_max: int) -> RecordBatch:
         """Read a run's log index records `start` to `end - 1` with their log data, to send to another master.
@@ -206,6 +219,7 @@ class OutputStore:
         aside = self.directory / (attempt_id + _REMOVED)
         await asyncio.to_thread(shutil.rmtree, aside, ignore_errors=True)  # left by an interrupted call
         is_done = await self._run_job(lambda: self._writer.seal(run_id, attempt_id, fresh, seen, aside))
+        self._report_change(run_id)
         await asyncio.to_thread(shutil.rmtree, aside, ignore_errors=True)
         return is_done
 
@@ -267,6 +281,14 @@ class OutputStore:
         await self._run_job(set_aside)
         self.signals.wake(run_id)
         await asyncio.to_thread(shutil.rmtree, aside, ignore_errors=True)
+
+    async def present(self, run_ids: Sequence[str]) -> list[str]:
+        """Return those of the runs that have logs on this master, or whose deletion was interrupted."""
+
+        def is_present(run_id: str) -> bool:
+            return (self.directory / run_id).exists() or (self.directory / (run_id + _REMOVED)).exists()
+
+        return await asyncio.to_thread(lambda: list(filter(is_present, run_ids)))
 
     async def finish_removals(self) -> None:
         """Complete the deletions that were interrupted when this master stopped."""

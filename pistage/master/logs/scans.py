@@ -1,0 +1,189 @@
+"""Finds the runs whose logs need background work, without reading the whole history.
+
+A scan covers runs newest first, and finds work in four ways:
+
+- Its owner marks the runs that have changed.
+- A backlog, which an outage leaves, is a series of neighboring runs. The scan therefore checks the newest runs, and
+  continues at full speed for as long as many of them need work.
+- A backlog that another process left unfinished, as on a master that was joining, includes the oldest runs. The scan
+  checks those once, and then covers all runs if many of them need work.
+- A paced full check finds the rest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Final
+
+from pistage.errors import PistageError
+from pistage.master.state.database import Reader
+from pistage.master.state.full_checks import FullCheck, save_progress
+from pistage.master.state.layout import MasterPath
+from pistage.master.state.queries import log_scan_queries
+
+log = logging.getLogger(__name__)
+
+_FIRST_PAGE: Final = 32  # doubles with each further page of a backlog
+_PAGE_MAX: Final = 256
+_FULL_EVERY_S: Final = 86_400.0
+# A leader runs up to seven full checks at once. Together they must cost much less than an idle master's 0.2% of a core.
+_SHARE: Final = 0.0002
+_RETRY_S: Final = 300.0
+#: Works on up to the given number of runs before a position, where "" is the newest. Returns the next position, or ""
+#: after the last page, and whether the page was part of a backlog.
+ScanStep = Callable[[str, int], Awaitable[tuple[str, bool]]]
+#: Returns the position before which only the given number of runs remain, or "" if there are no more runs than that.
+FindOldest = Callable[[int], Awaitable[str]]
+
+
+def is_backlog(work_count: int, page_runs: int) -> bool:
+    """Return whether so many runs of a page needed work that the next page probably needs some too."""
+    return 4 * work_count >= max(1, page_runs)
+
+
+class LogScan:
+    """Applies `step` to pages of runs. `name` identifies the saved progress, which is stored next to `logs`.
+
+    Call `check_recent` periodically, and run `check_all` at the same time. `on_pass` is called at the end of each full
+    check.
+    """
+
+    def __init__(
+        self,
+        logs: Path,
+        name: str,
+        step: ScanStep,
+        *,
+        oldest: FindOldest | None = None,
+        on_pass: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        self._file = MasterPath.CHECKS.within(logs.parent) / name
+        self._step, self._oldest, self._on_pass = step, oldest, on_pass
+        self._is_all_due = False
+        self._lock = asyncio.Lock()  # the two checks must not work on the same run at once
+        self._backlogs = _SavedSet(self._file.with_name(f"{name}.backlogs"))  # where interrupted backlogs continue
+
+    async def check_recent(self, before: str = "") -> None:
+        """Check the newest runs before the position `before`, and work off any backlog. Errors of `step` propagate."""
+        if self._oldest is not None:
+            if position := await self._oldest(_FIRST_PAGE):
+                _, self._is_all_due = await self._page(position, _FIRST_PAGE)
+            self._oldest = None
+        position = before
+        while self._is_all_due:
+            position, _ = await self._page(position, _PAGE_MAX)
+            self._is_all_due = bool(position)
+        await self._follow_backlog(before)
+        for position in sorted(self._backlogs.items, reverse=True):
+            await self._follow_backlog(position)
+
+    async def check_all(self) -> None:
+        """Check all runs about once a day, until cancelled. Only a backlog is worked off at full speed."""
+        check, is_urgent = FullCheck(self._file, interval_s=_FULL_EVERY_S, share=_SHARE), False
+
+        async def step(before: str) -> str:
+            nonlocal is_urgent
+            before, is_urgent = await self._page(before, _PAGE_MAX)
+            if not before and self._on_pass is not None:
+                await self._on_pass()
+            return before
+
+        while True:
+            await asyncio.sleep(check.due_in_s)
+            try:
+                pause_s = await check.advance(step)
+            except PistageError as refusal:
+                log.debug("check=%s failed; will retry: %s", self._file.name, refusal)
+                pause_s, is_urgent = _RETRY_S, False
+            await asyncio.sleep(0 if is_urgent else pause_s)
+
+    async def _follow_backlog(self, position: str) -> None:
+        limit = _FIRST_PAGE
+        while True:
+            following, is_behind = await self._page(position, limit)
+            self._backlogs.items.discard(position)
+            if is_behind and following:
+                self._backlogs.items.add(following)
+            await self._backlogs.save()
+            if not (is_behind and following):
+                return
+            position, limit = following, min(2 * limit, _PAGE_MAX)
+
+    async def _page(self, before: str, limit: int) -> tuple[str, bool]:
+        async with self._lock:
+            return await self._step(before, limit)
+
+
+class RunScan(LogScan):
+    """Calls `visit` with the ids of runs that have logs or, with `is_of_dropped`, whose logs were dropped.
+
+    `visit` returns for how many of the runs it made progress.
+    """
+
+    def __init__(
+        self,
+        logs: Path,
+        name: str,
+        reader: Callable[[], Reader],
+        visit: Callable[[Sequence[str]], Awaitable[int]],
+        *,
+        is_of_dropped: bool = False,
+        on_pass: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        oldest = None if is_of_dropped else self._find_oldest  # drops are ordered by time, so backlogs are recent
+        super().__init__(logs, name, self._visit_page, oldest=oldest, on_pass=on_pass)
+        self._reader, self._visit = reader, visit
+        self._list = log_scan_queries.dropped_runs if is_of_dropped else log_scan_queries.retained_runs
+        self._marked = _SavedSet(self._file.with_name(f"{name}.marked"))
+
+    def mark(self, run_ids: Iterable[str]) -> None:
+        """Include these runs in the next `check_recent`. `visit` may call this for work that it has to postpone."""
+        self._marked.items.update(run_ids)
+
+    def is_marked(self, run_id: str) -> bool:
+        return run_id in self._marked.items
+
+    async def check_recent(self, before: str = "") -> None:
+        """Visit the marked runs, the newest runs and any backlog. Runs stay marked if `visit` raises."""
+        marked = sorted(self._marked.items, reverse=True)
+        try:
+            await super().check_recent(before)
+            for start in range(0, len(marked), _PAGE_MAX):
+                self._marked.items.difference_update(page := marked[start : start + _PAGE_MAX])
+                try:
+                    async with self._lock:
+                        await self._visit(page)
+                except BaseException:
+                    self.mark(page)
+                    raise
+        finally:
+            await self._marked.save()
+
+    async def _visit_page(self, before: str, limit: int) -> tuple[str, bool]:
+        async with self._reader().single() as snapshot:
+            run_ids, following = await self._list(snapshot, before, limit)
+        return following, bool(run_ids) and is_backlog(await self._visit(run_ids), len(run_ids))
+
+    async def _find_oldest(self, count: int) -> str:
+        async with self._reader().single() as snapshot:
+            return await log_scan_queries.after_oldest(snapshot, count)
+
+
+class _SavedSet:
+    """A set of strings that survives restarts. If its file is lost, the work is left to the full check."""
+
+    def __init__(self, file: Path) -> None:
+        self._file, self._saved = file, frozenset[str]()
+        with contextlib.suppress(OSError, ValueError, TypeError):
+            self._saved = frozenset(map(str, json.loads(file.read_bytes())))
+        self.items = set(self._saved)
+
+    async def save(self) -> None:
+        if self.items != self._saved:
+            self._saved = frozenset(self.items)
+            await asyncio.to_thread(save_progress, self._file, sorted(self._saved))

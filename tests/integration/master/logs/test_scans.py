@@ -24,7 +24,8 @@ from tests.support.databases import open_database
 from tests.support.master.backup.clusters import context_of
 from tests.support.master.fakes import TOKEN, a_master, an_agent
 from tests.support.master.logs.replicas import a_group, put
-from tests.support.master.logs.retention import a_run, add_finished_runs, has_output
+from tests.support.master.logs.retention import a_run, has_output
+from tests.support.master.logs.run_rows import add_finished_runs
 from tests.support.master.three_masters import three_masters
 from tests.support.waiting import until
 

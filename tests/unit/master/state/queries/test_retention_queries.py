@@ -11,7 +11,7 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import log_scan_queries, retention_queries
 from pistage.master.state.queries.retention_queries import RetentionSettings
 from tests.support.databases import open_database
-from tests.support.master.logs.retention import add_finished_runs
+from tests.support.master.logs.run_rows import add_finished_runs
 from tests.support.paths import RELEASED
 
 HELLO = ("default", "Hello")

@@ -444,8 +444,11 @@ class ReplicationLeader:
             tasks.create_task(scan.check_all())
             while True:
                 if time.monotonic() - feed.compared_at > self._timing.sweep_interval_s:
-                    with contextlib.suppress(PistageError):
+                    try:
                         await scan.check_recent()
+                    except PistageError:  # the follower may return with fewer logs
+                        feed.compared_at = float("-inf")
+                    else:
                         feed.compared_at = time.monotonic()
                 await asyncio.sleep(self._timing.sweep_check_s)
 

@@ -181,12 +181,13 @@ async def test_a_master_without_logs_gets_them_page_by_page(tmp_path: Path, monk
     monkeypatch.setattr("pistage.master.logs.scans._FIRST_PAGE", 1)
     monkeypatch.setattr("pistage.master.logs.replication.ReplicationTiming", lambda: OFTEN)
     monkeypatch.delattr(OutputStore, "inventory")  # masters must not list their directories
-    async with three_masters(tmp_path) as masters:
+    async with three_masters(tmp_path, election_timeout=3.0, lease=120.0) as masters:
         leader = await masters.leader()
         async with an_agent(leader) as (agent, _):
             runs = [await a_run(leader, agent) for _ in range(4)]
         away = next(url for url in masters.urls if url != leader.url)
         settings = masters.up[away]._settings
+        await until(lambda: all(has_output(settings.data_dir, run) for run in runs))
         await masters.stop(away)
         shutil.rmtree(settings.data_dir / "logs")
         async with Master(settings, token=TOKEN):

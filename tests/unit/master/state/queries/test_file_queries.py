@@ -28,6 +28,9 @@ class OneConnection:
     def __init__(self, cluster: Cluster) -> None:
         self._db = cluster.db
 
+    async def of_runs(self, run_ids):
+        return self
+
     async def rows(self, sql, parameters=()):
         cursor = self._db.cursor()
         cursor.row_factory = sqlite3.Row

@@ -86,6 +86,7 @@ nav:
           - operations/projects.md
           - operations/audit-log.md
       - Maintain:
+          - operations/sizing.md
           - operations/monitoring.md
           - operations/tracing.md
           - operations/backup.md

@@ -1,11 +1,12 @@
-"""`scripts/bench cli`: commands as somebody types them, from the start of the process to its end.
+"""Client commands and `pistage run`, from the start of the process to its exit.
 
-The floor is a Python that does nothing. All are run in turn, so that a machine whose speed changes is as unfair to one as
-to the other; processor time is that of the command alone, and of the cluster where that is its own.
+The baseline is a Python that does nothing. CPU time is that of the command, which includes the cluster only for a run
+without a server.
 """
 
 from __future__ import annotations
 
+import argparse
 import os
 import select
 import statistics
@@ -15,21 +16,34 @@ import tempfile
 import time
 from pathlib import Path
 
+from benches.groups import TOKEN, Pistage, an_agent, free_ports, running
+from benches.programs import own_program
+
 _DEFINITION = "name: one\nrun: echo hello\n"
 _WAIT_S = 300.0
 
 
-def commands(directory: Path, url: str, token: str, count: int, runtime: str) -> None:
-    """Measure them with the cluster at `url`, and without any; steps have that runtime."""
-    print(f"commands, from their start to their end, with the runtime {runtime}")
+def add_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--runtime", choices=("host", "sandbox"), default="host", help="runtime of the steps")
+
+
+async def measure(directory: Path, arguments: argparse.Namespace) -> None:
+    master = Pistage(directory / "master", free_ports(1), nodes=1)
+    how = ("--runtime", arguments.runtime, "--allow-host-runtime")
+    async with running(master), an_agent(master, directory / "agent", how):
+        _time_commands(directory, master.urls[0], arguments.n, arguments.runtime)
+
+
+def _time_commands(directory: Path, url: str, count: int, runtime: str) -> None:
     file = directory / "one.yaml"
     file.write_text(_DEFINITION)
-    pistage = [sys.executable, "-m", "pistage"]
-    known = os.environ | {"PISTAGE_SERVER": url, "PISTAGE_TOKEN": token}
+    pistage = [str(own_program())]
+    known = os.environ | {"PISTAGE_SERVER": url, "PISTAGE_TOKEN": TOKEN}
     alone = {name: value for name, value in os.environ.items() if name not in {"PISTAGE_SERVER", "PISTAGE_TOKEN"}}
     alone["PISTAGE_DATA_DIR"] = str(directory / "alone")
     wanted = {
         "python3 -c pass": ([sys.executable, "-c", "pass"], known),
+        "pistage --help": ([*pistage, "--help"], known),
         "pistage run FILE": ([*pistage, "run", str(file)], known),
         "pistage ps": ([*pistage, "ps"], known),
         "pistage show RUN": ([*pistage, "show", "one#1"], known),
@@ -46,7 +60,7 @@ def commands(directory: Path, url: str, token: str, count: int, runtime: str) ->
         wall, cpu = ([1000 * one[place] for one in each] for place in (0, 1))
         print(
             f"  {name:<28} {statistics.median(wall):7.0f} ms  ({min(wall):.0f}–{max(wall):.0f}, n={count})"
-            f"  {statistics.median(wall) / 1000 / floor:5.1f} times the floor, {statistics.median(cpu):.0f} ms of CPU"
+            f"  {statistics.median(wall) / 1000 / floor:5.1f} times the baseline, {statistics.median(cpu):.0f} ms of CPU"
         )
 
 

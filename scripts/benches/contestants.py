@@ -6,7 +6,7 @@ import asyncio
 import itertools
 import json
 import os
-import sys
+import subprocess
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Sequence
@@ -17,14 +17,13 @@ from typing import Any
 
 from benches.commands import time_command
 from benches.engine import docker
-from benches.groups import ON_HOST, TOKEN, Pistage, Servers, an_agent, free_ports, running
+from benches.groups import ON_HOST, TOKEN, Pistage, Servers, an_agent, free_ports, process_cpu_s, running
 from benches.load import Connection, RefusedError, ask, request
 from benches.logs_cluster import IMAGE
-from benches.noop import are_open
+from benches.pipeline import realistic_pipeline
+from benches.programs import own_program
 from benches.rounds import AT_ONCE
 
-#: The command as it is installed. `python -m pistage` would take the package from the working directory.
-OWN_PROGRAM = Path(sys.executable).with_name("pistage")
 _WAIT_S = 300.0
 
 
@@ -89,7 +88,7 @@ class Served(ABC):
                 for raw in left:
                     status, answer = await connection.ask(raw)
                     if status >= 300:
-                        raise RefusedError(f"{self.url} answered {status}: {answer[:300]!r}")
+                        raise RefusedError(self.url, status, answer)
                     run_ids.append(self.id_in(answer))
 
         started = time.perf_counter()
@@ -136,7 +135,7 @@ class ServedPistage(Served):
     async def drained(self, work: Work, run_ids: Sequence[str]) -> None:
         await self.succeeded(work, run_ids[-1])
         async with asyncio.timeout(_WAIT_S):
-            while await are_open(self.url):
+            while (await self._get("/runs?state=queued,running&limit=1", TOKEN))["items"]:
                 await asyncio.sleep(0.01)
 
     async def successes(self) -> set[str]:
@@ -151,6 +150,13 @@ class ServedPistage(Served):
         run_ids = [run["id"] for run in json.loads(await ask(self.url, raw, _WAIT_S))["items"]]
         await self.drained(work, run_ids)
         return time.perf_counter() - started + await self.check(work, run_ids)
+
+    async def realistic_run(self) -> tuple[float, float, float]:
+        """Run the realistic pipeline. Return its seconds, and the CPU seconds of the master and of the agent."""
+        raw = request("POST", "/api/v1/runs", json.dumps(realistic_pipeline()).encode(), token=TOKEN)
+        master_s, agent_s, started = self.master.cpu_s(), process_cpu_s(self.agent_pid), time.perf_counter()
+        await self.succeeded(SHELL, self.id_in(await ask(self.url, raw, _WAIT_S)))
+        return time.perf_counter() - started, self.master.cpu_s() - master_s, process_cpu_s(self.agent_pid) - agent_s
 
     async def by_command(self, work: Work) -> float:
         """`pistage run` with this master."""
@@ -191,10 +197,12 @@ def a_master(directory: Path, program: Path) -> Pistage:
 
 
 @asynccontextmanager
-async def a_pistage(directory: Path, runtime: str, program: Path = OWN_PROGRAM) -> AsyncIterator[ServedPistage]:
+async def a_pistage(directory: Path, runtime: str, program: Path | None = None) -> AsyncIterator[ServedPistage]:
     """With the defaults of that runtime, after a first run. `oci` has the engine's image, from an archive."""
-    master = a_master(directory, program)
+    master = a_master(directory, program or own_program())
     how = ON_HOST if runtime == "host" else ("--runtime", runtime)
+    if runtime != "host" and b"--pull " in subprocess.check_output([*master.program, "serve", "--help"]):
+        how += ("--pull", "missing")  # the baselines do not resolve tags either, and nor did 0.4.0
     if runtime == "oci":
         await docker("save", "-o", str(directory / "image.tar"), IMAGE)
         how += ("--image-archives", str(directory / "image.tar"))
@@ -266,7 +274,7 @@ class Dagu(Servers, Served):
         with closing(await Connection.to(self.url)) as connection:
             status, answer = await connection.ask(request("GET", f"/api/v1/dag-runs/{work.name}/{run_id}"))
         if status not in {200, 404}:
-            raise RefusedError(f"{self.url} answered {status}: {answer[:300]!r}")
+            raise RefusedError(self.url, status, answer)
         return json.loads(answer).get("dagRunDetails")
 
     def _file_of(self, work: Work) -> Path:

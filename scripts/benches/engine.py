@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from pathlib import Path
 
 import aiodocker
 import aiohttp
@@ -30,23 +28,6 @@ class Bare:
         ended = await container.wait()
         await container.delete()
         assert ended["StatusCode"] == 0, ended
-
-    async def attach_to_file(self, script: str, path: Path) -> float:
-        """Seconds from the first byte to the last one in the file, by an attach before the start."""
-        config = {"Image": IMAGE, "Entrypoint": ["/bin/sh", "-ec", script]}
-        container = await self.docker.containers.create(config)
-        stream = container.attach(stdout=True, stderr=True)
-        with path.open("wb") as file:
-            async with stream:
-                await stream._init()
-                await container.start()
-                started = 0.0
-                while (message := await stream.read_out()) is not None:
-                    started = started or time.perf_counter()
-                    file.write(message.data)
-                taken = time.perf_counter() - started
-        await container.delete(force=True)
-        return taken
 
 
 async def docker(*words: str) -> None:

@@ -1,4 +1,4 @@
-"""`scripts/bench fleet`: tasks a second from their submission to their end, with agents that run nothing.
+"""Tasks a second from their submission to their end, with simulated agents that run nothing.
 
 One master, then three, on the same cores; the agents are another process. The floor beside it is SQLite's commits of
 the rows that a task leaves behind, in one thread, made durable a hundred tasks at a time.
@@ -38,14 +38,13 @@ class Options:
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    """The options of `fleet`."""
-    parser.add_argument("--tasks", type=int, default=20_000, help="fleet: how many no-op tasks a round")
-    parser.add_argument("--agents", type=int, default=50, help="fleet: how many simulated agents, of 32 places each")
-    parser.add_argument("--queued", type=int, default=100_000, help="fleet: how many are queued to measure memory")
+    parser.add_argument("--tasks", type=int, default=20_000, help="how many no-op tasks a round")
+    parser.add_argument("--agents", type=int, default=50, help="how many simulated agents, of 32 places each")
+    parser.add_argument("--queued", type=int, default=100_000, help="how many are queued to measure memory")
 
 
-async def fleet(directory: Path, options: Options) -> None:
-    """All of it."""
+async def measure(directory: Path, arguments: argparse.Namespace) -> None:
+    options = Options(arguments.tasks, arguments.agents, arguments.n, arguments.queued)
     floor = [floor_per_s(directory) for _ in range(options.rounds)]
     print(f"  rows of a task, SQLite alone       {spread(floor)} tasks/s")
     for nodes in (1, 3):

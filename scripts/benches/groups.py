@@ -1,4 +1,4 @@
-"""Masters of each kind as processes of their own: Pistage with its agent, etcd, PySyncObj behind aiohttp."""
+"""Servers as separate processes: Pistage's masters and agent, and etcd."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import shutil
 import signal
 import socket
 import subprocess
-import sys
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Sequence
@@ -19,14 +18,12 @@ from pathlib import Path
 from typing import Any
 
 from benches.load import RefusedError, ask, request
-from pistage.master.secrets.cluster_key import make_key_file
-from pistage.master.tls.certificates import read_authorities
+from benches.programs import own_program
 
 TOKEN = "bench"
 NODES = 3
 ON_HOST = ("--runtime", "host", "--allow-host-runtime", "--ignore-images")
-_HERE = Path(__file__).parent
-_READY_S = 120.0
+_READY_S = 600.0
 
 
 _ports = iter(range(19_000 + os.getpid() % 1_000 * 10, 32_000))
@@ -67,7 +64,7 @@ class Servers(ABC):
         self.nodes = nodes
         self.urls = [f"http://127.0.0.1:{port}" for port in ports[:nodes]]
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
-        directory.mkdir(parents=True)
+        directory.mkdir(parents=True, exist_ok=True)
 
     @abstractmethod
     def command(self, node: int) -> list[str]:
@@ -91,21 +88,22 @@ class Servers(ABC):
         self._processes[node].kill()
         self._processes.pop(node).wait()
 
-    def stop(self) -> None:
-        for process in self._processes.values():
+    def stop(self, *nodes: int) -> None:
+        """Stop the given nodes gracefully, or all nodes if none is given."""
+        processes = [self._processes.pop(node) for node in nodes or list(self._processes)]
+        for process in processes:
             process.send_signal(signal.SIGTERM)
-        for process in self._processes.values():
+        for process in processes:
             try:
-                process.wait(timeout=10)
+                process.wait(timeout=60)
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
-        self._processes.clear()
 
     async def leader(self, *, every_s: float = 0.1) -> int:
         """The node that leads, once the group is healthy."""
         until = time.monotonic() + _READY_S
-        while time.monotonic() < until and any(process.poll() is None for process in self._processes.values()):
+        while time.monotonic() < until and all(process.poll() is None for process in self._processes.values()):
             leading = []
             for node in range(self.nodes):
                 try:
@@ -143,10 +141,6 @@ class Group(Servers):
     def put(self, number: int) -> bytes:
         """The smallest write, its text different for each number."""
 
-    @abstractmethod
-    def put_many(self, number: int) -> bytes:
-        """A hundred of them in one request."""
-
 
 class Pistage(Group):
     """Masters of this checkout, or of another `program`."""
@@ -159,34 +153,26 @@ class Pistage(Group):
         election_timeout: str | None = None,
         nodes: int = NODES,
         cluster_key: Path | None = None,
-        has_tls: bool = False,
-        wrapper: Sequence[str] = (),
         program: Path | None = None,
     ) -> None:
         self.name = "Pistage" + (f", election timeout {election_timeout}" if election_timeout else "")
-        # To see where time goes, a file that begins a profiler and then calls pistage.__main__.main.
-        wrapper = wrapper or os.environ.get("BENCH_PYTHON_OPTIONS", "-m pistage").split()
-        self._master_program = [str(program)] if program else [sys.executable, *wrapper]
-        self.program = [str(program)] if program else [sys.executable, "-m", "pistage"]
+        self.program = [str(program or own_program())]
         self._options = ["--election-timeout", election_timeout] if election_timeout else []
         self._options += ["--cluster-key-file", str(cluster_key)] if cluster_key is not None else []
         super().__init__(directory, ports, nodes=nodes)
-        self._authority = {}
-        if has_tls:
-            key = directory / "cluster-key"
-            make_key_file(key)
-            self._options += ["--cluster-key-file", str(key), "--tls", "on"]
-            self._authority = {"PISTAGE_TLS_CA": read_authorities(key)}  # for agents and verbs
-            self.urls = [url.replace("http:", "https:") for url in self.urls]
 
     def environ(self) -> dict[str, str]:
-        return super().environ() | {"PISTAGE_TOKEN": TOKEN} | self._authority
+        return super().environ() | {"PISTAGE_TOKEN": TOKEN}
 
     def command(self, node: int) -> list[str]:
+        return [*self.program, "serve", "--role", "master", *self.settings(node)]
+
+    def settings(self, node: int) -> list[str]:
+        """Return the flags that configure the master."""
         listen, peers = f"127.0.0.1:{self.ports[node]}", ",".join(self.urls)
         where = ["--data-dir", str(self.directory / str(node)), "--listen", listen]
         where += ["--peers", peers] if self.nodes > 1 else []
-        return [*self._master_program, "serve", "--role", "master", *where, *self._options]
+        return [*where, *self._options]
 
     async def cluster(self, node: int) -> dict[str, Any]:
         """What that master says of itself and the others."""
@@ -208,17 +194,9 @@ class Pistage(Group):
         name = f"w{number % 1000}"
         return request("PUT", f"/api/v1/actions/{name}", definition(name, number).encode(), token=TOKEN)
 
-    def put_many(self, number: int) -> bytes:
-        return self.submit_many(100)
-
-    def submit(self, number: int) -> bytes:
-        """A run of a registered action."""
-        return request("POST", "/api/v1/runs", b'{"action": "w0"}', token=TOKEN)
-
-    def submit_many(self, count: int, text: str | None = None) -> bytes:
-        """So many runs, in one request: of that definition, or of a registered action."""
-        what = {"action": "w0"} if text is None else {"definition": text}
-        body = json.dumps(what | {"runs": [{}] * count}).encode()
+    def submit_many(self, count: int, text: str) -> bytes:
+        """Return one request that submits `count` runs of a definition."""
+        body = json.dumps({"definition": text, "runs": [{}] * count}).encode()
         return request("POST", "/api/v1/runs/batch", body, token=TOKEN)
 
 
@@ -263,43 +241,11 @@ class Etcd(Group):
     def put(self, number: int) -> bytes:
         return request("POST", "/v3/kv/put", json.dumps(_etcd_put(number)).encode())
 
-    def put_many(self, number: int) -> bytes:
-        puts = [{"requestPut": _etcd_put(number * 100 + n)} for n in range(100)]
-        return request("POST", "/v3/kv/txn", json.dumps({"success": puts}).encode())
-
 
 def _etcd_put(number: int) -> dict[str, str]:
     name = f"w{number % 1000}"
     value = definition(name, number).encode()
     return {"key": base64.b64encode(name.encode()).decode(), "value": base64.b64encode(value).decode()}
-
-
-class PySyncObj(Group):
-    """A replicated dict behind aiohttp. It has a journal on the disk, and never syncs it."""
-
-    name = "PySyncObj"
-
-    def __init__(self, directory: Path, ports: list[int], python: Path) -> None:
-        self._python = python
-        super().__init__(directory, ports)
-
-    def command(self, node: int) -> list[str]:
-        members = [f"127.0.0.1:{port}" for port in self.ports[NODES:]]
-        others = [member for n, member in enumerate(members) if n != node]
-        server = [str(self._python), str(_HERE / "pysyncobj_server.py")]
-        return [*server, str(self.ports[node]), str(self.directory / f"{node}.journal"), members[node], *others]
-
-    async def leads(self, node: int) -> bool:
-        said = json.loads(await ask(self.urls[node], request("GET", "/status")))
-        return bool(said["is_leading"] and said["is_ready"])
-
-    def put(self, number: int) -> bytes:
-        name = f"w{number % 1000}"
-        return request("PUT", f"/kv/{name}", definition(name, number).encode())
-
-    def put_many(self, number: int) -> bytes:
-        numbers = range(number * 100, number * 100 + 100)
-        return request("POST", "/batch", json.dumps({f"w{n % 1000}": definition("w", n) for n in numbers}).encode())
 
 
 @asynccontextmanager
@@ -316,15 +262,23 @@ async def running(*groups: Servers) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def an_agent(master: Pistage, directory: Path, how: Sequence[str] = ON_HOST) -> AsyncIterator[int]:
-    """The process id of an agent with 200 places and the flags `how`, connected."""
-    where = ["--data-dir", str(directory), "--masters", master.urls[0], "--slots", "200"]
-    command, path = [*master.program, "serve", "--role", "agent", *where, *how], master.directory / "agent.log"
+async def an_agent(
+    master: Pistage, directory: Path, how: Sequence[str] = ON_HOST, *, slots: int = 200, program: Path | None = None
+) -> AsyncIterator[int]:
+    """Start an agent with the flags `how`, and yield its process id once it is connected."""
+
+    async def is_connected() -> bool:
+        agents = json.loads(await ask(master.urls[0], request("GET", "/api/v1/agents", token=TOKEN), 60))["items"]
+        return any(agent["is_connected"] for agent in agents)
+
+    where = ["--data-dir", str(directory), "--masters", ",".join(master.urls), "--slots", str(slots)]
+    command = [*([str(program)] if program else master.program), "serve", "--role", "agent", *where, *how]
+    path = master.directory / "agent.log"
     with path.open("wb") as log:
         process = subprocess.Popen(command, env=master.environ(), stdout=log, stderr=log)
     try:
         async with asyncio.timeout(_READY_S):
-            while not json.loads(await ask(master.urls[0], request("GET", "/api/v1/agents", token=TOKEN)))["items"]:
+            while not await is_connected():
                 if process.poll() is not None:
                     raise SystemExit(f"the agent did not start:\n{path.read_text()[-2000:]}")
                 await asyncio.sleep(0.05)
@@ -347,12 +301,3 @@ def need_etcd() -> None:
     environ = os.environ | {"DEBIAN_FRONTEND": "noninteractive"}
     for command in (["update", "-qq"], ["install", "-y", "-qq", "--no-install-recommends", "etcd-server"]):
         subprocess.run(["apt-get", *command], env=environ, check=True, stdout=subprocess.DEVNULL, timeout=300)
-
-
-def make_pysyncobj_venv(directory: Path) -> Path:
-    """The Python of a virtual environment that has PySyncObj; made anew for each run of the bench."""
-    subprocess.run([sys.executable, "-m", "venv", str(directory)], check=True, timeout=120)
-    python = directory / "bin" / "python"
-    install = ["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "pysyncobj==0.3.17", "aiohttp"]
-    subprocess.run([str(python), *install], check=True, timeout=300)
-    return python

@@ -1,6 +1,6 @@
-"""`scripts/bench kubernetes`: tasks beside bare pods on the cluster of scripts/services/kubernetes, and one agent with thousands
-of pods of a simulated API server.
+"""Tasks beside bare pods on Kubernetes, and one agent with thousands of pods of a simulated API server.
 
+`one` and `many` need the cluster of scripts/services/kubernetes.
 A bare pod runs `true` as its container's command, and counts from its creation until a watch shows that it succeeded.
 """
 
@@ -14,7 +14,6 @@ import signal
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import aclosing, asynccontextmanager
@@ -23,6 +22,7 @@ from typing import Any
 
 from benches.groups import TOKEN, Pistage, free_ports, running
 from benches.load import spread
+from benches.rounds import add_parts
 from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi
 from pistage.agent.runtimes.kubernetes.api.kubeconfig import find_access
 from pistage.agent.runtimes.kubernetes.specs import RESTRICTED
@@ -40,18 +40,12 @@ _WAIT_S = 600.0
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    """The options of `kubernetes`."""
-    parser.add_argument("--pods", type=int, default=2_000, help="kubernetes: how many are simulated")
+    add_parts(parser, ("one", "many", "simulated"))
+    parser.add_argument("--pods", type=int, default=2_000, help="number of simulated pods")
 
 
-def run(arguments: argparse.Namespace) -> None:
-    """Measure the parts that `--parts` names."""
-    with tempfile.TemporaryDirectory() as directory:
-        asyncio.run(_measure(Path(directory), arguments))
-
-
-async def _measure(directory: Path, arguments: argparse.Namespace) -> None:
-    parts, rounds = (arguments.parts or "one,many,simulated").split(","), arguments.n or 3
+async def measure(directory: Path, arguments: argparse.Namespace) -> None:
+    parts, rounds = list(arguments.parts), arguments.n
     if {"one", "many"} & set(parts):
         if not (place := os.environ.get("PISTAGE_TEST_KUBERNETES")):
             sys.exit(
@@ -210,7 +204,7 @@ async def _an_agent(directory: Path, kubeconfig: Path, slots: int) -> AsyncItera
         async def is_connected() -> bool:
             return bool((await client.fetch_agents())["items"])
 
-        command = [sys.executable, "-m", "pistage", "serve", "--role", "agent", *where, *how]
+        command = [*master.program, "serve", "--role", "agent", *where, *how]
         with (directory / "agent.log").open("wb") as log:
             process = subprocess.Popen(command, env=master.environ(), stdout=log, stderr=log)
         try:

@@ -7,13 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import math
-import ssl
 import statistics
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache
 from itertools import pairwise
 from typing import Any
 from urllib.parse import urlsplit
@@ -23,16 +21,24 @@ Request = Callable[[int], bytes]
 
 
 class RefusedError(Exception):
-    """An answer that is no success."""
+    """A response with an error status."""
+
+    def __init__(self, url: str, status: int, body: bytes) -> None:
+        super().__init__(f"{url} answered {status}: {body[:300]!r}")
+        self.status = status
 
 
-def request(method: str, path: str, body: bytes = b"", *, token: str = "", accept: str = "") -> bytes:
+def request(
+    method: str, path: str, body: bytes = b"", *, token: str = "", accept: str = "", idempotency_key: str = ""
+) -> bytes:
     """A request as it goes over the wire."""
     head = [f"{method} {path} HTTP/1.1", "Host: bench", "Content-Type: application/json"]
     if token:
         head.append(f"Authorization: Bearer {token}")
     if accept:
         head.append(f"Accept: {accept}")
+    if idempotency_key:
+        head.append(f"Idempotency-Key: {idempotency_key}")
     head += [f"Content-Length: {len(body)}", "", ""]
     return "\r\n".join(head).encode() + body
 
@@ -50,9 +56,8 @@ class Connection(asyncio.Protocol):
     async def to(url: str) -> Connection:
         where = urlsplit(url)
         assert where.hostname and where.port, url
-        tls = _trusting_all() if where.scheme == "https" else None
         loop = asyncio.get_running_loop()
-        _, protocol = await loop.create_connection(Connection, where.hostname, where.port, ssl=tls)
+        _, protocol = await loop.create_connection(Connection, where.hostname, where.port)
         return protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -81,14 +86,6 @@ class Connection(asyncio.Protocol):
     def close(self) -> None:
         if self._transport is not None:
             self._transport.abort()
-
-
-@cache
-def _trusting_all() -> ssl.SSLContext:
-    """For servers that were started here."""
-    context = ssl.create_default_context()
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    return context
 
 
 def _whole_answer(received: bytearray) -> tuple[int, bytes] | None:
@@ -123,7 +120,7 @@ async def ask(url: str, raw: bytes, timeout_s: float = 5.0) -> bytes:
         finally:
             connection.close()
     if status >= 300:
-        raise RefusedError(f"{url} answered {status}: {body[:300]!r}")
+        raise RefusedError(url, status, body)
     return body
 
 
@@ -160,7 +157,7 @@ async def drive(url: str, make: Request, *, writers: int, seconds: float) -> Loa
             else:
                 load.refused += 1
                 if load.refused > 100 and not load.latencies:
-                    raise RefusedError(f"{url} answered {status}: {body[:300]!r}")
+                    raise RefusedError(url, status, body)
 
     try:
         async with asyncio.timeout(seconds + 60), asyncio.TaskGroup() as group:

@@ -7,18 +7,16 @@ import hashlib
 import json
 import os
 import random
-import signal
 import socket
 import struct
 import subprocess
-import sys
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from benches.groups import NODES, TOKEN, Pistage, free_ports, running
+from benches.groups import NODES, ON_HOST, TOKEN, Pistage, an_agent, free_ports, running
 from benches.load import ask, request
 
 LINE_BYTES = 100
@@ -28,17 +26,6 @@ IMAGE = "busybox"
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _QUIET_S = 12  # longer than what ended waits to be compressed
 _WAIT_S = 120.0
-
-
-@dataclass(frozen=True, slots=True)
-class Options:
-    """How often, how much, and which parts."""
-
-    rounds: int
-    lines: int
-    followers: int
-    parts: tuple[str, ...]
-    directory: Path
 
 
 # --- what is printed --------------------------------------------------------------------------------------------------
@@ -112,10 +99,6 @@ class Gate:
         if self._descriptor < 0:
             self._descriptor = os.open(self.path, os.O_RDWR)  # which does not wait for a reader
 
-    def write(self, text: str) -> None:
-        """To whoever reads it."""
-        os.write(self._descriptor, text.encode())
-
     def close(self) -> None:
         """Remove it; who reads it is at its end."""
         if self._descriptor >= 0:
@@ -142,14 +125,11 @@ def gates(directory: Path, *names: str) -> Iterator[list[Gate]]:
 
 
 class Masters(Pistage):
-    """Three of them with `log_replicas` 2, or one."""
+    """Three of them with `log_replicas` 2."""
 
-    def __init__(self, directory: Path, *, run_log_max: str = "2Gi", nodes: int = NODES, has_tls: bool = False) -> None:
-        super().__init__(directory, free_ports(nodes), nodes=nodes, has_tls=has_tls)
-        self._options += ["--log-replicas", str(min(2, nodes)), "--run-log-max", run_log_max]
-
-    def pid(self, node: int) -> int:
-        return self._processes[node].pid
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, free_ports(NODES))
+        self._options += ["--log-replicas", "2", "--run-log-max", "2Gi"]
 
 
 class Cluster:
@@ -159,7 +139,6 @@ class Cluster:
         self.masters, self.runtime, self.text = masters, runtime, text
         self.agent_pid = 0
         self.leader = 0
-        self.kept_run_id = ""  # of which several things are asked
 
     @property
     def url(self) -> str:
@@ -175,8 +154,8 @@ class Cluster:
     def pids(self) -> dict[str, int]:
         """Of the agent, the leader and the two others."""
         others = [node for node in range(self.masters.nodes) if node != self.leader]
-        named = {"agent": self.agent_pid, "leader": self.masters.pid(self.leader)}
-        return named | {f"follower {n}": self.masters.pid(node) for n, node in enumerate(others, 1)}
+        named = {"agent": self.agent_pid, "leader": self.masters.pid_of(self.leader)}
+        return named | {f"follower {n}": self.masters.pid_of(node) for n, node in enumerate(others, 1)}
 
     @property
     def inside(self) -> str:
@@ -212,7 +191,7 @@ class Cluster:
         others = [url for url in self.masters.urls if url != self.url]
         servers = [self.url, *others] if asks_leader else [*others, self.url]
         environ = self.masters.environ() | {"PISTAGE_TOKEN": TOKEN, "PISTAGE_SERVER": ",".join(servers)}
-        return subprocess.Popen([sys.executable, "-m", "pistage", "logs", run_id, "-f"], env=environ, stdout=stdout)
+        return subprocess.Popen([*self.masters.program, "logs", run_id, "-f"], env=environ, stdout=stdout)
 
     async def calm(self) -> None:
         """Once nobody does much: what was printed before is copied and compressed."""
@@ -224,59 +203,19 @@ class Cluster:
                 used_s = sum(sum(times) for name, times in meter.used() if name != "rest")
                 quiet_s = quiet_s + 1 if used_s < 0.15 else 0
 
-    async def has_printed(self, run_id: str, count: int, wait_s: float = _WAIT_S) -> None:
-        """Once so many bytes of stdout are in the leader's files."""
-        async with asyncio.timeout(wait_s):
-            while sum(path.stat().st_size for path in self.logs_of(run_id).glob("*/*.1")) < count:
-                await asyncio.sleep(0.05)
-
-    def resident_kib(self, *, peak: bool = False) -> dict[int, int]:
-        """Of each master: now, or at most since `forget_peaks`."""
-        key = "VmHWM:" if peak else "VmRSS:"
-        pids = [self.masters.pid(node) for node in range(self.masters.nodes)]
-        return {pid: int(Path(f"/proc/{pid}/status").read_text().split(key)[1].split()[0]) for pid in pids}
-
-    def forget_peaks(self) -> None:
-        """What `resident_kib` says of the peak begins now."""
-        for node in range(self.masters.nodes):
-            Path(f"/proc/{self.masters.pid(node)}/clear_refs").write_text("5")
-
-    def logs_of(self, run_id: str, node: int | None = None) -> Path:
-        """Where a master keeps the run's output: the leader, unless said."""
-        return self.masters.directory / str(self.leader if node is None else node) / "logs" / run_id
-
 
 @asynccontextmanager
-async def a_cluster(
-    directory: Path, runtime: str, text: Text, *, nodes: int = NODES, has_tls: bool = False
-) -> AsyncIterator[Cluster]:
-    """Healthy, and stopped at the end."""
-    masters = Masters(directory, nodes=nodes, has_tls=has_tls)
-    cluster = Cluster(masters, runtime, text)
-    async with running(masters):
+async def a_cluster(directory: Path, runtime: str, text: Text) -> AsyncIterator[Cluster]:
+    """Start the masters and the agent, and stop them at the end."""
+    cluster = Cluster(masters := Masters(directory), runtime, text)
+    how = (
+        ON_HOST
+        if runtime == "host"
+        else ("--runtime", runtime, "--pull", "missing", "--bind-paths", str(text.directory))
+    )
+    async with running(masters), an_agent(masters, directory / "agent", how, slots=128) as cluster.agent_pid:
         cluster.leader = await masters.leader()
-        where = ["--data-dir", str(directory / "agent"), "--masters", ",".join(masters.urls), "--slots", "128"]
-        how = {
-            "docker": ["--bind-paths", str(text.directory)],
-            "host": ["--runtime", "host", "--allow-host-runtime", "--ignore-images"],
-        }[runtime]
-        wrapper = os.environ.get("BENCH_PYTHON_OPTIONS", "-m pistage").split()
-        command = [sys.executable, *wrapper, "serve", "--role", "agent", *where, *how]
-        with (directory / "agent.log").open("wb") as log:
-            process = subprocess.Popen(command, env=masters.environ(), stdout=log, stderr=log)
-        cluster.agent_pid = process.pid
-        try:
-            async with asyncio.timeout(_WAIT_S):
-                while not json.loads(await ask(cluster.url, request("GET", "/api/v1/agents", token=TOKEN)))["items"]:
-                    await asyncio.sleep(0.05)
-            yield cluster
-        finally:
-            process.send_signal(signal.SIGINT)
-            try:
-                process.wait(timeout=30)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
+        yield cluster
 
 
 # --- what it takes ----------------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""What output is measured against: an attach with nothing around it, `docker logs -f`, and GNU grep on the plain file."""
+"""The baselines of log throughput: a bare attach to a container, and `docker logs -f`."""
 
 from __future__ import annotations
 
@@ -31,13 +31,12 @@ _POLL_S = 0.005
 _WAIT_S = 300.0
 
 
-def printing(inside: str, gate: Gate, *, what: str = "rest", then: Gate | None = None) -> str:
-    """A script: the first lines, then at the gate all that `what` holds; its end waits for another gate, if any.
+def printing(inside: str, gate: Gate, *, what: str = "rest") -> str:
+    """A script: the first lines, then at the gate all that `what` holds.
 
     Who has the first lines is connected: what is timed begins with the gate.
     """
-    script = f"cat {inside}/first; : <{inside}/{gate.path.name}; cat {inside}/{what}"
-    return script + (f"; : <{inside}/{then.path.name}" if then is not None else "")
+    return f"cat {inside}/first; : <{inside}/{gate.path.name}; cat {inside}/{what}"
 
 
 def _call(method: str, path: str, body: object = None) -> bytes:

@@ -1,16 +1,14 @@
-"""`scripts/bench peers`: the same work on this checkout, on an earlier commit, on Dagu and on Woodpecker."""
+"""The same work on this checkout, on an earlier commit, and on Dagu and Woodpecker if they are installed.
+
+`submissions` and `start` have no target: they should not get worse than the earlier commit. `steps` needs an engine.
+"""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
 import itertools
-import os
 import shutil
-import signal
-import subprocess
-import sys
-import tempfile
 import time
 from collections.abc import Callable
 from contextlib import AsyncExitStack
@@ -21,7 +19,6 @@ from pathlib import Path
 from benches.contestants import (
     CONTAINER,
     NUMBERED,
-    OWN_PROGRAM,
     SHELL,
     TEN,
     Dagu,
@@ -34,10 +31,10 @@ from benches.contestants import (
     submission_of,
 )
 from benches.groups import Pistage, Servers, process_cpu_s, process_memory_mib, running
-from benches.load import RefusedError, Request, drive
-from benches.rounds import AT_ONCE, Call, in_turn, parts_of, show
+from benches.load import Request, drive
+from benches.programs import add_earlier_options, earlier_program, find_program, own_program
+from benches.rounds import AT_ONCE, Call, add_parts, in_turn, show
 
-_ROOT = Path(__file__).resolve().parents[2]
 _OURS = "Pistage"
 _CONNECTIONS = 64
 
@@ -60,47 +57,34 @@ class Options:
     earlier: Path
     dagu: Path | None
     woodpecker: Path | None
-    parts: tuple[str, ...]
     rounds: int
     sizes: Sizes
 
     @property
     def ours(self) -> dict[str, Path]:
         """Our two programs by name, this checkout first."""
-        return {_OURS: OWN_PROGRAM, self.earlier_name: self.earlier}
+        return {_OURS: own_program(), self.earlier_name: self.earlier}
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    """The options of `peers`; `--parts` and `--quick` are shared with `raft`."""
-    earlier = parser.add_mutually_exclusive_group()
-    earlier.add_argument("--against", default="a0cac2ee", metavar="COMMIT", help="peers: an earlier commit of ours")
-    earlier.add_argument("--against-program", metavar="PATH", help="peers: an installed pistage instead of a commit")
-    parser.add_argument("--dagu", metavar="PATH", help="peers: Dagu's program, unless it is on PATH")
-    parser.add_argument("--woodpecker", metavar="PATH", help="peers: woodpecker-cli, unless it is on PATH")
+    add_parts(parser, PARTS)
+    add_earlier_options(parser)
+    parser.add_argument("--dagu", metavar="PATH", help="Dagu's program, unless it is on PATH")
+    parser.add_argument("--woodpecker", metavar="PATH", help="woodpecker-cli, unless it is on PATH")
+    parser.add_argument("--quick", action="store_true", help="only check that the benchmark works")
 
 
-def options_of(arguments: argparse.Namespace, rounds: int) -> Options:
-    """What was asked for, with the earlier commit installed; SystemExit for what there is not."""
-    parts = parts_of("peers", arguments.parts, PARTS)
-    named = arguments.against_program
-    return Options(
+async def measure(directory: Path, arguments: argparse.Namespace) -> None:
+    options = Options(
         dagu=_peer("dagu", arguments.dagu, "--dagu"),
         woodpecker=_peer("woodpecker-cli", arguments.woodpecker, "--woodpecker"),
-        earlier_name="earlier Pistage" if named else f"Pistage {arguments.against[:10]}",
-        earlier=_program(named, "--against-program") if named else _installed(arguments.against),
-        parts=parts,
-        rounds=1 if arguments.quick else rounds,
+        earlier_name="earlier Pistage" if arguments.against_program else f"Pistage {arguments.against[:10]}",
+        earlier=earlier_program(arguments),
+        rounds=1 if arguments.quick else arguments.n,
         sizes=Sizes(queued_s=0.3, whole_runs=10, many_runs=10, idle_s=2.0) if arguments.quick else Sizes(),
     )
-
-
-async def peers(directory: Path, options: Options) -> None:
-    """The parts, one after the other. A SIGTERM stops what was started, too."""
-    task = asyncio.current_task()
-    assert task is not None, "inside asyncio.run"
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    print("median (least–most); a ratio is to the first line of its table, in the same round", flush=True)
-    for part in options.parts:
+    print("a ratio is to the first line of its table, in the same round")
+    for part in arguments.parts:
         async with AsyncExitStack() as stack:
             await PARTS[part](_Field(directory / part, options, stack))
 
@@ -113,7 +97,7 @@ class _Field:
         self.directories = (directory / str(number) for number in itertools.count())
         directory.mkdir()
 
-    async def pistage(self, runtime: str, program: Path = OWN_PROGRAM) -> ServedPistage:
+    async def pistage(self, runtime: str, program: Path | None = None) -> ServedPistage:
         return await self.stack.enter_async_context(a_pistage(next(self.directories), runtime, program))
 
     async def ours(self, runtime: str) -> dict[str, ServedPistage]:
@@ -126,6 +110,14 @@ class _Field:
 
 
 # --- the two commits --------------------------------------------------------------------------------------------------
+
+
+async def pipeline(field: _Field) -> None:
+    """Run the realistic pipeline on the `host` runtime."""
+    calls = {name: one.realistic_run for name, one in reversed((await field.ours("host")).items())}
+    results = await in_turn(calls, field.options.rounds)
+    for at, title in enumerate(("a run of the realistic pipeline", "CPU of the master", "CPU of the agent")):
+        show(title, "s", {name: [one[at] for one in own] for name, own in results.items()}, digits=2)
 
 
 async def submissions(field: _Field) -> None:
@@ -154,7 +146,7 @@ async def _queued(master: Pistage, make: Request, seconds: float) -> tuple[float
     before = master.cpu_s()
     load = await drive(master.urls[0], make, writers=_CONNECTIONS, seconds=seconds)
     if load.refused:
-        raise RefusedError(f"{master.program[0]} refused {load.refused} submissions")
+        raise SystemExit(f"{master.program[0]} refused {load.refused} submissions")
     return load.per_s, (master.cpu_s() - before) / len(load.latencies)
 
 
@@ -244,7 +236,7 @@ async def start(field: _Field) -> None:
         finally:
             server.stop()
 
-    servers = {name: partial(a_master, program=program) for name, program in field.options.ours.items()}
+    servers = {name: partial(a_master, program=program) for name, program in reversed(field.options.ours.items())}
     servers |= {Dagu.name: partial(Dagu, program=field.options.dagu)} if field.options.dagu else {}
     calls = {name: partial(until_it_answers, make) for name, make in servers.items()}
     await in_turn(calls, 1)  # it warms caches
@@ -252,7 +244,7 @@ async def start(field: _Field) -> None:
     show("the start of the server, until it answers that it is ready", "ms", results, scale=1000, digits=0)
 
 
-PARTS = {part.__name__: part for part in (submissions, idle, steps, many, start)}
+PARTS = {part.__name__: part for part in (pipeline, submissions, idle, steps, many, start)}
 
 
 # --- programs ---------------------------------------------------------------------------------------------------------
@@ -262,32 +254,4 @@ def _peer(name: str, named: str | None, flag: str) -> Path | None:
     if named is None and shutil.which(name) is None:
         print(f"LEFT OUT: there is no {name} on PATH; install it, or name it by {flag}", flush=True)
         return None
-    return _program(named or name, flag)
-
-
-def _program(named: str, flag: str) -> Path:
-    if (found := shutil.which(named)) is None:
-        raise SystemExit(f"{flag}: {named} is no program")
-    return Path(found).absolute()
-
-
-def _installed(commit: str) -> Path:
-    """The program of that commit. Its files and their virtual environment are kept in the user's cache."""
-    git = ["git", "-C", str(_ROOT)]
-    words = ["rev-parse", "--verify", "--quiet", "--end-of-options", f"{commit}^{{commit}}"]
-    if not (whole := subprocess.run([*git, *words], stdout=subprocess.PIPE, text=True, check=False).stdout.strip()):
-        raise SystemExit(f"--against: this repository has no commit {commit}; fetch it, or use --against-program")
-    home = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "pistage-bench" / whole
-    if not home.exists():
-        home.parent.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=home.parent) as scratch:
-            (files := Path(scratch, "files")).mkdir()
-            archive = subprocess.run([*git, "archive", whole], stdout=subprocess.PIPE, check=True, timeout=120).stdout
-            subprocess.run(["tar", "-x", "-C", str(files)], input=archive, check=True, timeout=120)
-            files.rename(home)
-    if not (script := home / "scripts" / "venv").exists():
-        raise SystemExit(f"--against: {commit} has no scripts/venv; install it, and use --against-program")
-    environ = os.environ | {"PISTAGE_VENV": str(home / ".venv"), "PISTAGE_PYTHON": os.path.realpath(sys.executable)}
-    if subprocess.run([script], env=environ, stdout=subprocess.DEVNULL, check=False).returncode:
-        raise SystemExit(f"--against: {commit} could not be installed in {home}")
-    return home / ".venv" / "bin" / "pistage"
+    return find_program(named or name, flag)

@@ -1,4 +1,4 @@
-"""`scripts/bench raft`: what the masters' log costs, beside etcd, PySyncObj and the disk, all in one run on one disk.
+"""Writes and failover of three masters, beside etcd. As root, it installs Debian's etcd-server if that is missing.
 
 Every group has three nodes, each a process; every request of a table goes to the leader, over kept connections.
 """
@@ -8,23 +8,19 @@ from __future__ import annotations
 import argparse
 import asyncio
 import random
-import signal
 import statistics
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from benches import floor, groups
-from benches.groups import Etcd, Group, Pistage, PySyncObj, free_ports, running
-from benches.load import Load, Prober, Request, ask, drive, spread
-from benches.snapshot import snapshot
-
-PARTS = ("writes", "kills", "batches", "snapshot")
-_PER_REQUEST = 100  # writes in one request, where there are several
+from benches import groups
+from benches.groups import Etcd, Group, Pistage, free_ports, running
+from benches.load import Load, Prober, drive, spread
+from benches.rounds import add_parts, in_turn, show
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,146 +30,44 @@ class Options:
     rounds: int
     seconds: float
     trials: int
-    runs: int  # queued before the snapshot
-    parts: tuple[str, ...]
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    """The options of `raft`."""
-    parser.add_argument("--rounds", type=int, default=3, help="raft: how often each is measured, one after the other")
-    parser.add_argument("--seconds", type=float, default=4.0, help="raft: how long each time")
-    parser.add_argument("--trials", type=int, default=30, help="raft: how often each leader is killed")
-    parser.add_argument("--runs", type=int, default=100_000, help="raft: how many are queued before the snapshot")
-    parser.add_argument("--parts", default=",".join(PARTS), help=f"raft: which of {','.join(PARTS)}")
-    parser.add_argument("--quick", action="store_true", help="raft, oci, peers: does it work? The figures mean nothing")
+    add_parts(parser, PARTS)
+    parser.add_argument("--seconds", type=float, default=4.0, help="writes: length of a round")
+    parser.add_argument("--trials", type=int, default=30, help="kills: how often each leader is killed")
 
 
-def options_of(arguments: argparse.Namespace) -> Options:
-    """What was asked for; SystemExit for a part that there is not."""
-    parts = tuple(arguments.parts.split(","))
-    if unknown := set(parts) - set(PARTS):
-        raise SystemExit(f"raft has no part {', '.join(sorted(unknown))}: expected some of {','.join(PARTS)}")
-    if arguments.quick:
-        return Options(1, 1.0, 1, 3_000, parts)
-    return Options(arguments.rounds, arguments.seconds, arguments.trials, arguments.runs, parts)
-
-
-async def raft(directory: Path, options: Options) -> None:
-    """All the parts, one after the other. A SIGTERM stops what was started, too."""
-    task = asyncio.current_task()
-    assert task is not None, "inside asyncio.run"
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    if set(options.parts) & {"writes", "kills"}:
-        groups.need_etcd()
-    if "writes" in options.parts:
-        await writes(directory / "writes", options)
-    if "kills" in options.parts:
-        await kills(directory / "kills", options)
-    if "batches" in options.parts:
-        await batches(directory / "batches", options)
-    if "snapshot" in options.parts:
-        await snapshot(directory / "snapshot", options.runs)
+async def measure(directory: Path, arguments: argparse.Namespace) -> None:
+    groups.need_etcd()
+    for part in arguments.parts:
+        await PARTS[part](directory / part, Options(arguments.n, arguments.seconds, arguments.trials))
 
 
 # --- writes ------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class _Row:
-    """A line of the table: what is asked of whom, by how many at once."""
-
-    group: Group
-    label: str
-    make: Request
-    writers: int
-    per_request: int = 1
-
-
-@dataclass(slots=True)
-class _Measured:
-    load: Load
-    cpu_s: float
-
-
 async def writes(directory: Path, options: Options) -> None:
-    """The smallest write of each, by 1, 64 and 256 writers, and a hundred in one request."""
-    directory.mkdir()
-    python = await asyncio.to_thread(groups.make_pysyncobj_venv, directory / "venv")
-    pistage = Pistage(directory / "pistage", free_ports(3))
-    etcd = Etcd(directory / "etcd", free_ports(6))
-    pysyncobj = PySyncObj(directory / "pysyncobj", free_ports(6), python)
-    rows = _rows(pistage, etcd, pysyncobj)
-    measured: dict[_Row, list[_Measured]] = defaultdict(list)
-    floors: dict[str, list[Load]] = defaultdict(list)
-    async with running(pistage, etcd, pysyncobj):
-        leader = await pistage.leader()
-        await ask(pistage.urls[leader], pistage.put(0))  # the action that runs are made of
-        for _ in range(options.rounds):
-            floors["append 512 bytes + fdatasync"].append(floor.append_and_sync(directory, options.seconds / 4))
-            floors["SQLite, one row a commit, FULL"].append(floor.commit_row(directory, options.seconds / 4))
-            for row in rows:
-                measured[row].append(await _measure(row, options.seconds))
-        idle = await _idle(pistage, etcd, pysyncobj)
-    print(f"writes at the leader, median of {options.rounds} rounds of {options.seconds:g} s (least–most)")
-    print(f"  {'':<44} {'writes/s':>24} {'p50 ms':>9} {'p99 ms':>9} {'CPU ms a write':>16}")
-    for name, loads in floors.items():
-        _print_row(name, [load.per_s for load in loads], loads, None)
-    for row, results in measured.items():
-        loads = [one.load for one in results]
-        rates = [load.per_s * row.per_request for load in loads]
-        cpu = [1000 * one.cpu_s / max(1, len(one.load.latencies) * row.per_request) for one in results]
-        _print_row(f"{row.group.name}, {row.label}", rates, loads, cpu)
-    print("  CPU of the three nodes together; idle they take " + ", ".join(idle))
-    _print_ratios(measured)
+    """Measure the smallest write of each, by one writer and by 64."""
+    each = (Etcd(directory / "etcd", free_ports(6)), Pistage(directory / "pistage", free_ports(3)))
+    async with running(*each):
+        for writers in (1, 64):
+            calls = {group.name: partial(_write, group, writers, options.seconds) for group in each}
+            loads = await in_turn(calls, options.rounds)
+            show(
+                f"writers: {writers}", "/s", {name: [one.per_s for one in own] for name, own in loads.items()}, digits=0
+            )
+            for percent in (50, 99):
+                show(f"p{percent}", "ms", {name: [one.ms(percent) for one in own] for name, own in loads.items()})
 
 
-def _rows(pistage: Pistage, etcd: Group, pysyncobj: Group) -> list[_Row]:
-    rows = []
-    for writers in (1, 64, 256):
-        label = f"{writers} writer{'s' if writers > 1 else ''}"
-        rows += [_Row(group, label, group.put, writers) for group in (etcd, pistage, pysyncobj)]
-        rows.append(_Row(pistage, f"{label}, one run each", pistage.submit, writers))
-    for writers in (1, 4):
-        label = f"{_PER_REQUEST} in one request, {writers} at once"
-        rows += [_Row(group, label, group.put_many, writers, _PER_REQUEST) for group in (etcd, pistage, pysyncobj)]
-    return rows
-
-
-async def _measure(row: _Row, seconds: float) -> _Measured:
-    group = row.group
+async def _write(group: Group, writers: int, seconds: float) -> Load:
     url = group.urls[await group.leader()]
-    offset = random.randrange(1 << 30) * 1000  # texts that no round before had
-    before = group.cpu_s()
-    load = await drive(url, lambda n: row.make(offset + n), writers=row.writers, seconds=seconds)
+    offset = random.randrange(1 << 30) * 1000  # texts that no earlier round had
+    load = await drive(url, lambda n: group.put(offset + n), writers=writers, seconds=seconds)
     if load.refused:
-        print(f"  {group.name}, {row.label}: {load.refused} refused")
-    return _Measured(load, group.cpu_s() - before)
-
-
-async def _idle(*each: Group) -> list[str]:
-    await asyncio.sleep(1)
-    before = {group: group.cpu_s() for group in each}
-    await asyncio.sleep(3)
-    return [f"{group.name} {(group.cpu_s() - before[group]) / 3:.1%} of a core" for group in each]
-
-
-def _print_row(name: str, rates: list[float], loads: list[Load], cpu: list[float] | None) -> None:
-    p50, p99 = (statistics.median(load.ms(percent) for load in loads) for percent in (50, 99))
-    spent = spread(cpu, 2) if cpu else ""
-    print(f"  {name:<44} {spread(rates):>24} {p50:9.2f} {p99:9.2f} {spent:>20}")
-
-
-def _print_ratios(measured: dict[_Row, list[_Measured]]) -> None:
-    def of(group: str, writers: int, value: Callable[[Load], float], more: str = "") -> float:
-        rows = [row for row in measured if row.group.name == group and row.label.startswith(f"{writers} writer{more}")]
-        return statistics.median(value(one.load) for one in measured[rows[0]])
-
-    slower = of("Pistage", 1, lambda load: load.ms(50)) / of("etcd", 1, lambda load: load.ms(50))
-    share = of("Pistage", 256, lambda load: load.per_s) / of("etcd", 256, lambda load: load.per_s)
-    print(f"  p50 of one writer {slower:.2f} of etcd's (target ≤ 2)")
-    print(f"  writes/s of 256 writers {share:.2f} of etcd's (target ≥ 0.5)")
-    share = of("Pistage", 256, lambda load: load.per_s, "s, one run") / of("etcd", 256, lambda load: load.per_s)
-    print(f"  runs/s of 256 writers {share:.3f} of etcd's writes (target ≥ 0.1)")
+        print(f"  {group.name} refused {load.refused} writes")
+    return load
 
 
 # --- a leader that dies ------------------------------------------------------------------------------------------
@@ -235,36 +129,4 @@ async def _in_background(prober: Prober) -> AsyncIterator[None]:
             task.cancel()
 
 
-# --- submissions -------------------------------------------------------------------------------------------------
-
-
-async def batches(directory: Path, options: Options) -> None:
-    """Runs a second, in batches of a hundred and of a thousand."""
-    print(f"runs submitted in batches at the leader, median of {options.rounds} rounds (least–most)", flush=True)
-    group = Pistage(directory, free_ports(3))
-    rates: dict[str, list[float]] = defaultdict(list)
-    async with running(group):
-        url = group.urls[await group.leader()]
-        await ask(url, group.put(0))
-        for _ in range(options.rounds):
-            for count, writers in ((100, 1), (100, 8), (1000, 1), (1000, 4)):
-                raw = group.submit_many(count)
-                before = group.cpu_s()
-                load = await drive(url, partial(_always, raw), writers=writers, seconds=options.seconds)
-                label = f"batches of {count:,}, {writers} at once"
-                rates[label].append(load.per_s * count)
-                cpu_ms = 1000 * (group.cpu_s() - before) / max(1, len(load.latencies) * count)
-                rates[f"{label}: CPU"].append(cpu_ms)
-    _print_batches(rates)
-
-
-def _always(raw: bytes, number: int) -> bytes:
-    return raw
-
-
-def _print_batches(rates: dict[str, list[float]]) -> None:
-    for label, values in rates.items():
-        if not label.endswith("CPU"):
-            cpu = spread(rates[f"{label}: CPU"], 3)
-            print(f"  {label:<44} {spread(values):>24} runs/s, CPU {cpu} ms a run")
-    print("  (target ≥ 5,000 runs/s)", flush=True)
+PARTS = {"writes": writes, "kills": kills}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
@@ -17,12 +18,15 @@ T = TypeVar("T")
 Call = Callable[[], Awaitable[T]]
 
 
-def parts_of(subject: str, asked: str | None, known: Collection[str]) -> tuple[str, ...]:
-    """The parts that `--parts` names, or all; SystemExit for one that there is not."""
-    parts = tuple(asked.split(",") if asked else known)
-    if unknown := set(parts) - set(known):
-        raise SystemExit(f"{subject} has no part {', '.join(sorted(unknown))}: expected some of {','.join(known)}")
-    return parts
+def add_parts(parser: argparse.ArgumentParser, known: Collection[str]) -> None:
+    """Add the option `--parts`, which selects some of a benchmark's parts."""
+
+    def parse(text: str) -> tuple[str, ...]:
+        if unknown := set(parts := tuple(text.split(","))) - set(known):
+            raise argparse.ArgumentTypeError(f"expected some of {','.join(known)}, got {','.join(sorted(unknown))}")
+        return parts
+
+    parser.add_argument("--parts", type=parse, default=tuple(known), help=f"some of {','.join(known)} (default: all)")
 
 
 async def timed(call: Call[object]) -> float:
@@ -47,12 +51,12 @@ async def at_once(call: Call[object], count: int) -> float:
     return count / (time.perf_counter() - started)
 
 
-async def in_turn(calls: Mapping[str, Call[T]], rounds: int) -> dict[str, list[T]]:
+async def in_turn(calls: Mapping[str, Call[T]], rounds: int, *, pause_s: float = _PAUSE_S) -> dict[str, list[T]]:
     """What each returned in each round. Every other round goes backwards, so that none always follows the same one."""
     results: dict[str, list[T]] = {name: [] for name in calls}
     for number in range(rounds):
         for name in reversed(list(calls)) if number % 2 else calls:
-            await asyncio.sleep(_PAUSE_S)
+            await asyncio.sleep(pause_s)
             results[name].append(await calls[name]())
     return results
 

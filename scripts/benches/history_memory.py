@@ -1,48 +1,46 @@
-"""`scripts/bench memory`: how the memory of three masters with TLS develops over many runs.
+"""The part `memory` of `scripts/bench history`: whether the masters of an aged cluster grow with further runs.
 
-The runs are of five kinds: plain, with a secret, with a cache, with an artifact that a second task gets, and the same
+Each row of the output follows many small runs and requests for old runs, which fill the masters' caches.
+The small runs are of five kinds: plain, with a secret, with a cache, with an artifact that a second task gets, and the same
 from a matrix. No two have the same plan, and a tenth print something. Some are followed to their end and read. All stay in
 the state.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import json
 import random
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import aiohttp
 
-from benches.groups import NODES, TOKEN, Pistage, free_ports, running
+from benches.groups import NODES, TOKEN, running
+from benches.history_aging import open_state
+from benches.history_fixtures import Fixtures
+from benches.history_options import HistoryOptions
 from benches.working_agent import WorkingAgent
 from pistage import wire
 from pistage.agent.session.authentication import MasterAccess
-from pistage.client.tls import cluster_tls_context
 
 _BATCH = 25  # runs
 _AT_ONCE = 8  # batches
 _FOLLOWED = 4  # one run of so many batches
 _LINES = [0] * 27 + [1, 20, 500]
 _KINDS = {"plain": 87, "secret": 10, "cache": 1, "files": 1, "matrix": 1}  # of a hundred runs
-_ROWS = 20
+_ROWS = 10
+_READS = 100  # old runs that are read for each row
 
 
-def add_options(parser: argparse.ArgumentParser) -> None:
-    """The options of `memory`."""
-    parser.add_argument("--submissions", type=int, default=50_000, help="memory: how many runs")
-
-
-async def memory(directory: Path, runs: int) -> None:
-    """All of it."""
-    # On a busy machine, too, one master leads from the first run to the last.
-    masters = Pistage(directory / "masters", free_ports(NODES), election_timeout="10s", has_tls=True)
-    access = MasterAccess(token=TOKEN, tls=cluster_tls_context(masters.environ()["PISTAGE_TLS_CA"]))
+async def memory(fixtures: Fixtures, options: HistoryOptions) -> None:
+    masters, runs = await fixtures.aged(options.history), options.small_runs
+    masters.election_timeout = "10s"  # one master must lead from the first run to the last, even on a busy machine
+    with contextlib.closing(open_state(masters.state(0))) as db:
+        old = [row[0] for row in db.execute("SELECT id FROM run ORDER BY RANDOM() LIMIT ?", (_ROWS * _READS,))]
+    access = MasterAccess(token=TOKEN)
     async with running(masters), access.http() as http, asyncio.TaskGroup() as group:
         leader = await masters.leader()
         nodes = sorted(range(NODES), key=lambda node: node != leader)
@@ -51,17 +49,21 @@ async def memory(directory: Path, runs: int) -> None:
         agent = WorkingAgent(wire.new_id(), urls, access, slots=_BATCH * _AT_ONCE)
         session = group.create_task(agent.run(urls[0]))
         print(f"  {'runs':>8} {'seconds':>8}  MiB of the leader and the two others")
+        print(f"  {0:8,} {0:8}", *(f"{masters.memory_mib(node)[0]:7.1f}" for node in nodes))
         began, rows = time.monotonic(), []
         for row in range(_ROWS):
             done = runs * (row + 1) // _ROWS
             numbers = iter(range(runs * row // _ROWS // _BATCH, done // _BATCH))
             await asyncio.gather(*(_run_each(http, urls, agent, numbers) for _ in range(_AT_ONCE)))
+            for run_id in old[row::_ROWS]:
+                await _ask(http, "GET", f"{urls[0]}/api/v1/runs/{run_id}")
             rows.append([masters.memory_mib(node)[0] for node in nodes])
             print(f"  {done:8,} {time.monotonic() - began:8.0f}", *(f"{mib:7.1f}" for mib in rows[-1]), flush=True)
         session.cancel()
         others = await _ask(http, "GET", f"{urls[0]}/api/v1/runs?state=queued,running,failed,cancelled,lost,skipped")
         assert not (await others.json())["items"], "all runs succeed"
     grown = ((last - middle) * 2000 / runs for middle, last in zip(rows[_ROWS // 2 - 1], rows[-1], strict=True))
+    print(f"  the leader's highest row: {max(row[0] for row in rows):.0f} MiB (target: flat, below 200)")
     print("  MiB for 1,000 runs in the second half:", ", ".join(f"{mib:.2f}" for mib in grown))
 
 
@@ -72,7 +74,7 @@ async def _run_each(http: aiohttp.ClientSession, urls: list[str], agent: Working
         runs = dice.choice(urls) + "/api/v1/runs"
         each = [{"with": {"word": f"{number}-{n}", "lines": dice.choice(_LINES)}} for n in range(_BATCH)]
         body = {"definition": json.dumps(_definition(number, dice)), "runs": each}
-        made = await _ask(http, "POST", f"{runs}/batch", json=body, headers={"Idempotency-Key": str(number)})
+        made = await _ask(http, "POST", f"{runs}/batch", json=body, headers={"Idempotency-Key": wire.new_id()})
         run_ids = [run["id"] for run in (await made.json())["items"]]
         if dice.randrange(_FOLLOWED) == 0:
             await _ask(http, "GET", f"{runs}/{run_ids[0]}/events", headers={"Accept": "text/event-stream"})

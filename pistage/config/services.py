@@ -309,7 +309,7 @@ class MasterConfig(_Section):
         "how long after the end of a run masters keep a local copy of archived logs",
     ] = 7 * 86400.0
     compact_after: Annotated[
-        Seconds,
+        Wait,
         "how long after the end of a run its details are compressed in the state; nothing is deleted",
     ] = 600.0
     run_artifacts_max: Annotated[

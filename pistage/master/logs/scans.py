@@ -64,7 +64,7 @@ class LogScan:
     ) -> None:
         self._file = MasterPath.CHECKS.within(logs.parent) / name
         self._step, self._oldest, self._on_pass = step, oldest, on_pass
-        self._is_all_due = False
+        self._all_before: str | None = None  # the position of a scan of all runs, while one is under way
         self._lock = asyncio.Lock()  # the two checks must not work on the same run at once
         self._backlogs = _SavedSet(self._file.with_name(f"{name}.backlogs"))  # where interrupted backlogs continue
 
@@ -72,12 +72,12 @@ class LogScan:
         """Check the newest runs before the position `before`, and work off any backlog. Errors of `step` propagate."""
         if self._oldest is not None:
             if position := await self._oldest(_FIRST_PAGE):
-                _, self._is_all_due = await self._page(position, _FIRST_PAGE)
+                _, is_behind = await self._page(position, _FIRST_PAGE)
+                self._all_before = before if is_behind else None
             self._oldest = None
-        position = before
-        while self._is_all_due:
-            position, _ = await self._page(position, _PAGE_MAX)
-            self._is_all_due = bool(position)
+        while self._all_before is not None:
+            position, _ = await self._page(self._all_before, _PAGE_MAX)
+            self._all_before = position or None
         await self._follow_backlog(before)
         for position in sorted(self._backlogs.items, reverse=True):
             await self._follow_backlog(position)

@@ -100,6 +100,16 @@ async def test_a_backlog_that_another_master_began_is_finished(tmp_path: Path) -
         assert not job.needy
 
 
+async def test_a_scan_of_all_runs_continues_where_it_failed(tmp_path: Path) -> None:
+    async with a_job(tmp_path) as job:
+        job.needy, job.fails_at = set(RUNS[:700]), RUNS[500]
+        with pytest.raises(PistageError):
+            await (scan := job.scan()).check_recent()
+        job.fails_at, job.visited = "", []
+        await scan.check_recent()
+        assert not job.needy and RUNS[1_000] not in job.visited
+
+
 async def test_queued_runs_do_not_hide_a_backlog(tmp_path: Path) -> None:
     async with a_job(tmp_path, f"UPDATE run SET finished_at = NULL WHERE id >= '{RUNS[-100]}'") as job:
         job.needy = set(RUNS[-200:-100])

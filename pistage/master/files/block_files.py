@@ -43,6 +43,7 @@ class BlockFiles:
         self._removing = threading.Lock()
         self._numbers = itertools.count()
         self._written: list[bytes] = []
+        self.damaged: set[bytes] = set()  # blocks that `read` has deleted, until they are fetched again
 
     def open(self) -> None:
         """Create the directory, and delete incomplete files left by a previous process."""
@@ -101,6 +102,7 @@ class BlockFiles:
             return None
         if not is_removed:
             return self.read(digest)
+        self.damaged.add(digest)
         log.error("%s was damaged and has been removed; another master may have a copy", path)
         return None
 

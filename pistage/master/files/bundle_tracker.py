@@ -52,6 +52,11 @@ class BundleTracker:
         replica.on_applied(self._on_applied)
         replica.on_installed(index.invalidate)
 
+    @property
+    def repairs(self) -> int:
+        """Return the number of repairs that were made or deferred."""
+        return self.fetched + self.deferred
+
     def _on_applied(self, outcome: Outcome) -> None:
         self._changed.update(outcome.bundles)
         if len(self._changed) > _CHANGED_MAX:
@@ -104,7 +109,13 @@ class BundleTracker:
         return page[-1] if len(page) == count else ""
 
     async def retry(self, *, is_unread: bool) -> None:
-        """Try again to complete a page of incomplete bundles, and more pages for as long as that helps."""
+        """Replace damaged blocks, then retry a page of incomplete bundles, and more pages for as long as that helps."""
+        for digest in self._files.damaged.copy():
+            self._files.damaged.discard(digest)
+            if belongs_to(self._replica.node_id, digest, self._replica.membership.members):
+                error = await self._fetch(digest)
+                if error is not None and error.code in TRANSIENT_CODES:
+                    self._files.damaged.add(digest)
         while names := await self._blocks.run(lambda: self.index.failed(PAGE, is_unread=is_unread)):
             fetched = self.fetched
             async with self._in_turn:
@@ -131,7 +142,9 @@ class BundleTracker:
                 # Lost caches are ignored: the next step that uses one stores it again.
                 if error is not None and (stored[name] is not None or error.code in TRANSIENT_CODES):
                     errors[name] = error
-                await self._blocks.run(self.index.record, [(name, digests)], name in errors)
+                # A lost cache stays out of the index, or a comparison would skip it after it has been stored again.
+                known = digests if digests or name in errors else None
+                await self._blocks.run(self.index.record, [(name, known)], name in errors)
         self.deferred += sum(error.code in TRANSIENT_CODES for error in errors.values())
         await self._tell_of(names, errors)
 

@@ -153,15 +153,21 @@ class BlockSweeper:
     # --- full checks ---
 
     async def _note_members(self) -> None:
-        """Restart the full checks if the members have changed, or if a sample at startup finds blocks to fetch."""
+        """Restart the full checks if the members have changed, or if a sample at startup finds blocks to fetch.
+
+        A second sample shows whether an interrupted check was a repair, which continues without pauses.
+        """
         await self._tracker.catch_up()
-        members, repairs = self._replica.membership.members, self._tracker.fetched + self._tracker.deferred
+        members, repairs = self._replica.membership.members, self._tracker.repairs
         has_more = await self._tracker.check("", SAMPLE)
-        if self._members or self._tracker.fetched + self._tracker.deferred > repairs:
+        if self._members or self._tracker.repairs > repairs:
             self._bundle_check.position = self._block_scan.position = _RESTART
-            self._hurry()
         elif not has_more:
             self._block_scan.position = self._block_scan.position or _RESTART
+        elif self._bundle_check.position:
+            await self._tracker.check(self._bundle_check.position, SAMPLE)
+        if self._members or self._tracker.repairs > repairs:
+            self._hurry()
         self._members = members
 
     async def _step(self, *, is_short: bool) -> float:
@@ -175,9 +181,7 @@ class BlockSweeper:
                 rest = _REST
             elif await self._blocks.run(self._index.due, BlockQueue.DELETE, time.time() - self._grace_s, 1):
                 rest = 1 / SHARE  # deletions wait for the comparison
-        elif not self._block_scan.due_in_s and (
-            is_short or began_s >= self._hurry_until_s or self._bundle_check.due_in_s
-        ):
+        elif not self._block_scan.due_in_s and (is_short or self._bundle_check.due_in_s):  # repair before cleanup
             await self._block_scan.advance(lambda after: self._blocks.run(self._scan, after, False))
             has_more, rest = bool(self._block_scan.position), _REST if is_short else rest
         elif not self._bundle_check.due_in_s:

@@ -12,6 +12,7 @@ from pistage.errors import PistageError
 from pistage.master.files import bundle_tracker, sweeper
 from pistage.master.files.block_files import BlockFiles
 from pistage.master.files.sweeper import BlockSweeper
+from pistage.master.state.queries import file_queries
 from tests.support.master.backup.clusters import an_archive, context_of
 from tests.support.master.fakes import Api, a_master
 from tests.support.master.files.bundles import a_run_with, put, store_bundle
@@ -179,3 +180,58 @@ async def test_new_archive_receives_old_artifacts(tmp_path: Path, monkeypatch: p
         await store(api, numbered(7))
     async with a_master(tmp_path / "m", archive=an_archive(tmp_path)):
         await until(lambda: data_in(tmp_path, "archive/*/blocks/" + "?" * 64) == set(numbered(7)))
+
+
+@pytest.mark.usefixtures("no_background")
+async def test_bundle_of_a_lost_cache_is_indexed_once_it_is_stored_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def as_cache(_: object, names: Collection[str]) -> dict[str, None]:
+        return dict.fromkeys(names)
+
+    async with a_master(tmp_path) as api:
+        bundle, *_ = await store_bundle(api, {"f": b"back"}, 4)
+        (tmp_path / "files" / bundle[:2] / bundle).unlink()
+        with monkeypatch.context() as patch:
+            patch.setattr(file_queries, "stored_bundles", as_cache)
+            await context_of(api).files.sweeper._tracker._update([bundle])
+        await store(api, [b"back"])  # the master stops before it handles this change
+    async with a_master(tmp_path) as api:
+        tracker = context_of(api).files.sweeper._tracker
+        await tracker.compare_all()
+        await collect(api)
+        assert data_in(tmp_path) == {b"back"}
+
+
+@pytest.mark.usefixtures("no_background")
+async def test_damaged_block_that_another_master_asked_for_is_replaced_in_the_next_round(tmp_path: Path) -> None:
+    async with a_master(tmp_path / "m", archive=an_archive(tmp_path)) as api:
+        files = context_of(api).files
+        await store(api, [b"good"])
+        await files.archiver.store_new()
+        [path] = (path for path in tmp_path.glob("m/files/??/*") if path.read_bytes() == b"good")
+        path.write_bytes(b"evil")
+        assert await files.blocks.get_here(bytes.fromhex(path.name)) is None
+        await files.sweeper._tracker.retry(is_unread=False)
+        assert data_in(tmp_path / "m") == {b"good"}
+
+
+@pytest.mark.usefixtures("no_background")
+async def test_interrupted_repair_continues_without_pauses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sweeper, "SAMPLE", 2)
+    monkeypatch.setattr(bundle_tracker, "PAGE", 2)
+    settings = {"archive": an_archive(tmp_path)}
+    async with a_master(tmp_path / "m", **settings) as api:
+        await store(api, numbered(9))
+        await context_of(api).files.archiver.store_new()
+        for path in tmp_path.glob("m/files/??/*"):
+            path.unlink()
+        found = context_of(api).files.sweeper
+        await found._bundle_check.advance(found._tracker.check)
+    async with a_master(tmp_path / "m", **settings) as api:
+        found = context_of(api).files.sweeper
+        await found._work()
+        while found._bundle_check.position:
+            assert found._step_at_s == 0.0
+            await found._work()
+        assert data_in(tmp_path / "m") == set(numbered(9))

@@ -17,6 +17,7 @@ from pistage.core import limits
 from pistage.core.commands import versions
 from pistage.core.machine import deployment_tests, environment_scopes, meta
 from pistage.core.machine.environment_scopes import HERE, NAMED, OF_DEPLOYMENT
+from pistage.core.machine.history import details
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.model import State
@@ -230,7 +231,8 @@ def tie_tests_to_kept(tx: Transaction, run_id: str, plan: Plan) -> list[TaskKey]
     """
     origins, stale = {one.task: one.relies_on for one in plan.fingerprints}, set[TaskKey]()
     for key in deployment_tests.record_for_kept(tx, run_id):
-        if tx.db.execute(_IS_TASK_REPLACED, (origins.get(key.name) or run_id, key.name)).fetchone():
+        details.unpack(tx.db, origin := origins.get(key.name) or run_id)
+        if tx.db.execute(_IS_TASK_REPLACED, (origin, key.name)).fetchone():
             stale.update(deployment_tests.unfinished(tx, key))
             tx.db.execute("UPDATE deployment SET tests = NULL WHERE run_id = ? AND position = ?", key.id)
     return sorted(stale, key=lambda one: one.position)

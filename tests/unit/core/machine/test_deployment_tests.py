@@ -8,10 +8,12 @@ import pytest
 from pistage.core import commands as c
 from pistage.core.machine.outcome import CancelAttempt
 from pistage.core.plans.approvals import Approval
+from pistage.core.plans.fingerprints import Fingerprint
 from pistage.core.plans.plan import Concurrency, Overflow, Task
 from pistage.core.plans.runtime_expressions import Matrix
 from pistage.master.state.queries.repositories import environment_queries
 from tests.support.core.machine.cluster import DONE, FAILED
+from tests.support.core.machine.compacted_twin import compact_all
 from tests.support.core.machine.deployments import DeployingCluster, decide, finish, reason, roll_back, ship, start
 from tests.support.core.plans import a_plan, a_task, retrying
 
@@ -57,6 +59,20 @@ async def test_a_retry_tests_only_a_deployment_that_is_still_there(
     if is_replaced:  # between the leader's choice of tasks and the command
         await start(shop, "r2")
     await shop.propose(c.RetryRun(run_id="r3", retry_of="r1", owner="o", kept=("ship",)))
+    assert shop.states("r3")["smoke"] == state
+
+
+@pytest.mark.parametrize(("is_replaced", "state"), [(False, "queued"), (True, "cancelled")])
+async def test_a_run_that_skips_the_deployment_of_a_compacted_run_tests_it_only_if_it_is_still_there(
+    shop: DeployingCluster, *, is_replaced: bool, state: str
+) -> None:
+    await start(shop, "r1")
+    await finish(shop, "r1")
+    assert compact_all(shop.db) == 1
+    if is_replaced:  # between the leader's planning and the command
+        await start(shop, "r2")
+    plan = a_plan(ship(skip_reason="no changed file"), after("smoke", "ship"))
+    shop.submit(replace(plan, fingerprints=(Fingerprint(task="ship", definitions=(), relies_on="r1"),)), "r3")
     assert shop.states("r3")["smoke"] == state
 
 

@@ -312,5 +312,5 @@ HEADS_MAX: Final = 50_000  # branches and tags per repository
 # Rate limit on a repository's events that start runs; its tags and its forks each have a separate allowance of this
 # size.
 EVENTS_A_MINUTE_MAX: Final = 120
-#: A run with more events is not compacted, because each read would unpack them. A step has two events.
-COMPACTED_EVENTS_MAX: Final = 50_000
+#: A run with larger details is not compacted: one command would have to compress them, and each read to unpack them.
+COMPACTED_BYTES_MAX: Final = 8 * MIB

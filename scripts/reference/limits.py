@@ -27,8 +27,8 @@ _LIMITS: Final = {
     },
     "Runs": {
         "Tasks and matrix jobs of a run": "{RUN_TASKS_MAX}",
-        "Events of a run that [history compaction](../operations/retention.md#history-compaction) accepts": (
-            "{COMPACTED_EVENTS_MAX}; a step has two"
+        "Size of a run that [history compaction](../operations/retention.md#history-compaction) accepts": (
+            "{COMPACTED_BYTES_MAX} of definitions, outputs, test reports and events, or about 20,000 steps"
         ),
         "Task timeout": "{TASK_TIMEOUT_MAX_S}",
         "Retries of a task": "{RETRY_MAX}",

@@ -10,6 +10,7 @@ from itertools import accumulate
 from sqlite3 import Row
 from typing import Final
 
+from pistage.core import limits
 from pistage.core.commands import CompactRuns, versions
 from pistage.errors import PistageError
 from pistage.master.consensus.replica import Replica
@@ -19,7 +20,7 @@ log = logging.getLogger(__name__)
 
 _PAUSE_MIN_S, _PAUSE_MAX_S = 0.1, 300.0
 # The size of one command, during which masters apply nothing else. A larger run gets a command of its own.
-_RUNS_AT_ONCE, _EVENTS_AT_ONCE = 50, 2_000
+_RUNS_AT_ONCE, _BYTES_AT_ONCE = 50, 512 * limits.KIB
 _REST_FACTOR: Final = 3  # compacting a backlog takes at most a quarter of the time
 
 
@@ -39,11 +40,12 @@ class HistoryCompactor:
             if self._replica.command_version < versions.SINCE[CompactRuns]:
                 continue
             try:
-                await self._compact_due()
+                await self.compact_due()
             except PistageError as refusal:
                 log.info("history compaction failed; will retry: %s", refusal)
 
-    async def _compact_due(self) -> None:
+    async def compact_due(self) -> None:
+        """Compact the runs that are due, a few at a time."""
         before = await self._due_before()
         while True:
             began_s = time.monotonic()
@@ -64,5 +66,5 @@ class HistoryCompactor:
 
 
 def _first_batch(due: Sequence[Row]) -> tuple[str, ...]:
-    totals = accumulate(run["events"] for run in due)
-    return tuple(run["id"] for run in due[: max(1, sum(total <= _EVENTS_AT_ONCE for total in totals))])
+    totals = accumulate(run["size"] for run in due)
+    return tuple(run["id"] for run in due[: max(1, sum(total <= _BYTES_AT_ONCE for total in totals))])

@@ -30,12 +30,19 @@ _COUNTED: Final = ", ".join(
 )
 #: SQL expression: the number of tasks of `run` in each state, as a JSON object.
 TASK_COUNTS: Final = f"COALESCE(run.task_counts, json_object({_COUNTED}))"
-#: SQL expression: the number of events of `run` that are not compacted, up to one more than compaction accepts.
-EVENT_COUNT: Final = f"""
-(SELECT COUNT(*) FROM (SELECT 1 FROM event WHERE run_id = run.id LIMIT {limits.COMPACTED_EVENTS_MAX + 1}))
+_EVENT_BYTES: Final = 160  # the estimate for an event, with its share of the rows of attempts and steps
+#: SQL expression: the approximate size in bytes of the details of `run`, which must not be compacted.
+DETAILS_BYTES: Final = f"""
+(LENGTH(run.source)
+ + (SELECT TOTAL(LENGTH(spec) + LENGTH(needs) + LENGTH(demand)) FROM task WHERE run_id = run.id)
+ + (SELECT TOTAL(LENGTH(late) + LENGTH(outputs)) FROM task_values WHERE run_id = run.id)
+ + (SELECT TOTAL(LENGTH(summary)) FROM test_report WHERE run_id = run.id)
+ + (SELECT COUNT(*) * {_EVENT_BYTES} FROM (
+      SELECT 1 FROM event WHERE run_id = run.id LIMIT {limits.COMPACTED_BYTES_MAX // _EVENT_BYTES + 1})))
 """
 _RUN: Final = f"""
-SELECT {TASK_COUNTS}, {EVENT_COUNT}, source FROM run WHERE id = ? AND finished_at IS NOT NULL AND task_counts IS NULL
+SELECT {TASK_COUNTS}, {DETAILS_BYTES}, source FROM run
+WHERE id = ? AND finished_at IS NOT NULL AND task_counts IS NULL
 """
 # Passwords must stay where `ReplaceTexts` can overwrite them, until the cluster is able to encrypt them.
 _HAS_PLAIN_PASSWORD: Final = f"""
@@ -65,10 +72,10 @@ def compact(tx: Transaction, command: c.CompactRuns) -> dict[str, object]:
     for run_id in command.run_ids:
         if (row := tx.db.execute(_RUN, (run_id,)).fetchone()) is None:
             continue
-        task_counts, events, source = row
+        task_counts, size, source = row
         if run_id in in_use:
             _postpone(tx, run_id, tx.at)
-        elif events > limits.COMPACTED_EVENTS_MAX or tx.db.execute(_HAS_PLAIN_PASSWORD, (run_id,)).fetchone():
+        elif size > limits.COMPACTED_BYTES_MAX or tx.db.execute(_HAS_PLAIN_PASSWORD, (run_id,)).fetchone():
             _postpone(tx, run_id, INSTANT_MAX)
         else:
             details.pack(tx.db, run_id, task_counts=task_counts, keeps_source=has_passwords(source))

@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine
 from sqlite3 import Row
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
-from pistage.core.machine.history.compaction import EVENT_COUNT
+from pistage.core.machine.history.compaction import DETAILS_BYTES
 from pistage.core.model import INSTANT_MAX
 from pistage.master.state.database import Snapshot
 
@@ -18,7 +18,7 @@ _WAITING: Final = """
 FROM run INDEXED BY run_to_compact
 WHERE finished_at IS NOT NULL AND task_counts IS NULL AND COALESCE(postponed_to, finished_at) < ?
 """
-_DUE: Final = f"SELECT id, {EVENT_COUNT} AS events {_WAITING} ORDER BY COALESCE(postponed_to, finished_at) LIMIT ?"
+_DUE: Final = f"SELECT id, {DETAILS_BYTES} AS size {_WAITING} ORDER BY COALESCE(postponed_to, finished_at) LIMIT ?"
 
 
 def reads_details(
@@ -34,7 +34,7 @@ def reads_details(
 
 
 async def runs_to_compact(snapshot: Snapshot, before: int, count: int) -> list[Row]:
-    """Return the `id` and the number of `events` of the oldest uncompacted runs that finished before a time."""
+    """Return the `id` and the `size` in bytes of the oldest uncompacted runs that finished before a time."""
     return await snapshot.rows(_DUE, (before, count))
 
 

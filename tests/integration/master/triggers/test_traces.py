@@ -22,6 +22,7 @@ from pistage.core.commands import versions
 from pistage.core.model import INSTANT_MAX, Feature, Result, State
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import PistageError
+from pistage.master.agents.history_compactor import HistoryCompactor
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.state.queries import trace_queries
 from pistage.master.traces import exporter, otlp
@@ -326,6 +327,22 @@ async def test_the_next_leader_exports_the_backlog(collector: FakeReceiver, tmp_
         await masters.stop((await masters.leader()).url)
         collector.answer, collector.got = None, []
         await collector.until(lambda _: waiting <= traces_of(collector).keys())
+
+
+async def test_history_compaction_waits_for_the_backlog(collector: FakeReceiver, tmp_path: Path) -> None:
+    async with a_master(tmp_path, traces_url=collector.url, compact_after=0.001) as api:
+        waiting = await a_backlog(api, collector)
+        replica = context_of(api).replica
+
+        async def compacted() -> set[str]:
+            async with replica.reader.single() as snapshot:
+                return {run_id for (run_id,) in await snapshot.rows("SELECT run_id FROM compacted_run")}
+
+        await HistoryCompactor(replica, after_s=-60, is_traced=True).compact_due()
+        assert not waiting & await compacted()
+        collector.answer, collector.got = None, []
+        await collector.until(lambda _: waiting <= traces_of(collector).keys())
+        await until(compacted, 120, is_there=waiting.issubset)
 
 
 async def test_backlog_is_exported_after_a_real_restore_but_not_after_a_trial(

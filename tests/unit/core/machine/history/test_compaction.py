@@ -120,9 +120,18 @@ def test_a_plaintext_password_is_not_compressed_before_it_is_redacted(cluster: C
     assert column(cluster, "SELECT secret_inputs FROM definition") == [name]
 
 
-def test_a_run_with_too_many_events_is_left_alone(cluster: Cluster) -> None:
+@pytest.mark.parametrize(
+    "grow",
+    [
+        "UPDATE task SET spec = printf('%*s', ?1, '')",
+        "INSERT INTO task_values (run_id, position, late, outputs) VALUES ('r1', 9, '[]', printf('%*s', ?1, ''))",
+        "INSERT INTO test_report VALUES ('a', 'r1', 0, printf('%*s', ?1, ''))",
+        "WITH RECURSIVE ids (id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM ids LIMIT ?1 / 100)"
+        " INSERT INTO event SELECT -id, 'r1', 0, 'step_started', '{}' FROM ids",
+    ],
+)
+def test_a_run_that_is_too_large_is_left_alone(cluster: Cluster, grow: str) -> None:
     finish_run(cluster, "r1")
-    events = [(2**40 + number,) for number in range(limits.COMPACTED_EVENTS_MAX)]
-    cluster.db.executemany("INSERT INTO event VALUES (?, 'r1', 0, 'step_started', '{}')", events)
+    cluster.db.execute(grow, (limits.COMPACTED_BYTES_MAX,))
     assert compact(cluster, "r1") == 0
     assert column(cluster, "SELECT postponed_to FROM run") == [INSTANT_MAX]

@@ -522,9 +522,14 @@ class Driver:
                 await self._use_rebuilt(state)
 
     async def _fetch(self, wanted: raft.InstallSnap) -> StateDatabase | None:
-        """Download a snapshot and bring it up to date, or continue to. Return None after a failure."""
+        """Download a snapshot and bring it up to date, or continue to. Return None after a failure.
+
+        The installation is acknowledged to the source as a match of its log. An earlier download may come from another
+        leader, so the source must confirm with `fetch_entries` that it has applied as much.
+        """
         log.info("fetching a snapshot at index=%d or later from master=%s", wanted.index, wanted.source)
         progress = self.fetch_progress = ProgressLog("catching up from a snapshot")
+        is_resumed = self._next.path.exists()
         try:
             state = await self._next.open(
                 lambda path: self._transport.fetch_snapshot(wanted.source, wanted.index, path, progress), progress
@@ -534,11 +539,11 @@ class Driver:
             except PistageError as error:
                 if error.code is not Code.NOT_FOUND:
                     raise
-                if state.position.index < wanted.index:
+                if is_resumed or state.position.index < wanted.index:
                     await self._next.discard()
                     raise
             await self._next.make_durable()
-        except (PistageError, OSError) as error:
+        except (PistageError, OSError, sqlite3.DatabaseError) as error:
             log.warning("fetching a snapshot from master=%s failed; will retry: %s", wanted.source, error)
             progress.note(f"will retry: {error}")
             if not isinstance(error, PistageError) or error.code is Code.STORAGE:
@@ -567,13 +572,10 @@ class Driver:
             # Drop the queued entries. Each is either in the snapshot, or is queued again once the snapshot is durable.
             self._applies.clear()
             self.kept_log.clear()
-            try:
+            with self._close_if_interrupted():
                 while self._durable_seq < taken[0]:
                     await self._durable.wait()
                 former = await self._switch_to(state)
-            except BaseException:
-                self.is_closed = True  # the following entries must not be applied to the former state
-                raise
             log.info("installed a snapshot at index=%d", base.index)
             self._observer.installed(base.index)
         await self._delete_former(former)
@@ -622,20 +624,36 @@ class Driver:
 
     async def _use_rebuilt(self, state: StateDatabase) -> None:
         """Apply the last entries to the rebuilt state, and continue with it."""
-        try:
-            async with self._applying_paused():
-                await self._next.catch_up(self.load_entries, ProgressLog("rebuilding the state"))
-                await self._next.make_durable()
-                if state.position != self.state.position:
-                    raise PistageError(Code.STORAGE, "it differs from the state in use")
-                await self._run_on(self._log_thread, self._log.use_next_generation)
-                former = await self._switch_to(state)
-        except PistageError as error:
-            log.warning("rebuilding the state failed; will retry: %s", error)
+        async with self._applying_paused():
+            with self._close_if_interrupted():
+                former = await self._switch_to(state) if await self._record_rebuilt(state) else None
+        if former is None:
             await self._next.discard()
             return
         await self._delete_former(former)
         log.info("rebuilt the state in %s", state.path)
+
+    async def _record_rebuilt(self, state: StateDatabase) -> bool:
+        """Complete the rebuilt state and record its generation in the Raft log. Return False if that fails."""
+        try:
+            await self._next.catch_up(self.load_entries, ProgressLog("rebuilding the state"))
+            await self._next.make_durable()
+            if state.position != self.state.position:
+                raise PistageError(Code.STORAGE, "it differs from the state in use")
+            await self._run_on(self._log_thread, self._log.use_next_generation)
+        except PistageError as error:
+            log.warning("rebuilding the state failed; will retry: %s", error)
+            return False
+        return True
+
+    @contextmanager
+    def _close_if_interrupted(self) -> Iterator[None]:
+        """Stop applying entries for good if the block raises, because the Raft log may already name the next state."""
+        try:
+            yield
+        except BaseException:
+            self.is_closed = True
+            raise
 
     @asynccontextmanager
     async def _applying_paused(self) -> AsyncIterator[None]:

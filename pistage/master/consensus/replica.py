@@ -293,7 +293,13 @@ class Replica:
         return self._driver.kept_log.oldest_index(self.node.log)
 
     async def load_entries(self, after: int) -> Sequence[raft.Entry]:
-        """Return a batch of the applied entries after an index. Raise PistageError `not_found` if they are gone."""
+        """Return a batch of the applied entries after an index.
+
+        Raise PistageError `not_found` if they are gone, or `unavailable` if this master has not applied that index: its
+        log may then differ from the state of the master that asks.
+        """
+        if after > self.applied_index:
+            raise PistageError(Code.UNAVAILABLE, f"this master is only at index {self.applied_index}", hint="try again")
         return await self._driver.load_entries(after)
 
     def on_applied(self, listener: Listener) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import random
+import sqlite3
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -10,9 +11,11 @@ from typing import Any
 import pytest
 
 from pistage.core import commands as c
+from pistage.errors import Code, PistageError
 from pistage.master.consensus.driver import Driver
 from pistage.master.consensus.next_state import NextState
 from pistage.master.consensus.replica import Replica
+from pistage.master.state.database import StateDatabase
 from pistage.master.state.layout import find_states
 from pistage.master.state.page_copy import size_of
 from tests.support.master.consensus.replicas import Group, a_group, a_run, eventually, outcome_of
@@ -150,6 +153,62 @@ async def test_interrupted_replacement_of_the_state_loses_nothing(
         await eventually(lambda: find_states(tmp_path / name) == [back.reader.path])
         assert back.reader.path.parent.name != "1"
         assert back.reader.path.stat().st_size < 4 << 20
+
+
+async def test_master_does_not_confirm_a_download_that_is_ahead_of_it(tmp_path: Path) -> None:
+    async with a_group(tmp_path) as group:
+        await submit(group, 1)
+        leader = await group.leader()
+        with pytest.raises(PistageError, match="only at index") as refusal:
+            await leader.load_entries(leader.applied_index + 1)
+        assert refusal.value.code is Code.UNAVAILABLE
+
+
+@pytest.mark.parametrize("error", [PistageError(Code.NOT_FOUND, "no such route"), sqlite3.DatabaseError("malformed")])
+async def test_resumed_download_that_is_unconfirmed_or_corrupt_is_fetched_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: Exception
+) -> None:
+    errors, catch_up = [error], NextState.catch_up
+
+    async def fail_once(*arguments: Any) -> None:
+        if errors:
+            raise errors.pop()
+        await catch_up(*arguments)
+
+    async with a_group(tmp_path, entries_kept=5) as group:
+        away = await leave_behind(group)
+        with monkeypatch.context() as patch:
+            is_reached = pause_before(patch, NextState, "catch_up")
+            await group.start(away)
+            await eventually(is_reached.is_set)
+            await group.stop(away)
+        before = group.links.snapshots
+        monkeypatch.setattr(NextState, "catch_up", fail_once)
+        back = await group.start(away)
+        await group.settle()
+        assert group.links.snapshots > before
+        assert await run_ids(back) == await run_ids(await group.leader())
+
+
+async def test_former_state_gets_no_entries_once_the_log_names_the_rebuilt_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_reached, is_closed = asyncio.Event(), []
+
+    async def interrupted(driver: Driver, state: StateDatabase) -> None:
+        monkeypatch.setattr(driver, "_apply_next", lambda: driver._is_paused or is_closed.append(driver.is_closed))
+        is_reached.set()
+        await asyncio.Event().wait()
+
+    async with a_group(tmp_path) as group:
+        await submit(group, 1)
+        await group.stop(name := (await group.leader()).node_id)
+        pad(*find_states(tmp_path / name), is_legacy=True, kept=100)
+        monkeypatch.setattr(Driver, "_switch_to", interrupted)
+        await group.start(name)
+        await eventually(is_reached.is_set)
+        await group.stop(name)
+    assert set(is_closed) == {True}
 
 
 @pytest.mark.parametrize("is_legacy", [False, True])

@@ -12,16 +12,17 @@ import os
 import shutil
 import sqlite3
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
 from pistage import raft
 from pistage.background import run_in_thread, wait_at_most
 from pistage.core import codec, limits, machine
+from pistage.core.machine.history import details
 from pistage.errors import Code, PistageError
 from pistage.master.state import page_copy
-from pistage.master.state.checksums import damaged
+from pistage.master.state.checksums import damaged, open_read_only
 from pistage.master.state.directories import read_only_uri, sync_directory
 from pistage.master.state.progress import ProgressLog
 from pistage.value import Frozen, Mutable, field
@@ -31,6 +32,8 @@ PART_BYTES: Final = page_copy.PART_BYTES
 UNUSED_S = 300.0
 #: Copies of the state leave this much disk space free, so that the Raft log and the state can still be written.
 RESERVE_BYTES = 64 * limits.MIB
+#: The largest state that `Snapshots.expand` writes. Its clients give up after 45 seconds of silence.
+EXPANDED_BYTES = 512 * limits.MIB
 
 
 class Manifest(Frozen):
@@ -110,6 +113,37 @@ class Snapshots:
                 with suppress(FileNotFoundError), self._path(index).open("rb", buffering=0) as file:
                     return os.pread(file.fileno(), PART_BYTES, number * PART_BYTES)
         raise PistageError(Code.NOT_FOUND, f"no snapshot at {index}", hint="ask for the newest one")
+
+    def expand(self, index: int, to: Path) -> bool:
+        """Copy the snapshot at `index` to `to`, and undo history compaction there. Call this in a thread.
+
+        Return False if there is nothing to undo. Raise PistageError `conflict` if the result would be too large.
+        """
+        with closing(open_read_only(source := self._path(index))) as db:
+            if db.execute("SELECT 1 FROM compacted_run").fetchone() is None:
+                return False
+        room = min(EXPANDED_BYTES, shutil.disk_usage(self._directory).free - RESERVE_BYTES)
+        try:
+            if source.stat().st_size < room:
+                shutil.copyfile(source, to)
+                with closing(sqlite3.connect(to)) as db, db:
+                    db.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
+                    db.execute(f"PRAGMA max_page_count = {room // page_copy.read_layout(db)[-1]}")
+                    for (run_id,) in db.execute("SELECT run_id FROM compacted_run").fetchall():
+                        details.unpack(db, run_id)
+                return True
+        except (OSError, sqlite3.DatabaseError) as error:
+            if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_FULL:
+                raise _copy_error(source, error) from None
+        raise PistageError(
+            Code.CONFLICT,
+            f"this client cannot back up compacted runs, and uncompacted they need over {room // limits.MIB:,} MiB",
+            hint="upgrade pistage on this machine to the version of the masters",
+        )
+
+    def private_path(self, user: str) -> Path:
+        """Return a path for a temporary file of `user`, which must delete it."""
+        return self._directory / f"{user}.private"
 
     def release(self, user: str) -> None:
         """Note that `user` is done with its snapshot, if it has one."""

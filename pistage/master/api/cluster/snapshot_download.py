@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Callable
+from pathlib import Path
 from typing import Final
 
 from aiohttp import web
@@ -28,6 +29,8 @@ from pistage.value import Mutable
 
 _TRANSFER: Final = re.compile(r"(\d{1,19})-[0-9a-z]{26}")  # the Raft log index that the snapshot must cover, and an id
 _RANGE: Final = re.compile(r"bytes=(\d{1,19})-")
+# These clients list the logs and artifacts to back up from the snapshot's tables, and would omit compacted runs.
+_UNAWARE_OF_COMPACTION: Final = ("pistage/0.3.", "pistage/0.4.")
 _POLL_S = 1.0
 
 
@@ -67,12 +70,34 @@ class SnapshotHandlers(Mutable, kw_only=False):
                 return http.answer(pending, status=202, headers={TRANSFER: transfer})
             if request.method == "GET":  # audit before the first byte, because a partial download also exposes data
                 await self.audit.write_or_keep(entry_of(request, BACKUP_ACTION))
-            response = await self._send(request, copy, transfer if is_resumable else None)
+            response = None
+            if request.headers.get("User-Agent", "").startswith(_UNAWARE_OF_COMPACTION):
+                response = await self._send_expanded(request, copy, self.snapshots.private_path(transfer))
+            if response is None:
+                response = await self._send(request, copy, transfer if is_resumable else None)
             is_finished = True
             return response
         finally:
             if is_finished:
                 self.snapshots.release(transfer)
+
+    async def _send_expanded(self, request: web.Request, copy: Manifest, path: Path) -> web.StreamResponse | None:
+        """Send a snapshot with its runs uncompacted. Return None if it has no compacted runs."""
+        try:
+            if not await run_in_thread(self.snapshots.expand, copy.index, path):
+                return None
+            response, digest = web.StreamResponse(headers=freshness(self.masters)), hashlib.sha256()
+            response.content_type = "application/octet-stream"
+            response.content_length = (await run_in_thread(path.stat)).st_size + TRAILER_BYTES
+            with path.open("rb") as file:
+                await http.begin(request, response)
+                while part := await run_in_thread(file.read, PART_BYTES):
+                    digest.update(part)
+                    await response.write(part)
+            await response.write_eof(digest.digest())
+            return response
+        finally:
+            await run_in_thread(path.unlink, True)
 
     async def _send(self, request: web.Request, copy: Manifest, transfer: str | None) -> web.StreamResponse:
         response, start = web.StreamResponse(headers=freshness(self.masters)), 0

@@ -81,9 +81,13 @@ class PackWriter:
         suspects = []
         for pack, size, mtime_ns, is_due in self.catalog.packs():
             path = pack_path(self._path, pack)
-            if self._previous is not None and not path.exists():
-                with suppress(FileNotFoundError):
+            if self._previous is not None and _fingerprint(path)[0] < size:  # missing, or only partly copied
+                path.unlink(missing_ok=True)
+                try:
                     copies.link_file(pack_path(self._previous, pack), path)
+                except OSError as error:  # verification finds what is missing
+                    if error.errno in copies.DISK_FULL:
+                        raise
             if is_due or _fingerprint(path) != (size, mtime_ns):
                 suspects.append(pack)
         for done, pack in enumerate(suspects):

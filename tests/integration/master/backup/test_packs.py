@@ -1,8 +1,11 @@
 """Tests of incremental backups: what they read, share, repair and free."""
 
+import errno
 import hashlib
+import os
 import shutil
 import tarfile
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -35,7 +38,7 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     spy(BackupCalls, "fetch_block")
     spy(copies, "verify_logs")
     spy(packs, "_read_member")
-    spy(backup_queries, "_read_details")
+    spy(backup_queries, "run_with_output")
     return made
 
 
@@ -98,6 +101,34 @@ async def test_a_backup_replaces_a_file_that_the_previous_one_has_lost(tmp_path:
         await a_build(api, "kept")
         next((await back_up(api, tmp_path / "backups")).path.glob(f"packs/{name}")).unlink()
         await back_up(api, tmp_path / "backups")
+    contents = restore(tmp_path / "new", tmp_path / "backups")
+    assert (contents.runs, contents.artifacts, contents.unreadable) == (1, 1, [])
+
+
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
+async def test_a_failed_copy_of_a_pack_is_repeated_or_repaired_without_hard_links(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, calls: list[str], code: int
+) -> None:
+    def refuse(source: Path, target: Path) -> None:
+        raise OSError(errno.EPERM, "no hard links")
+
+    def copy_partly(source: Path, target: Path) -> None:
+        shutil.copyfile(source, target)
+        if target.suffix == ".tar":
+            os.truncate(target, 100)
+            raise OSError(code, "copy failed")
+
+    async with a_master(tmp_path / "m") as api:
+        await a_build(api, "kept")
+        await back_up(api, tmp_path / "backups")
+        calls.clear()
+        monkeypatch.setattr(os, "link", refuse)
+        with monkeypatch.context() as patch:
+            patch.setattr(copies, "copy_file", copy_partly)
+            with pytest.raises(PistageError, match="copy failed") if code == errno.ENOSPC else nullcontext():
+                await back_up(api, tmp_path / "backups")
+        await back_up(api, tmp_path / "backups")
+    assert calls.count("save_output") == (code == errno.EIO)
     contents = restore(tmp_path / "new", tmp_path / "backups")
     assert (contents.runs, contents.artifacts, contents.unreadable) == (1, 1, [])
 

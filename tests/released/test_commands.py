@@ -35,6 +35,7 @@ ADDED[6] |= {"rule.approved_by", "rule.owns_subject", "put_environment.is_shared
 ADDED[6] |= {"put_environment.repository", "delete_environment.repository"}
 ADDED[6] |= {"verdicts.question", "verdicts.contents", "verdicts.watched_contents"}
 ADDED[6] |= {f"{kind}.{name}" for kind in ("moves", "heads") for name in ("commits", "has_more_commits")}
+ADDED[6] |= {"note_pushes.completes_run"}
 ADDED[6] |= {f"{kind}.known_by" for kind in ("submit_run", "submit_runs", "retry_run", "backfill", "mark_debugged")}
 ADDED[6] |= {f"put_{kind}.known_by" for kind in ("schedules", "after", "receiver", "repository")}
 ADDED[5] = {

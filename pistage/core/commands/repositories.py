@@ -182,11 +182,16 @@ class IdentifyRepository(Tagged, tag="identify_repository", since=5):
 
 
 class NotePushes(Tagged, tag="note_pushes", since=5):
-    """Record which accounts pushed to refs. This may arrive before or after the runs for those pushes are created."""
+    """Record which accounts pushed to refs. This may arrive before or after the runs for those pushes are created.
+
+    `completes_run` is the id of a run whose merges are all recorded with this command: the leader has read the Git
+    provider's list of merges after the run's wait for late reports.
+    """
 
     at: int = 0
     repository_id: str
     pushes: tuple[Push, ...]
+    completes_run: Annotated[str, Since(6)] = ""
 
 
 class NoteMoves(Tagged, tag="note_moves", since=6):

@@ -7,9 +7,13 @@ from __future__ import annotations
 
 import json
 import sqlite3
+from collections.abc import Iterable
 from typing import Final
 
 from pistage.core import codec
+from pistage.core.commands import versions
+from pistage.core.machine.access.linked_accounts import users_of
+from pistage.core.machine.masters import command_version
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, PullRequest
 from pistage.core.repositories.pushes import UNTOLD, Causes, ForgeAccount, RefSpan
 from pistage.value import replace
@@ -35,10 +39,11 @@ _HAS_RUN: Final = f"SELECT 1 {_RUNS} LIMIT 1"
 _LAST_CAUSES: Final = f"SELECT causes {_RUNS} AND causes IS NOT NULL ORDER BY +id DESC LIMIT 1"
 _PUSHES: Final = "SELECT former_id, account, is_author FROM push WHERE repository_id = ? AND ref = ? AND commit_id = ?"
 _MERGES: Final = """
-SELECT account, is_author FROM push
+SELECT account, is_author, commit_id FROM push
 WHERE repository_id = ? AND ref = ? AND commit_id IN (SELECT value FROM json_each(?))
 """
 _AUTHORS: Final = "SELECT account FROM push WHERE repository_id = ? AND ref = ? AND is_author"
+_IS_SERVICE: Final = "SELECT 1 FROM user WHERE name = ? AND kind = 'service'"
 
 
 def of_commit(
@@ -98,10 +103,11 @@ def of_last_push(db: sqlite3.Connection, repository_id: str, ref: str, commit: s
 def merge_causes(own: Causes, earlier: Causes) -> Causes:
     """Combine the record of who pushed a commit (`own`) with the record for earlier commits (`earlier`).
 
-    The result lists the accounts from both records. A commit range from `earlier` is retained only if some pushes in
-    that range are still unknown, so that later reports from the Git provider can add them.
+    The result lists the accounts from both records. A commit range from `earlier` is retained only if some pushes or
+    authors in that range are still unknown, so that later reports from the Git provider can add them.
     """
-    spans = tuple(dict.fromkeys((*own.spans, *(span for span in earlier.spans if not span.is_traced))))
+    incomplete = (span for span in earlier.spans if not span.is_traced or span.lacks_authors)
+    spans = tuple(dict.fromkeys((*own.spans, *incomplete)))
     has_gap = own.has_gap or earlier.has_gap or len(spans) > _SPANS_MAX
     accounts = tuple(sorted({*own.accounts, *earlier.accounts}))
     authors = tuple(sorted({*own.authors, *earlier.authors}))
@@ -113,12 +119,34 @@ def trace_causes(db: sqlite3.Connection, causes: Causes) -> Causes:
 
     Return the updated record.
     """
-    accounts, authors = set(causes.accounts), set(causes.authors)
-    spans = tuple(
-        replace(span, is_traced=_trace(db, causes.repository_id, span, accounts, authors) or span.is_traced)
-        for span in causes.spans
-    )
-    return replace(causes, spans=spans, accounts=tuple(sorted(accounts)), authors=tuple(sorted(authors)))
+    accounts, authors, spans = set(causes.accounts), set(causes.authors), []
+    for span in causes.spans:
+        pushers = set[ForgeAccount]()
+        is_traced = _trace(db, causes.repository_id, span, pushers, authors) or span.is_traced
+        spans.append(_check_authors(db, causes, replace(span, is_traced=is_traced), pushers))
+        accounts |= pushers
+    return replace(causes, spans=tuple(spans), accounts=tuple(sorted(accounts)), authors=tuple(sorted(authors)))
+
+
+def has_service_account(db: sqlite3.Connection, forge_url: str, accounts: Iterable[ForgeAccount]) -> bool:
+    """Return whether one of the Git provider accounts may belong to a Pistage service account."""
+    users = (user for one in accounts for user in users_of(db, forge_url=forge_url, account_id=one.id, login=one.login))
+    return any(db.execute(_IS_SERVICE, (user,)).fetchone() for user in users)
+
+
+def _check_authors(db: sqlite3.Connection, causes: Causes, span: RefSpan, pushers: set[ForgeAccount]) -> RefSpan:
+    """Return `span` with `are_authors_known` set, if a service account pushed to a branch.
+
+    A commit without a recorded author was either pushed directly, or its merge is unreported. Only the Git provider's
+    list of merges can tell these cases apart (see `NotePushes.completes_run`).
+    """
+    if command_version(db) < versions.MERGE_AUTHORS_SINCE or span.are_authors_known:
+        return span
+    if not (span.ref.startswith(BRANCHES) and has_service_account(db, causes.forge_url, pushers)):
+        return span
+    commits = [span.after, *(span.commits or ())]
+    rows = db.execute(_MERGES, (causes.repository_id, span.ref, json.dumps(commits))).fetchall()
+    return replace(span, are_authors_known={commit for _, is_author, commit in rows if is_author} == set(commits))
 
 
 def _of_span(db: sqlite3.Connection, repository_id: str, span: RefSpan, at: int) -> Causes:
@@ -141,7 +169,7 @@ def _trace(
         accounts.update(codec.from_json(ForgeAccount, text) for (text,) in opened_by)
         is_traced = bool(opened_by)
     if span.commits:  # one push can merge several pull requests, as a merge queue does
-        for account, is_author in db.execute(_MERGES, (repository_id, span.ref, json.dumps(span.commits))).fetchall():
+        for account, is_author, _ in db.execute(_MERGES, (repository_id, span.ref, json.dumps(span.commits))):
             (authors if is_author else accounts).add(codec.from_json(ForgeAccount, account))
     commits = [span.after]
     for commit in commits:  # the list grows during iteration

@@ -53,6 +53,12 @@ class RefSpan(Frozen):
     is_traced: bool = False  # all of these pushes are known
     # The commits between the two. If there are none, the field is omitted, as masters of command version 5 store it.
     commits: tuple[str, ...] | UnsetType = UNSET
+    # Whether the authors of all merged pull requests are known. It is set only if a service account pushed to a branch.
+    are_authors_known: bool | UnsetType = UNSET
+
+    @property
+    def lacks_authors(self) -> bool:
+        return self.are_authors_known is False
 
 
 class Causes(Frozen):
@@ -77,8 +83,10 @@ class Causes(Frozen):
         return all(span.is_traced for span in self.spans)
 
     @property
+    def lacks_authors(self) -> bool:
+        return any(span.lacks_authors for span in self.spans)
+
+    @property
     def awaited_until(self) -> int:
-        """Return the time until which to wait for the Git provider to report who pushed, or 0 if all pushes are already
-        known.
-        """
-        return 0 if self.is_traced else self.at + limits.PUSHER_WAIT_MS
+        """Return the time until which to wait for the Git provider to report pushes or merges, or 0 for no wait."""
+        return 0 if self.is_traced and not self.lacks_authors else self.at + limits.PUSHER_WAIT_MS

@@ -82,11 +82,13 @@ class PushTracker:
         pages: int = 1,
         merge_pages: int = 1,
         beside: Sequence[Push] = (),
+        completes_run: str = "",
     ) -> None:
         """Fetch the latest pushes and merges from the Git provider, and record which users made them.
 
         `beside` lists further pushes to record, which the caller already knows of. If a request to the provider fails,
-        no error is raised, and the authors of those pushes remain unknown.
+        no error is raised, and the authors of those pushes remain unknown. `completes_run` is the id of a run whose
+        merges count as known if the list of merges can be read.
         """
         told = list(beside)
         for is_merges in (False, True):
@@ -94,8 +96,11 @@ class PushTracker:
                 told += await (at_forge.fetch_merges(merge_pages) if is_merges else at_forge.fetch_pushes(pages))
             except PistageError as problem:
                 log.debug("repository=%s its history cannot be read: %s", repository_id, problem)
-        if new := tuple(one for one in dict.fromkeys(told) if one not in self._noted):
-            await self._replica.propose(NotePushes(repository_id=repository_id, pushes=new))
+                completes_run = "" if is_merges else completes_run
+        new = tuple(one for one in dict.fromkeys(told) if one not in self._noted)
+        if new or completes_run:
+            command = NotePushes(repository_id=repository_id, pushes=new, completes_run=completes_run)
+            await self._replica.propose(command)
         self._noted = frozenset(told)
 
     async def note_moves(self, repository_id: str, moves: Sequence[RefSpan], default_branch: str) -> None:
@@ -124,24 +129,30 @@ async def ask_who_pushed(replica: Replica, remotes: Remotes, run_id: str, task: 
     """Ask the Git provider which users caused a run, for example by pushing, and record the answer.
 
     This is done before `task` is approved. Providers report pushes with a delay, so the query is repeated for as long
-    as the information may still arrive.
+    as the information may still arrive. A commit without a merge counts as a service account's direct push only if the
+    list of merges is read after that wait.
     """
-    witness, pages = PushTracker(replica), 0
+    witness, pages, completes_run = PushTracker(replica), 0, ""
     while replica.command_version >= versions.PUSHES_SINCE:
         async with replica.reader.snapshot() as snapshot:
             if (causes := await approval_queries.causes_of_waiting(snapshot, run_id, task)) is None:
                 return
             repository = await repository_queries.with_id(snapshot, causes.repository_id)
-        if repository is None or (pages and replica.now_ms() >= causes.awaited_until):
+        is_over = pages and not causes.lacks_authors and replica.now_ms() >= causes.awaited_until
+        if repository is None or is_over or completes_run:
             return
         await asyncio.sleep(_ASK_AGAIN_S if pages else 0)
         is_batch = any(len(span.commits or ()) >= _BATCH_COMMITS for span in causes.spans)
         pages = 1 if pages or (causes.is_traced and not is_batch) else _PAGES_MAX
+        completes_run = run_id if causes.lacks_authors and replica.now_ms() >= causes.awaited_until else ""
+        merge_pages = _PAGES_MAX if completes_run else pages
         with suppress(TimeoutError, PistageError):
             async with asyncio.timeout(_ASK_S):
                 at_forge = await remotes.at_forge(repository)
                 if at_forge is not None and await witness.identify(repository, at_forge) is None:
-                    await witness.hear(repository.id, at_forge, pages=pages, merge_pages=pages)
+                    await witness.hear(
+                        repository.id, at_forge, pages=pages, merge_pages=merge_pages, completes_run=completes_run
+                    )
 
 
 def replaced_error(repository: StoredRepository) -> PistageError:

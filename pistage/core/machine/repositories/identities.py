@@ -13,7 +13,7 @@ from pistage.core.machine.changed_subjects import Subject
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRepository, repository_with_id
-from pistage.core.machine.runs import approval_requests, artifacts_and_caches
+from pistage.core.machine.runs import approval_requests, artifacts_and_caches, initiators
 from pistage.core.plans.git import BRANCHES
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.core.repositories.ref_rules import ref_text
@@ -69,7 +69,10 @@ def carry_out(tx: Transaction, command: c.IdentityCommand) -> dict[str, object]:
         case c.IdentifyRepository():
             return {"standing": _identify(tx, repository, command)}
         case c.NotePushes():
-            if refs := {push.ref for push in command.pushes if _note(tx, repository, push)}:
+            refs = {push.ref for push in command.pushes if _note(tx, repository, push)}
+            if command.completes_run:
+                refs |= initiators.note_merges_read(tx, command.completes_run)
+            if refs:
                 approval_requests.review_all(tx, repository.project, repository.id, refs)
                 suspensions.confirm_moves(tx, repository.id)
             tx.db.execute(_FORGET, (repository.id, limits.REPOSITORY_PUSHES_KEPT))

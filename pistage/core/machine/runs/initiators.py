@@ -79,8 +79,7 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
     # The user who merges a pull request is an initiator. If a bot or an unknown account merged it, the author counts
     # too, because they may have triggered the merge. An initiator can never be removed again, so an account counts as
     # unknown only after the wait for the Git provider's report has expired.
-    is_of_bot = any(_is_service(db, user) for one in accounts for user in _users_of(db, causes, one))
-    if is_of_bot or (unknown and at >= causes.awaited_until):
+    if pushes.has_service_account(db, causes.forge_url, accounts) or (unknown and at >= causes.awaited_until):
         accounts += causes.authors
     # Users choose their own email addresses, so a match by email is only used to exclude more approvers. An account
     # that matches a user only by email still counts as unknown.
@@ -123,6 +122,15 @@ def note_causes(tx: Transaction, run_id: str, causes: Causes | None) -> None:
         tx.db.execute("UPDATE run SET causes = ? WHERE id = ?", (codec.to_json(Causes, causes), run_id))
 
 
+def note_merges_read(tx: Transaction, run_id: str) -> set[str]:
+    """Record that the authors of all pull requests behind a run are known, and return the refs that this affects."""
+    if tx.db.execute(_CAUSES, (run_id,)).fetchone() is None or (causes := causes_of(tx.db, run_id)) is None:
+        return set()
+    spans = tuple(replace(span, are_authors_known=True) if span.lacks_authors else span for span in causes.spans)
+    note_causes(tx, run_id, replace(causes, spans=spans))
+    return {span.ref for span in spans}
+
+
 def note_schedule(tx: Transaction, run_id: str, name: str) -> None:
     """Record the creator of the schedule `name` among the users who caused one of the schedule's runs.
 
@@ -162,12 +170,10 @@ def _is_known(db: sqlite3.Connection, causes: Causes, account: ForgeAccount) -> 
     )
 
 
-def _is_service(db: sqlite3.Connection, user: str) -> bool:
-    return db.execute("SELECT 1 FROM user WHERE name = ? AND kind = 'service'", (user,)).fetchone() is not None
-
-
 def _unknown_text(causes: Causes, strangers: list[str]) -> str:
     if causes.has_gap or not causes.is_traced:
         return f"it is not known who {'pushed' if causes.repository_id else 'had the webhook called'}"
+    if causes.lacks_authors and not strangers:
+        return "a service account pushed, and the Git provider has not reported whose pull requests it merged"
     text = f"it is not known which user has the account {' or '.join(strangers)} at the forge" if strangers else ""
     return text[: limits.REASON_CHARS_MAX]

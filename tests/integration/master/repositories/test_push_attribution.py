@@ -16,6 +16,7 @@ from pistage import wire
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.access import Role, UserKind
+from pistage.core.commands import versions
 from pistage.core.plans.git import PULL_REQUESTS
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.errors import PistageError
@@ -330,6 +331,100 @@ async def test_batch_that_replaces_commits_counts_its_own_authors(tmp_path: Path
         run = await ci.run_of(last)
         ci.forge.interfere = merged
         assert await answers(run["id"], ada, bob) == [403, 200]
+
+
+def merges_of(*merges: tuple[str, str]) -> list[dict[str, Any]]:
+    """Return closed pull requests to `main`, given the merge commit and the author of each."""
+    pull = {"number": 1, "base": {"ref": "main"}, "merged_at": "2026-01-01T00:00:00Z"}
+    return [pull | {"merge_commit_sha": commit, "user": {"login": author}} for commit, author in merges]
+
+
+async def unreadable_merges(request: web.Request) -> web.Response | None:
+    return web.json_response({}, status=403) if request.query.get("state") == "closed" else None
+
+
+async def strict_with_robot(ci: Deploys) -> list[Api]:
+    await a_user(ci.api, "robot", kind=UserKind.SERVICE)
+    users = await people(ci.api)
+    await propose(ci.api, c.PutProject(name="default", is_strict=True, owner="cluster"))
+    return users
+
+
+@pytest.mark.parametrize("reported", [0, 1, 2])
+async def test_service_account_batch_takes_two_approvers_unless_all_authors_are_known(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reported: int
+) -> None:
+    monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 0)
+    async with some_deploys(tmp_path, text=GATED, is_polled=True) as ci:
+        ada, bob, *_ = await strict_with_robot(ci)
+        ci.forge.interfere = unreadable_merges
+        first, last = await push_batch(ci, "robot")
+        run_id = (await ci.run_of(last))["id"]
+        merge = Push(ref="refs/heads/main", after="", account=ForgeAccount(login="cy"), is_author=True)
+        delivered = tuple(replace(merge, after=commit) for commit in (last, first)[:reported])
+        await propose(ci.api, c.NotePushes(repository_id=ci.id, pushes=delivered))
+        assert await answers(run_id, ada) == [200]
+        [row] = (await ci.api.call("GET", "/api/v1/audit?action=runs.approve"))[1]["items"]
+        assert ("whose pull requests it merged" in row["details"].get("unknown_starter", "")) == (reported < 2)
+        assert (await decide(bob, run_id))[0] == (200 if reported < 2 else 409)
+        assert await ci.given() == VALUE
+
+
+async def test_direct_push_of_a_service_account_takes_one_approver(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 0)
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, *_ = await strict_with_robot(ci)
+        run_id = (await ci.run_of(await ci.push(by="robot")))["id"]
+        assert await answers(run_id, ada) == [200]
+        [row] = (await ci.api.call("GET", "/api/v1/audit?action=runs.approve"))[1]["items"]
+        assert "unknown_starter" not in row["details"]
+        assert ((await decide(bob, run_id))[0], await ci.given()) == (409, VALUE)
+
+
+async def test_service_account_push_is_stored_as_before_until_all_masters_are_upgraded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(versions, "NEWEST", versions.MERGE_AUTHORS_SINCE - 1)
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, *_ = await strict_with_robot(ci)
+        run_id = (await ci.run_of(await ci.push(by="robot")))["id"]
+        assert (await waiting(ada, run_id))["unknown_starter"] == ""
+        async with ci.api.master.context.replica.reader.single() as snapshot:
+            assert "are_authors_known" not in await snapshot.value("SELECT causes FROM run WHERE id = ?", (run_id,))
+
+
+async def test_approval_waits_for_a_late_merge_of_a_service_account(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def merged(request: web.Request) -> web.Response | None:
+        return web.json_response(next(lists, merges)) if request.query.get("state") == "closed" else None
+
+    monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 3_600_000)
+    monkeypatch.setattr(push_attribution, "_ASK_AGAIN_S", 0)
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, *_ = await strict_with_robot(ci)
+        run_id = (await ci.run_of(commit := await ci.push(by="robot")))["id"]
+        lists, merges = iter([[], []]), merges_of((commit, "ada"))
+        ci.forge.interfere = merged
+        assert (await answers(run_id, ada, bob), await ci.given()) == ([403, 200], VALUE)
+
+
+async def test_author_of_a_merge_that_had_no_run_cannot_approve_the_next_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def merged(request: web.Request) -> web.Response | None:
+        return web.json_response(merges_of((commit, "ada"))) if request.query.get("state") == "closed" else None
+
+    monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 0)
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, cy, _ = await strict_with_robot(ci)
+        commit = await ci.push(by="robot", files={FILE: GATED.replace("on: push", "on: tag")})
+        await ci.look()
+        run_id = (await ci.run_of(await ci.push(by="bob", files={FILE: GATED})))["id"]
+        ci.forge.interfere = merged
+        assert (await answers(run_id, ada, bob, cy), await ci.given()) == ([403, 403, 200], VALUE)
 
 
 async def push_batch(ci: Deploys, by: str) -> tuple[str, str]:

@@ -294,6 +294,23 @@ CREATE TABLE compacted_run (
 CREATE INDEX compacted_run_by_source ON compacted_run (source_id);
 CREATE INDEX compacted_run_by_specs ON compacted_run (specs_id);
 
+-- The number of finished runs that wait for compaction, except those that are postponed to INSTANT_MAX. It has one row.
+CREATE TABLE compaction_backlog (count INTEGER NOT NULL);
+INSERT INTO compaction_backlog (count) VALUES (0);
+CREATE TRIGGER backlog_added AFTER INSERT ON run
+WHEN new.finished_at IS NOT NULL AND new.task_counts IS NULL AND new.postponed_to IS NOT 253402300799999 BEGIN
+  UPDATE compaction_backlog SET count = count + 1;
+END;
+CREATE TRIGGER backlog_moved AFTER UPDATE OF finished_at, task_counts, postponed_to ON run BEGIN
+  UPDATE compaction_backlog SET count = count
+    + (new.finished_at IS NOT NULL AND new.task_counts IS NULL AND new.postponed_to IS NOT 253402300799999)
+    - (old.finished_at IS NOT NULL AND old.task_counts IS NULL AND old.postponed_to IS NOT 253402300799999);
+END;
+CREATE TRIGGER backlog_removed AFTER DELETE ON run
+WHEN old.finished_at IS NOT NULL AND old.task_counts IS NULL AND old.postponed_to IS NOT 253402300799999 BEGIN
+  UPDATE compaction_backlog SET count = count - 1;
+END;
+
 -- Texts that compacted runs share. A row is deleted with its last run.
 CREATE TABLE definition (
   id INTEGER PRIMARY KEY,

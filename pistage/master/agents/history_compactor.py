@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 
 _PAUSE_MIN_S, _PAUSE_MAX_S = 0.1, 300.0
 # The size of one command, during which masters apply nothing else. A larger run gets a command of its own.
-_RUNS_AT_ONCE, _BYTES_AT_ONCE = 50, 512 * limits.KIB
+_RUNS_AT_ONCE, _BYTES_AT_ONCE = 20, 512 * limits.KIB
 _REST_FACTOR: Final = 3  # compacting a backlog takes at most a quarter of the time
 
 

@@ -19,8 +19,6 @@ _MAY_BE_LINEAR = (
     ("start", "block_index.py BlockIndex.names"),
     # The measurement of disk usage, which is sampled and limits its own share of a core.
     ("request", "disk_usage.py TreeSize.of"),
-    # The count of the runs that wait for compaction, which is small unless compaction is behind.
-    ("request, before compaction", "history_queries.py compaction_backlog"),
 )
 
 

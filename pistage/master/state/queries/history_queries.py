@@ -8,17 +8,16 @@ from sqlite3 import Row
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from pistage.core.machine.history.compaction import DETAILS_BYTES
-from pistage.core.model import INSTANT_MAX
 from pistage.master.state.database import Snapshot
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_WAITING: Final = """
-FROM run INDEXED BY run_to_compact
+_DUE: Final = f"""
+SELECT id, {DETAILS_BYTES} AS size FROM run INDEXED BY run_to_compact
 WHERE finished_at IS NOT NULL AND task_counts IS NULL AND COALESCE(postponed_to, finished_at) < ?
+ORDER BY COALESCE(postponed_to, finished_at) LIMIT ?
 """
-_DUE: Final = f"SELECT id, {DETAILS_BYTES} AS size {_WAITING} ORDER BY COALESCE(postponed_to, finished_at) LIMIT ?"
 
 
 def reads_details(
@@ -40,4 +39,4 @@ async def runs_to_compact(snapshot: Snapshot, before: int, count: int) -> list[R
 
 async def compaction_backlog(snapshot: Snapshot) -> int:
     """Return the number of finished runs that are still to be compacted."""
-    return int(await snapshot.value(f"SELECT COUNT(*) {_WAITING}", (INSTANT_MAX,)))
+    return int(await snapshot.value("SELECT count FROM compaction_backlog"))

@@ -38,6 +38,10 @@ def column(cluster: Cluster, sql: str) -> list[object]:
     return [value for (value,) in cluster.db.execute(sql)]
 
 
+def backlog(cluster: Cluster) -> object:
+    return column(cluster, "SELECT count FROM compaction_backlog")[0]
+
+
 def with_password(password: str) -> Plan:
     task = a_task()
     return a_plan(replace(task, contexts=(replace(task.contexts[0], auth=RegistryAuth(password=password)),)))
@@ -46,7 +50,9 @@ def with_password(password: str) -> Plan:
 def test_compaction_empties_the_tables_and_loses_nothing(cluster: Cluster) -> None:
     finish_run(cluster, "r1")
     counts, before = column(cluster, "SELECT state || count FROM task_count"), unpacked_rows(cluster.db)
+    assert backlog(cluster) == 1
     assert compact(cluster, "r1", "r1", "unknown") == 1
+    assert backlog(cluster) == 0
     assert [table for table in details.TABLES if column(cluster, f"SELECT 1 FROM {table}")] == []
     assert column(cluster, "SELECT source FROM run") == [""]
     assert column(cluster, "SELECT state || count FROM task_count") == counts
@@ -109,12 +115,14 @@ def test_a_plaintext_password_is_not_compressed_before_it_is_redacted(cluster: C
     finish_run(cluster, "r1", with_password("hunter2"), source)
     assert compact(cluster, "r1") == 0
     assert column(cluster, "SELECT postponed_to FROM run") == [INSTANT_MAX]
+    assert backlog(cluster) == 0
 
     name = KEPT_PASSWORD + "0" * 32
     [(spec, memory_bytes)] = cluster.db.execute("SELECT spec, memory_bytes FROM task").fetchall()
     text = c.StoredText(of=c.TextOf.TASK, key=("r1", "0", str(memory_bytes)), text=spec.replace("hunter2", name))
     cluster.apply(c.ReplaceTexts(at=cluster.now, texts=(text,)))
     assert column(cluster, "SELECT postponed_to FROM run") == [None]
+    assert backlog(cluster) == 1
     assert compact(cluster, "r1") == 1
     assert column(cluster, "SELECT source FROM run") == [source]  # it still awaits its own redaction
     assert column(cluster, "SELECT secret_inputs FROM definition") == [name]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from pistage.core import machine
 from pistage.master.state.database import Snapshot
@@ -17,6 +17,9 @@ class Explained(Snapshot):
         self.db = open_database()
         machine.create_tables(self.db)
         self.steps: list[str] = []
+
+    async def of_runs(self, run_ids: Iterable[str]) -> Snapshot:
+        return self
 
     async def rows(self, sql: str, parameters: Sequence[object] = ()) -> list[sqlite3.Row]:
         plan = self.db.execute("EXPLAIN QUERY PLAN " + sql, parameters).fetchall()  # type: ignore[arg-type]

@@ -198,6 +198,9 @@ class Counted:
     def _count(self) -> None:
         self.steps += 1
 
+    async def of_runs(self, run_ids):
+        return self
+
     async def rows(self, sql: str, parameters: Sequence[object] = ()) -> list[sqlite3.Row]:
         found = self.db.execute(sql, parameters).fetchall()
         assert found, sql

@@ -77,7 +77,7 @@ async def test_follower_that_needs_trimmed_entries_receives_a_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.master.state.database._CHECKPOINT_ENTRIES", 5)
-    async with a_group(tmp_path, entries_kept=10) as group:
+    async with a_group(tmp_path, entries_kept=10, election_timeout_s=1.0) as group:
         leader = await group.leader()
         away = next(one.node_id for one in group.replicas if one is not leader)
         await group.stop(away)

@@ -404,7 +404,7 @@ class Snapshot:
     def __init__(self, db: ReadConnection) -> None:
         self._db = db
         self._unpacked = unpacked_runs.UnpackedRuns()
-        self._views: dict[tuple[str, ...], Snapshot] = {}
+        self._scopes: dict[tuple[str, ...], tuple[str, ...]] = {}  # by the argument of `of_runs`
         self._scope: tuple[str, ...] = ()  # if not empty, the only runs whose details this view has
 
     async def of_runs(self, run_ids: Iterable[str]) -> Snapshot:
@@ -412,12 +412,18 @@ class Snapshot:
 
         The view also has the runs whose tasks they carried over or reused. It may lack the details of any other run.
         """
-        if (asked := tuple(run_ids)) not in self._views:
+        if (asked := tuple(run_ids)) not in self._scopes:
             self._db.begin()  # or a run could be compacted between two queries
             runs = await self.rows(unpacked_runs.SCOPE, (json.dumps(asked),))
-            view = self._views[asked] = copy.copy(self)
-            view._scope = tuple(run_id for run_id, _ in runs) if any(is_packed for _, is_packed in runs) else ()
-        return self._views[asked]
+            is_any_compacted = any(is_compacted for _, is_compacted in runs)
+            self._scopes[asked] = tuple(run_id for run_id, _ in runs) if is_any_compacted else ()
+        view = copy.copy(self)
+        view._scope = self._scopes[asked]
+        return view
+
+    def note_unfinished(self, run_id: str) -> None:
+        """Spare `of_runs` its query for a run that this snapshot shows as unfinished. Nothing it reads is compacted."""
+        self._scopes[run_id,] = ()
 
     async def rows(self, sql: str, parameters: Sequence[object] = ()) -> list[sqlite3.Row]:
         """Return all rows of a query. The query itself must limit their number."""

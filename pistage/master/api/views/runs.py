@@ -123,6 +123,8 @@ async def runs_of(snapshot: Snapshot, run_ids: Sequence[str]) -> dict[str, RunHe
 async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, task_name: str | None = None) -> Run:
     """Return a run with its tasks, attempts and steps. If `task_name` is given, include only that task."""
     row = await run_queries.head(snapshot, run_id)
+    if row["finished_at"] is None:
+        snapshot.note_unfinished(run_id)
     attempts = await task_queries.attempts_by_position(snapshot, run_id)
     steps = await task_queries.steps_by_attempt(snapshot, run_id) if attempts else {}
     rows = await task_queries.tasks_to_show(snapshot, run_id, task_name)

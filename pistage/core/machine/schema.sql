@@ -257,6 +257,12 @@ CREATE INDEX run_by_state ON run (state, id);
 CREATE INDEX run_by_project ON run (project, id, name, queue, owner, started_by);
 CREATE INDEX run_by_project_and_state ON run (project, state, id);
 CREATE INDEX run_by_name ON run (project, name, id);
+CREATE INDEX run_by_name_and_state ON run (project, name, state, id);
+CREATE INDEX run_by_owner ON run (project, owner, id);
+CREATE INDEX run_by_queue ON run (project, queue, id);
+CREATE INDEX run_by_starter ON run (project, IIF(json_valid(started_by), json_extract(started_by, '$.kind'), ''), id);
+CREATE INDEX run_of_branch_or_tag ON run (project, name, id)
+  WHERE repository_id IS NOT NULL AND pull_request IS NULL AND retry_of IS NULL;
 CREATE INDEX run_by_group ON run (concurrency, state, id) WHERE concurrency IS NOT NULL;
 CREATE INDEX run_by_event ON run (project, git_event, state, id) WHERE git_event IS NOT NULL;
 CREATE INDEX run_by_repository ON run (project, repository, git_event, state, id) WHERE repository IS NOT NULL;
@@ -523,6 +529,7 @@ CREATE TABLE deployment (
 CREATE UNIQUE INDEX deployment_by_run ON deployment (run_id, position);
 CREATE INDEX deployment_by_environment ON deployment (project, environment, scope, id);
 CREATE INDEX deployment_by_number ON deployment (project, environment, scope, begun);
+CREATE INDEX deployment_by_pipeline ON deployment (project, environment, scope, pipeline);
 CREATE INDEX deployment_by_state ON deployment (state, project, environment, scope, begun);
 CREATE INDEX deployment_stale ON deployment (project, environment, scope) WHERE is_stale;
 CREATE INDEX deployment_kept ON deployment (project, environment, scope) WHERE is_kept;

@@ -192,3 +192,10 @@ INSERT INTO retained_total (project, name, is_untrusted, runs, runs_with_logs, o
 SELECT project, name, is_untrusted IS NOT NULL, COUNT(*), SUM(output_dropped_at IS NULL),
   TOTAL((output_dropped_at IS NULL) * output_bytes)
 FROM run WHERE finished_at IS NOT NULL AND is_pinned = 0 GROUP BY 1, 2, 3;
+CREATE INDEX run_by_name_and_state ON run (project, name, state, id);
+CREATE INDEX run_by_owner ON run (project, owner, id);
+CREATE INDEX run_by_queue ON run (project, queue, id);
+CREATE INDEX run_by_starter ON run (project, IIF(json_valid(started_by), json_extract(started_by, '$.kind'), ''), id);
+CREATE INDEX run_of_branch_or_tag ON run (project, name, id)
+  WHERE repository_id IS NOT NULL AND pull_request IS NULL AND retry_of IS NULL;
+CREATE INDEX deployment_by_pipeline ON deployment (project, environment, scope, pipeline);

@@ -19,6 +19,7 @@ from pistage.value import Frozen
 _CLOCKS_MS: Final = limits.ID_AHEAD_MAX_MS
 _NAMES_EACH: Final = 20  # up to this many names, runs are looked up through the name index
 _NAMES_MAX: Final = 2_000  # above this many names, each run's name is tested instead
+_STARTER: Final = "IIF(json_valid(started_by), json_extract(started_by, '$.kind'), '')"  # as in run_by_starter
 # Uses the indexes of pending approvals and holds, so that the cost does not grow with the number of other runs.
 _IS_WAITING: Final = """id IN (
   SELECT run_id FROM approval WHERE approval.state = 'waiting' AND approval.project = ?
@@ -62,8 +63,8 @@ async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor:
 
     `cursor` is a run id for pagination: if given, only runs with a lower id are returned.
 
-    The query uses the SQL index on pipeline name or on run state if either narrows the search enough. Otherwise the
-    query scans the index on project, which includes the columns of most other conditions.
+    The query uses the SQL index on pipeline name or on run state if either narrows the search enough. Otherwise it
+    uses the index on owner, queue or trigger, or else that on project.
     """
     also = _conditions_of(wanted, cursor)
     if wanted.git is not None:
@@ -81,11 +82,30 @@ async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor:
     )
     if names is not None and not is_by_name:
         also.add_one_of("name", names)
-    if wanted.states and not is_by_state:
-        also.add_one_of("state", wanted.states)
     if is_by_name:
-        return await _newest_of(snapshot, [{"name": name} for name in names or ()], also, count)
-    return await _newest_of(snapshot, [{"state": one} for one in wanted.states] if is_by_state else [{}], also, count)
+        keys = [{"name": name} for name in names or ()]
+        if not wanted.states:
+            return await _newest_of(snapshot, keys, also, count)
+        keys = [key | {"state": state} for key in keys for state in wanted.states]
+        return await _newest_of(snapshot, keys, also, count, source="run INDEXED BY run_by_name_and_state")
+    if is_by_state:
+        return await _newest_of(snapshot, [{"state": state} for state in wanted.states], also, count)
+    if wanted.states:
+        also.add_one_of("state", wanted.states)
+    keys, source = _keys_of_origin(wanted)
+    return await _newest_of(snapshot, keys, also, count, source=source)
+
+
+def _keys_of_origin(wanted: RunFilter) -> tuple[list[dict[str, str]], str]:
+    """Return the keys and the source for `_newest_of` that use the index on owner, queue or trigger, if one applies."""
+    if not wanted.awaits_person:  # the few waiting runs are found by their ids
+        if wanted.owner is not None:
+            return [{"owner": wanted.owner}], "run INDEXED BY run_by_owner"
+        if wanted.queue is not None:
+            return [{"queue": wanted.queue}], "run INDEXED BY run_by_queue"
+        if wanted.starters:
+            return [{_STARTER: kind} for kind in wanted.starters], "run INDEXED BY run_by_starter"
+    return [{}], "run"
 
 
 async def _newest_of_commits(

@@ -12,8 +12,18 @@ from pistage.core.plans.secrets import secret_uses_of
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.run_queries import WARNINGS
 
-_RECENT_RUNS: Final = """
-SELECT MAX(id) FROM run WHERE project = ? AND repository_id IS NOT NULL GROUP BY name, git_ref ORDER BY 1 DESC LIMIT 200
+_LATEST_OF_NEXT_REF: Final = """
+SELECT id FROM run INDEXED BY run_by_name_and_ref WHERE project = ?1 AND repository_id IS NOT NULL AND {}
+ORDER BY git_ref DESC, id DESC LIMIT 1
+"""
+# The latest run of each pipeline and ref. The query steps from ref to ref, because GROUP BY would read every run.
+_RECENT_RUNS: Final = f"""
+WITH RECURSIVE latest (id) AS (
+  SELECT ({_LATEST_OF_NEXT_REF.format("name = pipeline.name")}) FROM pipeline WHERE project = ?1
+  UNION ALL
+  SELECT ({_LATEST_OF_NEXT_REF.format("name = previous.name AND git_ref < previous.git_ref")})
+  FROM latest JOIN run AS previous USING (id))
+SELECT id FROM latest WHERE id IS NOT NULL ORDER BY id DESC LIMIT 200
 """
 _RECENT_TASKS: Final = f"""
 SELECT DISTINCT run.repository, {SPEC} AS spec FROM run JOIN task ON task.run_id = run.id
@@ -21,8 +31,11 @@ WHERE run.id IN (SELECT value FROM json_each(?)) AND instr({SPEC}, '"secrets"') 
 """
 _RECENT_WARNINGS: Final = f"""
 SELECT repository, git_file, {WARNINGS} FROM run WHERE id IN (
-  SELECT MAX(id) FROM run WHERE project = ? AND repository_id IS NOT NULL AND pull_request IS NULL AND retry_of IS NULL
-  GROUP BY name ORDER BY 1 DESC LIMIT 200)
+  SELECT (
+    SELECT MAX(id) FROM run INDEXED BY run_of_branch_or_tag
+    WHERE project = ?1 AND name = pipeline.name
+      AND repository_id IS NOT NULL AND pull_request IS NULL AND retry_of IS NULL)
+  FROM pipeline WHERE project = ?1 ORDER BY 1 DESC LIMIT 200)
 ORDER BY repository, git_file
 """
 _AGENTS: Final = """

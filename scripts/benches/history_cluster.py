@@ -113,18 +113,20 @@ class KeptCluster(Pistage):
         raw = request("POST", "/api/v1/runs", body, token=TOKEN, idempotency_key=str(time.time_ns()))
         return str(json.loads(await self._send(raw))["id"])
 
-    async def compacted(self, *, every_s: float = 1) -> None:
-        """Wait until all runs are compacted. Each check downloads the state."""
-        path = self.directory / "snapshot"
+    async def compacted(self) -> None:
+        """Wait until no run waits for compaction. Exit if a snapshot still has a run that is not compacted."""
 
-        async def is_compacted() -> bool:
-            await self.cli("cluster", "snapshot", path)
-            with closing(sqlite3.connect(f"{path.as_uri()}?immutable=1", uri=True)) as db:
-                remaining = db.execute("SELECT 1 FROM run WHERE task_counts IS NULL").fetchone()
-            path.unlink()
-            return not remaining
+        async def has_no_backlog() -> bool:
+            metrics = await ask(self.urls[await self.leader()], request("GET", "/metrics", token=TOKEN), 60)
+            return b"pistage_runs_to_compact 0" in metrics.splitlines()
 
-        await until(is_compacted, every_s=every_s)
+        await until(has_no_backlog, every_s=1)
+        await self.cli("cluster", "snapshot", path := self.directory / "snapshot")
+        with closing(sqlite3.connect(f"{path.as_uri()}?immutable=1", uri=True)) as db:
+            remaining = db.execute("SELECT id FROM run WHERE task_counts IS NULL").fetchone()
+        path.unlink()
+        if remaining:
+            raise SystemExit(f"run {remaining[0]} is not compacted, but no run waits for compaction")
 
     async def check_digests(self) -> None:
         """Wait until all masters have applied the same entries. Exit if their digests differ."""

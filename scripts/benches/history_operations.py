@@ -107,7 +107,7 @@ async def upgrade(fixtures: Fixtures, options: HistoryOptions) -> None:
             upgraded = time.monotonic()
         async with under_load(cluster):
             await _check(cluster, expected, "with the upgraded agent")
-        await cluster.compacted(every_s=5)
+        await cluster.compacted()
         print(f"  all runs are compacted {time.monotonic() - upgraded:.0f} s after the last upgrade")
         await _check(cluster, expected, "after compaction")
         await cluster.check_digests()

@@ -106,8 +106,8 @@ def _hash_parts(path: Path, check: _PageCheck | None, report: Report) -> tuple[s
         for offset in range(0, size, PART_BYTES):
             part = bytearray(min(PART_BYTES, size - offset))
             file.readinto(part)
-            if check is not None and check.verify_and_erase(part, offset):
-                os.pwrite(file.fileno(), part, offset)
+            for erased in () if check is None else check.verify_and_erase(part, offset):
+                os.pwrite(file.fileno(), part[erased], offset + erased.start)
             hashes.append(hashlib.sha256(part).hexdigest())
             if report((size + offset) // 2):
                 raise InterruptedError
@@ -124,9 +124,9 @@ class _PageCheck:
         self._state_path, self._sums, self._in_log = state_path, sums, in_log
         self._types = b""
 
-    def verify_and_erase(self, part: bytearray, offset: int) -> bool:
-        """Process the part at `offset`, and return whether it was changed."""
-        view, is_changed = memoryview(part), False
+    def verify_and_erase(self, part: bytearray, offset: int) -> list[slice]:
+        """Process the part at `offset`, and return the ranges of it that were erased."""
+        view, erased = memoryview(part), []
         # The first page is skipped: it holds only the schema, and the copy has a header of its own.
         for at in range(0 if offset else _PAGE_BYTES, len(part), _PAGE_BYTES):
             number, page = (offset + at) // _PAGE_BYTES + 1, view[at : at + _PAGE_BYTES]
@@ -138,5 +138,6 @@ class _PageCheck:
                 flags, cells, end = _BTREE_HEAD.unpack_from(page)
                 start = (8 if flags & _LEAF_FLAG else 12) + 2 * cells
                 if start < end and not _ZEROS.startswith(page[start:end]):
-                    page[start:end], is_changed = _ZEROS[start:end], True
-        return is_changed
+                    page[start:end] = _ZEROS[start:end]
+                    erased.append(slice(at + start, at + end))
+        return erased

@@ -138,7 +138,7 @@ class Snapshots:
         raise PistageError(
             Code.CONFLICT,
             f"this client cannot back up compacted runs, and uncompacted they need over {room // limits.MIB:,} MiB",
-            hint="upgrade pistage on this machine to the version of the masters",
+            hint="upgrade Pistage on this machine to the version of the masters",
         )
 
     def private_path(self, user: str) -> Path:

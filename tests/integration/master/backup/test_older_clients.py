@@ -51,5 +51,5 @@ async def test_an_older_client_is_told_to_upgrade_if_the_uncompacted_state_is_to
         assert await compact_history(context_of(api).replica) == 1
         monkeypatch.setattr(details, "unpack", lambda db, _: db.execute(f"CREATE TABLE big AS SELECT zeroblob({room})"))
         status, body = await download(api, "pistage/0.4.0")
-        assert (status, b"upgrade pistage on this machine" in body) == (409, True)
+        assert (status, b"upgrade Pistage on this machine" in body) == (409, True)
         await until(lambda: not any(tmp_path.glob("m/snapshots/*")))

@@ -267,6 +267,10 @@ class Snapshot:
         self._cursor.row_factory = sqlite3.Row
         self._pause = pause
 
+    async def of_runs(self, run_ids: Any) -> Snapshot:
+        """Return this snapshot, because the simulation compacts nothing."""
+        return self
+
     async def rows(self, sql: str, parameters: Any = ()) -> list[sqlite3.Row]:
         if self._pause is not None:
             await self._pause()

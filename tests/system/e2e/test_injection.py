@@ -26,6 +26,7 @@ HOSTILE = [
 OURS = re.compile(
     r"raft\.(db(-wal|-shm|-sums)?|mark)|state\.db(-wal|-shm|-sums)?|state|logs|term|lock|clock|index|agent|id|journal"
     r"|\d+\.journal|lease(\.new)?"
+    r"|checks|block-index\.db(-wal|-shm)?|(bundles|blocks|log-[a-z]+(\.marked|\.backlogs)?)(\.new)?"
     r"|workspaces|volumes|spool|files|unfinished|[0-9a-f]{2}"
     r"|(agent|attempts|workspace|places|work|tmp|root|locks?)(\.\w+)?|\d+(\.[12])?|c\d+|[\w-]+\.(db|json|log|jsonl|msgpack)"
 )

@@ -27,7 +27,7 @@ from tests.support.agent.runtimes.registries import BASIC
 from tests.support.engine import REAL, require_engine
 from tests.support.image_archives import CONFIG, LAYER, MANIFEST
 
-_SMALL = ("busybox", "alpine", "alpine:3", "noshell:1", "java-pipeline:1.0.1", "nonroot:1")
+SMALL_IMAGES = ("busybox", "alpine", "alpine:3", "noshell:1", "java-pipeline:1.0.1", "nonroot:1")
 
 Entry = tuple[tarfile.TarInfo, bytes]
 
@@ -43,7 +43,9 @@ def engine_images(*more: str) -> dict[str, Any]:
     home = Path(tempfile.gettempdir(), f"pistage-test-images-{os.geteuid()}")
     home.mkdir(exist_ok=True)
     assert home.lstat().st_uid == os.geteuid(), f"{home} belongs to another user"
-    described = subprocess.run(["docker", "image", "inspect", *_SMALL, *more], capture_output=True, check=True).stdout
+    described = subprocess.run(
+        ["docker", "image", "inspect", *SMALL_IMAGES, *more], capture_output=True, check=True
+    ).stdout
     # Ignore the temporary tags under which other tests push these images to their own registries.
     images = [
         image | {"RepoTags": [name for name in image["RepoTags"] if not name.startswith(("127.", "localhost"))]}

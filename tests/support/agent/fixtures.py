@@ -1,6 +1,7 @@
 """Fixtures that start in-process agents connected to a fake master."""
 
 import asyncio
+import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -67,6 +68,7 @@ async def start_agent(
                 "stop_grace": 5.0,
                 "allow_host_runtime": True,
                 "ignore_images": runtime not in {"docker", "oci"},
+                "pull": os.environ.get("PISTAGE_TEST_PULL"),
             } | settings
             agent = AgentService(AgentConfig.model_validate(values), token=TOKEN)
             group = await stack.enter_async_context(asyncio.TaskGroup())

@@ -1,0 +1,95 @@
+"""Runs the runtime contract on current engines and on cgroup v2, with the machine of `scripts/services/machine`."""
+
+import os
+import shlex
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.engine import require_engine
+from tests.support.machine import in_machine, require_machine
+from tests.support.oci_images import SMALL_IMAGES
+from tests.support.paths import ROOT
+
+pytestmark = [
+    pytest.mark.engine,
+    pytest.mark.nightly("tests/system/agent/runtimes/common/test_contract.py"),
+    pytest.mark.timeout(7200),
+]
+
+CONTRACT = [
+    f"tests/system/agent/runtimes/{file}"
+    for file in (
+        "common/test_contract.py",
+        "common/test_containers.py",
+        "common/test_file_trees.py",
+        "common/test_service_containers.py",
+        "common/test_shells_in_images.py",
+        "test_artifacts_and_caches.py",
+        "test_outputs.py",
+    )
+]
+#: Docker resolves the names of containers with an IPv4 packet filter, which the machine's kernel lacks.
+NEED_A_PACKET_FILTER = ("find_each_other_by_their_aliases", "service_is_ready_before_the_first_step")
+
+
+def check_contract(engine: str, tmp_path: Path, *left_out: str) -> None:
+    """Run the contract of the `docker` runtime with the agent on this machine."""
+    chosen = " and not ".join(("docker", *left_out))
+    # These engines give loaded images a digest, so by default the agent would look for them on Docker Hub.
+    variables = {"DOCKER_HOST": engine, "PISTAGE_TEST_PULL": "never", "PISTAGE_TEST_NIGHTLY": ""}
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "--tb=short",
+        f"--basetemp={tmp_path / 'inner'}",
+        "-k",
+        chosen,
+        *CONTRACT,
+    ]
+    subprocess.run(command, cwd=ROOT, env=os.environ | variables | {"PISTAGE_TEST_ENGINE": "required"}, check=True)
+
+
+@pytest.fixture
+def current_docker() -> Iterator[str]:
+    """Yield the address of the machine's version of Docker, which runs on this kernel in a network namespace."""
+    root, engine = require_machine() / "root/usr", ROOT / "scripts/engine"
+    require_engine()
+    with tempfile.TemporaryDirectory(prefix="pistage-docker.") as folder:
+        for program in ("sbin/dockerd", "sbin/docker-proxy", "bin/containerd", "bin/containerd-shim-runc-v2"):
+            Path(folder, Path(program).name).symlink_to(root / program)
+        home, variables = f"{folder}/engine", os.environ | {"PATH": f"{folder}:{os.environ['PATH']}"}
+        start = ["unshare", "--net", "sh", "-ec", 'ip link set lo up; exec "$0" start "$1"', engine, home]
+        try:
+            subprocess.run(start, env=variables, check=True)
+            images = subprocess.run(["docker", "save", *SMALL_IMAGES], stdout=subprocess.PIPE, check=True).stdout
+            subprocess.run(["docker", "--host", f"unix://{home}/docker.sock", "load"], input=images, check=True)
+            yield f"unix://{home}/docker.sock"
+        finally:
+            subprocess.run([engine, "stop", home], check=True)
+            subprocess.run([engine, "remove", home], check=True)
+
+
+def test_contract_holds_on_current_docker(current_docker: str, tmp_path: Path) -> None:
+    check_contract(current_docker, tmp_path)
+
+
+@pytest.mark.parametrize("engine", ["docker", "podman", "podman-rootless"])
+def test_contract_holds_on_an_engine_with_cgroup_v2(engine: str, tmp_path: Path) -> None:
+    left_out = NEED_A_PACKET_FILTER if engine == "docker" else ()
+    check_contract(f"unix://{require_machine()}/{engine}.sock", tmp_path, *left_out)
+
+
+@pytest.mark.parametrize("program", ["runc", "crun"])
+def test_contract_holds_on_oci_with_cgroup_v2(program: str) -> None:
+    subprocess.run([ROOT / "scripts/services/machine", "source", require_machine()], check=True)
+    tests = shlex.join(["python3", "-m", "pytest", "--tb=short", "-k", "oci", *CONTRACT])
+    # The agent prefers runc. It finds no program at a path that is covered by /dev/null.
+    cover = "mount --bind /dev/null $(command -v runc)" if program == "crun" else "true"
+    script = f"{cover}; cd /src; DOCKER_HOST=unix:///run/docker.sock PISTAGE_TEST_ENGINE=required {tests}"
+    assert " passed" in in_machine(f"unshare --mount sh -ec {shlex.quote(script)}")

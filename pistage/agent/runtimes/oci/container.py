@@ -148,7 +148,7 @@ class OciContainer:
                     self._child = None
                 while self._machine.runc.knows(self.id) or self.is_there:
                     try:
-                        await self._machine.runc.delete(self.id)
+                        await self._machine.runc.delete(self.id, is_running=self.is_there)
                     except ToolError as error:  # the container's own runc may be deleting it concurrently
                         said = str(error)
                     await asyncio.sleep(_AGAIN_S)

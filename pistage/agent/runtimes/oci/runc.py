@@ -20,12 +20,16 @@ from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.oci.images.store import StoredImage
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.specification import DirectoryMount
-from pistage.agent.runtimes.oci.tools import find_tool, output_summary, tool_environment
+from pistage.agent.runtimes.oci.tools import ToolError, find_tool, output_summary, tool_environment
+from pistage.agent.runtimes.process.tree_removal import remove_tree
+from pistage.background import run_in_thread
 from pistage.core.plans.plan import FailureClass
 from pistage.value import Frozen, field
 
 _LISTENER: Final = 3  # file descriptor of the listening socket, as in keep.c
 _ERRORS: Final = "errors"
+#: Each program records its containers under its own file name, which therefore tells who created one.
+_MAKERS: Final = {"state.json": "runc", "status": "crun"}
 _STOP_S: Final = 5.0
 _LOOK_S: Final = 0.01
 _MESSAGE: Final = re.compile(rb'^time=\S+ level=\w+ msg="((?:[^"\\\n]|\\.)*)".*$', re.MULTILINE)
@@ -78,9 +82,24 @@ class Runc(Frozen):
         """Return whether runc has state for a container, whose processes or cgroups may then still exist."""
         return (self.state / name).exists()
 
-    async def delete(self, name: str) -> None:
-        """Kill a container and remove its cgroups and state. Raise `ToolError` on failure."""
-        await self.privileges.call(*self.words, "delete", "--force", name)
+    async def delete(self, name: str, *, is_running: bool = False) -> None:
+        """Kill a container and remove its cgroups and state. Raise `ToolError` on failure.
+
+        Only the program that created a container can read its state. If that program was uninstalled, its foreground
+        process is told to end the container instead. Repeat the call until the container is gone.
+        """
+        state = self.state / name
+        maker = next((program for file, program in _MAKERS.items() if (state / file).exists()), None)
+        if path := find_tool(self.path if maker in {None, Path(self.path).name} else str(maker)):
+            await self.privileges.call(path, *self.words[1:], "delete", "--force", name)
+        elif pids := await run_in_thread(_foreground_pids, self.state, name):
+            for pid in pids:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGTERM)
+        elif is_running:
+            raise ToolError(f"it was started by {maker or self.path}, which is missing: install that program again")
+        else:
+            await run_in_thread(remove_tree, state)
 
 
 async def end_child(pid: int) -> None:
@@ -109,6 +128,17 @@ def failed_start(bundle: Path) -> ExecutionError:
     if "OOM-killed" in said:
         failure = FailureClass.OOM
     return ExecutionError(failure, f"its container could not be started: {said or 'it was killed'}")
+
+
+def _foreground_pids(state: Path, name: str) -> list[int]:
+    """Return the pids of the processes that `Runc.run` started for a container, also in an earlier agent process."""
+    middle, end = os.fsencode(f"\0--root\0{state}\0run\0"), os.fsencode(f"\0{name}\0")
+    pids = []
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if middle in (words := (process / "cmdline").read_bytes()) and words.endswith(end):
+                pids.append(int(process.name))
+    return pids
 
 
 def _words_of(mount: DirectoryMount) -> list[str]:

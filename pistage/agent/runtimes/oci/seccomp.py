@@ -1,7 +1,8 @@
 """The seccomp profile for containers: the system calls that Docker allows with its default capabilities.
 
-Every other call fails with EPERM, including those for mounts, namespaces, modules, keyrings, BPF, io_uring and setting
-the clock. runc ignores names that an architecture does not have.
+The calls for mounts, namespaces, modules, keyrings, BPF, io_uring and setting the clock fail with EPERM. Every other
+call fails with ENOSYS, on which C libraries fall back to an older call. That includes `clone3`, whose flags a filter
+cannot read. runc ignores names that an architecture does not have.
 """
 
 from __future__ import annotations
@@ -55,6 +56,12 @@ _ALLOWED: Final = {
         mq_timedreceive_time64""",
     "the machine": "uname sysinfo getrusage getrandom",
 }
+_FORBIDDEN: Final = """mount umount umount2 mount_setattr move_mount open_tree fsopen fsconfig fsmount fspick pivot_root
+    unshare setns init_module finit_module delete_module kexec_load kexec_file_load reboot swapon swapoff add_key keyctl
+    request_key bpf perf_event_open userfaultfd io_uring_setup io_uring_enter io_uring_register settimeofday stime
+    clock_settime clock_settime64 sethostname setdomainname acct quotactl quotactl_fd syslog vhangup iopl ioperm kcmp
+    open_by_handle_at fanotify_init fanotify_mark pidfd_getfd process_madvise get_mempolicy set_mempolicy mbind
+    migrate_pages move_pages"""
 _ARM: Final = "arm_fadvise64_64 arm_sync_file_range sync_file_range2 breakpoint cacheflush set_tls"
 #: For each image architecture: libseccomp's names for the ABIs that run on it, and its specific system calls.
 _ARCHITECTURES: Final = {
@@ -72,6 +79,8 @@ _NEW_NAMESPACES: Final = 0x7E02_0000  # the flags CLONE_NEW… of `clone`
 _PERSONALITIES: Final = (0, 0x8, 0x2_0000, 0x2_0008, 0xFFFF_FFFF)
 #: The first socket family that is blocked. The later ones include AF_VSOCK, which no namespace confines.
 _AF_ALG: Final = 38
+_ALLOW: Final = {"action": "SCMP_ACT_ALLOW"}
+_EPERM: Final = {"action": "SCMP_ACT_ERRNO", "errnoRet": errno.EPERM}
 
 
 @functools.cache
@@ -79,20 +88,23 @@ def seccomp_profile(architecture: str) -> dict[str, Any]:
     """Return `linux.seccomp` for a container's specification. The result is cached and must not be modified."""
     programs, own = _ARCHITECTURES[architecture]
     flags_at = 1 if architecture == "s390x" else 0
+    namespaces = [1 << bit for bit in range(32) if _NEW_NAMESPACES >> bit & 1]
     return {
         "defaultAction": "SCMP_ACT_ERRNO",
+        "defaultErrnoRet": errno.ENOSYS,
         "architectures": [f"SCMP_ARCH_{name}" for name in programs.split()],
         "syscalls": [
             {"names": " ".join([*_ALLOWED.values(), own]).split(), "action": "SCMP_ACT_ALLOW"},
-            _allowed_if("clone", "MASKED_EQ", _NEW_NAMESPACES, index=flags_at),
-            # A filter cannot read the flags of `clone3`. Libraries fall back to `clone` on ENOSYS.
-            {"names": ["clone3"], "action": "SCMP_ACT_ERRNO", "errnoRet": errno.ENOSYS},
-            *(_allowed_if("personality", "EQ", one) for one in _PERSONALITIES),
-            _allowed_if("socket", "LT", _AF_ALG),
+            _call_if("clone", "MASKED_EQ", _NEW_NAMESPACES, index=flags_at) | _ALLOW,
+            *(_call_if("personality", "EQ", one) | _ALLOW for one in _PERSONALITIES),
+            _call_if("socket", "LT", _AF_ALG) | _ALLOW,
+            _call_if("socket", "GE", _AF_ALG) | _EPERM,
+            {"names": _FORBIDDEN.split(), **_EPERM},
+            *(_call_if("clone", "MASKED_EQ", flag, index=flags_at, masked=flag) | _EPERM for flag in namespaces),
         ],
     }
 
 
-def _allowed_if(name: str, comparison: str, value: int, *, index: int = 0) -> dict[str, Any]:
-    argument = {"index": index, "op": f"SCMP_CMP_{comparison}", "value": value, "valueTwo": 0}
-    return {"names": [name], "action": "SCMP_ACT_ALLOW", "args": [argument]}
+def _call_if(name: str, comparison: str, value: int, *, index: int = 0, masked: int = 0) -> dict[str, Any]:
+    argument = {"index": index, "op": f"SCMP_CMP_{comparison}", "value": value, "valueTwo": masked}
+    return {"names": [name], "args": [argument]}

@@ -4,6 +4,7 @@ They check the generated runtime specification and the cgroups. Container option
 any other privilege.
 """
 
+import errno
 import json
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
@@ -91,6 +92,15 @@ def test_seccomp_profile_blocks_dangerous_syscalls(architecture: str) -> None:
     assert not set(free) & set(closed.split())
     assert len(free) == len(set(free))
     assert {"fchmodat2", "mseal", "map_shadow_stack", "futex_wait", "getxattrat", "statmount"} <= set(free)
+
+
+def test_unknown_syscalls_fail_with_enosys_and_forbidden_ones_with_eperm() -> None:
+    profile = seccomp_profile("amd64")
+    rules = profile["syscalls"]
+    forbidden = {name for rule in rules if rule.get("errnoRet") == errno.EPERM for name in rule["names"]}
+    assert profile["defaultErrnoRet"] == errno.ENOSYS
+    assert {"mount", "unshare", "bpf", "clone"} <= forbidden - set(rules[0]["names"])
+    assert not any("clone3" in rule["names"] for rule in rules)
 
 
 def test_resource_limits_match_those_of_docker() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import platform
-from collections.abc import Awaitable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -83,10 +83,14 @@ class AgentService:
     processes, but containers keep running for the next agent process to resume. `request_leave` drains the agent: it
     accepts no new tasks, and stops once the current tasks have finished or `drain_timeout` has passed.
 
+    `on_registered` is called, repeatedly, once the masters know the agent's offer or why its runtime does not work.
+
     The constructor raises PistageError `usage` if the configured log compression codec is not installed.
     """
 
-    def __init__(self, settings: AgentConfig, *, token: str | None) -> None:
+    def __init__(
+        self, settings: AgentConfig, *, token: str | None, on_registered: Callable[[], None] = lambda: None
+    ) -> None:
         self._settings = settings
         self._name = settings.name or platform.node() or "agent"
         self._incarnation = new_id()
@@ -118,6 +122,8 @@ class AgentService:
         self._settled = asyncio.Event()  # set when an attempt or a report is done
         self._is_open = False  # whether the runtime is open and can start work
         self._journal: Journal | None = None
+        self._offer_told = self._runtime.offer  # in the latest hello
+        self._offer_changed, self._on_registered = asyncio.Event(), on_registered
 
     @property
     def agent_id(self) -> str:
@@ -323,6 +329,8 @@ class AgentService:
 
         It describes the agent and lists all attempts that the agent has, including those not started yet.
         """
+        self._offer_told = self._runtime.offer
+        self._offer_changed.clear()
         info = describe_agent(
             self._settings,
             self._runtime,
@@ -366,6 +374,7 @@ class AgentService:
                 self._abandon(verdict.attempt_id, verdict.reason or "the masters have no record of it")
         self._runs.tidy(welcome, self._entries.keys())
         self._orphans.cluster_id = welcome.cluster_id
+        self._check_offer()
 
     def id_taken(self, reason: str) -> None:
         """Switch to a new agent id, because an agent with a copy of this data directory has the same id.
@@ -391,6 +400,17 @@ class AgentService:
         self._lease.renew(sent_s)
         if self._is_open or self._runtime.trouble:
             self._admission.note_trouble(self._runtime.trouble)
+        self._check_offer()
+
+    def _check_offer(self) -> None:
+        if self._runtime.offer != self._offer_told:
+            self._offer_changed.set()
+        elif self.refusal != STARTING:
+            self._on_registered()
+
+    async def _until_offer_changes(self) -> None:
+        """Return when the masters' knowledge is outdated. That ends the session, so the agent registers again."""
+        await self._offer_changed.wait()
 
     def received(self, message: ToAgent) -> None:
         """Dispatch a message from the master."""
@@ -432,6 +452,7 @@ class AgentService:
             self._outbox.pump(send),
             self._images.pump(send),
             self._admission.announce(send),
+            self._until_offer_changes(),
         ]
 
     # --- attempts -------------------------------------------------------------------------------------------

@@ -27,8 +27,7 @@ if TYPE_CHECKING:
 _LAST_LINES_S: Final = 1.0
 _LOOK_EVERY_S: Final = 1.5  # no event reports why a task is waiting, so it is polled
 # How long a task must be unplaceable before that is reported, because an agent may be about to register.
-_UNPLACEABLE_S: Final = 3.0
-_UNPLACEABLE_EXISTING_S: Final = 1.0  # shorter if the cluster is not embedded: its agents are already registered
+_UNPLACEABLE_EXISTING_S: Final = 1.0
 _LOOK_FIRST_S: Final = 0.25
 _AGENTS_NAMED_MAX: Final = 20
 _LINES_QUOTED: Final = 50
@@ -131,7 +130,7 @@ async def wait_until_finished(
     Approval requests and paused steps are still reported. Raises TimeoutError after `timeout_s`. By default, raises
     PistageError `unplaceable` as soon as a task is waiting that no existing agent can ever run.
 
-    Set `is_alone` if the cluster's only agent runs in this process. That agent is given slightly more time to register.
+    Set `is_alone` if the cluster's only agent runs in this process.
 
     Set `waits_for_agents` to print why a task is waiting and to wait for a suitable agent to join. `unplaceable` is
     then raised only if `is_alone` is also set.
@@ -206,7 +205,6 @@ def _show(told: object, screen: Screen) -> None:
 
 
 async def _watch_for_unplaceable(client: Client, run: Run, *, is_alone: bool) -> None:
-    patience_s = _UNPLACEABLE_S if is_alone else _UNPLACEABLE_EXISTING_S
     since: float | None = None
     backoff = BackoffDelay(_LOOK_FIRST_S, _LOOK_EVERY_S)
     while True:
@@ -220,7 +218,7 @@ async def _watch_for_unplaceable(client: Client, run: Run, *, is_alone: bool) ->
         elif since is None:
             since = time.monotonic()
             backoff.reset()
-        elif time.monotonic() - since >= patience_s:
+        elif time.monotonic() - since >= _UNPLACEABLE_EXISTING_S:
             raise await _unplaceable_error(client, run, stuck[0], is_alone=is_alone)
         await client.pause(backoff.delay_s)
 
@@ -289,7 +287,6 @@ def _screen(progress: RunProgress, *, is_live: bool) -> Screen:
 
 async def _poll_waiting(client: Client, run_id: str, tell: SendResult, *, is_alone: bool) -> None:
     said: dict[str, str] = {}
-    unplaceable_s = 0.0
     while True:
         await client.pause(_LOOK_EVERY_S)
         try:
@@ -307,8 +304,7 @@ async def _poll_waiting(client: Client, run_id: str, tell: SendResult, *, is_alo
         is_stuck = any(not task.get("is_placeable", True) for task in waiting) and not any(
             task["state"] == "running" for task in run["tasks"]
         )
-        unplaceable_s = unplaceable_s + _LOOK_EVERY_S if is_stuck else 0.0
-        if is_alone and unplaceable_s >= _UNPLACEABLE_S:
+        if is_alone and is_stuck:  # an embedded agent registers before the run is submitted
             task = next(task for task in waiting if not task.get("is_placeable", True))
             raise PistageError(
                 Code.UNPLACEABLE,

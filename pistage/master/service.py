@@ -165,7 +165,9 @@ class Master:
         token: str | None,
         takes_working_trees: bool = False,
         opened_trees: Callable[[], Container[str]] = tuple,
+        on_waiting: Callable[[], None] = lambda: None,
     ) -> None:
+        self._on_waiting = on_waiting  # called if the start waits for other masters to form the cluster
         self._opened_trees = opened_trees  # working trees whose files the master may read for `reuse`
         self._settings = settings
         self._takes_working_trees = takes_working_trees  # not configurable: only `pistage run` and `dev` enable it
@@ -234,7 +236,8 @@ class Master:
             await stack.enter_async_context(running(certificates.serve()))
         keys = tuple(key.fingerprint for key in self._cluster_keys)
         founder = bootstrap.founder_of(settings, token, port_tls, to_masters)
-        durable_log = await bootstrap.open_log(replace(founder, cluster_keys=keys, key_proofs=self._key_proofs()))
+        founder = replace(founder, cluster_keys=keys, key_proofs=self._key_proofs())
+        durable_log = await bootstrap.open_log(founder, self._on_waiting)
         incarnation = wire.new_id()
         peers = Peers(
             lambda: hello_of(durable_log.identity, self.url, incarnation=incarnation, cluster_keys=keys),

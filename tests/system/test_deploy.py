@@ -51,6 +51,7 @@ def test_systemd_unit_starts_the_right_role(role: str, tmp_path: Path) -> None:
     text = (DEPLOY / f"pistage-{role}.service").read_text(encoding="utf-8")
     found = re.search(r"^ExecStart=(/usr/local/bin/pistage) (.*)$", text, re.MULTILINE)
     assert found and serve(shlex.split(found[2]), {}) == role
+    assert "\nType=notify\n" in text and "\nTimeoutStartSec=infinity\n" in text
     assert f"StateDirectory={SECTIONS[role]().data_dir.relative_to('/var/lib')}\n" in text
     unpacked = re.search(r"^Environment=PISTAGE_UNPACK_DIR=/var/lib/(.+)$", text, re.MULTILINE)
     assert unpacked and f"StateDirectory={unpacked[1]}\n" in text

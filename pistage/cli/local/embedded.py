@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from pistage.background import wait_at_most
 from pistage.cli.local import oci_probes, probes
 from pistage.cli.local.home import Endpoint
 from pistage.cli.local.system import refuse_unless_linux
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from pistage.core.runtimes import RuntimeName
 
 EPHEMERAL = "127.0.0.1:0"
+_REGISTRATION_S = 300.0  # the longest wait for the embedded agent
 #: The image for steps that name none, unless another default is configured, so that a first pipeline just runs.
 DEFAULT_IMAGE = DEFAULTS[SHELL].image
 #: The master and the agent are suspended together (Ctrl-Z, a sleeping laptop), so the lease must outlast a suspension.
@@ -108,7 +110,7 @@ async def cluster(
             has_agent=choice is not None,
             is_lasting=is_lasting,
         )
-        async with _agent(home, master.url, known, choice):
+        async with _agent(home, master.url, known, choice, is_awaited=not is_lasting):
             home.publish(endpoint)
             try:
                 yield Cluster(url=master.url, token=known)
@@ -160,11 +162,14 @@ def _oci_settings(home: LocalDataDir, choice: RuntimeChoice) -> dict[str, Any]:
 
 
 @asynccontextmanager
-async def _agent(home: LocalDataDir, url: str, token: str, choice: RuntimeChoice | None) -> AsyncIterator[None]:
+async def _agent(
+    home: LocalDataDir, url: str, token: str, choice: RuntimeChoice | None, *, is_awaited: bool
+) -> AsyncIterator[None]:
     """Run an agent in this process for the duration of an `async with` statement.
 
     An error in either the agent or the statement's body stops both. The error is raised directly, not inside an
-    ExceptionGroup.
+    ExceptionGroup. With `is_awaited`, the body starts once the agent has registered, so that a task without a suitable
+    agent can be reported at once.
     """
     if choice is None:
         yield
@@ -183,11 +188,14 @@ async def _agent(home: LocalDataDir, url: str, token: str, choice: RuntimeChoice
         **(_kubernetes_settings() if choice.runtime == "kubernetes" else {}),
         **(_oci_settings(home, choice) if choice.runtime == "oci" else {}),
     )
-    agent = AgentService(settings, token=token)
+    registered = asyncio.Event()
+    agent = AgentService(settings, token=token, on_registered=registered.set)
     failure: Exception | None = None
     async with signals.unwrap_exception_group(), asyncio.TaskGroup() as group:
         group.create_task(agent.run(), name="agent")
         try:
+            if is_awaited:
+                await wait_at_most(registered, _REGISTRATION_S)
             yield
         except Exception as error:  # re-raised below, because the task group would wrap it
             failure = error
@@ -221,7 +229,8 @@ async def _chosen(
         raise PistageError(
             Code.UNAVAILABLE,
             f"--runtime docker: {engine.reason}",
-            hint="start a Docker engine, set DOCKER_HOST, or omit --runtime; `pistage doctor` shows details",
+            hint=engine.hint
+            or "start a Docker engine, set DOCKER_HOST, or omit --runtime; `pistage doctor` shows details",
         )
     if asked is not None:
         assert asked in RUNTIMES

@@ -12,7 +12,7 @@ import hashlib
 import logging
 import os
 import ssl
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -131,8 +131,10 @@ def founder_of(
     )
 
 
-async def open_log(founder: Founder) -> RaftLog:
+async def open_log(founder: Founder, on_waiting: Callable[[], None] = lambda: None) -> RaftLog:
     """Open the master's Raft log. If there is none, first bootstrap the cluster, which waits for the peers.
+
+    `on_waiting` is called when that wait begins.
 
     Raise `PistageError`: `storage` if the log is corrupt, or `conflict` if the peers already form a cluster that this
     master may not join.
@@ -145,7 +147,7 @@ async def open_log(founder: Founder) -> RaftLog:
             if left.exists():
                 raise damaged(path, f"it is missing, but {left} exists")
         _refuse_data_without_state(founder.data_dir)
-        identity = await _found_group(founder, candidacy)
+        identity = await _found_group(founder, candidacy, on_waiting)
         is_founder = identity.node_id in identity.founders  # otherwise it cannot vote until the leader promotes it
         base = raft.Base(config=raft.Membership(voters=tuple(identity.founders))) if is_founder else raft.Base()
         await asyncio.to_thread(RaftLog.create, path, identity, base)
@@ -168,7 +170,7 @@ def _refuse_data_without_state(data_dir: Path) -> None:
         )
 
 
-async def _found_group(founder: Founder, candidacy: Path) -> Identity:
+async def _found_group(founder: Founder, candidacy: Path, on_waiting: Callable[[], None]) -> Identity:
     if len(founder.peers) <= 1:
         node_id = wire.new_id()
         return Identity(node_id=node_id, group_id=wire.new_id(), founders={node_id: founder.url})
@@ -180,6 +182,7 @@ async def _found_group(founder: Founder, candidacy: Path) -> Identity:
         _placeholder_server(founder, hello),
         aiohttp.ClientSession(headers=headers, connector=aiohttp.TCPConnector(ssl=founder.tls or True)) as session,
     ):
+        on_waiting()
         return await _agree_on_founders(founder, hello, session)
 
 

@@ -19,6 +19,7 @@ from pistage.cli.local.system import refuse_unless_linux
 from pistage.cli.process import signals
 from pistage.cli.process.diagnostics import start_logging
 from pistage.cli.process.memory import keep_freed_memory, long_lived
+from pistage.cli.process.systemd import AGENT_READY_S, ReadinessNotifier
 from pistage.cli.screen.exit_errors import INTERRUPTED, expected_error
 from pistage.config.addresses import is_loopback, split_address
 from pistage.config.layers import load, peek, read_token
@@ -92,6 +93,7 @@ def _log_last_error(error: BaseException) -> int:
 
 async def serve_master(settings: MasterConfig) -> None:
     """Run a master until SIGTERM or SIGINT. Raise PistageError `usage` if it would be exposed without a token."""
+    readiness = ReadinessNotifier()
     token = read_token(settings)
     check_exposure(settings.listen, token)
     with long_lived():
@@ -99,13 +101,15 @@ async def serve_master(settings: MasterConfig) -> None:
 
     # Switch threads more often, so that CPU-bound threads do not delay the event loop's responses to heartbeats.
     sys.setswitchinterval(0.001)
-    async with until_stopped(), Master(settings, token=token) as master:
+    async with until_stopped(), Master(settings, token=token, on_waiting=readiness.report) as master:
+        readiness.report()
         log.info("master listens url=%s data_dir=%s", master.url, settings.data_dir)
         await asyncio.Event().wait()
 
 
 async def serve_agent(settings: AgentConfig) -> None:
     """Run an agent until it is signalled. SIGTERM lets its tasks finish; SIGINT or a second signal stops it at once."""
+    readiness = ReadinessNotifier()
     with long_lived():
         from pistage.agent.runtimes import refuse_unless_allowed
         from pistage.agent.service import AgentService
@@ -118,11 +122,12 @@ async def serve_agent(settings: AgentConfig) -> None:
 
         health = HealthPort(settings.data_dir)
     async with signals.unwrap_exception_group(), health.listening(settings.health_listen) if health else nullcontext():
+        loop = asyncio.get_running_loop()
+        loop.call_later(AGENT_READY_S, readiness.report)
         settings, token = await join_cluster(settings, read_token(settings))
-        agent = AgentService(settings, token=token)
+        agent = AgentService(settings, token=token, on_registered=readiness.report)
         if health:
             health.agent = agent
-        loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, agent.request_leave)
         loop.add_signal_handler(signal.SIGINT, agent.request_stop)
         await agent.run()

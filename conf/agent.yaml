@@ -16,7 +16,7 @@ masters:
 # sandbox: processes in namespaces. host: plain processes.
 runtime: docker
 
-# Address of the Docker daemon. Default: DOCKER_HOST, then unix:///var/run/docker.sock.
+# Address of Docker or Podman. Default: DOCKER_HOST, the Docker context, or a usual socket.
 # engine: unix:///var/run/docker.sock
 
 # Runtime oci: allow outbound connections, and choose an unused subnet for containers.

@@ -14,6 +14,7 @@ from pistage.agent.gpus import Gpu
 from pistage.config.services import AgentConfig
 from pistage.core import limits
 from pistage.core.model import Capacity
+from pistage.value import Frozen
 
 #: A tenth of the machine's memory, within these bounds, is reserved for the engine, the agent and the system.
 _RESERVE_MIN = 256 * limits.MIB
@@ -24,15 +25,27 @@ _CGROUPS = Path("sys/fs/cgroup")
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "i686": "386"}
 
 
-def capacity_of(settings: AgentConfig, *, gpus: int, root: Path = Path("/")) -> Capacity:
+class MachineSize(Frozen):
+    """The size of the machine that runs the steps. The agent's cgroup limits apply only if it `is_local`."""
+
+    cores: int
+    memory_bytes: int
+    is_local: bool = True
+
+
+def capacity_of(
+    settings: AgentConfig, *, gpus: int, root: Path = Path("/"), machine: MachineSize | None = None
+) -> Capacity:
     """Return the CPUs, memory, GPUs and task slots that this agent offers to the masters.
 
-    Values that are set in the configuration are used as they are. The others are derived from the machine.
+    Values that are set in the configuration are used as they are. The others are derived from `machine`, which
+    defaults to this one.
     """
-    cpus_milli = round(settings.cpus * 1000) if settings.cpus else _cpus_to_offer(settings.reserve_cpus, root)
+    machine = machine or _this_machine()
+    cpus_milli = round(settings.cpus * 1000) if settings.cpus else _cpus_to_offer(settings.reserve_cpus, machine, root)
     return Capacity(
         cpus_milli=cpus_milli,
-        memory_bytes=settings.memory if settings.memory is not None else _memory_to_offer(settings, root),
+        memory_bytes=settings.memory if settings.memory is not None else _memory_to_offer(settings, machine, root),
         gpus=gpus,
         slots=settings.slots or -(-cpus_milli // 1000) * limits.SLOTS_DEFAULT_PER_CPU,
     )
@@ -55,10 +68,14 @@ def labels_of(settings: AgentConfig, gpus: Sequence[Gpu]) -> Mapping[str, str]:
     return {key: value for key, value in known.items() if value} | settings.labels
 
 
-def _cpus_to_offer(reserve: float, root: Path) -> int:
+def _this_machine() -> MachineSize:
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return MachineSize(cores=cores, memory_bytes=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
+
+
+def _cpus_to_offer(reserve: float, machine: MachineSize, root: Path) -> int:
     # An agent in a container sees all cores of the machine but may use only its quota.
-    usable = min([cores * 1000, *_quotas(root)])
+    usable = min([machine.cores * 1000, *(_quotas(root) if machine.is_local else ())])
     return max(usable - round(reserve * 1000), _CPUS_MILLI_MIN)
 
 
@@ -91,8 +108,13 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
                 group = group.parent
 
 
-def _memory_to_offer(settings: AgentConfig, root: Path) -> int:
-    total = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+def _memory_to_offer(settings: AgentConfig, machine: MachineSize, root: Path) -> int:
+    total = min([machine.memory_bytes, *(_memory_limits(settings, root) if machine.is_local else ())])
+    reserve = min(max(total // 10, _RESERVE_MIN), _RESERVE_MAX)
+    return max(total - reserve, total // 2)
+
+
+def _memory_limits(settings: AgentConfig, root: Path) -> Iterator[int]:
     # Docker and rootful OCI containers run outside the agent's cgroup, so a memory limit on the agent's service does
     # not apply to them.
     has_own_groups = settings.runtime == "docker" or (settings.runtime == "oci" and os.geteuid() == 0)
@@ -101,9 +123,7 @@ def _memory_to_offer(settings: AgentConfig, root: Path) -> int:
         for group in [top] if has_own_groups else [top, *own]:
             match _words_in(group / file):
                 case [limit] if limit.isdigit():
-                    total = min(total, int(limit))
-    reserve = min(max(total // 10, _RESERVE_MIN), _RESERVE_MAX)
-    return max(total - reserve, total // 2)
+                    yield int(limit)
 
 
 def _words_in(file: Path) -> list[str]:

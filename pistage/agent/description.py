@@ -26,7 +26,7 @@ def describe_agent(
         incarnation=incarnation,
         version=__version__,
         runtimes=(runtime.name,),
-        capacity=offer.capacity or capacity_of(settings, gpus=len(gpus)),
+        capacity=offer.capacity or capacity_of(settings, gpus=len(gpus), machine=offer.machine),
         labels={"runtime": runtime.name, **labels_of(settings, gpus), **offer.labels},
         languages=runtime.languages(),
         installs=runtime.installs(),

@@ -396,7 +396,9 @@ class AgentConfig(_Section):
     ignore_images: Annotated[
         bool, "runtimes `sandbox` and `host` only: accept steps that name an image, and ignore the image"
     ] = False
-    engine: Annotated[str, "address of the Docker daemon (default: DOCKER_HOST, then unix:///var/run/docker.sock)"] = ""
+    engine: Annotated[
+        str, "address of Docker or Podman (default: DOCKER_HOST, the Docker context, or a usual socket)"
+    ] = ""
     oci_best_effort: Annotated[
         bool,
         "runtime `oci` only: if the machine cannot provide a task's limits, image user or drivers, run the task"

@@ -158,15 +158,17 @@ async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Che
     from pistage.agent.runtimes.oci.tools import find_programs
 
     settings = oci_probes.oci_settings(LocalDataDir(directory).agent_dir)
-    engine, sandbox = await probes.probe_engine(), await probes.probe_sandbox()
+    engine, sandbox = await probes.probe_engine(checks_limits=True), await probes.probe_sandbox()
     oci = None if find_programs() and would_move_processes() else await oci_probes.probe_oci(settings)
     may_use_oci = oci is None or oci.is_usable
     missing: Literal["note", "bad"] = "note" if engine.is_usable or may_use_oci or sandbox.is_usable else "bad"
     if engine.is_usable:
         yield Check(name="engine", verdict="fine", text=engine.reason)
+        for lack in engine.lacks:
+            yield Check(name="engine lacks", verdict="note", text=lack)
     else:
         hint = "the docker runtime needs a Docker-compatible engine: install docker.io or podman, or set DOCKER_HOST"
-        yield Check(name="engine", verdict=missing, text=engine.reason, hint=hint)
+        yield Check(name="engine", verdict=missing, text=engine.reason, hint=engine.hint or hint)
     if oci is None:
         text = "not tried: it would first move the processes of this container to another cgroup"
         yield Check(name="oci", verdict="note", text=text, hint="`pistage run --runtime oci` does that")

@@ -238,7 +238,7 @@ async def _chosen(
     engine = await probes.probe_engine()
     if engine.is_usable:
         return RuntimeChoice(runtime="docker", ignores_images=False)
-    why = engine.reason
+    why = ": ".join(filter(None, (engine.reason, engine.hint)))
     if home is not None:
         image = _settings_in(os.environ).default_image or DEFAULT_IMAGE
         settings = oci_probes.oci_settings(home.agent_dir)

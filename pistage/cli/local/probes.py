@@ -11,7 +11,7 @@ from typing import Final
 from pistage.errors import PistageError
 from pistage.value import Frozen
 
-_PATIENCE_S: Final = 5.0
+_PATIENCE_S: Final = 30.0  # a slow machine must not be mistaken for one without an engine
 _REGISTRY_S: Final = 120.0
 
 
@@ -24,16 +24,22 @@ class Probe(Frozen):
     is_usable: bool
     reason: str
     lacks: tuple[str, ...] = ()  # limitations that apply even though it is usable, as sentences
+    hint: str = ""  # the remedy, if the cause of a failure is known
 
 
-async def probe_engine(address: str = "") -> Probe:
-    """Check a container engine by requesting its version. The default address is DOCKER_HOST, else the usual socket."""
-    from pistage.agent.runtimes.docker.engine.address import engine_address, socket_path
+async def probe_engine(address: str = "", *, checks_limits: bool = False) -> Probe:
+    """Check the container engine at `address`, or else the one that `find_engine` selects."""
+    from pistage.agent.runtimes.docker.engine.address import engine_address, permission_error, socket_path
 
-    address = engine_address(address)
-    if (socket := socket_path(address)) is not None and not os.access(socket, os.F_OK):
+    try:
+        found = engine_address(address)
+        if denied := permission_error(found):
+            raise denied
+    except PistageError as error:
+        return Probe(is_usable=False, reason=error.message, hint=error.hint or "")
+    if (socket := socket_path(found)) is not None and not os.access(socket, os.F_OK):
         # Return early, which avoids importing the Docker client.
-        return Probe(is_usable=False, reason=f"no engine answers at {address}")
+        return Probe(is_usable=False, reason=f"no engine answers at {found}")
     from pistage.agent.runtimes.docker.engine.client import Engine
     from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 
@@ -41,15 +47,16 @@ async def probe_engine(address: str = "") -> Probe:
     try:
         async with asyncio.timeout(_PATIENCE_S):
             version = await engine.connect()
+        lacks = (await engine.describe(version)).lacks if checks_limits else ()
     except TimeoutError:
         return Probe(is_usable=False, reason=f"the engine at {engine.address} does not answer")
-    except EngineGoneError:  # aiodocker's message would name a host that does not exist
-        return Probe(is_usable=False, reason=f"no engine answers at {engine.address}")
+    except EngineGoneError as error:  # for a socket, aiodocker's message would name a host that does not exist
+        return Probe(is_usable=False, reason=f"no engine answers at {found}{'' if socket else f' ({error})'}")
     except (EngineError, ValueError) as error:
         return Probe(is_usable=False, reason=f"the engine at {engine.address} refused: {error}")
     finally:
         await engine.close()
-    return Probe(is_usable=True, reason=f"version {version.get('Version', 'unknown')} at {engine.address}")
+    return Probe(is_usable=True, reason=f"version {version.get('Version', 'unknown')} at {engine.address}", lacks=lacks)
 
 
 async def probe_image(image: str, address: str = "") -> Probe:
@@ -57,6 +64,8 @@ async def probe_image(image: str, address: str = "") -> Probe:
     from pistage.agent.runtimes.docker.engine.client import Engine
     from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 
+    if not (probe := await probe_engine(address)).is_usable:
+        return Probe(is_usable=False, reason=f"it cannot be pulled: {probe.reason}")
     engine = Engine(address)
     try:
         async with asyncio.timeout(_REGISTRY_S):

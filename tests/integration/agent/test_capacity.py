@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from pistage.agent.capacity import capacity_of, labels_of
+from pistage.agent.capacity import MachineSize, capacity_of, labels_of
 from pistage.agent.gpus import Gpu
 from pistage.config.services import AgentConfig
 from pistage.core.runtimes import RuntimeName
@@ -98,6 +98,15 @@ def test_agent_cgroup_memory_limit_applies_to_process_runtimes(tmp_path: Path, g
 def test_all_cores_are_offered_without_sched_getaffinity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(os, "sched_getaffinity")
     assert capacity_of(AgentConfig(data_dir=tmp_path), gpus=0, root=tmp_path).cpus_milli / 1000 == os.cpu_count()
+
+
+def test_agents_own_cgroup_limits_apply_only_to_an_engine_on_the_same_machine(tmp_path: Path) -> None:
+    root = a_root(tmp_path, {"sys/fs/cgroup/cpu.max": "150000 100000", "sys/fs/cgroup/memory.max": str(1024**3)})
+    settings = AgentConfig(data_dir=tmp_path, reserve_cpus=0)
+    for is_local, expected in ((True, (1500, 768 * 1024**2)), (False, (64_000, 98 * 1024**3))):
+        machine = MachineSize(cores=64, memory_bytes=100 * 1024**3, is_local=is_local)
+        capacity = capacity_of(settings, gpus=0, root=root, machine=machine)
+        assert (capacity.cpus_milli, capacity.memory_bytes) == expected
 
 
 def test_labels_describe_the_machine(tmp_path: Path) -> None:

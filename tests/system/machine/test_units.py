@@ -32,7 +32,8 @@ AGENTS = {
         """docker save alpine:latest >/etc/pistage/alpine.tar
         usermod --add-subuids 300000-365535 --add-subgids 300000-365535 pistage
         mkdir /etc/systemd/system/pistage-agent.service.d
-        pistage systemd oci | sed -E 's/^# (User|Delegate)/\\1/' >/etc/systemd/system/pistage-agent.service.d/oci.conf""",
+        pistage systemd oci | sed -E 's/^# (User|Delegate)/\\1/' >/etc/systemd/system/pistage-agent.service.d/oci.conf
+        """,
     ),
 }
 
@@ -77,7 +78,7 @@ def test_agent_unit_applies_limits_and_names_a_kill_for_memory(kind: str) -> Non
         """)
         output = in_machine(f"cat >/root/p.yaml; ! timeout 900 pistage run /root/p.yaml {CLIENT}", PIPELINE)
         assert f"limit {64 << 20}, socket unset" in output
-        assert "out of memory" in output
+        assert "killed for using more memory than its limit of 32 MiB" in output
     finally:
         in_machine("""
             systemctl stop pistage-agent

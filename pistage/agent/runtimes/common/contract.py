@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from pathlib import Path
 from typing import Any, Protocol
 
+from pistage.agent.capacity import MachineSize
 from pistage.agent.gpus import Gpu, GpuPool
 from pistage.agent.runtimes.common.file_trees import FileTree, display_path
 from pistage.agent.runtimes.common.pulls import AttemptPulls
@@ -163,11 +164,12 @@ class RuntimeOffer(Frozen):
     """The capacity, labels and restrictions that a runtime reports if its steps run on other machines, as in
     Kubernetes.
 
-    If the steps run locally, the agent measures its own machine instead. `lease_s` is the minimum lease duration that
-    the agent requests from the masters.
+    Without `capacity`, the agent derives it from `machine`, or else measures its own machine. `lease_s` is the minimum
+    lease duration that the agent requests from the masters.
     """
 
     capacity: Capacity | None = None
+    machine: MachineSize | None = None
     labels: Mapping[str, str] = field(default_factory=dict)
     refuses: tuple[Trait, ...] = ()
     lease_s: int = 0

@@ -56,6 +56,10 @@ class BindPolicy:
         self._engine_socket = engine_socket
         self.engine_closes_below = False  # whether the engine applies read-only to submounts too
 
+    def use_engine_socket(self, path: str | None) -> None:
+        """Replace the engine's socket, which may be found only after the agent has started."""
+        self._engine_socket = path
+
     def pin(self, attempt_id: str, source: str, *, is_read_only: bool = False) -> str:
         """Check that a task may bind-mount the host path `source`, and return the path to give to the container engine.
 

@@ -5,23 +5,31 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Collection, Mapping, Sequence
+import platform
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, TypeVar
+from weakref import WeakValueDictionary
 
 from pistage.agent import gpus
+from pistage.agent.capacity import MachineSize
 from pistage.agent.gpus import Gpu, GpuPool
 from pistage.agent.runtimes.common.contract import AttemptNotes, Executor, FetchLogin, RuntimeOffer, no_login
 from pistage.agent.runtimes.common.disk_caches import DiskCache, NeededImages
+from pistage.agent.runtimes.common.pulls import AttemptPulls
 from pistage.agent.runtimes.common.registry.tags import TagResolver
 from pistage.agent.runtimes.docker import mounts
+from pistage.agent.runtimes.docker.engine.address import permission_error
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
+from pistage.agent.runtimes.docker.engine.facts import EngineFacts
 from pistage.agent.runtimes.docker.executor import DockerExecutor
 from pistage.agent.runtimes.docker.failures import translated_errors
 from pistage.agent.runtimes.docker.pulled_images import has_containerd_store, images_directory
 from pistage.agent.runtimes.docker.resources import DockerResources
+from pistage.config.services import AgentConfig
+from pistage.core.model import Trait
 from pistage.wire import Assign
 from pistage.wire.orphans import WorkOwner
 
@@ -30,7 +38,6 @@ T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 _CONNECT_RETRY_S = 2.0
-_NO_LOCAL_DRIVER = "podman"
 #: First API version whose `local` log driver keeps the newline of lines longer than 16 KiB.
 _KEEPS_NEWLINES = (1, 42)
 #: First API version whose read-only binds are read-only recursively, if the kernel supports that.
@@ -42,12 +49,23 @@ class DockerRuntime(DockerResources):
 
     name = "docker"
     is_lasting = True
-    offer = RuntimeOffer()
     _about: Mapping[str, Any] = MappingProxyType({})  # the engine's `/info`
+
+    def __init__(self, settings: AgentConfig, agent_id: Callable[[], str]) -> None:
+        super().__init__(settings, agent_id)
+        self.offer = RuntimeOffer()
+        self._own_labels = settings.labels
+        self._facts, self._absences_seen = EngineFacts(), 0
+        self._gpus: Sequence[Gpu] = ()
+        self._pulls: WeakValueDictionary[str, AttemptPulls] = WeakValueDictionary()  # by attempt id
+        self.engine.on_described, self.engine.on_warning = self._adopt, self._show_warning
 
     @property
     def trouble(self) -> str:
-        return f"no engine answers at {self.engine.address}" if self.engine.is_away else ""
+        if not self.engine.is_away:
+            return ""
+        denied = permission_error(self.engine.address)
+        return f"{denied.message}: {denied.hint}" if denied else f"no engine answers at {self.engine.address}"
 
     async def open(self, background: asyncio.TaskGroup) -> None:
         """Connect to the engine. If it is unavailable, log one warning and keep retrying."""
@@ -55,9 +73,7 @@ class DockerRuntime(DockerResources):
         has_said = False
         while True:
             try:
-                version = await self.engine.connect()
-                self._about = await self.engine.info()
-                self.cores = int(self._about.get("NCPU") or 0)
+                await self.engine.describe(await self.engine.connect())
                 break
             except (EngineGoneError, EngineError) as error:
                 self.engine.note_absence()  # containers from before an agent restart may have lost output
@@ -65,24 +81,52 @@ class DockerRuntime(DockerResources):
                     log.warning("%s", missing_engine(self.engine.address, error))
                 has_said = True
                 await asyncio.sleep(_CONNECT_RETRY_S)
-        components = [str(part.get("Name", "")).lower() for part in version.get("Components") or ()]
-        if is_podman := any(_NO_LOCAL_DRIVER in name for name in components):
-            self.log_driver = "json-file"
-        self.image_source.is_podman = is_podman
-        self.image_source.digests_prove_origin = not (is_podman or has_containerd_store(self._about))
-        self.loses_newlines = self.log_driver == "local" and self.engine.api_version < _KEEPS_NEWLINES
-        self.binds.engine_closes_below = (
-            self.engine.api_version >= _CLOSES_BELOW and mounts.supports_recursive_read_only()
-        )
         background.create_task(self.engine.watch())
-        log.info("engine=%s version=%s", self.engine.address, version.get("Version"))
+        background.create_task(self.engine.keep_described())
+
+    def _adopt(self, facts: EngineFacts) -> None:
+        """Derive everything that depends on the engine from its latest description."""
+        engine, before = self.engine, self._facts
+        if (facts.version, facts.lacks, engine.absence_count) != (before.version, before.lacks, self._absences_seen):
+            self.has_init = True
+            self.images.forget_all()
+            log.info("engine=%s version=%s", engine.address, facts.version.get("Version"))
+            for lack in facts.lacks:
+                log.warning("%s", lack)
+        self._facts, self._about, self._absences_seen = facts, facts.info, engine.absence_count
+        self.cores = int(facts.info.get("NCPU") or 0)
+        self.log_driver = "json-file" if facts.is_podman else "local"  # Podman has no `local` driver
+        self.image_source.is_podman = facts.is_podman
+        self.image_source.digests_prove_origin = not (facts.is_podman or has_containerd_store(facts.info))
+        self.loses_newlines = self.log_driver == "local" and engine.api_version < _KEEPS_NEWLINES
+        self.binds.use_engine_socket(engine.socket_path)
+        self.binds.engine_closes_below = engine.api_version >= _CLOSES_BELOW and mounts.supports_recursive_read_only()
+        _name_gpus(self._gpus, facts.info)
+        labels = {"os": str(facts.version.get("Os") or "linux"), "arch": engine.architecture}
+        self.offer = RuntimeOffer(
+            machine=_machine_of(facts.info),
+            labels={key: value for key, value in labels.items() if key not in self._own_labels},
+            refuses=() if facts.can_limit else (Trait.LIMITS,),
+        )
+
+    def _show_warning(self, labels: Mapping[str, str], text: str) -> None:
+        if (pulls := self._pulls.get(labels.get("pistage.attempt", ""))) is not None:
+            pulls.remark(f"the engine warns: {text}")
 
     async def close(self) -> None:
         """Disconnect from the engine. Containers keep running."""
         await self.engine.close()
 
     def notes(self, assign: Assign) -> tuple[str, ...]:
-        return ()
+        """Name the attempt's limits that the engine does not enforce.
+
+        That includes CPU and memory if the task was assigned before the masters learned of a change of the engine.
+        """
+        wanted = [one.resources for one in assign.task.containers]
+        has_memory, has_cpus = any(one.memory_bytes for one in wanted), any(one.cpus_milli for one in wanted)
+        applies = {"cpu": has_cpus, "memory": has_memory, "swap": has_memory, "pids": True}
+        dropped = ", ".join(name for name in self._facts.unenforced if applies[name])
+        return (f"limits NOT enforced by this agent's engine: {dropped}; see `pistage doctor`",) if dropped else ()
 
     def languages(self) -> tuple[str, ...]:
         """Return no script languages, because interpreters come from the images."""
@@ -111,18 +155,16 @@ class DockerRuntime(DockerResources):
             info = await self.engine.info()
         except (EngineGoneError, EngineError):
             return ()
-        # An engine without an "nvidia" runtime may still support GPUs through NVIDIA's hook, but it does not report
-        # that. It does report CDI (Container Device Interface) devices and accepts them by name, so use those names.
-        if "nvidia" not in (info.get("Runtimes") or {}):
-            described = {str(one.get("ID")) for one in info.get("DiscoveredDevices") or ()}
-            for gpu in found:
-                gpu.engine_name = gpus.with_cdi_name(gpu, described).id
+        _name_gpus(found, info)
+        self._gpus = found
         return found
 
     def executor(
         self, assign: Assign, notebook: AttemptNotes, gpus: GpuPool, fetch_login: FetchLogin = no_login
     ) -> Executor:
-        return DockerExecutor(self, assign, notebook, gpus, fetch_login)
+        executor = DockerExecutor(self, assign, notebook, gpus, fetch_login)
+        self._pulls[assign.attempt_id] = executor.pulls
+        return executor
 
     def disk_caches(self, needed: NeededImages) -> Sequence[DiskCache]:
         def visible(directory: str | Path) -> Path | None:
@@ -158,8 +200,26 @@ class DockerRuntime(DockerResources):
 
 def missing_engine(address: str, error: Exception) -> str:
     """Return the warning to log when the engine is unreachable."""
+    if denied := permission_error(address):
+        return f"{denied.message}: {denied.hint}. Waiting for it."
     return (
         f"no engine answers at {address} ({error}): install Docker (https://docs.docker.com/engine/install/) or "
         "Podman, start it, let this user use its socket, or set `engine`; without an engine, use "
         "runtime: sandbox. Waiting for it."
     )
+
+
+def _machine_of(info: Mapping[str, Any]) -> MachineSize | None:
+    if not (info.get("NCPU") and info.get("MemTotal")):
+        return None
+    is_local = info.get("Name") == platform.node()
+    return MachineSize(cores=int(info["NCPU"]), memory_bytes=int(info["MemTotal"]), is_local=is_local)
+
+
+def _name_gpus(found: Sequence[Gpu], info: Mapping[str, Any]) -> None:
+    # An engine without an "nvidia" runtime may still support GPUs through NVIDIA's hook, but it does not report
+    # that. It does report CDI (Container Device Interface) devices and accepts them by name, so use those names.
+    has_runtime = "nvidia" in (info.get("Runtimes") or {})
+    described = {str(one.get("ID")) for one in info.get("DiscoveredDevices") or ()}
+    for gpu in found:
+        gpu.engine_name = "" if has_runtime else gpus.with_cdi_name(gpu, described).id

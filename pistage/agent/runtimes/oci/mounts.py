@@ -14,7 +14,7 @@ from pistage.agent.runtimes.common import binds
 from pistage.agent.runtimes.common.containers import SERVICE_WORKSPACE, workspace_target
 from pistage.agent.runtimes.common.contract import refused
 from pistage.agent.runtimes.common.volumes import declared_name, volume_names
-from pistage.agent.runtimes.docker.engine.address import engine_address, socket_path
+from pistage.agent.runtimes.docker.engine.address import engine_sockets
 from pistage.agent.runtimes.oci.machine import OciMachine, container_creation_error, make_directory
 from pistage.agent.runtimes.oci.specification import DirectoryMount
 from pistage.config.local_mounts import opened_paths
@@ -78,7 +78,7 @@ def _bind(machine: OciMachine, mount: Mount, stack: ExitStack) -> DirectoryMount
     root, path = binds.allowed_bind(mount.source, roots)
     descriptor = binds.open_bind(root, path, mount.source)
     stack.callback(os.close, descriptor)
-    if (engine := socket_path(engine_address(settings.engine))) and os.path.lexists(engine):
+    for engine in engine_sockets(settings.engine):
         binds.refuse_engine_socket(descriptor, mount.source, engine)
     found = Path(f"/proc/self/fd/{descriptor}").readlink()
     # A step that could write to a bundle or an image layer would control the input of runc and of other runs.

@@ -11,15 +11,14 @@ import asyncio
 import base64
 import io
 import json
-import os
-import re
 import ssl
 import struct
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from datetime import datetime
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
@@ -30,19 +29,22 @@ from aiodocker.networks import DockerNetwork
 from aiodocker.volumes import DockerVolume
 
 from pistage.agent.runtimes.docker.engine import aiodocker_adapter
-from pistage.agent.runtimes.docker.engine.address import engine_address, socket_path
+from pistage.agent.runtimes.docker.engine.address import find_engine, socket_path
 from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream
 from pistage.agent.runtimes.docker.engine.attached import UrgentReads
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
+from pistage.agent.runtimes.docker.engine.facts import EngineFacts
 from pistage.core.plans.plan import RegistryAuth
 from pistage.errors import PistageError
 from pistage.files import load_key_pair, tls_trusting_file
+from pistage.value import replace
 
-_OVER_TCP = re.compile(r"(tcp|https?)://")
+_API_VERSION_MAX = (1, 51)  # the newest tested version, that of Docker 28.5
 _OUTPUT = frozenset({1, 2})  # stdout and stderr; other streams carry the engine's own messages
 _HEADER = struct.Struct(">BxxxL")
 _NO_CONNECTION = 900  # aiodocker's status for a failed connection
 _WATCH_AGAIN_S = 0.5
+_DESCRIBE_EVERY_S = 300.0  # rarely, because Podman runs several programs for each answer
 _ABSENCES_MAX = 1_000  # outages to remember; no command survives this many
 _CALL_TIMEOUT_S = 120.0  # a kill or a removal waits for the kernel; nothing else takes long
 _Body = str | io.BytesIO | AsyncIterator[bytes]
@@ -52,11 +54,17 @@ class Engine:
     """A client for one Docker-compatible engine.
 
     Calls raise `EngineGoneError` or `EngineError`, and have a timeout unless documented otherwise. An "absence" is an
-    outage of the engine.
+    outage of the engine. The engine may return as another version, so the first call afterwards repeats `describe`.
+
+    The constructor raises PistageError `usage` if the address, or the setting that replaces an empty one, is unusable.
     """
 
     def __init__(self, address: str) -> None:
-        self.address = engine_address(address)
+        self._given, self._endpoint = address, find_engine(address)
+        self.on_described: Callable[[EngineFacts], None] = lambda _: None
+        self.on_warning: Callable[[Mapping[str, str], str], None] = lambda _labels, _text: None
+        self._doubts = self._doubts_settled = 0  # count the signs that the engine may have restarted
+        self._describing = asyncio.Lock()
         self.api_version = (0, 0)
         self.architecture = ""  # as the engine names it, such as "amd64"
         self.absence_count = 0  # number of engine outages so far
@@ -67,34 +75,80 @@ class Engine:
         self._connector: aiohttp.BaseConnector | None = None
 
     @property
+    def address(self) -> str:
+        return self._endpoint.address
+
+    @property
     def socket_path(self) -> str | None:
         return socket_path(self.address)
 
     async def connect(self) -> dict[str, Any]:
-        """Connect to the engine and return its version information."""
+        """Find the engine, connect to it and return its version information."""
         await self.close()
+        self._endpoint = endpoint = find_engine(self._given)  # a socket may have appeared since the last try
         # A connector allows 100 connections by default, and each wait for a container takes one.
         if self.socket_path is not None:
-            self._connector = aiohttp.UnixConnector(self.socket_path, limit=0)
-            self._docker = aiodocker.Docker("unix://localhost", connector=self._connector)
-        elif (match := _OVER_TCP.match(self.address)) is not None:
-            # As in Docker's own clients, any non-empty value of the variable enables TLS.
-            is_tls = match[1] == "https" or bool(os.environ.get("DOCKER_TLS_VERIFY"))
-            self._connector = aiohttp.TCPConnector(limit=0, ssl=_tls_of_environment() if is_tls else False)
-            address = f"{'https' if is_tls else 'http'}://{self.address[match.end() :]}"
-            self._docker = aiodocker.Docker(address, connector=self._connector)
+            self._connector, url = aiohttp.UnixConnector(self.socket_path, limit=0), "unix://localhost"
         else:
-            self._docker = aiodocker.Docker(self.address)
+            tls = endpoint.certificates and _tls_of(endpoint.certificates, endpoint.certificates_origin)
+            self._connector = aiohttp.TCPConnector(limit=0, ssl=tls or False)
+            url = f"{'https' if tls else 'http'}://{self.address.partition('://')[2]}"
+        self._docker = aiodocker.Docker(url, connector=self._connector)
         try:
-            version = await self.json("GET", "version", versioned=False)
+            return await self._negotiate()
         except BaseException:
             await self.close()
             raise
-        major, _, minor = str(version["ApiVersion"]).partition(".")
-        self.api_version = (int(major), int(minor))
+
+    async def describe(self, version: Mapping[str, Any] | None = None) -> EngineFacts:
+        """Ask for the engine's version and abilities, and pass them to `on_described`. Only raises EngineGoneError.
+
+        Directly after `connect`, pass its result as `version` to save a request.
+        """
+        doubts = self._doubts
+        try:
+            facts = EngineFacts(version=version or await self._negotiate(), info=await self._fetch("info"))
+        except EngineError as error:
+            raise EngineGoneError(f"it did not describe itself: {error.message}") from None
+        if facts.is_podman and facts.has_cgroup_v2:
+            with suppress(EngineError, KeyError):
+                host = (await self._fetch("libpod/info"))["host"]
+                facts = replace(facts, controllers=tuple(host["cgroupControllers"] or ()))
+        self._doubts_settled = doubts
+        self.on_described(facts)
+        return facts
+
+    async def keep_described(self) -> None:
+        """Repeat `describe` until cancelled, because a proxy before the engine can hide a restart from `watch`."""
+        while True:
+            await asyncio.sleep(_DESCRIBE_EVERY_S)
+            with suppress(EngineGoneError):
+                async with self._describing:
+                    await self.describe()
+
+    async def _negotiate(self) -> dict[str, Any]:
+        """Select the newest tested API version that the engine supports, or else the engine's oldest."""
+        version = await self._fetch("version", versioned=False)
+        try:
+            oldest, newest = _numbers(version.get("MinAPIVersion") or "0.0"), _numbers(version["ApiVersion"])
+        except (KeyError, ValueError):
+            raise EngineGoneError("it reports no valid API version") from None
+        self.api_version = major, minor = min(newest, max(oldest, _API_VERSION_MAX))
         self.architecture = str(version.get("Arch") or "amd64")
-        self._docker.api_version = f"v{version['ApiVersion']}"
-        return dict(version)
+        if self._docker is not None:
+            self._docker.api_version = f"v{major}.{minor}"
+        return version
+
+    async def _fetch(self, path: str, *, versioned: bool = True) -> dict[str, Any]:
+        """Fetch a part of the engine's description. Unlike other calls, this does not wait for `describe`."""
+        async with (
+            self._translating(f"GET {path}", _CALL_TIMEOUT_S) as docker,
+            aiodocker_adapter.request(docker, "GET", path, versioned=versioned) as response,
+        ):
+            try:
+                return dict(json.loads(await response.read()))
+            except (ValueError, TypeError):
+                raise EngineGoneError(f"its answer to /{path} is not a JSON object") from None
 
     async def close(self) -> None:
         """Close every connection."""
@@ -126,6 +180,7 @@ class Engine:
         """Record the start of an engine outage, unless one is already in progress."""
         if not self.is_away:
             self.is_away = True
+            self._doubts += 1
             self.absence_count += 1
             self._absences.append((self.absence_count, time.time_ns(), time.monotonic()))
 
@@ -192,6 +247,32 @@ class Engine:
 
     @asynccontextmanager
     async def _calling(self, call: str, timeout_s: float | None = _CALL_TIMEOUT_S) -> AsyncIterator[aiodocker.Docker]:
+        """Yield the aiodocker client as `_translating` does, with an API version that the engine accepts."""
+        version = self.api_version
+        try:
+            async with self._translating(call, timeout_s) as docker:
+                await self._settle_doubts()
+                version = self.api_version
+                yield docker
+        except EngineGoneError:
+            self._doubts += 1
+            raise
+        except EngineError as error:
+            if error.status == HTTPStatus.BAD_REQUEST:  # also the answer to an unsupported API version
+                self._doubts += 1
+                await self._settle_doubts()
+                if self.api_version != version:
+                    raise EngineGoneError(f"it was replaced by another version: {error.message}") from None
+            raise
+
+    async def _settle_doubts(self) -> None:
+        if self._doubts_settled != self._doubts:
+            async with self._describing:
+                if self._doubts_settled != self._doubts:
+                    await self.describe()
+
+    @asynccontextmanager
+    async def _translating(self, call: str, timeout_s: float | None) -> AsyncIterator[aiodocker.Docker]:
         """Yield the aiodocker client, and translate its errors into `EngineError` or `EngineGoneError`.
 
         `call` names the operation in the timeout message.
@@ -272,9 +353,11 @@ class Engine:
     # --- containers -----------------------------------------------------------------------------------------
 
     async def create(self, name: str, body: Mapping[str, Any]) -> str:
-        """Create a container and return its id."""
-        async with self._calling("create") as docker:
-            return (await docker.containers.create(body, name=name)).id
+        """Create a container and return its id. Each warning goes to `on_warning`, with the container's labels."""
+        answer = await self.json("POST", "containers/create", query={"name": name}, body=body)
+        for warning in answer.get("Warnings") or ():
+            self.on_warning(body.get("Labels") or {}, str(warning))
+        return str(answer["Id"])
 
     async def unpack(self, container: str, archive: bytes, *, replaces_directories: bool = False) -> None:
         """Unpack a tar archive at the root of a container, which need not be running."""
@@ -415,8 +498,8 @@ class Engine:
             ):
                 async for line in response.content:
                     progress = json.loads(line) if line.strip() else {}
-                    if message := progress.get("error"):
-                        raise EngineError(500, str(message))
+                    if (detail := progress.get("errorDetail") or {}) or progress.get("error"):
+                        raise EngineError(500, str(detail.get("message") or progress.get("error") or detail))
                     on_line(progress)
         except TimeoutError:
             raise EngineError(504, f"it took longer than {timeout_s:g} s") from None
@@ -462,16 +545,20 @@ class Engine:
             return list((await docker.volumes.list(filters=filters)).get("Volumes") or [])
 
 
-def _tls_of_environment() -> ssl.SSLContext:
-    """Build a TLS context from the files in `DOCKER_CERT_PATH`. Raise `EngineGoneError` if one is unusable."""
-    directory = Path(os.environ.get("DOCKER_CERT_PATH") or Path.home() / ".docker")
+def _numbers(version: object) -> tuple[int, int]:
+    major, _, minor = str(version).partition(".")
+    return int(major), int(minor)
+
+
+def _tls_of(directory: Path, origin: str) -> ssl.SSLContext:
+    """Build a TLS context from the files in `directory`. Raise `EngineGoneError` if one is unusable."""
     authority, certificate, key = (directory / name for name in ("ca.pem", "cert.pem", "key.pem"))
     try:
         context = tls_trusting_file(authority, what="the CA")
         if certificate.exists() or key.exists():
             load_key_pair(context, certificate.read_bytes(), key.read_bytes())
     except (OSError, PistageError) as error:  # includes SSLError
-        raise EngineGoneError(f"cannot load the TLS certificates in {directory} (DOCKER_CERT_PATH): {error}") from None
+        raise EngineGoneError(f"cannot load the TLS certificates in {directory} ({origin}): {error}") from None
     return context
 
 

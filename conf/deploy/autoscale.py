@@ -3,6 +3,7 @@
 
 COMMAND gets a join token in PISTAGE_JOIN and a unique PISTAGE_NAME. It starts an agent, and exits when that has exited.
 This script never stops an agent: the masters retire it. It reads PISTAGE_SERVER, PISTAGE_TOKEN_FILE and PISTAGE_TLS_CA.
+Create its token with `pistage token create --scope autoscaler`, and the same --label and --assign options.
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ class Pool:
         token = await self.client.make_agent_token(
             name=name, labels=self.labels, projects=self.options.assign, age_s=BOOT_MAX_S, is_once=True
         )
-        # The agent must not inherit the administrator's token.
+        # The agent must not inherit this script's token.
         env = {key: value for key, value in os.environ.items() if not key.startswith("PISTAGE_")}
         env |= {"PISTAGE_JOIN": token["line"], "PISTAGE_NAME": name, "PISTAGE_EXIT_WHEN_IDLE": self.options.idle}
         # In a session of its own, so that Ctrl-C stops this script and no task.
@@ -125,7 +126,7 @@ def main() -> None:
     parser.add_argument("command", metavar="COMMAND", nargs="+")
     options = parser.parse_args()
     if not {"PISTAGE_SERVER", "PISTAGE_TOKEN_FILE"} <= os.environ.keys():
-        parser.error("set PISTAGE_SERVER to the masters' URLs, and PISTAGE_TOKEN_FILE to an administrator's token file")
+        parser.error("set PISTAGE_SERVER to the masters' URLs, and PISTAGE_TOKEN_FILE to the file with the token")
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s %(message)s")
     try:
         token = Path(os.environ["PISTAGE_TOKEN_FILE"]).read_text(encoding="utf-8-sig").strip()

@@ -42,13 +42,16 @@ class ListedToken(TypedDict, total=False):
     at: str | None
     expires_at: str | None
     used_at: str | None  # None: never used
+    scope: NotRequired[str]  # "metrics" or "autoscaler": the token can do nothing else
+    agent_labels: NotRequired[dict[str, str]]  # this and the next key describe the agents that an autoscaler can add
+    agent_projects: NotRequired[list[str]]
 
 
 class NewToken(ListedToken, total=False):
     """A newly created API token. This is the only response that contains its secret."""
 
     token: str
-    # The access that the token grants: "operator", its highest role, or None if its user has no role.
+    # The access that the token grants: its scope, "operator", its highest role, or None if its user has no role.
     allows: str | None
     is_shortened: bool  # the lifetime was shortened, so that the token does not outlive the token that created it
     # The token expires early, because its user's role in a strict project comes from an SSO group.

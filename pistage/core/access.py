@@ -72,11 +72,26 @@ class Account(Frozen):
 KnownBy = Annotated[tuple[str, ...], Since(6)]
 
 
+class ScopeKind(StrEnum):
+    """The program that a scoped API token is for."""
+
+    METRICS = auto()
+    AUTOSCALER = auto()
+
+
+class TokenScope(Frozen):
+    """The single purpose of an API token. The agents of an autoscaler have exactly these `labels` and `projects`."""
+
+    kind: ScopeKind
+    labels: Mapping[str, str] = field(default_factory=dict)
+    projects: tuple[str, ...] = ()  # sorted; empty for shared agents
+
+
 class Token(Frozen):
     """An API token of a user.
 
     The token has the permissions that the user has at the time of a request, restricted to `project` and `role`. None
-    means no restriction.
+    means no restriction. A token with a `scope` has no role in any project.
     """
 
     id: str
@@ -87,14 +102,15 @@ class Token(Frozen):
     ends_at: int  # milliseconds UTC
     used_at: int | None  # accurate to a few minutes
     makers: tuple[str, ...] = ()  # the users who created this token, or who created a token that was used to create it
+    scope: TokenScope | None = None
 
     @property
     def is_narrowed(self) -> bool:
-        return self.project is not None or self.role is not None
+        return self.project is not None or self.role is not None or self.scope is not None
 
     def narrow(self, project: str, role: Role | None) -> Role | None:
         """Return the effective role in `project` after applying the token's restrictions to the user's `role`."""
-        if role is None or self.project not in {None, project}:
+        if role is None or self.scope is not None or self.project not in {None, project}:
             return None
         return role if self.role is None or self.role.includes(role) else self.role
 

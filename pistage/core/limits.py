@@ -124,6 +124,7 @@ SSO_SUBJECT_CHARS_MAX: Final = 255  # OpenID Connect Core 1.0, section 2
 USER_TOKENS_MAX: Final = 1_000  # unexpired tokens per user
 TOKEN_S: Final = 90 * 24 * 3_600  # default lifetime of an API token
 TOKEN_S_MAX: Final = 3_650 * 24 * 3_600
+TOKEN_NEVER_MS: Final = 221_845_392_000_000  # the stored end of a token that does not expire: the year 9000
 USER_INVITATION_MS: Final = 7 * 24 * 3_600 * 1_000
 
 # --- browser sessions ------------------------------------------------------------------------------------

@@ -178,6 +178,8 @@ _CREDENTIALS: Final = {
     Permission.WEBHOOK: "signature",
     Permission.SUBMITTER: "runner or editor",
     Permission.KEEPER: "editor or admin",
+    Permission.METRICS: "operator or metrics",
+    Permission.AUTOSCALER: "operator or autoscaler",
     Permission.INVITATION: "join token",
     Permission.AGENT: "agent",
     Permission.PEER: "master",

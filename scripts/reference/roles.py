@@ -27,6 +27,14 @@ _ROWS: Final = {
         "Set and remove secrets and registry logins. Only admins can change their restrictions",
     ),
     Permission.ADMIN: ("`admin`", "Manage members, repositories and retention, and read the audit log"),
+    Permission.METRICS: (
+        "Scope `metrics`",
+        "Only read metrics. A cluster administrator's token can too, even with `--role viewer`",
+    ),
+    Permission.AUTOSCALER: (
+        "Scope `autoscaler`",
+        "Only read the demand and the agents, and add one-task agents to one pool",
+    ),
     Permission.OPERATOR: (
         "Cluster administrator (`operator`)",
         "Manage users, projects, agents and masters, and act as an admin of every project",

@@ -10,8 +10,9 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pistage import wire
 from pistage.client import Client
 from tests.support.e2e.processes import until
-from tests.support.master.fakes import TOKEN, a_master
+from tests.support.master.fakes import a_master
 from tests.support.master.join_tokens import a_line, connected, join, shown
+from tests.support.master.users import a_scoped_token
 from tests.support.paths import ROOT
 
 Pool = runpy.run_path(str(ROOT / "conf/deploy/autoscale.py"))["Pool"]
@@ -45,7 +46,8 @@ class FakePool(Pool):
 @asynccontextmanager
 async def a_pool(directory, most):
     options = Namespace(label=[], assign=[], cpus=64, memory=64, gpus=0, max=most)
-    async with a_master(directory, lease=600) as api, Client([api.url], TOKEN) as client, AsyncExitStack() as stack:
+    async with a_master(directory, lease=600) as api, AsyncExitStack() as stack:
+        client = await stack.enter_async_context(Client([api.url], (await a_scoped_token(api, "autoscaler")).token))
 
         async def is_loaded():
             return (await api.call("GET", "/api/v1/demand"))[0] == 200

@@ -66,7 +66,7 @@ maintenance:
 serviceMonitor:
   enabled: false
   caConfigMap: "" # required: a ConfigMap whose key `ca.crt` is the output of `pistage cluster authority --pem`
-  tokenSecret: "" # as for backups
+  tokenSecret: "" # a Secret whose key `token` is from `pistage token create --scope metrics` (default: the cluster token)
   interval: "" # default: that of Prometheus
   labels: {} # to match the serviceMonitorSelector of Prometheus
 

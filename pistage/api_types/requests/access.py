@@ -6,9 +6,10 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from pistage.api_types.requests.cluster import AgentLabels
 from pistage.api_types.requests.common import Body, OneLine
 from pistage.core import limits
-from pistage.value import Hidden
+from pistage.value import Hidden, field
 
 RoleName = Literal["viewer", "runner", "editor", "admin"]
 
@@ -44,7 +45,7 @@ class RenameBody(Body):
 class TokenBody(Body):
     """The user, scope and lifetime in seconds of a new API token.
 
-    By default the token belongs to the caller and is valid for 90 days.
+    By default the token belongs to the caller and is valid for 90 days. With a `scope`, it does not expire by default.
     """
 
     user: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
@@ -53,6 +54,9 @@ class TokenBody(Body):
     role: RoleName | None = None
     age_s: Annotated[float, Meta(ge=1, le=limits.TOKEN_S_MAX)] | None = None
     name: Annotated[OneLine, Meta(max_length=limits.NAME_CHARS_MAX)] = ""
+    scope: Literal["metrics", "autoscaler"] | None = None
+    agent_labels: AgentLabels = field(default_factory=dict)
+    agent_projects: Annotated[list[str], Meta(max_length=limits.PROJECTS_MAX)] = field(default_factory=list)
 
 
 class MemberBody(Body):

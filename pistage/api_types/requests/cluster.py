@@ -28,6 +28,9 @@ def _can_be_asked_for(labels: dict[str, str]) -> dict[str, str]:
     return labels
 
 
+AgentLabels = Annotated[dict[str, str], Meta(max_length=_LABELS_MAX), AfterValidator(_can_be_asked_for)]
+
+
 class MasterBody(Body):
     """The master that a cluster operation applies to."""
 
@@ -54,9 +57,7 @@ class InvitationBody(Body):
     agents: Annotated[int, Meta(ge=1, le=limits.INVITED_AGENTS_MAX)] = 1
     age_s: Annotated[float, Meta(gt=0, le=limits.INVITATION_S_MAX)] = limits.INVITATION_S
     name: Annotated[OneLine, Meta(max_length=limits.NAME_CHARS_MAX)] = ""
-    labels: Annotated[dict[str, str], Meta(max_length=_LABELS_MAX), AfterValidator(_can_be_asked_for)] = field(
-        default_factory=dict
-    )
+    labels: AgentLabels = field(default_factory=dict)
     projects: Annotated[list[str], Meta(max_length=limits.PROJECTS_MAX)] = field(default_factory=list)
     is_once: bool = False
 

@@ -9,6 +9,8 @@ from pistage.client.transport import Request
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
     from pistage.api_types.access import NewToken, ProjectMember, User, UserDependent
     from pistage.api_types.cluster import BrowserSession, LoginLink
     from pistage.api_types.common import Page
@@ -111,9 +113,17 @@ class AccountCalls(Calls):
         role: str | None = None,
         age_s: float | None = None,
         name: str = "",
+        scope: str | None = None,
+        agent_labels: Mapping[str, str] | None = None,
+        agent_projects: Sequence[str] = (),
     ) -> NewToken:
-        """Create an API token, by default for the caller and 90 days. Its secret, `token`, is returned only here."""
-        given = {"user": user, "project": project, "role": role, "age_s": age_s}
+        """Create an API token, by default for the caller and 90 days. Its secret, `token`, is returned only here.
+
+        A token with the `scope` "metrics" or "autoscaler" can do nothing else, and does not expire by default. An
+        autoscaler can only add agents with the `agent_labels` and `agent_projects`.
+        """
+        given: dict[str, object] = {"user": user, "project": project, "role": role, "age_s": age_s, "scope": scope}
+        given |= {"agent_labels": dict(agent_labels or {}) or None, "agent_projects": list(agent_projects) or None}
         body = {key: value for key, value in given.items() if value is not None}
         body |= {"all_projects": is_for_all_projects, "name": name}
         try:

@@ -16,7 +16,8 @@ import { ago, since, time } from '../time.js'
 /**
  * @typedef {object} Token
  * @property {string} id @property {string} name @property {string | null} project @property {string | null} role
- * @property {string} owner @property {string} at @property {string} expires_at @property {string | null} used_at
+ * @property {string} owner @property {string} at @property {string | null} expires_at @property {string | null} used_at
+ * @property {string} [scope]
  */
 
 const DAY_S = 86_400
@@ -51,10 +52,10 @@ export function open(place, frame) {
   /** @param {Token} token */
   const row = (token) => h('tr', { key: token.id },
     h('td', { class: 'name' }, h('bdi', {}, token.name || 'unnamed'), h('span', { class: 'reason' }, h('code', {}, token.id))),
-    h('td', { 'data-name': 'scope' }, h('bdi', {}, token.project ?? 'all your projects'), token.role && h('span', { class: 'reason' }, `maximum role: ${token.role}`)),
+    h('td', { 'data-name': 'scope' }, h('bdi', {}, token.scope ? `${token.scope} only` : token.project ?? 'all your projects'), token.role && h('span', { class: 'reason' }, `maximum role: ${token.role}`)),
     h('td', { 'data-name': 'created' }, since(token.at), h('span', { class: 'reason' }, inParts`by ${personOf(token.owner)}`)),
     h('td', { 'data-name': 'last used' }, token.used_at ? since(token.used_at) : 'never'),
-    h('td', { 'data-name': 'expires' }, time(token.expires_at), h('span', { class: 'reason' }, ago(token.expires_at))),
+    h('td', { 'data-name': 'expires' }, token.expires_at ? time(token.expires_at) : 'never', token.expires_at && h('span', { class: 'reason' }, ago(token.expires_at))),
     h('td', {}, h('button', { 'aria-label': inText`Revoke ${token.name || token.id}`, on: { click: () => revoke(token) } }, 'Revoke')))
 
   return {

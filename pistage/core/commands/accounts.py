@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from pistage.core.access import Role, UserKind
+from pistage.core.access import Role, TokenScope, UserKind
 from pistage.core.field_versions import Since
 from pistage.value import Hidden, Tagged
 
@@ -77,6 +77,7 @@ class CreateToken(Tagged, tag="create_token", since=4):
     owner: str
     # Other users who have seen this token, or the token that created it.
     known_by: Annotated[tuple[str, ...], Since(5)] = ()
+    scope: Annotated[TokenScope | None, Since(6)] = None
 
 
 class RevokeToken(Tagged, tag="revoke_token", since=4):

@@ -27,7 +27,7 @@ SHOWN: Final = {
     "user": "name kind is_operator is_operator_by_group subject groups",
     "linked_account": "account_id login",
     "member": "role",
-    "token": "id user project role ends_at owner known_by",
+    "token": "id user project role ends_at owner known_by" + " scope",
     "project": "is_public is_strict uses_shared_agents runs cpus_milli memory_bytes gpus stored_bytes",
     "secret": """version rule.actions rule.agents rule.allows_untrusted rule.source rule.approved_by rule.repositories
         rule.repository_ids rule.branches rule.tags value_index"""

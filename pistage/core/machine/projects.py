@@ -43,6 +43,7 @@ ON CONFLICT (name) DO UPDATE SET
   cpus_milli = excluded.cpus_milli, memory_bytes = excluded.memory_bytes, gpus = excluded.gpus,
   stored_bytes = excluded.stored_bytes, is_strict = excluded.is_strict
 """
+_TOKEN_IS_FOR: Final = "project = ?1 OR ?1 IN (SELECT value FROM json_each(scope, '$.projects'))"
 #: Project contents that only a purge deletes: the noun used in messages, and the query that counts them.
 _CONTENTS: Final = {
     "run": "SELECT COUNT(*) FROM run WHERE project = ?",
@@ -60,7 +61,7 @@ _CONTENTS: Final = {
         AND name NOT GLOB '{SECRET_OF_WEBHOOK}*' AND name NOT GLOB '{SECRET_OF_RECEIVER}*'
         AND name NOT GLOB '{SECRET_OF_FORGE}*' AND name NOT GLOB '{SECRET_OF_REPOSITORY}*'""",
     "member": "SELECT COUNT(DISTINCT user) FROM member WHERE project = ?",
-    "token": "SELECT COUNT(*) FROM token WHERE project = ?",
+    "token": f"SELECT COUNT(*) FROM token WHERE {_TOKEN_IS_FOR}",
 }
 _UNFINISHED: Final = "SELECT COUNT(*) FROM run WHERE project = ? AND state IN ('pending', 'queued', 'running')"
 #: Newest first, because a retry refers to the tasks of an earlier run.
@@ -103,6 +104,8 @@ def _projects_in(command: c.Command) -> Iterable[str]:
             return dict.fromkeys(one.project for one in given)
         case c.AssignAgent(projects=names) | c.InviteAgents(projects=names):
             return names or ()
+        case c.CreateToken(scope=scope) if scope is not None:
+            return scope.projects
         case _:
             project = getattr(command, "project", None)
             return () if project is None else (project,)
@@ -164,7 +167,7 @@ def _remove_people(tx: Transaction, project: str) -> None:
     tx.db.execute("DELETE FROM member WHERE project = ?", (project,))
     for user in members:
         rows.announce_account(tx, user)
-    rows.remove_tokens(tx, "project = ?", (project,))
+    rows.remove_tokens(tx, _TOKEN_IS_FOR, (project,))
 
 
 def _remove_definitions(tx: Transaction, project: str) -> None:

@@ -73,7 +73,8 @@ CREATE TABLE token (
   ends_at INTEGER NOT NULL,
   used_at INTEGER, -- may lag by some minutes; NULL before the first use
   known_by TEXT, -- JSON list of other users who have seen this token, or the token that created it
-  name TEXT NOT NULL -- describes the token's purpose
+  name TEXT NOT NULL, -- describes the token's purpose
+  scope TEXT -- JSON of the TokenScope; NULL for a token with its user's roles
 ) WITHOUT ROWID;
 CREATE UNIQUE INDEX token_by_id ON token (id);
 CREATE INDEX token_by_user ON token (user, id);

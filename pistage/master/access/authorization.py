@@ -162,7 +162,12 @@ class ClientGate:
             left = {project: token.narrow(project, account.role_in(project)) for project in projects}
             is_operator, roles = False, {project: role for project, role in left.items() if role is not None}
         return Caller(
-            name=token.user, credential=f"token {token.id}", is_operator=is_operator, roles=roles, token=token
+            name=token.user,
+            credential=f"token {token.id}",
+            is_operator=is_operator,
+            roles=roles,
+            token=token,
+            sees_all_projects=account.is_operator and token.project is None,
         )
 
     def caller_of_session(self, session: Session | None) -> Caller:
@@ -181,12 +186,12 @@ class ClientGate:
     def refuse_if_cut_off(self, caller: Caller, needed: Permission) -> None:
         """Raise PistageError `unavailable` if this master's view of permissions may be out of date.
 
-        A master that has had no leader for a long time may have missed a revocation. Two kinds of request are still
-        allowed: those with the cluster token, and those of cluster administrators on routes outside projects.
-        Administrators must be able to diagnose the fault and back up the state.
+        A master that has had no leader for a long time may have missed a revocation. Three kinds of request are still
+        allowed: those with the cluster token, those of cluster administrators on routes outside projects, and scrapes.
+        Administrators must be able to notice and diagnose the fault, and back up the state.
         """
         is_exempt = caller.name in {CLUSTER, LOCAL} or (caller.is_operator and needed not in LEAST_ROLE)
-        if not is_exempt and self._is_cut_off():
+        if not is_exempt and needed is not Permission.METRICS and self._is_cut_off():
             raise PistageError(
                 Code.UNAVAILABLE,
                 "this master has no leader, so it cannot check permissions",

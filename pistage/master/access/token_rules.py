@@ -5,12 +5,24 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from pistage.api_types.requests.access import TokenBody
+from pistage.api_types.requests.cluster import InvitationBody
 from pistage.core import limits
-from pistage.core.access import CLUSTER, DEFAULT_PROJECT, LOCAL, Account, Project, Role, Token, UserKind
+from pistage.core.access import (
+    CLUSTER,
+    DEFAULT_PROJECT,
+    LOCAL,
+    Account,
+    Project,
+    Role,
+    ScopeKind,
+    Token,
+    TokenScope,
+    UserKind,
+)
 from pistage.core.machine.access.accounts import no_user
 from pistage.errors import Code, PistageError
 from pistage.master.web.caller import Caller
-from pistage.master.web.permissions import no_project, visible_projects
+from pistage.master.web.permissions import Permission, no_project, refuse_unless_permitted, visible_projects
 from pistage.value import Frozen
 
 
@@ -25,14 +37,17 @@ class Grant(Frozen):
     role: Role | None
     ends_at: int
     is_shortened: bool
+    scope: TokenScope | None = None
 
     @property
     def allows(self) -> str | None:
         """Return the highest level of access that the new API token gives its holder.
 
-        The result is "operator" for cluster administrator rights. Otherwise it is the highest project role that the
-        token grants, or None if the token grants no role.
+        The result is the token's scope, or "operator" for cluster administrator rights. Otherwise it is the highest
+        project role that the token grants, or None if the token grants no role.
         """
+        if self.scope is not None:
+            return self.scope.kind
         if self.account.is_operator and self.project is None and self.role is None:
             return "operator"
         held = _highest_role(self.account, self.project)
@@ -56,6 +71,7 @@ def grant_for(
     if asked.all_projects and asked.project is not None:
         raise PistageError(Code.INVALID, "expected project or all_projects, not both")
     account = _account_for(asked.user, caller, accounts)
+    scope = _scope_for(asked, account, caller, projects)
     project = _project_for(asked, account, caller, configured)
     if not (caller.is_operator or caller.name == account.name or _is_administered(account, project, caller)):
         raise _not_theirs()
@@ -70,11 +86,31 @@ def grant_for(
         raise PistageError(
             Code.FORBIDDEN, message, hint="omit the role, or raise the user's role: pistage member add NAME --role ROLE"
         )
-    wanted_end = ends_at = now + round(1000 * (asked.age_s or limits.TOKEN_S))
+    is_lasting = scope is not None and asked.age_s is None
+    wanted_end = ends_at = limits.TOKEN_NEVER_MS if is_lasting else now + round(1000 * (asked.age_s or limits.TOKEN_S))
     if (parent := caller.token) is not None and parent.user == account.name:
         role, ends_at = role or parent.role, min(ends_at, parent.ends_at)
         _refuse_wider(parent, project, role)
-    return Grant(account=account, project=project, role=role, ends_at=ends_at, is_shortened=ends_at < wanted_end)
+    return Grant(
+        account=account, project=project, role=role, ends_at=ends_at, is_shortened=ends_at < wanted_end, scope=scope
+    )
+
+
+def refuse_outside_pool(asked: InvitationBody, scope: TokenScope | None) -> None:
+    """Raise PistageError `forbidden` if an autoscaler asks for more than one machine of its own pool needs.
+
+    Labels and projects decide which tasks and secrets an agent gets. Even omitting one can attract other tasks.
+    """
+    if scope is None:
+        return
+    if not asked.is_once or asked.agents != 1 or asked.age_s > limits.INVITATION_S:
+        message = f"this token can only create join tokens for a single one-task agent and {limits.INVITATION_S:g} s"
+        raise PistageError(Code.FORBIDDEN, message, hint="use `pistage agent token --once` without --agents and --for")
+    if asked.labels != scope.labels or set(asked.projects) != set(scope.projects):
+        options = [f"--label {key}={value}" for key, value in scope.labels.items()]
+        options += [f"--assign {name}" for name in scope.projects]
+        message = f"this token can only add agents with exactly {' '.join(options) or 'no --label and no --assign'}"
+        raise PistageError(Code.FORBIDDEN, message, hint="pass the same options, or create a token for this pool")
 
 
 def refuse_foreign_service(accounts: Mapping[str, Account], name: str, project: str, caller: Caller) -> None:
@@ -101,6 +137,29 @@ def _account_for(name: str | None, caller: Caller, accounts: Mapping[str, Accoun
     if name not in accounts:
         raise no_user(name) if caller.is_operator else _not_theirs()
     return accounts[name]
+
+
+def _scope_for(
+    asked: TokenBody, account: Account, caller: Caller, projects: Mapping[str, Project]
+) -> TokenScope | None:
+    if asked.scope != "autoscaler" and (asked.agent_labels or asked.agent_projects):
+        raise PistageError(
+            Code.INVALID, "only an autoscaler's token has labels and assigned projects", hint="add --scope autoscaler"
+        )
+    if asked.scope is None:
+        return None
+    refuse_unless_permitted(caller, Permission.OPERATOR, "", projects)
+    if asked.project is not None or asked.role is not None:
+        raise PistageError(
+            Code.INVALID, "a token with a scope has no project and no role", hint="omit --project and --role"
+        )
+    if not account.is_operator:
+        message = f"a token with a scope belongs to a cluster administrator, and {account.name} is not one"
+        raise PistageError(Code.INVALID, message, hint="create one for it: pistage user add NAME --service --operator")
+    if unknown := sorted(set(asked.agent_projects) - projects.keys()):
+        raise no_project(unknown[0], caller, projects)
+    assigned = tuple(sorted(set(asked.agent_projects)))
+    return TokenScope(kind=ScopeKind(asked.scope), labels=dict(sorted(asked.agent_labels.items())), projects=assigned)
 
 
 def _project_for(asked: TokenBody, account: Account, caller: Caller, configured: str | None) -> str | None:

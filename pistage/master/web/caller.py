@@ -11,7 +11,7 @@ from typing import Final
 
 from aiohttp import web
 
-from pistage.core.access import ANONYMOUS, DEFAULT_PROJECT, Role, Session, Token
+from pistage.core.access import ANONYMOUS, DEFAULT_PROJECT, Role, Session, Token, TokenScope
 from pistage.value import Frozen, Hidden, field
 
 #: The prefix of API tokens, which lets secret scanners recognize leaked tokens.
@@ -48,6 +48,12 @@ class Caller(Frozen):
     roles: Mapping[str, Role] = field(default_factory=dict)  # by project
     token: Token | None = None
     session: Session | None = None
+    sees_all_projects: bool = False  # a cluster administrator whose token is not limited to one project
+
+    @property
+    def scope(self) -> TokenScope | None:
+        """Return the single purpose of the caller's API token, if it has one."""
+        return None if self.token is None else self.token.scope
 
     @property
     def ends_at(self) -> int | None:

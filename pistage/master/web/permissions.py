@@ -8,7 +8,7 @@ from typing import Final
 
 from aiohttp import web
 
-from pistage.core.access import ANONYMOUS, Project, Role
+from pistage.core.access import ANONYMOUS, Project, Role, ScopeKind
 from pistage.errors import Code, PistageError
 from pistage.master.web.caller import Caller
 from pistage.master.web.http import Handler
@@ -34,6 +34,8 @@ class Permission(StrEnum):
     EDITOR = auto()  # run any code, and set up actions, triggers and secrets
     KEEPER = auto()  # depends on the change: `EDITOR` for a secret's value, `ADMIN` for its restrictions
     ADMIN = auto()  # manage members, secret restrictions and retention
+    METRICS = auto()  # a cluster administrator, also with a token that is limited to a role or to the scope `metrics`
+    AUTOSCALER = auto()  # a cluster administrator, also with a token that is limited to the scope `autoscaler`
     OPERATOR = auto()  # a cluster administrator
 
     AGENT = auto()  # an agent's own secret, or the cluster token
@@ -56,6 +58,9 @@ LEAST_ROLE: Final = {
 IN_PROJECT: Final = frozenset({*LEAST_ROLE, Permission.WEBHOOK})
 #: The permissions of internal routes between masters and agents, whose formats depend on the Pistage version.
 INTERNAL: Final = frozenset({Permission.INVITATION, Permission.AGENT, Permission.PEER})
+#: The only permission of a token with each scope.
+_OF_SCOPE: Final = {ScopeKind.METRICS: Permission.METRICS, ScopeKind.AUTOSCALER: Permission.AUTOSCALER}
+_OF_OPERATORS: Final = frozenset({*_OF_SCOPE.values(), Permission.OPERATOR})
 
 _NAMED_MAX: Final = 20  # projects listed in a hint
 
@@ -73,19 +78,23 @@ def refuse_unless_permitted(caller: Caller, needed: Permission, project: str, pr
     All authorization of clients goes through this function. The error is `unauthenticated` or `forbidden`, or
     `not_found` if the caller cannot see the project, exactly as if it did not exist.
     """
+    if (scope := caller.scope) is not None:
+        if needed is not _OF_SCOPE[scope.kind]:
+            message = f"this token is limited to the scope {scope.kind}"
+            raise PistageError(Code.FORBIDDEN, message, hint="use a token that was created without --scope")
+        if not caller.sees_all_projects:
+            raise _no_operator(caller)
+        return
     is_public = project in projects and projects[project].is_public
     if needed is Permission.VISITOR and is_public:
         return
     if caller.name == ANONYMOUS:
         raise no_credential()
-    if needed is Permission.USER:
+    if needed is Permission.USER or (needed is Permission.METRICS and caller.sees_all_projects):
         return
     if needed not in LEAST_ROLE:
-        if needed is not Permission.OPERATOR or not caller.is_operator:
-            hint = _narrowing(caller) or "ask a cluster administrator"
-            raise PistageError(
-                Code.FORBIDDEN, f"this requires a cluster administrator, and {caller.name} is not one", hint=hint
-            )
+        if needed not in _OF_OPERATORS or not caller.is_operator:
+            raise _no_operator(caller)
         return
     role, least = caller.role_in(project) if project in projects else None, LEAST_ROLE[needed]
     if role is None and not is_public:
@@ -118,6 +127,11 @@ def no_credential() -> PistageError:
         "the cluster token is missing or wrong",
         hint="set PISTAGE_TOKEN or token_file to the cluster token; users log in with `pistage login`",
     )
+
+
+def _no_operator(caller: Caller) -> PistageError:
+    message = f"this requires a cluster administrator, and {caller.name} is not one"
+    return PistageError(Code.FORBIDDEN, message, hint=_narrowing(caller) or "ask a cluster administrator")
 
 
 def _narrowing(caller: Caller, *, of_role: bool = False) -> str:

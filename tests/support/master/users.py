@@ -67,6 +67,14 @@ async def a_token(
     return UserApi(api, token_id, token)
 
 
+async def a_scoped_token(api: Api, scope: str, **body: Any) -> UserApi:
+    """Create a token with a scope for a service account that is named after the scope."""
+    await api.call("PUT", f"/api/v1/users/{scope}", json={"kind": "service", "is_operator": True})
+    status, made = await api.call("POST", "/api/v1/tokens", json={"user": scope, "scope": scope} | body)
+    assert status == 201, made
+    return UserApi(api, made["id"], made["token"])
+
+
 async def a_cookie(api: Api, owner: str) -> dict[str, str]:
     """Return the headers of a logged-in browser on one of the master's pages."""
     logins, secret = api.master.context.logins, secrets.token_urlsafe(32)

@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from tests.support import nightly, program
 from tests.support.e2e.fleets import a_fleet, all_ended, attempts_of, submit_batch
 from tests.support.e2e.masters import asking
-from tests.support.e2e.processes import TOKEN, until
+from tests.support.e2e.processes import until
 from tests.support.paths import ROOT
 
 TASKS = nightly.seeds(8, 200)
@@ -40,8 +40,8 @@ def machines_in(directory):
 
 
 @contextmanager
-def scaling(fleet):
-    (fleet.directory / "token").write_text(TOKEN)
+def scaling(fleet, token):
+    (fleet.directory / "token").write_bytes(token)
     options = ["--max", str(nightly.seeds(4, 10)), "--label", "pool=burst", "--idle", "5s", "--every", "0.5"]
     command = [sys.executable, ROOT / "conf/deploy/autoscale.py", *options, "--", "sh", "-c", MACHINE]
     env = fleet.environ | {"PISTAGE_TOKEN_FILE": "token"}
@@ -74,7 +74,11 @@ async def test_single_use_agents_serve_a_burst_and_scale_back_to_zero(tmp_path):
 
         other = await api.submit("name: Other\nagent: pool=other\nrun: x")
         run_ids = await submit_batch(api, definition, ({"n": n, "doomed": int(n in DOOMED)} for n in range(TASKS)))
-        with scaling(fleet):
+        await fleet.cli("user", "add", "scaler", "--service", "--operator")
+        _, token, _ = await fleet.cli(
+            "token", "create", "--user", "scaler", "--scope", "autoscaler", "--label", "pool=burst"
+        )
+        with scaling(fleet, token):
             await until(lambda: len(written("begun")) >= TASKS // 2, 900)
             fleet.kill(await ask.leader())
             await until(lambda: len(written("begun")) >= TASKS + len(DOOMED), 900)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -15,6 +16,7 @@ from pistage.cli.commands.access.requests import ROLE_CHOICE, call_with_accounts
 from pistage.cli.screen import stdio
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
+from pistage.config.converters import labels_in
 from pistage.config.layers import Config
 from pistage.core import limits
 from pistage.errors import Code, PistageError
@@ -38,6 +40,9 @@ token_verb = CommandGroup("token", aliases={"revoke": "rm"}, help="Create, list 
     Users can create their own tokens, project admins those of the project's service accounts, and cluster
     administrators those of any user. A token that is created with another token of the same user cannot exceed that
     token's permissions or lifetime.
+
+    A token with --scope serves only Prometheus or an autoscaler, and does not expire unless --expires is given. Its
+    user must be a cluster administrator, preferably a service account.
     """,
 )
 @click.option(
@@ -47,6 +52,18 @@ token_verb = CommandGroup("token", aliases={"revoke": "rm"}, help="Create, list 
 @options.duration_option("--expires", "age_s", "Lifetime, such as 12h or 30d. Default: 90d.")
 @click.option("--name", default="", metavar="TEXT", help="Description, shown by `pistage token ls`.")
 @click.option("--all-projects", "is_for_all", is_flag=True, help="Cover every project in which the user has a role.")
+@click.option("--scope", type=click.Choice(["metrics", "autoscaler"]), help="The only purpose of the token.")
+@click.option(
+    "--label", "labels", multiple=True, metavar="LABEL=VALUE", help="Label of the autoscaler's agents; repeatable."
+)
+@click.option(
+    "--assign",
+    "assigned",
+    multiple=True,
+    metavar="PROJECT",
+    shell_complete=completion.complete_project,
+    help="Project that the autoscaler's agents are dedicated to; repeatable.",
+)
 @stdio.result_option
 @options.client_options
 def create_token(
@@ -57,6 +74,9 @@ def create_token(
     name: str,
     is_for_all: bool,
     config: Config[ClientConfig],
+    scope: str | None = None,
+    labels: Sequence[str] = (),
+    assigned: Sequence[str] = (),
     fmt: str = "table",
 ) -> None:
     if age_s is not None and not 1 <= age_s <= limits.TOKEN_S_MAX:
@@ -67,7 +87,15 @@ def create_token(
     made = call_with_accounts(
         config,
         lambda client: client.create_token(
-            user=user, project=project, is_for_all_projects=is_for_all, role=role, age_s=age_s, name=name
+            user=user,
+            project=project,
+            is_for_all_projects=is_for_all,
+            role=role,
+            age_s=age_s,
+            name=name,
+            scope=scope,
+            agent_labels=labels_in(labels),
+            agent_projects=assigned,
         ),
     )
     stdio.print_result(made, fmt=fmt, text=made["token"])
@@ -89,8 +117,8 @@ def list_tokens(*, user: str | None, fmt: str, config: Config[ClientConfig]) -> 
     columns: dict[str, stdio.Cell] = {
         "ID": lambda one: str(one["id"]),
         "USER": lambda one: str(one["user"] or "-"),
-        "PROJECT": lambda one: str(one["project"] or "(all)"),
-        "ROLE": lambda one: str(one["role"] or ("(the user's)" if one["user"] else "operator")),
+        "PROJECT": lambda one: str(one["project"] or ",".join(one.get("agent_projects", ())) or "(all)"),
+        "ROLE": _access,
         "CREATOR": lambda one: str(one["owner"] or "-"),
         "EXPIRES": _expiry,
         "USED": stdio.age_of("used_at"),
@@ -130,10 +158,9 @@ def revoke_tokens(
 
 def _describe(made: NewToken) -> None:
     where = "all projects" if made["project"] is None else f"project {made['project']}"
-    until = timestamps.format_timestamp(made["expires_at"] or "")
-    stdio.print_message(
-        f"token {made['id']} of {made['user']}: {made['allows'] or 'no role'} in {where}, until {until}"
-    )
+    allows = _access(made) if "scope" in made else f"{made['allows'] or 'no role'} in {where}"
+    until = timestamps.format_timestamp(made["expires_at"]) if made["expires_at"] else "it is revoked"
+    stdio.print_message(f"token {made['id']} of {made['user']}: {allows}, until {until}")
     if made.get("ends_with_groups"):
         stdio.print_message(
             "in a strict project, the token expires with the user's SSO group role; use a service account", fg="yellow"
@@ -145,6 +172,12 @@ def _describe(made: NewToken) -> None:
     if made["allows"] is None:
         project = "" if made["project"] is None else f" --project {made['project']}"
         stdio.print_message(f"to grant a role: pistage member add {made['user']} --role ROLE{project}", fg="yellow")
+
+
+def _access(token: Any) -> str:
+    if "scope" in token:
+        return " ".join([f"{token['scope']} only", *(f"{key}={value}" for key, value in token["agent_labels"].items())])
+    return str(token["role"] or ("(the user's)" if token["user"] else "operator"))
 
 
 def _expiry(token: Any) -> str:

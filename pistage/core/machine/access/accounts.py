@@ -6,9 +6,9 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Final, assert_never
 
+from pistage.core import codec, limits
 from pistage.core import commands as c
-from pistage.core import limits
-from pistage.core.access import CLUSTER, Account, Role, check_user_name
+from pistage.core.access import CLUSTER, Account, Role, TokenScope, check_user_name
 from pistage.core.commands import versions
 from pistage.core.machine import meta
 from pistage.core.machine.access import group_expiry, owners, project_isolation, rows
@@ -29,8 +29,8 @@ _SET_GROUPS: Final = "UPDATE user SET groups = ?, is_operator_by_group = ? WHERE
 _PUT_BY_GROUP: Final = "INSERT INTO member (user, project, is_by_group, role, owner, at) VALUES (?, ?, 1, ?, ?, ?)"
 _IS_MADE: Final = "SELECT 1 FROM token WHERE id = ? AND user = ? AND owner = ?"
 _CREATE_TOKEN: Final = """
-INSERT INTO token (digest, id, user, project, role, owner, made_at, ends_at, name, known_by)
-VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, NULLIF(?, '[]'))
+INSERT INTO token (digest, id, user, project, role, owner, made_at, ends_at, name, known_by, scope)
+VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, NULLIF(?, '[]'), ?)
 """
 
 
@@ -196,8 +196,9 @@ def _create_token(tx: Transaction, command: c.CreateToken) -> int:
     if tx.db.execute("SELECT 1 FROM token WHERE digest = ? OR id = ?", (command.digest, command.id)).fetchone():
         raise PistageError(Code.CONFLICT, "there is such a token already", hint="try again")
     ends_at = group_expiry.token_end(tx.db, user, command.project, command.ends_at)
-    scope = (user, command.project, command.role)
+    rights = (user, command.project, command.role)
+    scope = command.scope and codec.to_json(TokenScope, command.scope)
     about = (command.owner, tx.at, ends_at, command.name, json.dumps(command.known_by))
-    tx.db.execute(_CREATE_TOKEN, (command.digest, command.id, *scope, *about))
+    tx.db.execute(_CREATE_TOKEN, (command.digest, command.id, *rights, *about, scope))
     rows.announce_token(tx, command.digest)
     return ends_at

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from pistage.core import codec, limits
-from pistage.core.access import Account, Project, Role, Session, Token, UserKind
+from pistage.core.access import Account, Project, Role, Session, Token, TokenScope, UserKind
 from pistage.core.machine import meta
 from pistage.core.machine.outcome import AccessChange, Transaction
 
@@ -27,7 +27,7 @@ GROUPS_UNTIL: Final = f"""IIF(subject IS NULL, NULL, {limits.GROUPS_AGE_MS} + CO
   groups_at, (SELECT MAX(member.at) FROM member WHERE member.user = user.name AND is_by_group), user.at
 ))"""
 _USERS: Final = f"SELECT name, kind, is_operator OR is_operator_by_group, groups, {GROUPS_UNTIL} FROM user"
-_TOKENS: Final = "SELECT id, digest, user, project, role, ends_at, used_at, owner, known_by FROM token"
+_TOKENS: Final = "SELECT id, digest, user, project, role, ends_at, used_at, owner, known_by, scope FROM token"
 _SESSIONS: Final = "SELECT digest, owner, used_at, ends_at, is_invited FROM login"
 _PROJECTS: Final = "SELECT name, is_public, is_strict FROM project"
 
@@ -72,6 +72,11 @@ def credential_holders(owner: str, known_by: str | None) -> list[str]:
 def known_by_column(names: Sequence[str]) -> str | None:
     """Encode user names for a `known_by` column, which is NULL if there are none."""
     return codec.canonical_json(names) if names else None
+
+
+def scope_in(column: str | None) -> TokenScope | None:
+    """Decode the `scope` column of an API token."""
+    return None if column is None else codec.from_json(TokenScope, column)
 
 
 def announce_account(tx: Transaction, name: str) -> None:
@@ -131,7 +136,7 @@ def _account(db: sqlite3.Connection, row: Sequence[Any]) -> Account:
 
 
 def _token(row: Sequence[Any]) -> Token:
-    token_id, digest, user, project, role, ends_at, used_at, owner, known_by = row
+    token_id, digest, user, project, role, ends_at, used_at, owner, known_by, scope = row
     narrowed = None if role is None else Role(role)
     return Token(
         id=token_id,
@@ -142,6 +147,7 @@ def _token(row: Sequence[Any]) -> Token:
         ends_at=ends_at,
         used_at=used_at,
         makers=tuple(credential_holders(owner, known_by)),
+        scope=scope_in(scope),
     )
 
 

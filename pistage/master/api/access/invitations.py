@@ -18,6 +18,7 @@ from pistage.core.machine.cluster.invitations import used_invitation
 from pistage.core.wording import displayed_error
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
+from pistage.master.access.token_rules import refuse_outside_pool
 from pistage.master.agents.credentials import AgentCredentials
 from pistage.master.agents.sessions import Sessions
 from pistage.master.api.callers import Callers
@@ -54,7 +55,7 @@ class JoinTokenHandlers(Mutable, kw_only=False):
     @Route(
         "POST",
         "/api/v1/agents/invitations",
-        Permission.OPERATOR,
+        Permission.AUTOSCALER,
         By.LEADER,
         body=InvitationBody,
         needs_body=False,
@@ -67,6 +68,7 @@ class JoinTokenHandlers(Mutable, kw_only=False):
     async def invite(self, request: web.Request) -> web.Response:
         expected = '{"agents": number, "age_s": seconds, "name": text, "labels": {label: value}, "projects": [name]}'
         sent = await bodies.read(request, InvitationBody, expected=f"{expected}, or nothing")
+        refuse_outside_pool(sent, self.callers.caller_of(request).scope)
         refuse_unknown_projects(self.directory, sent.projects)
         secret = secrets.token_urlsafe(_SECRET_BYTES)
         # If the masters are too old to record the cluster token with the join token, the two are linked later.

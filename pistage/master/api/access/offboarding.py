@@ -19,6 +19,7 @@ from pistage.core import commands as c
 from pistage.core.access import Account, Role
 from pistage.core.machine.access import owners
 from pistage.core.machine.access.owners import Dependent, DependentKind
+from pistage.core.machine.access.rows import scope_in
 from pistage.core.machine.offboarding import LOST
 from pistage.core.notices import Receiver, redacted_url
 from pistage.core.trigger_settings import Webhook
@@ -131,6 +132,7 @@ class DependentTransfer(Frozen, kw_only=False):
             return {"problem": "it was created during the transfer and has been revoked"}
         token_id, text = new_token()
         kept = {key: former[key] for key in ("user", "project", "ends_at", "name")}
+        kept["scope"] = scope_in(former["scope"])
         role = None if former["role"] is None else Role(former["role"])
         await self.replica.propose(
             c.CreateToken(**kept, id=token_id, digest=digest_of_token(text), role=role, owner=heir, known_by=known_by)

@@ -9,8 +9,10 @@ from aiohttp import web
 
 from pistage.api_types.access import ListedToken, NewToken
 from pistage.api_types.requests.access import TokenBody
-from pistage.core.access import CLUSTER
+from pistage.core import limits
+from pistage.core.access import CLUSTER, TokenScope
 from pistage.core.commands import CreateToken, RevokeClusterToken, RevokeToken, versions
+from pistage.core.machine.access.rows import scope_in
 from pistage.errors import Code, PistageError
 from pistage.master.access.authorization import ClientGate
 from pistage.master.access.directory import Directory
@@ -79,7 +81,8 @@ class TokenHandlers(ClientHandlers, kw_only=False):
     @summary("""Create a token of {"user"} for {"project"} or {"all_projects"}, limited to {"role"} and valid for
     {"age_s"} seconds. Users can create their own tokens, cluster administrators anyone's, and admins those of the
     project's service accounts. Only this response contains the secret. A repeated Idempotency-Key gets 409 with the
-    `token_id`.""")
+    `token_id`. With the {"scope"} `metrics`, the token can only read /metrics. With `autoscaler`, it can only read the
+    demand and the agents, and add one-task agents with the {"agent_labels"} and {"agent_projects"}.""")
     async def create(self, request: web.Request) -> web.Response:
         asked = await bodies.read(request, TokenBody, expected=_EXPECTED)
         caller, now = self.callers.caller_of(request), self.replica.now_ms()
@@ -101,6 +104,7 @@ class TokenHandlers(ClientHandlers, kw_only=False):
             role=grant.role,
             ends_at=grant.ends_at,
             owner=caller.name,
+            scope=grant.scope,
         )
         if self.replica.command_version >= versions.OFFBOARDING_SINCE:
             others = tuple(name for name in caller.witnesses if name not in {command.owner, command.user})
@@ -114,14 +118,14 @@ class TokenHandlers(ClientHandlers, kw_only=False):
             "role": command.role,
             "owner": command.owner,
             "at": rfc3339(now),
-            "expires_at": rfc3339(ends_at),
+            "expires_at": _expiry(ends_at),
             "used_at": None,
             "token": text,
             "allows": grant.allows,
             "is_shortened": grant.is_shortened,
             "ends_with_groups": ends_at < grant.ends_at,
         }
-        return http.answer(made, status=201, headers={"Cache-Control": "no-store"})
+        return http.answer({**made, **_scope_view(grant.scope)}, status=201, headers={"Cache-Control": "no-store"})
 
     @Route("DELETE", "/api/v1/tokens/{id}", Permission.USER, By.LEADER, query="end_joins", answers={204: None})
     @summary("""Revoke a token that the caller may manage. With the id `cluster`, a cluster administrator who is
@@ -158,8 +162,18 @@ class TokenHandlers(ClientHandlers, kw_only=False):
         await self.replica.propose(RevokeClusterToken(digest=self.gate.cluster_token_digest, agents_digest=closed))
 
 
+def _expiry(ends_at: int) -> str | None:
+    return None if ends_at > limits.TOKEN_NEVER_MS // 2 else rfc3339(ends_at)  # a clock correction shifts the end
+
+
+def _scope_view(scope: TokenScope | None) -> ListedToken:
+    if scope is None:
+        return {}
+    return {"scope": scope.kind, "agent_labels": dict(scope.labels), "agent_projects": list(scope.projects)}
+
+
 def _shown(row: Row) -> ListedToken:
-    return {
+    shown: ListedToken = {
         "id": row["id"],
         "name": row["name"],
         "user": row["user"],
@@ -167,6 +181,7 @@ def _shown(row: Row) -> ListedToken:
         "role": row["role"],
         "owner": row["owner"],
         "at": rfc3339(row["made_at"]),
-        "expires_at": rfc3339(row["ends_at"]),
+        "expires_at": _expiry(row["ends_at"]),
         "used_at": rfc3339(row["used_at"]),
     }
+    return shown | _scope_view(scope_in(row["scope"]))

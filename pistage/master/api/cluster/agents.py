@@ -26,7 +26,8 @@ from pistage.master.state.queries import agent_queries, attempt_queries, cluster
 from pistage.master.state.queries.restore_queries import unconfirmed_restore
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http
-from pistage.master.web.permissions import Permission
+from pistage.master.web.caller import CALLER
+from pistage.master.web.permissions import Permission, refuse_unless_permitted
 from pistage.value import Mutable
 from pistage.wire.orphans import ORPHANS_PATH, WorkOwners
 from pistage.wire.stored_files import pack_fields, unpack_fields
@@ -39,10 +40,12 @@ class AgentHandlers(Mutable, kw_only=False):
     sessions: Sessions
     directory: Directory
 
-    @Route("GET", "/api/v1/agents", Permission.OPERATOR, By.LEADER_READ, query="tasks", answers={200: PageOf(Agent)})
+    @Route("GET", "/api/v1/agents", Permission.AUTOSCALER, By.LEADER_READ, query="tasks", answers={200: PageOf(Agent)})
     @summary("""List every agent that has registered and was not removed: state, labels, capacity, reserved
-    resources. ?tasks=1 adds each agent's running tasks.""")
+    resources. ?tasks=1 adds each agent's running tasks, for cluster administrators.""")
     async def list(self, request: web.Request) -> web.Response:
+        if http.is_set(request, "tasks"):
+            refuse_unless_permitted(request[CALLER], Permission.OPERATOR, "", self.directory.projects)
         async with self.replica.reader.snapshot() as snapshot:
             items = await list_agents(snapshot, self._presence_of)
             if http.is_set(request, "tasks"):

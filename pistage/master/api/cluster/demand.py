@@ -25,7 +25,7 @@ class DemandHandlers(Mutable, kw_only=False):
 
     dispatcher: Dispatcher
 
-    @Route("GET", "/api/v1/demand", Permission.OPERATOR, By.LEADER_READ, query="labels", answers={200: FleetDemand})
+    @Route("GET", "/api/v1/demand", Permission.AUTOSCALER, By.LEADER_READ, query="labels", answers={200: FleetDemand})
     @summary("""Count the tasks that wait only for a machine, by project, label selectors and size. With
     ?labels=KEY=VALUE,… only those that an agent with exactly these labels could take.""")
     async def demand(self, request: web.Request) -> web.Response:

@@ -88,7 +88,7 @@ class HealthHandlers(Mutable, kw_only=False):
             raise PistageError(Code.UNAVAILABLE, "this master cannot make changes now")
         return web.Response(text="ok\n")
 
-    @Route("GET", "/metrics", Permission.OPERATOR, By.THIS_MASTER, answers={200: TEXT})
+    @Route("GET", "/metrics", Permission.METRICS, By.THIS_MASTER, answers={200: TEXT})
     @summary("Show metrics in the Prometheus text format.")
     async def metrics(self, request: web.Request) -> web.Response:
         text = metrics_text(METRICS | FLEET_METRICS, await self._values())

@@ -28,7 +28,7 @@ FROM member JOIN user ON user.name = member.user
 """
 #: Selects the tokens that a caller could have created, as defined by `token_rules`. `_seen_by` supplies ?1 to ?5.
 _TOKENS: Final = """
-SELECT id, name, user, project, role, owner, made_at, ends_at, used_at FROM token
+SELECT id, name, user, project, role, owner, made_at, ends_at, used_at, scope FROM token
 WHERE (?1
   OR (user = ?2 AND (?3 IS NULL OR project = ?3) AND (?4 IS NULL OR role IN (SELECT value FROM json_each(?4))))
   OR (project IN (SELECT value FROM json_each(?5))

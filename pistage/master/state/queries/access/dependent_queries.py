@@ -58,5 +58,5 @@ async def tokens_of_others(snapshot: Snapshot, maker: str) -> dict[str, Row]:
 
     For example, `maker` has seen the secret of a token that they created for a service account.
     """
-    sql = f"SELECT id, user, project, role, ends_at, name FROM token WHERE {owners.HAS_SEEN.format('token')}"
+    sql = f"SELECT id, user, project, role, ends_at, name, scope FROM token WHERE {owners.HAS_SEEN.format('token')}"
     return {row["id"]: row for row in await snapshot.rows(f"{sql} AND user != ?1", (maker,))}

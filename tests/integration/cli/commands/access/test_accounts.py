@@ -271,3 +271,12 @@ def test_removal_that_stops_a_trigger_asks_for_confirmation(
         monkeypatch.setattr(stream, "isatty", lambda: True)
     assert ("[y/N]" in verb(f"user rm ada {options}").err) == bool(typed)
     assert verb("user ls -o name").out == left
+
+
+def test_token_with_a_scope_is_created_and_listed(verb: Verb) -> None:
+    verb("user add scaler --service --operator")
+    made = verb("token create --user scaler --scope autoscaler --label pool=burst --assign default")
+    assert "autoscaler only pool=burst, until it is revoked" in made.err
+    assert "default autoscaler only pool=burst cluster never" in " ".join(verb("token ls").out.split())
+    assert verb("agent token --once --label pool=burst --assign default", made.out.strip()).code == 0
+    assert "limited to the scope autoscaler" in verb("user ls", made.out.strip()).err

@@ -134,6 +134,15 @@ class NoticeState(StrEnum):
     GIVEN_UP = "given_up"
 
 
+_EXPLANATIONS: Final = (
+    *("no_service_id", "no_service", "no_active_hooks", "no_team", "no_text", "team_disabled", "invalid_token"),
+    *("invalid_payload", "invalid_blocks", "action_prohibited", "channel_not_found", "channel_is_archived"),
+    *("posting_to_general_channel_denied", "Unknown Webhook", "Invalid Webhook Token", "Invalid Form Body"),
+    *("WorkflowTriggerIsNotEnabled", "WorkflowNotFound", "AuthorizationFailed", "Invalid webhook", "chat not found"),
+    *("bot was blocked", "bot was kicked", "PERMISSION_DENIED", "INVALID_ARGUMENT"),
+)
+
+
 def state_after_answer(status: int) -> NoticeState:
     """Return a notification's state after an HTTP response: delivered on 2xx, retried on temporary errors, else given
     up.
@@ -141,6 +150,14 @@ def state_after_answer(status: int) -> NoticeState:
     if 200 <= status < 300:
         return NoticeState.DELIVERED
     return NoticeState.WAITING if status >= 500 or status in (408, 425, 429) else NoticeState.GIVEN_UP
+
+
+def explanation_in(response_body: bytes) -> str:
+    """Return a chat service's reason for rejecting a notification, or "" if the body has none of the known ones.
+
+    Other text is never shown: it may repeat the secret URL, or come from an internal server.
+    """
+    return next((known for known in _EXPLANATIONS if known.lower().encode() in response_body.lower()), "")
 
 
 def retry_delay_ms(tries: int, share: float, asked_ms: int | None = None) -> int:

@@ -23,7 +23,7 @@ from yarl import URL
 
 from pistage import wire
 from pistage.core import limits
-from pistage.core.notices import NoticeState, state_after_answer
+from pistage.core.notices import NoticeState, explanation_in, state_after_answer
 from pistage.core.ssrf import AddressRules, literal_in
 from pistage.value import Frozen
 
@@ -100,7 +100,7 @@ class OutboundHttp:
     async def post(self, url: str, body: bytes, headers: Mapping[str, str]) -> PostResult:
         """Send one POST request, without retries.
 
-        Ignores redirects and proxy variables, and discards the response body.
+        Ignores redirects and proxy variables, and returns no text of the response but a known explanation.
         """
         if (problem := self.problem_of(url)) is not None:
             return PostResult(verdict=NoticeState.GIVEN_UP, reason=problem)
@@ -108,9 +108,7 @@ class OutboundHttp:
             async with self._client().post(
                 URL(url, encoded=True), data=body, headers=headers, allow_redirects=False
             ) as response:
-                result = _result_of(response)
-                await _drain(response)
-                return result
+                return _result_of(response, await _drain(response))
         except _ForbiddenAddressError as refused:
             return PostResult(verdict=NoticeState.GIVEN_UP, reason=str(refused))
         except (aiohttp.ClientError, OSError, ValueError) as error:
@@ -183,12 +181,14 @@ class _CheckedResolver(AbstractResolver):
         pass
 
 
-def _result_of(response: aiohttp.ClientResponse) -> PostResult:
+def _result_of(response: aiohttp.ClientResponse, body: bytes) -> PostResult:
     status = response.status
     verdict = state_after_answer(status)
     reason = "" if verdict is NoticeState.DELIVERED else f"it answered {status}"
     if 300 <= status < 400:
         reason += ", and redirects are not followed"
+    elif reason and (explanation := explanation_in(body)):
+        reason += f": {explanation}"
     return PostResult(verdict=verdict, status=status, retry_after_ms=retry_after_ms(response), reason=reason)
 
 
@@ -210,10 +210,11 @@ def retry_after_ms(response: aiohttp.ClientResponse) -> int | None:
     return min(max(0, round(at.timestamp() * 1000) - wire.now_ms()), limits.NOTICE_RETRY_AFTER_MAX_MS)
 
 
-async def _drain(response: aiohttp.ClientResponse) -> None:
-    left = limits.NOTICE_ANSWER_BYTES_MAX
+async def _drain(response: aiohttp.ClientResponse) -> bytes:
+    left, body = limits.NOTICE_ANSWER_BYTES_MAX, b""
     with contextlib.suppress(TimeoutError, aiohttp.ClientError, OSError, ValueError):
         async with asyncio.timeout(_ANSWER_S):
             while left > 0 and (piece := await response.content.read(left)):
-                left -= len(piece)
+                left, body = left - len(piece), body + piece
     response.close()
+    return body

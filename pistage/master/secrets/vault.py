@@ -36,6 +36,7 @@ class VaultReader:
     def __init__(self, settings: MasterConfig) -> None:
         self._settings = settings
         self._engines: set[str] = set()  # known multi-segment mount paths, each ending in `/`
+        self.last_error = ""  # why the token may expire, or "" if its last renewal succeeded
 
     async def fields(self, place: str) -> dict[str, Any]:
         """Return the fields of the newest version of the secret at a path such as `team/app`.
@@ -59,7 +60,7 @@ class VaultReader:
         """
         if not self._settings.vault or self._settings.vault_token_file is None:
             return
-        renewed, due_s, trouble, told = None, 0.0, "", ""
+        renewed, due_s, trouble = None, 0.0, ""
         while True:
             try:
                 headers = await asyncio.to_thread(self._headers)
@@ -69,9 +70,9 @@ class VaultReader:
                     due_s = time.monotonic() + wait_s
             except PistageError as error:
                 trouble = error.message
-            if trouble and trouble != told:
+            if trouble and trouble != self.last_error:
                 log.warning("the token for Vault may expire: %s", trouble)
-            told = trouble
+            self.last_error = trouble
             await asyncio.sleep(_LOOK_EVERY_S)
 
     async def _renew(self) -> tuple[float, str]:

@@ -29,22 +29,25 @@ groups:
         annotations: {summary: "The disk of {{ $labels.instance }} will be full in {{ $value | printf \"%.1f\" }} days: see pistage cluster status and docs/operations/sizing.md"}
 
       - alert: PistageMasterBehind
-        expr: scalar(max(pistage_applied_index)) - pistage_applied_index > 1000
+        expr: >-
+          max by (master) (pistage_follower_lag_entries) > 1000
+          or max by (master) (pistage_follower_silent_seconds) > 1 * 60
+          or pistage_unapplied_entries > 1000
         for: 5m
-        annotations: {summary: "{{ $labels.instance }} lags behind the other masters: check its disk and server log"}
+        annotations: {summary: "{{ or $labels.master $labels.instance }} lags behind the leader: check its disk, network and server log"}
 
       - alert: PistageAgentsLost
         expr: max(pistage_agents{state="lost"}) > 0
         for: 5m
         annotations: {summary: "{{ $value }} agents are lost: see pistage agent ls"}
 
-      # Where each task waits for a new machine, short tasks can all run between two scrapes.
+      # Tasks wait only for a machine, and none of the same project and selector starts.
       - alert: PistageTasksStuck
         expr: >-
-          max(pistage_tasks{state="queued"}) > 0 and max(pistage_tasks{state="running"}) == 0
-          unless sum(rate(pistage_task_wait_seconds_count[5m])) > 0
+          max by (project, agent) (pistage_demand_wait_seconds)
+          unless sum by (project, agent) (rate(pistage_task_wait_seconds_count[5m])) > 0
         for: 15m
-        annotations: {summary: "{{ $value }} tasks are queued and none is running: see pistage why RUN"}
+        annotations: {summary: "No agent takes the tasks of {{ $labels.project }} that select [{{ $labels.agent }}]: see pistage agent demand"}
 
       - alert: PistageClockOff
         expr: abs(pistage_clock_offset_seconds) > 1 or pistage_agents_clock_offset_max_seconds > 1
@@ -73,14 +76,20 @@ groups:
         annotations: {summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B free in its data_dir"}
 
       - alert: PistageTasksWaitLong
-        expr: histogram_quantile(0.9, sum by (le, project, queue) (rate(pistage_task_wait_seconds_bucket[30m]))) > 600
-        for: 30m
-        annotations: {summary: "Tasks of {{ $labels.project }} have waited over 10 minutes in queue {{ $labels.queue }}: see pistage why RUN"}
+        expr: max by (project, agent) (pistage_demand_wait_seconds) > 30 * 60
+        for: 5m
+        annotations: {summary: "A task of {{ $labels.project }} that selects [{{ $labels.agent }}] has waited {{ $value | humanizeDuration }} for a machine: see pistage agent demand"}
 
       - alert: PistageRepositoryFails
         expr: max by (project, repository, reason) (pistage_repositories_failing) > 0
         for: 15m
         annotations: {summary: "{{ $labels.repository }} of {{ $labels.project }} is {{ $labels.reason }}: see pistage repo ls"}
+
+      # Repositories and traces have rules of their own.
+      - alert: PistageOutgoingFails
+        expr: max by (worker, project, destination) (pistage_outgoing_failing{worker!~"repositories|traces"}) > 0
+        for: 15m
+        annotations: {summary: "The {{ $labels.worker }} worker fails for {{ $labels.destination }}{{ with $labels.project }} of {{ . }}{{ end }}: see pistage cluster status"}
 
       - alert: PistageBackupOld
         expr: min(pistage_backup_age_seconds) > 26 * 3600

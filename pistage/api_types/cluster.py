@@ -31,6 +31,9 @@ class ClusterAnswer(TypedDict, total=False):
     disk_free_bytes: int
     disk_usage: NotRequired[DiskUsage | None]  # with ?disk=1, for cluster administrators; null until it is measured
     runs_to_compact: NotRequired[int]  # finished runs that wait for history compaction; present with `disk_usage`
+    # By worker that runs on this master: repositories, statuses, notifications, archive, traces or vault.
+    outgoing: NotRequired[dict[str, list[FailingDestination]]]  # present with `disk_usage`
+    backup_at: NotRequired[str | None]  # when the last complete backup ended; present with `disk_usage`
     restore: UnconfirmedRestore | None
     projects: list[str]
     masters: list[MasterOfGroup]
@@ -58,6 +61,15 @@ class OwnState(TypedDict, total=False):
     disk_free_bytes: int
     is_disk_full: bool
     disk_usage: NotRequired[DiskUsage | None]
+    outgoing: NotRequired[dict[str, list[FailingDestination]]]
+
+
+class FailingDestination(TypedDict):
+    """A repository, notification channel or service for which a master's latest request failed."""
+
+    project: str  # "" if it serves the whole cluster
+    name: str
+    problem: str
 
 
 class DiskUsage(TypedDict, total=False):

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import functools
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, cast
 from urllib.parse import urlsplit
 
+from pistage.cli.arguments import timestamps
 from pistage.cli.screen import stdio
 from pistage.client import Client
 from pistage.client.sockets import SocketNetwork
@@ -24,6 +25,7 @@ UNENCRYPTED_WARNING: Final = "the token, parameters, secrets and logs cross the 
 SET_TLS: Final = "set `tls` on the masters (docs/operations/tls.md)"
 _PATIENCE_S: Final = 3.0  # timeout per master; a master that misses it is shown as unreachable
 _ID_CHARS: Final = 8
+_FAILURES_MAX: Final = 10  # lines per outgoing worker
 _NO_NEWS: Final = ("in sync", "-")  # results of `clock` that need no warning
 _DISK_HEADINGS: Final = {
     "state": "STATE",
@@ -61,6 +63,7 @@ async def fetch_group_status(client: Client, *, with_disk_usage: bool = False) -
     alive = sum(master["error"] is None and not master["is_disk_full"] for master in voters)
     status = {key: view.get(key) for key in ("cluster_id", "leader", "leader_url", "term", "version", "restore")}
     status["runs_to_compact"] = view.get("runs_to_compact")
+    status |= {"backup_at": view["backup_at"]} if "backup_at" in view else {}
     # `may_fail` is the number of live voters beyond a quorum. If it is negative, that many voters must come back.
     return status | {"voters": len(voters), "may_fail": alive - len(voters) // 2 - 1, "masters": masters}
 
@@ -90,6 +93,7 @@ def _master(seen: Mapping[str, Any], said: Cluster | PistageError | None, furthe
         "is_disk_full": known.get("is_disk_full"),
         "disk_free_bytes": known.get("disk_free_bytes"),
         "disk_usage": known.get("disk_usage"),
+        "outgoing": known.get("outgoing"),
         "error": None if known else _why_silent(said),
     }
 
@@ -165,6 +169,27 @@ def health_summary(status: Mapping[str, Any]) -> str:
     return (
         f"{led}{-may_fail} of {voters} voting masters must come back before the cluster accepts changes{away}{clocks}"
     )
+
+
+def outgoing_lines(status: Mapping[str, Any]) -> Iterator[tuple[str, bool]]:
+    """Yield a line for each outgoing worker or failing destination, and whether the line is a warning."""
+    workers: dict[str, list[str]] = {}
+    for master in status["masters"]:
+        for worker, failing in (master["outgoing"] or {}).items():
+            failures = workers.setdefault(worker, [])
+            for one in failing:
+                where = f"in project {one['project']}" if one["project"] else f"on {master['url']}"
+                failures.append(f"{one['name']} {where}: {one['problem']}")
+    for worker, failures in sorted(workers.items()):
+        if not failures:
+            yield f"{worker}: no failures", False
+        yield from ((f"{worker}: failing for {text}", True) for text in failures[:_FAILURES_MAX])
+        if (more := len(failures) - _FAILURES_MAX) > 0:
+            yield f"{worker}: failing for {more:,} more; `-o json` lists all", True
+    if at := status.get("backup_at"):
+        yield f"backups: the last complete one ended {timestamps.format_timestamp(at)}", False
+    elif "backup_at" in status:
+        yield "backups: none is recorded; run `pistage cluster backup`", True
 
 
 def restore_note(restore: Mapping[str, Any]) -> str:

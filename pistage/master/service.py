@@ -474,6 +474,7 @@ class Master:
         return {
             "feed": ClusterFeed(replica, directory.is_lone),
             "run_signals": _run_signals(replica),
+            "vault": VaultReader(self._settings),
             "disk_meter": DiskMeter(self._settings.data_dir, replica.reader, clock.now_ms),
         }
 
@@ -575,7 +576,7 @@ async def _start_background_work(stack: AsyncExitStack, context: ApiContext) -> 
     )
     await stack.enter_async_context(running(context.inbox.serve(context.delivery_runs.make_run_on_leader)))
     stack.push_async_callback(context.inbox.until_empty, _DELIVERIES_WAIT_S)  # runs after the server has stopped
-    await stack.enter_async_context(running(context.id_tokens.serve(), VaultReader(context.settings).keep_token()))
+    await stack.enter_async_context(running(context.id_tokens.serve(), context.vault.keep_token()))
 
 
 @asynccontextmanager

@@ -13,9 +13,15 @@ tests:
       - {series: pistage_disk_free_bytes, values: 9e9x180}
       - {series: pistage_agent_data_free_bytes, values: 9e9x180}
       - {series: pistage_trace_export_failing, values: 0x180}
-      - {series: 'pistage_task_wait_seconds_bucket{le="600.0"}', values: 0+19x180}
-      - {series: 'pistage_task_wait_seconds_bucket{le="1800.0"}', values: 0+20x180}
-      - {series: 'pistage_task_wait_seconds_bucket{le="+Inf"}', values: 0+20x180}
+      - {series: 'pistage_tasks{state="queued"}', values: 50x180}
+      - {series: 'pistage_tasks{state="running"}', values: 0x180}
+      - {series: 'pistage_demand_wait_seconds{agent="pool=busy"}', values: 600x180}
+      - {series: 'pistage_task_wait_seconds_count{agent="pool=busy"}', values: 0+20x180}
+      - {series: 'pistage_outgoing_failing{worker="statuses"}', values: 1x10 stale}
+      - {series: 'pistage_applied_index{instance="m1"}', values: 0+3000x180}
+      - {series: 'pistage_applied_index{instance="m2"}', values: 2500+3000x180}
+      - {series: 'pistage_follower_lag_entries{master="m2"}', values: 5x180}
+      - {series: 'pistage_follower_silent_seconds{master="m2"}', values: 0x20 30 90 150 0x150}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[3h])', eval_time: 3h, exp_samples: []}
 
@@ -31,9 +37,13 @@ tests:
       - {series: pistage_disk_free_bytes, values: 1e9x180}
       - {series: pistage_agent_data_free_bytes, values: 1e8x180}
       - {series: pistage_trace_export_failing, values: 1x180}
-      - {series: 'pistage_task_wait_seconds_bucket{le="600.0"}', values: 0+10x180}
-      - {series: 'pistage_task_wait_seconds_bucket{le="1800.0"}', values: 0+20x180}
-      - {series: 'pistage_task_wait_seconds_bucket{le="+Inf"}', values: 0+20x180}
+      - {series: 'pistage_outgoing_failing{worker="traces"}', values: 1x180}
+      - {series: 'pistage_outgoing_failing{worker="notifications",instance="m1"}', values: 1x177 stale}
+      - {series: 'pistage_outgoing_failing{worker="notifications",instance="m2"}', values: _x178 1x2}
+      - {series: 'pistage_follower_lag_entries{master="m3",instance="m1"}', values: 5000x177 stale}
+      - {series: 'pistage_follower_lag_entries{master="m3",instance="m2"}', values: _x178 5000x2}
+      - {series: 'pistage_demand_wait_seconds{agent="pool=busy"}', values: 0+60x180}
+      - {series: 'pistage_task_wait_seconds_count{agent="pool=busy"}', values: 0+20x180}
     promql_expr_test:
       - expr: &firing count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 3h
@@ -45,12 +55,14 @@ tests:
           - {labels: '{alertname="PistageAgentDiskFills"}', value: 1}
           - {labels: '{alertname="PistageTracesFail"}', value: 1}
           - {labels: '{alertname="PistageTasksWaitLong"}', value: 1}
+          - {labels: '{alertname="PistageOutgoingFails"}', value: 1}
+          - {labels: '{alertname="PistageMasterBehind"}', value: 1}
 
   - name: one-task agents that boot for minutes and finish between two scrapes raise no alert, until none comes
     interval: 1m
     input_series:
-      - {series: 'pistage_tasks{state="queued"}', values: 0x59 9x120}
-      - {series: 'pistage_tasks{state="running"}', values: 0x180}
+      - {series: pistage_demand_wait_seconds, values: _x60 300x120}
+      - {series: 'pistage_task_wait_seconds_count{agent="pool=other"}', values: 0+20x180}
       - {series: 'pistage_agents{state="lost"}', values: 0x70 1 0x108}
       - {series: 'pistage_agents_up{status="accepting"}', values: 0x180}
       - {series: 'pistage_agents_up{status="starting"}', values: 0x59 1x39 0x80}
@@ -58,6 +70,15 @@ tests:
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[3h])', eval_time: 110m, exp_samples: []}
       - {expr: *firing, eval_time: 2h, exp_samples: [{labels: '{alertname="PistageTasksStuck"}', value: 1}]}
+
+  - name: a master that is cut off, or that applies no entries, raises an alert
+    interval: 1m
+    input_series:
+      - {series: 'pistage_follower_lag_entries{master="m2"}', values: 3x20}
+      - {series: 'pistage_follower_silent_seconds{master="m2"}', values: 0+60x20}
+      - {series: 'pistage_unapplied_entries{instance="m3"}', values: 5000x20}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 10m, exp_samples: [{labels: '{alertname="PistageMasterBehind"}', value: 2}]}
 
   - name: a cluster without any backup raises an alert
     interval: 1m

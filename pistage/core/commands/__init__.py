@@ -96,7 +96,14 @@ from pistage.core.commands.masters import (
     RegisterMaster,
     TurnBack,
 )
-from pistage.core.commands.notices import DeleteReceiver, NoticeCommand, PutReceiver, RecordTraced, RecordTry
+from pistage.core.commands.notices import (
+    ClearNoticeFailure,
+    DeleteReceiver,
+    NoticeCommand,
+    PutReceiver,
+    RecordTraced,
+    RecordTry,
+)
 from pistage.core.commands.projects import ProjectCommand, PutProject, RemoveProject
 from pistage.core.commands.queues import DeleteQueue, PutQueue, QueueCommand
 from pistage.core.commands.repositories import (

@@ -71,4 +71,12 @@ class RecordTraced(Tagged, tag="record_traced", since=5):
     event_id: int
 
 
-NoticeCommand = PutReceiver | DeleteReceiver | RecordTry | RecordTraced
+class ClearNoticeFailure(Tagged, tag="clear_notice_failure", since=6):
+    """Record that a failing notification channel has accepted a test notification."""
+
+    at: int = 0
+    project: str
+    name: str
+
+
+NoticeCommand = PutReceiver | DeleteReceiver | RecordTry | RecordTraced | ClearNoticeFailure

@@ -198,7 +198,7 @@ def _carry_out_other(  # noqa: PLR0911, PLR0912 - one branch per command group
     if isinstance(command, c.RepositoryCommand):
         return repositories.carry_out(tx, command)
     match command:
-        case c.PutReceiver() | c.DeleteReceiver() | c.RecordTry() | c.RecordTraced():
+        case c.PutReceiver() | c.DeleteReceiver() | c.RecordTry() | c.RecordTraced() | c.ClearNoticeFailure():
             return notices.carry_out(tx, command)
         case c.LogIn() | c.MakeLoginLink() | c.UseLoginLink() | c.RefreshLogins() | c.LogOut() | c.SetPassword():
             return logins.carry_out(tx, command)

@@ -12,7 +12,7 @@ from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.access import Role
 from pistage.core.commands import versions
-from pistage.core.machine import last_results, meta, secrets
+from pistage.core.machine import failing_notices, last_results, meta, secrets
 from pistage.core.machine.access import owners, rows
 from pistage.core.machine.masters import command_version, has_allow_list
 from pistage.core.machine.outcome import TaskKey, Transaction
@@ -104,6 +104,9 @@ def carry_out(tx: Transaction, command: c.NoticeCommand) -> dict[str, object]:
         case c.RecordTraced():
             meta.put(tx.db, {meta.TRACED_UNTIL: str(command.event_id)})
             return {}
+        case c.ClearNoticeFailure():
+            failing_notices.clear(tx, command.project, command.name)
+            return {}
         case _:
             assert_never(command)
 
@@ -126,6 +129,7 @@ def put(tx: Transaction, command: c.PutReceiver) -> dict[str, object]:
         tx.db.execute(
             _PUT, (command.project, command.name, command.owner, tx.at, spec, rows.known_by_column(command.known_by))
         )
+    failing_notices.clear(tx, command.project, command.name)
     return {"is_new": command.name not in known}
 
 
@@ -136,6 +140,7 @@ def delete(tx: Transaction, command: c.DeleteReceiver) -> dict[str, object]:
         raise PistageError(Code.NOT_FOUND, f"no receiver {command.name!r}", hint="see pistage notification ls")
     secrets.delete(tx, command.project, SECRET_OF_RECEIVER + command.name)
     give_up_waiting(tx, *key, _REMOVED)
+    failing_notices.clear(tx, *key)
     return {}
 
 
@@ -154,6 +159,7 @@ def record(tx: Transaction, command: c.RecordTry) -> dict[str, object]:
     if not changed:
         raise PistageError(Code.CONFLICT, "this try is not the next one of a notice that waits")
     tx.deliveries.append((command.run_id, command.position))
+    failing_notices.note_result(tx, command.run_id, command.position)
     return {}
 
 
@@ -258,6 +264,8 @@ def _create(tx: Transaction, about: _Subject) -> None:
         details = (about.approval, NoticeEvent.FIXED in about.occasions or None, missed)
         tx.db.execute(_INSERT, (*head, *times, one.problem, *details))
         tx.deliveries.append((about.id, position))
+        if is_over:
+            failing_notices.note_result(tx, about.id, position)
     if due:
         _give_up_excess(tx)
 

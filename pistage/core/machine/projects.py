@@ -72,6 +72,7 @@ _LEFTOVERS: Final = (
     "DELETE FROM cache WHERE project = ?",
     "DELETE FROM environment WHERE project = ?",
     "DELETE FROM deployment WHERE project = ?",
+    "DELETE FROM failing_notice WHERE project = ?",
     "DELETE FROM pipeline WHERE project = ?",
     "DELETE FROM last_pass WHERE repository_id = '' AND project = ?",
     "DELETE FROM retention WHERE project = ?",

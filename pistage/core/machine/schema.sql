@@ -1073,6 +1073,17 @@ CREATE TABLE delivery (
 ) WITHOUT ROWID;
 CREATE INDEX delivery_waiting ON delivery (created_at, run_id, position) WHERE state = 'waiting';
 
+-- The destinations whose latest notification was not delivered.
+CREATE TABLE failing_notice (
+  project TEXT NOT NULL,
+  receiver TEXT NOT NULL, -- the notification channel; '' if a plan has the URL
+  pipeline TEXT NOT NULL, -- this and the next column identify such a URL; '' and 0 for a channel
+  notify INTEGER NOT NULL,
+  reason TEXT NOT NULL,
+  at INTEGER NOT NULL,
+  PRIMARY KEY (project, receiver, pipeline, notify)
+) WITHOUT ROWID;
+
 -- The newest run that passed or failed, per pipeline and trigger. The row is deleted with the run.
 CREATE TABLE last_result (
   lane TEXT PRIMARY KEY, -- JSON list: project, pipeline, repository, event and ref

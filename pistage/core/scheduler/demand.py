@@ -6,8 +6,10 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
+from pistage.core.changes import TaskId
 from pistage.core.demand import Demand
 from pistage.core.limits import LEGS_MAX
+from pistage.core.quotas import Quota
 from pistage.core.scheduler.projects import ProjectLoad, amounts_of
 from pistage.core.scheduler.shapes import Shape
 from pistage.core.scheduler.task_queues import ConcurrencyGate, RunLimits, WaitingLine
@@ -17,10 +19,11 @@ from pistage.value import Frozen
 #: The most task queues (`WaitingLine`) to examine per set of agent requirements. There are more only if each run has
 #: its own queue or concurrency group. The rest are counted once the first have started.
 LINES_MAX: Final = 100
+_AGED_MAX: Final = 100  # tasks at the front of a queue among which the oldest is sought
 _UNGROUPED, _BEGUN = ConcurrencyGate(), ConcurrencyGate(is_begun=True)
 
 
-class Shortage(Frozen):
+class Shortage(Frozen, not_compared="ready_at limited_task"):
     """The number of a project's tasks that have the same agent requirements (`demand`) and are waiting only for an
     agent.
     """
@@ -30,6 +33,8 @@ class Shortage(Frozen):
     tasks: int
     followers: int = 0  # tasks that will share the agent of another waiting, co-located task
     begun: int = 0  # tasks whose runs have started
+    ready_at: int = 0  # since when the oldest of the tasks has been ready to run, in milliseconds UTC
+    limited_task: TaskId | None = None  # that task, if a concurrency limit or quota may have held it back since then
 
 
 def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shortage]:
@@ -76,7 +81,18 @@ def _shortage(view: View, line: WaitingLine, count: int, gangs: set[tuple[str, s
             followers += (run_id, gang) in gangs
             gangs.add((run_id, gang))
     shape = line.shape
-    return Shortage(project=shape.project.name, demand=shape.demand, tasks=count, followers=followers, begun=begun)
+    first = (view.entry(place[1:]) for place in islice(line, min(count, _AGED_MAX)))
+    oldest = min((entry.task for entry in first if entry), key=lambda task: task.ready_at)
+    is_limited = oldest.group is not None or line.band.queue.limit is not None or shape.project.quota != Quota()
+    return Shortage(
+        project=shape.project.name,
+        demand=shape.demand,
+        tasks=count,
+        followers=followers,
+        begun=begun,
+        ready_at=oldest.ready_at,
+        limited_task=(oldest.run_id, oldest.position) if is_limited else None,
+    )
 
 
 def _open_lines(view: View, shape: Shape) -> Iterator[WaitingLine]:

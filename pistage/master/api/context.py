@@ -18,6 +18,7 @@ from pistage.master.agents.file_access import AgentFileAccess
 from pistage.master.agents.sessions import Sessions
 from pistage.master.agents.shells import ShellRelay
 from pistage.master.api.callers import Callers
+from pistage.master.api.cluster.outgoing import OutgoingWorkers
 from pistage.master.api.feed.cluster_feed import ClusterFeed
 from pistage.master.api.files.signed_urls import FileTickets
 from pistage.master.api.logs.live_run import OutputContext
@@ -41,6 +42,7 @@ from pistage.master.secrets.credentials import Credentials
 from pistage.master.secrets.id_tokens import IdTokenSigner
 from pistage.master.secrets.secret_inputs import SecretInputStore
 from pistage.master.secrets.store import SecretStore
+from pistage.master.secrets.vault import VaultReader
 from pistage.master.state.directories import refuse_unless_space
 from pistage.master.state.disk_usage import DiskMeter
 from pistage.master.state.signals import Signals
@@ -109,6 +111,7 @@ class ApiContext(Masters, kw_only=False):
     planner: Planner
     feed: ClusterFeed
     run_signals: Signals  # signals run state changes, by run id
+    vault: VaultReader  # renews this master's token
     identity_provider: IdentityProvider | None = None  # the single sign-on provider
     passwords: Passwords = field(default_factory=Passwords)
     delivery_signals: Signals = field(default_factory=Signals)  # by repository id; used on the leader
@@ -121,6 +124,17 @@ class ApiContext(Masters, kw_only=False):
     @property
     def callers(self) -> Callers:
         return Callers(has_token=self.has_token, projects=self.directory.projects)
+
+    @property
+    def outgoing(self) -> OutgoingWorkers:
+        return OutgoingWorkers(
+            replica=self.replica,
+            settings=self.settings,
+            log_archiver=self.archiver,
+            block_archiver=self.files.archiver,
+            trace_status=self.trace_status,
+            vault=self.vault,
+        )
 
     @property
     def output_context(self) -> OutputContext:

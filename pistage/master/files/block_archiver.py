@@ -51,10 +51,11 @@ class BlockArchiver:
         self._listing: Iterator[tuple[bytes, float]] | None = None
         self._in_turn = asyncio.Lock()  # a deletion must not overlap the upload of a bundle with the same block
         self._uploads = 0
+        self.last_error = ""  # error of the last round, or "" if it succeeded
 
     async def lead(self) -> None:
         """Upload new artifacts and delete released blocks every minute, and advance the full check, until cancelled."""
-        round_at_s, step_at_s, is_sampled, last_error = 0.0, 0.0, False, ""
+        round_at_s, step_at_s, is_sampled = 0.0, 0.0, False
         while self._url:
             try:
                 if time.monotonic() >= round_at_s:
@@ -66,11 +67,11 @@ class BlockArchiver:
                     is_sampled = True
                 if time.monotonic() >= step_at_s:
                     step_at_s = await self._advance() + time.monotonic()
-                rest_s, last_error = min(round_at_s, step_at_s) - time.monotonic(), ""
+                rest_s, self.last_error = min(round_at_s, step_at_s) - time.monotonic(), ""
             except PistageError as refusal:
-                if str(refusal) != last_error:
-                    log.warning("archiving of artifacts failed; will retry: %s", refusal)
-                rest_s, last_error = _EVERY_S, str(refusal)
+                if str(refusal) != self.last_error:
+                    log.warning("artifacts are not archived; will retry: %s", refusal)
+                rest_s, self.last_error = _EVERY_S, str(refusal)
             await asyncio.sleep(rest_s)
 
     async def store_new(self) -> None:

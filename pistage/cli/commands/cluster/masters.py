@@ -44,7 +44,11 @@ cluster_verb = CommandGroup(
 
 @cluster_verb.command(
     "status",
-    help="Show the leader, the voters, their replication lag, how many masters can fail, and what uses their disks.",
+    help="""Show the leader, the voters, their replication lag, how many masters can fail, and what uses their disks.
+
+    Cluster administrators also see the last backup, and failures of commit statuses, notifications and other outgoing
+    work.
+    """,
 )
 @stdio.format_option("table", "json", "yaml")
 @connected()
@@ -60,6 +64,8 @@ async def cluster_status(client: Client, *, fmt: str) -> None:
     stdio.print_message(group_status.health_summary(picture))
     if picture["runs_to_compact"]:
         stdio.print_message(f"finished runs that wait for history compaction: {picture['runs_to_compact']:,}")
+    for line, is_warning in group_status.outgoing_lines(picture):
+        stdio.print_message(line, fg="yellow" if is_warning else None)
     if picture["restore"]:
         stdio.print_message(group_status.restore_note(picture["restore"]), fg="yellow")
 

@@ -216,3 +216,12 @@ CREATE INDEX run_of_branch_or_tag ON run (project, name, id)
   WHERE repository_id IS NOT NULL AND pull_request IS NULL AND retry_of IS NULL;
 CREATE INDEX deployment_by_pipeline ON deployment (project, environment, scope, pipeline);
 ALTER TABLE token ADD COLUMN scope TEXT;
+CREATE TABLE failing_notice (
+  project TEXT NOT NULL,
+  receiver TEXT NOT NULL,
+  pipeline TEXT NOT NULL,
+  notify INTEGER NOT NULL,
+  reason TEXT NOT NULL,
+  at INTEGER NOT NULL,
+  PRIMARY KEY (project, receiver, pipeline, notify)
+) WITHOUT ROWID;

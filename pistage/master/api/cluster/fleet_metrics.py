@@ -14,6 +14,7 @@ from typing import Final, Literal
 
 from pistage.core import codec, limits
 from pistage.core.bounded_cache import memoized
+from pistage.core.changes import TaskId
 from pistage.core.demand import Demand, constraint_text
 from pistage.core.machine import Outcome
 from pistage.core.scheduler.demand import Shortage
@@ -23,7 +24,7 @@ from pistage.master.consensus.replica import Replica
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import cluster_queries
 from pistage.wire import STARTING, STOPPING
-from pistage.wire.metrics import Histogram, Metric, Samples
+from pistage.wire.metrics import LABEL_SETS_MAX, Histogram, Metric, Samples
 
 _OF_TASK: Final = ("queue", "project", "agent")
 _BUCKETS_S: Final = (0.25, 1, 5, 15, 30, 60, 120, 300, 600, 1800, 3600, 14400, 86400)
@@ -64,6 +65,17 @@ FLEET_METRICS: Final = {
         f"pistage_demand_{name}": Metric(f"{words} that wait only for a machine.", labels=("project", "agent"))
         for name, (_, _, words) in _DEMANDS.items()
     },
+    "pistage_demand_wait_seconds": Metric(
+        "Age of the oldest task that waits only for a machine.",
+        "More than a machine needs to boot",
+        ("project", "agent"),
+    ),
+    "pistage_follower_lag_entries": Metric(
+        "Committed Raft log entries that a follower has not stored yet.", "Over 1,000 for minutes", ("master",)
+    ),
+    "pistage_follower_silent_seconds": Metric(
+        "Time since a follower last answered the leader.", "More than a minute", ("master",)
+    ),
     "pistage_agents_up": Metric(
         "Agents that are not lost, by whether they accept tasks.", "Any `refusing`", ("status",)
     ),
@@ -71,6 +83,11 @@ FLEET_METRICS: Final = {
         "1 for each repository that is `unreadable`, or `stopped` because its owner lost their role.",
         "Any series",
         ("project", "repository", "reason"),
+    ),
+    "pistage_outgoing_failing": Metric(
+        "1 for each destination for which a worker's latest attempt failed. Followers report only `vault`.",
+        "Any series",
+        ("worker", "project", "destination"),
     ),
     "pistage_backup_age_seconds": Metric(
         "Time since the last complete backup ended. Absent before the first.", "More than your backup interval"
@@ -87,6 +104,7 @@ class FleetMetrics:
     def __init__(self, replica: Replica, sessions: Sessions) -> None:
         self._replica, self._sessions = replica, sessions
         self._histograms = {name: Histogram(FLEET_METRICS[name]) for name in _TIMES.values()}
+        self._unblocked_at: dict[TaskId, int] = {}  # when a scrape first found that no limit holds back a waiting task
         replica.on_applied(self._observe)
 
     async def values(self, snapshot: Snapshot) -> dict[str, Samples]:
@@ -106,7 +124,36 @@ class FleetMetrics:
         values["pistage_repositories_failing"] = [(labels, 1) for labels in failing]
         if backup_at := await cluster_queries.backup_at(snapshot):
             values["pistage_backup_age_seconds"] = max(0, self._replica.now_ms() - backup_at) / 1000
-        return values | _use_of(agents, held, statuses)
+        urls = {row["id"]: row["url"] for row in await cluster_queries.masters(snapshot)}
+        return values | self._follower_values(urls) | _use_of(agents, held, statuses)
+
+    def wait_values(self, found: Iterable[Shortage]) -> dict[str, Samples]:
+        """Return how long the oldest task of each project and selector has waited only for a machine.
+
+        The state does not record when a concurrency limit or quota released a task. Such a task therefore counts from
+        the first scrape that finds it in `found`.
+        """
+        now, before = self._replica.now_ms(), self._unblocked_at
+        self._unblocked_at = {}
+        ages: defaultdict[tuple[str, str], float] = defaultdict(float)
+        for one in found:
+            since = one.ready_at
+            if one.limited_task is not None:
+                since = self._unblocked_at[one.limited_task] = max(since, before.get(one.limited_task, now))
+            labels = (one.project, _selector_of(one.demand))
+            ages[labels] = max(ages[labels], (now - since) / 1000)
+        # Ages cannot be summed into one series, so the youngest are omitted instead.
+        return {"pistage_demand_wait_seconds": sorted(ages.items(), key=lambda item: -item[1])[:LABEL_SETS_MAX]}
+
+    def _follower_values(self, urls: Mapping[str, str]) -> dict[str, Samples]:
+        replica, leadership = self._replica, self._replica.node.leadership
+        followers = [((urls.get(peer, peer),), one) for peer, one in leadership.followers.items()] if leadership else []
+        return {
+            "pistage_follower_lag_entries": [(url, max(0, replica.node.commit - one.match)) for url, one in followers],
+            "pistage_follower_silent_seconds": [
+                (url, replica.elapsed_ms(one.heard_tick) / 1000) for url, one in followers
+            ],
+        }
 
     def _observe(self, outcome: Outcome) -> None:
         # Count only entries from this master's own term, because an earlier leader may have counted the others.
@@ -142,7 +189,11 @@ def agent_label(demand_json: str) -> str:
     Metrics use it as the value of their `agent` label.
     """
     demand: Demand | None = codec.from_json_or_none(Demand, demand_json)
-    return "" if demand is None else ",".join(sorted(map(constraint_text, demand.constraints)))
+    return "" if demand is None else _selector_of(demand)
+
+
+def _selector_of(demand: Demand) -> str:
+    return ",".join(sorted(map(constraint_text, demand.constraints)))
 
 
 def _use_of(agents: Sequence[Row], held: Sequence[Row], statuses: Mapping[str, str]) -> dict[str, Samples]:

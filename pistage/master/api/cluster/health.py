@@ -14,6 +14,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.agents.dispatch import Dispatcher
 from pistage.master.agents.sessions import Sessions
 from pistage.master.api.cluster.fleet_metrics import FLEET_METRICS, FleetMetrics, demand_values
+from pistage.master.api.cluster.outgoing import OutgoingWorkers
 from pistage.master.api.declaration import TEXT, By, Route, summary
 from pistage.master.consensus.clock import MasterClock
 from pistage.master.consensus.replica import Replica
@@ -33,7 +34,10 @@ _STATES: Final[dict[Literal["run", "task", "agent"], Iterable[str]]] = {
 }
 
 METRICS: Final = {
-    "pistage_applied_index": Metric("Last Raft log index applied by this master.", "A master that stays behind"),
+    "pistage_applied_index": Metric("Last Raft log index applied by this master."),
+    "pistage_unapplied_entries": Metric(
+        "Committed Raft log entries that this master has not applied yet.", "Over 1,000 for minutes"
+    ),
     "pistage_runs": Metric("Number of runs, by the label `state`.", "More failures than usual", ("state",)),
     "pistage_tasks": Metric(
         "Number of tasks, by the label `state`.", "Many `queued` tasks while few are `running`", ("state",)
@@ -71,6 +75,7 @@ class HealthHandlers(Mutable, kw_only=False):
     disk_meter: DiskMeter
     trace_status: ExportStatus = field(default_factory=ExportStatus)
     dispatcher: Dispatcher | None = None
+    outgoing: OutgoingWorkers | None = None
     _fleet: FleetMetrics | None = None
 
     def __post_init__(self) -> None:
@@ -105,11 +110,21 @@ class HealthHandlers(Mutable, kw_only=False):
             values["pistage_runs_to_compact"] = await history_queries.compaction_backlog(snapshot)
             values |= await self._fleet.values(snapshot)
         if self.dispatcher is not None:
-            values |= demand_values(await self.dispatcher.load_shortages() or ())
+            shortages = await self.dispatcher.load_shortages() or ()
+            values |= demand_values(shortages) | self._fleet.wait_values(shortages)
+        if self.outgoing is not None:
+            values["pistage_outgoing_failing"] = [
+                ((worker, one["project"], one["name"]), 1)
+                for worker, failing in sorted(
+                    (await self.outgoing.load_failures()).items(), key=lambda item: len(item[1])
+                )
+                for one in failing  # the worker with the most failures comes last, and so crowds out no other
+            ]
         if usage := await self.disk_meter.usage():
             values["pistage_disk_used_bytes"] = [((kind,), size) for kind, size in usage["used_bytes"].items()]
         disk = shutil.disk_usage(self.settings.data_dir)
         return values | {
+            "pistage_unapplied_entries": max(0, self.replica.node.commit - self.replica.applied_index),
             "pistage_leading": self.replica.is_leading,
             "pistage_disk_free_bytes": disk.free,
             "pistage_disk_size_bytes": disk.total,

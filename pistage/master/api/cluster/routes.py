@@ -17,6 +17,7 @@ from pistage.core import ids, limits
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
 from pistage.master.api.cluster.backups import restore_view
+from pistage.master.api.cluster.outgoing import OutgoingWorkers
 from pistage.master.api.declaration import By, Route, summary
 from pistage.master.api.leader_proxy import FORWARDED, fetch_from_master, forward
 from pistage.master.api.masters import Masters
@@ -27,6 +28,7 @@ from pistage.master.consensus.replica import Replica
 from pistage.master.state.disk_usage import DiskMeter
 from pistage.master.state.queries import cluster_queries, history_queries, secret_queries
 from pistage.master.state.queries.restore_queries import unconfirmed_restore
+from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 from pistage.value import Mutable
@@ -42,11 +44,12 @@ class ClusterHandlers(Mutable, kw_only=False):
     settings: MasterConfig
     clock: MasterClock
     disk_meter: DiskMeter
+    outgoing: OutgoingWorkers | None = None
 
     @Route("GET", "/api/v1/cluster", Permission.USER, By.THIS_MASTER, query="each disk", answers={200: ClusterAnswer})
     @summary("""Show the masters as this master sees them, and its own state. Only the leader knows the progress of
-    each master. ?each=1 adds each master's own report, as `own`. ?disk=1 adds `disk_usage` and `runs_to_compact` for
-    cluster administrators.""")
+    each master. ?each=1 adds each master's own report, as `own`. ?disk=1 adds `disk_usage`, `runs_to_compact`,
+    `backup_at` and the failures of `outgoing` workers, for cluster administrators.""")
     async def cluster(self, request: web.Request) -> web.Response:
         replica = self.replica
         async with replica.reader.snapshot() as snapshot:
@@ -81,6 +84,9 @@ class ClusterHandlers(Mutable, kw_only=False):
             body["disk_usage"] = await self.disk_meter.usage()
             async with replica.reader.snapshot() as snapshot:
                 body["runs_to_compact"] = await history_queries.compaction_backlog(snapshot)
+                body["backup_at"] = rfc3339(await cluster_queries.backup_at(snapshot) or None)
+            if self.outgoing is not None:
+                body["outgoing"] = await self.outgoing.load_failures()
         if http.is_set(request, "each") and FORWARDED not in request.headers:
             async with asyncio.TaskGroup() as group:
                 asked = [group.create_task(self._with_own_state(request, one, body)) for one in body["masters"]]
@@ -108,6 +114,8 @@ class ClusterHandlers(Mutable, kw_only=False):
         )
         if "disk_usage" in said:
             own["disk_usage"] = said["disk_usage"]
+        if "outgoing" in said:
+            own["outgoing"] = said["outgoing"]
         return master | {"own": own}
 
     def _master(self, node_id: str) -> MasterOfGroup:

@@ -14,7 +14,7 @@ from pistage.api_types.runs import NoticeOfRun
 from pistage.api_types.triggers import NoticeTried
 from pistage.api_types.triggers import Receiver as ReceiverAnswer
 from pistage.core import codec
-from pistage.core.commands import DeleteReceiver, PutReceiver, versions
+from pistage.core.commands import ClearNoticeFailure, DeleteReceiver, PutReceiver, versions
 from pistage.core.definition import Finding
 from pistage.core.definition.document.names import problem_of_name
 from pistage.core.definition.templates.chats import format_at
@@ -39,7 +39,7 @@ from pistage.master.api.views import runs
 from pistage.master.planning.planner import finding_view
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries import notice_queries
+from pistage.master.state.queries import notice_queries, outgoing_queries
 from pistage.master.state.queries.access import dependent_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.triggers.notifier import Notifier
@@ -161,10 +161,13 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
             row = await notice_queries.receiver(snapshot, project, name)
             if stopped := await _stop_reason(snapshot, row):
                 raise PistageError(Code.CONFLICT, f"the channel has stopped: {stopped}")
+            is_failing = await outgoing_queries.is_failing_channel(snapshot, project, name)
         receiver: Receiver = codec.from_json(Receiver, row["spec"])
         notice = sample_notice(name, project, rfc3339(wire.now_ms()))
         result = await self.notifier.test(receiver, notice, wire.new_id())
         is_delivered = result.verdict is NoticeState.DELIVERED
+        if is_delivered and is_failing:
+            await self.replica.propose(ClearNoticeFailure(project=project, name=name))
         return http.answer(NoticeTried(is_delivered=is_delivered, status=result.status, reason=result.reason))
 
     @Route("GET", "/api/v1/runs/{id}/notices", Permission.VIEWER, By.READ, answers={200: PageOf(NoticeOfRun)})

@@ -74,7 +74,10 @@ async def unplaced_work(snapshot: Snapshot) -> list[Shortage]:
     The counts are grouped by project and by what the tasks require of an agent.
     """
     rows = await snapshot.rows(_UNPLACED)
-    return [Shortage(project=project, demand=demands.from_json(demand), tasks=count) for project, demand, count in rows]
+    return [
+        Shortage(project=project, demand=demands.from_json(demand), tasks=count, ready_at=since)
+        for project, demand, count, since in rows
+    ]
 
 
 async def agents_to_retire(snapshot: Snapshot, idle: Collection[str]) -> list[tuple[str, int, bool]]:
@@ -119,7 +122,8 @@ WHERE task.unplaced_at IS NOT NULL AND instr(agent.info, '"{Feature.RECALLS}"') 
 ORDER BY task.run_id, task.position LIMIT {_MOVABLE_MAX}
 """
 _UNPLACED: Final = f"""
-SELECT run.project, task.demand, COUNT(*) FROM task INDEXED BY task_unplaced CROSS JOIN run ON run.id = task.run_id
+SELECT run.project, task.demand, COUNT(*), MIN(task.unplaced_at)
+FROM task INDEXED BY task_unplaced CROSS JOIN run ON run.id = task.run_id
 WHERE task.unplaced_at IS NOT NULL AND {_MAY_MOVE} GROUP BY 1, 2 ORDER BY 1, 2
 """
 #: SQL expression: whether no other attempt of the tasks co-located with `task` has started. Attempts that are merely

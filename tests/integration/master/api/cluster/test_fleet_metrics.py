@@ -267,3 +267,41 @@ async def steps_of_scrape(api: Api) -> int:
         for query in queries:
             db.execute(*query).fetchall()
     return len(steps)
+
+
+async def test_leader_reports_the_lag_of_each_follower(tmp_path: Path) -> None:
+    name = "pistage_follower_lag_entries"
+    async with three_masters(tmp_path, election_timeout=5.0) as masters:
+        leader = await masters.leader()
+        stopped, other = (url for url in masters.urls if url != leader.url)
+        await masters.stop(stopped)
+        for _ in range(3):
+            await leader.submit()
+        lags, silences = await scraped(leader, name), await scraped(leader, "pistage_follower_silent_seconds")
+        assert lags[f'{{master="{stopped}"}}'] >= 3
+        assert lags[f'{{master="{other}"}}'] == 0
+        assert silences.keys() == lags.keys()
+        assert await scraped(Api(masters.session, other), name) == {}
+
+
+async def test_age_of_waiting_tasks_excludes_approvals_and_limits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def ages_after(hours: int) -> dict[str, int]:
+        with monkeypatch.context() as patch:
+            patch.setattr(context_of(api).replica, "now_ms", lambda: wire.now_ms() + hours * 3_600_000)
+            found = await scraped(api, 'pistage_demand_wait_seconds{project="default",agent=')
+        return {labels.strip('"}'): round(age / 3600) for labels, age in found.items()}
+
+    async with a_master(tmp_path, lease=LEASE_S) as api, an_agent(api, labels={"zone": "b"}) as (agent, _):
+        for _ in range(2):
+            await api.submit(HELLO_YAML + "concurrency: 1\nagent: {zone: b}\n")
+        assign = await agent.receive(wire.Assign)
+        await api.submit("name: Gated\nimage: busybox\ntasks: {deploy: {approve: true, run: x}}")
+        await api.submit(SIZED)
+        await api.submit(SIZED.replace("1.5", "3"))
+        assert await ages_after(2) == {"zone=a": 2}
+        await api.call("POST", f"/api/v1/agents/{agent.id}/drain")
+        await agent.finish(assign)
+        assert await ages_after(2) == {"zone=a": 2, "zone=b": 0}
+        assert await ages_after(3) == {"zone=a": 3, "zone=b": 1}

@@ -1,0 +1,61 @@
+"""Lists the failing destinations of a master's outgoing workers, for the metrics and for `cluster status`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from pistage.api_types.cluster import FailingDestination
+from pistage.config.services import MasterConfig
+from pistage.core.commands import versions
+from pistage.core.wording import displayed
+from pistage.master.consensus.replica import Replica
+from pistage.master.files.block_archiver import BlockArchiver
+from pistage.master.logs.archiver import Archiver
+from pistage.master.secrets.vault import VaultReader
+from pistage.master.state.queries import outgoing_queries
+from pistage.master.traces.status import ExportStatus
+from pistage.value import Frozen
+
+#: The parts of a URL that can hold a credential: the user information and the query.
+_CREDENTIALS: Final = re.compile(r"(?<=://)[^/\s]*@|\?\S+")
+
+
+class OutgoingWorkers(Frozen):
+    """The background jobs that send requests to other systems. To monitor another one, add it to `load_failures`."""
+
+    replica: Replica
+    settings: MasterConfig
+    log_archiver: Archiver
+    block_archiver: BlockArchiver
+    trace_status: ExportStatus
+    vault: VaultReader
+
+    async def load_failures(self) -> dict[str, list[FailingDestination]]:
+        """Map each worker that runs on this master to the destinations for which its latest attempt failed."""
+        settings, found = self.settings, {}
+        if self.replica.is_leading:
+            async with self.replica.reader.snapshot() as snapshot:
+                found["repositories"] = _failing(await outgoing_queries.unreadable_repositories(snapshot))
+                found["statuses"] = _failing(await outgoing_queries.failing_statuses(snapshot))
+                if self.replica.command_version >= versions.FAILING_NOTICES_SINCE:
+                    notices = await outgoing_queries.failing_notices(snapshot, self.replica.now_ms())
+                    found["notifications"] = _failing(notices)
+            archived = [("", "logs", self.log_archiver.last_error), ("", "artifacts", self.block_archiver.last_error)]
+            if settings.archive or self.log_archiver.last_error:  # logs are also deleted from a former archive
+                found["archive"] = _failing(archived)
+            if settings.traces_url:
+                problem = "it does not accept spans; see the leader's log" if self.trace_status.is_failing else ""
+                found["traces"] = _failing([("", "collector", problem)])
+        if settings.vault:
+            found["vault"] = _failing([("", "token renewal", self.vault.last_error)])
+        return found
+
+
+def _failing(results: Iterable[Sequence[str]]) -> list[FailingDestination]:
+    return [
+        FailingDestination(project=project, name=name, problem=_CREDENTIALS.sub("", displayed(problem)))
+        for project, name, problem in results
+        if problem
+    ]

@@ -13,7 +13,7 @@ from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRep
 from pistage.core.repositories.pushes import Push, RefSpan
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
-from pistage.master.repositories.forges.interface import ForgeRepository
+from pistage.master.repositories.forges.interface import ForgeRepository, IncompleteMergesError
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.secrets.suspended_branches import MOVE_WAIT_MS
 from pistage.master.state.queries import approval_queries
@@ -34,7 +34,7 @@ class PushTracker:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._noted = frozenset[Push]()  # pushes in the provider's last response
-        self._is_doubted = False
+        self._is_doubted = self._has_warned = False
         #: Whether the provider's latest response showed a different repository at this address.
         self.is_replaced = False
         #: Whether a move is unconfirmed that the provider's history may still come to explain.
@@ -94,6 +94,11 @@ class PushTracker:
         for is_merges in (False, True):
             try:
                 told += await (at_forge.fetch_merges(merge_pages) if is_merges else at_forge.fetch_pushes(pages))
+            except IncompleteMergesError as problem:
+                if not self._has_warned:
+                    log.warning("repository=%s the author of a merge is unknown: %s", repository_id, problem)
+                self._has_warned, completes_run = True, ""
+                told += problem.pushes
             except PistageError as problem:
                 log.debug("repository=%s its history cannot be read: %s", repository_id, problem)
                 completes_run = "" if is_merges else completes_run

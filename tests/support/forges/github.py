@@ -30,6 +30,7 @@ class FakeGitHub(FakeForge):
     """A fake GitHub that accepts a user's token and the tokens that it has issued to the App."""
 
     kind = ForgeKind.GITHUB
+    version = "2022-11-28"
     PULL_REF = "refs/pull/{}/head"
 
     def __init__(self, *given: Any) -> None:
@@ -46,6 +47,11 @@ class FakeGitHub(FakeForge):
         return [await self.deliver(one["url"], payload, {"X-GitHub-Event": event}, one["secret"]) for one in configs]
 
     async def answer_api(self, request: web.Request, token: str) -> web.Response:
+        if request.headers.get("X-GitHub-Api-Version", self.version) != self.version:
+            return refusal(400, "Bad Request", "The version in X-GitHub-Api-Version is not a supported version")
+        return await self._answer_version(request, token)
+
+    async def _answer_version(self, request: web.Request, token: str) -> web.Response:
         match parts := request.path.removeprefix("/api/v3/").split("/"):
             case ["app", *_] | ["repos", _, _, "installation"]:
                 return await self._answer_app(request, parts) if _is_app(token) else refusal(401, "Bad JWT")

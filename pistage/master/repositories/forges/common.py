@@ -12,7 +12,7 @@ from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.core.values.text import truncate_end
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError, Item
-from pistage.master.repositories.forges.interface import ForgeCredentials, OpenPullRequest
+from pistage.master.repositories.forges.interface import ForgeCredentials, IncompleteMergesError, OpenPullRequest
 from pistage.validation import AlternativeKeys, Model
 from pistage.value import replace
 
@@ -58,10 +58,13 @@ class ClosedPull(Model):
     merged_by: Annotated[ForgeUser | None, AlternativeKeys(("merge_user", "merged_by"))] = None
 
     @property
+    def commit(self) -> str | None:
+        return self.merged_at and (self.merge_commit_sha or self.squash_commit_sha or self.sha)
+
+    @property
     def pushes(self) -> list[Push]:
         ref = BRANCHES + (self.target_branch if self.base is None else self.base.ref)
-        commit = self.merged_at and (self.merge_commit_sha or self.squash_commit_sha or self.sha)
-        people = ((self.user, True), (self.merged_by, False))
+        commit, people = self.commit, ((self.user, True), (self.merged_by, False))
         return [
             Push(ref=ref, after=commit, account=who.account, is_author=has) for who, has in people if who and commit
         ]
@@ -102,7 +105,10 @@ class RestRepository:
         closed = await self._fetch_newest(
             ClosedPull, f"{self._CLOSED}&", pages, _MERGES if pages == 1 else _PAGED_MERGES
         )
-        return [push for one in closed for push in one.pushes]
+        pushes = [push for one in closed for push in one.pushes]
+        if any(one.merged_at and not one.commit for one in closed):
+            raise IncompleteMergesError(self.url, pushes)
+        return pushes
 
     async def fetch_hooks(self) -> Mapping[str, str]:
         hooks = await self._fetch_all(_Hook, "/hooks?", _HOOKS_MAX)

@@ -35,6 +35,8 @@ _STATES: Final = {
     StatusState.FAILURE: "failure",
     StatusState.CANCELLED: "error",
 }
+#: Version 2026-03-10 lacks `merge_commit_sha`, and most releases of GitHub Enterprise Server have only this version.
+_VERSION: Final = {"X-GitHub-Api-Version": "2022-11-28"}
 _EVENTS: Final = ("push", "pull_request")  # `push` also covers tags and deletions
 
 
@@ -84,7 +86,7 @@ class GitHubApi:
     """The `ForgeApi` implementation for GitHub."""
 
     def __init__(self, session: aiohttp.ClientSession, forge: Forge, credentials: ForgeCredentials) -> None:
-        self._http = ForgeHttp(session, api_url_of(forge.url), forge.authority)
+        self._http = ForgeHttp(session, api_url_of(forge.url), forge.authority, headers=_VERSION)
         self._url, self._credentials = forge.url, credentials
         self._app: GitHubApp | None = None
         self._by_owner: defaultdict[str, ForgeHttp] = defaultdict(self._http.with_own_limit)

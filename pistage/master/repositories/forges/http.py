@@ -52,7 +52,7 @@ class ForgeRefusalError(PistageError):
     """The Git provider responded with an HTTP error. `said` is the provider's own error message."""
 
     def __init__(self, forge_url: str, what: str, status: int, said: str) -> None:
-        code, hint = _meaning_of(status)
+        code, hint = _meaning_of(status, said)
         super().__init__(code, f"{forge_url} answered {status} to {what}" + (said and f": {said}"), hint=hint)
         self.status, self.said = status, said
 
@@ -95,6 +95,7 @@ class ForgeHttp:
     """An HTTP client for the Git provider API at `url`.
 
     Paths must already be URL-encoded, and may include a query. Methods raise the errors described in `ForgeRepository`.
+    `headers` are sent with every request.
     """
 
     def __init__(
@@ -103,7 +104,10 @@ class ForgeHttp:
         url: str,
         authority: str = "",
         monotonic_s: Callable[[], float] = time.monotonic,
+        *,
+        headers: Mapping[str, str] | None = None,
     ) -> None:
+        self._headers = dict(headers or {})
         self._session, self._url, self._tls, self._monotonic_s = session, url, forge_ssl_context(authority), monotonic_s
         self._origin = str(URL(url).origin())
         self._turns = asyncio.Semaphore(REQUESTS_AT_ONCE)
@@ -176,7 +180,7 @@ class ForgeHttp:
     async def _ask(
         self, method: str, path: str, token: str, body: object, *, etag: str = "", pauses: bool = True
     ) -> _Answer:
-        headers = {"Authorization": f"Bearer {token}"} | ({"If-None-Match": etag} if etag else {})
+        headers = self._headers | {"Authorization": f"Bearer {token}"} | ({"If-None-Match": etag} if etag else {})
         url = URL(self._url + path, encoded=True)
         try:
             async with asyncio.timeout(_ANSWER_S), self._turns:
@@ -243,13 +247,15 @@ def _named(path: str) -> str:
     return path.partition("?")[0]
 
 
-def _meaning_of(status: int) -> tuple[Code, str | None]:
+def _meaning_of(status: int, said: str = "") -> tuple[Code, str | None]:
     """Return the error code and hint for a provider's HTTP status.
 
     The code is never `unauthenticated` or `forbidden`, because a client would blame its own token.
     """
     if status < 400:
         return Code.CONFLICT, "redirects are not followed: has the Git provider or the repository moved?"
+    if status in {400, 410} and "version" in said.lower():
+        return Code.CONFLICT, "the Git provider does not support the API version that Pistage uses: upgrade Pistage"
     if status == 401:
         return Code.CONFLICT, "the credentials are wrong or have expired: give new ones with pistage forge add"
     if status in {403, 404}:

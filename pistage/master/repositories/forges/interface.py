@@ -23,6 +23,14 @@ class RateLimitedError(PistageError):
         self.wait_s = wait_s
 
 
+class IncompleteMergesError(PistageError):
+    """The Git provider listed a merged pull request without its commit. `pushes` are those of the other merges."""
+
+    def __init__(self, url: str, pushes: Sequence[Push]) -> None:
+        super().__init__(Code.UNAVAILABLE, f"{url} lists a merged pull request without its merge_commit_sha")
+        self.pushes = pushes
+
+
 class ForgeCredentials(Frozen):
     """A Git provider's credentials, which are stored encrypted: a `token`, or the private key of a GitHub App.
 
@@ -82,7 +90,10 @@ class ForgeRepository(Protocol):
         """
 
     async def fetch_merges(self, pages: int = 1) -> Sequence[Push]:
-        """Return who opened and who merged the most recently merged pull requests, from `pages` pages of the list."""
+        """Return who opened and who merged the most recently merged pull requests, from `pages` pages of the list.
+
+        Raises `IncompleteMergesError` if the commit of a merge is missing.
+        """
 
     async def post_status(self, status: CommitStatus) -> None:
         """Set a commit status. Posting the same status again is not an error."""

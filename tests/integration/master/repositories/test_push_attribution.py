@@ -461,3 +461,41 @@ async def test_pusher_can_approve_a_rollback_that_another_user_asked_for(tmp_pat
         await ci.api.call("POST", f"/api/v1/runs/{back}/cancel")
         _, again = await cy.call("POST", f"/api/v1/runs/{back}/retry", json={})
         assert await answers(again["id"], bob, cy, ada) == [403, 403, 200]
+
+
+async def test_merge_without_its_commit_is_logged_and_never_counts_as_a_direct_push(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 0)
+
+    async def merged(request: web.Request) -> web.Response | None:
+        closed = merges_of((first, "cy"), (last, "ada"))
+        del closed[1]["merge_commit_sha"]
+        return web.json_response(closed) if request.query.get("state") == "closed" else None
+
+    async with some_deploys(tmp_path, text=GATED, is_polled=True) as ci:
+        ada, bob, cy, _ = await strict_with_robot(ci)
+        ci.forge.interfere = unreadable_merges
+        first, last = await push_batch(ci, "robot")
+        run_id = (await ci.run_of(last))["id"]
+        ci.forge.interfere = merged
+        assert await answers(run_id, cy, ada, bob) == [403, 200, 200]  # the second approval is needed
+        assert "without its merge_commit_sha" in caplog.text
+
+
+@pytest.mark.parametrize("kind", [FakeGitHub, FakeGitHubForApp])
+async def test_github_requests_name_their_api_version_and_its_retirement_is_explained(
+    tmp_path: Path, kind: type[FakeGitHub]
+) -> None:
+    named: set[str | None] = set()
+
+    async def note(request: web.Request) -> None:
+        named.add(request.headers.get("X-GitHub-Api-Version"))
+
+    async with some_deploys(tmp_path, kind) as ci:
+        ci.forge.interfere = note
+        await ci.run_of(await ci.push(by="ada"))
+        assert named == {"2022-11-28"}
+        ci.forge.version = "2026-03-10"
+        status, refusal = await ci.api.call("PUT", "/api/v1/forges/other", json=ci.forge.body)
+        assert status == 409 and "upgrade Pistage" in refusal["hint"], refusal

@@ -13,7 +13,8 @@ T = TypeVar("T")
 CONNECT_S: Final = 5.0
 _SET_AUTHORITY: Final = (
     "if it is the right cluster, ask its administrator for the CA certificate and pass it with --tls-ca; or set tls_ca"
-    " to what `pistage cluster authority KEY_FILE` prints on a master"
+    " to what `pistage cluster authority KEY_FILE` prints on a master. For a load balancer, tls_ca is the CA of its own"
+    " certificate, without the cluster's; if tls_ca is unset, SSL_CERT_FILE or the system's CAs apply"
 )
 
 
@@ -33,6 +34,8 @@ def untrusted_certificate_error(host: str, reason: str, advice: str = _SET_AUTHO
     """
     if "expired" in reason or "not yet valid" in reason:
         advice = "compare the clocks of this machine and the master; then restart the master, or renew its tls_cert"
+    elif "mismatch" in reason and f"'{host}'" in reason:
+        advice = "use a host name that the certificate lists"
     return BrokenError(f"the certificate of {host} is not trusted: {reason}", advice)
 
 

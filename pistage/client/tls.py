@@ -1,12 +1,13 @@
-"""TLS for connections to masters: trusts only certificates signed by the cluster's own CA.
+"""TLS for connections to masters: trusts only certificates signed by the CAs in `tls_ca`.
 
-The masters issue their own certificates from that CA. A client needs only the CA certificate (`tls_ca`). No host names
-have to be configured, so a master can be reached by any name or address.
+The masters issue their own certificates from the cluster's CA, all for one fixed name. A master can therefore be
+reached by any name or address. Any other CA, such as the one of a load balancer, must vouch for the host in the URL.
 """
 
 from __future__ import annotations
 
 import base64
+import re
 import socket
 import ssl
 from typing import Any, Final
@@ -16,17 +17,29 @@ from pistage.errors import Code, PistageError
 #: The host name in every master's certificate. A master that also has other certificates uses this name (SNI) to select
 #: the cluster's.
 MASTERS_NAME: Final = "masters.pistage.internal"
+_CLUSTER_CA: Final = re.compile(r"Pistage [0-9a-f]+")  # the common name of a cluster's CA
 _BEGIN, _END = "-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----"
 
 
 def cluster_tls_context(authorities: str) -> ssl.SSLContext:
-    """Return a TLS context that trusts only masters whose certificate is signed by one of the CAs in `authorities`.
+    """Return a TLS context that trusts only servers whose certificate is signed by one of the CAs in `authorities`.
 
+    If one of them is a cluster's CA, the certificate must be for `MASTERS_NAME`, and otherwise for the server's host.
     `authorities` has certificates in PEM, or in base64 separated by whitespace. Anything else raises PistageError
     `usage`.
     """
-    context = _ToMasters(ssl.PROTOCOL_TLS_CLIENT)
-    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context = _trusting(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), authorities)
+    subjects: list[Any] = [one["subject"] for one in context.get_ca_certs()]
+    names = [value for subject in subjects for part in subject for key, value in part if key == "commonName"]
+    if any(map(_CLUSTER_CA.fullmatch, names)):
+        context = _trusting(_ToMasters(ssl.PROTOCOL_TLS_CLIENT), authorities)
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+    else:
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # companies often hand out an intermediate CA
+    return context
+
+
+def _trusting(context: ssl.SSLContext, authorities: str) -> ssl.SSLContext:
     try:
         for certificate in _certificates(authorities):
             context.load_verify_locations(cadata=certificate)

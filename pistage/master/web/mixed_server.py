@@ -23,6 +23,8 @@ _HANDSHAKE: Final = b"\x16"  # the first byte of every TLS connection (RFC 8446,
 _HANDSHAKE_S: Final = 10.0
 _CLOSING_S: Final = 1.0
 _AGAIN_S: Final = 0.5  # retry delay when accept fails, for example for lack of file descriptors
+_WARN_EVERY_S: Final = 60.0  # anyone can cause a failed handshake
+_INCOMPATIBLE: Final = frozenset({"UNSUPPORTED_PROTOCOL", "VERSION_TOO_LOW", "NO_SHARED_CIPHER"})  # OpenSSL's reasons
 
 ProtocolFactory = Callable[[], asyncio.BaseProtocol]
 
@@ -48,6 +50,7 @@ class MixedServer:
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[socket.socket, asyncio.TimerHandle] = {}  # connections that have sent nothing yet
         self._beginning: dict[asyncio.Task[None], socket.socket] = {}  # connections with a handshake in progress
+        self._quiet_until = 0.0
         self.sockets = [socket.socket(fileno=os.dup(one.fileno())) for one in bound.sockets]
         bound.close()
         for listener in self.sockets:
@@ -122,7 +125,18 @@ class MixedServer:
             await self._loop.connect_accepted_socket(factory, connection, ssl=self._tls if is_tls else None, **more)
         except (OSError, TimeoutError) as error:  # includes SSLError, from a browser that distrusts the certificate
             log.debug("a connection failed before its first request: %s", error)
+            if isinstance(error, ssl.SSLError) and error.reason in _INCOMPATIBLE:
+                self._warn_of_handshake(error.reason)
             connection.close()
+
+    def _warn_of_handshake(self, reason: str) -> None:
+        if self._loop.time() >= self._quiet_until:
+            self._quiet_until = self._loop.time() + _WARN_EVERY_S
+            log.warning(
+                "a TLS handshake failed (%s): clients and load balancers must offer TLS 1.3, or TLS 1.2 with ECDHE and"
+                " AES-GCM or ChaCha20",
+                reason,
+            )
 
 
 class _PlainRefusal(asyncio.Protocol):

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from pistage.background import running
+from pistage.client.network import untrusted_certificate_error
 from pistage.client.tls import cluster_tls_context
 from pistage.errors import PistageError
 from pistage.files import load_key_pair
@@ -21,7 +22,10 @@ from pistage.master.secrets.cluster_key import ClusterKey, make_key_file, replac
 from pistage.master.tls import certificates as certificate_files
 from pistage.master.tls.authority import ClusterAuthority
 from pistage.master.tls.certificates import read_authorities
+from tests.support.master.fakes import a_master
 from tests.support.master.tls.certificates import certificates
+from tests.support.master.tls.company import CompanyCertificates
+from tests.support.waiting import until
 
 KEY = ClusterKey(b"k" * 32)
 
@@ -159,3 +163,41 @@ def test_invalid_tls_ca_is_rejected_with_a_hint(text: str) -> None:
 async def test_tls_works_without_memfd_create(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(os, "memfd_create", raising=False)
     await test_masters_of_one_cluster_trust_each_other_by_any_name(tmp_path)
+
+
+async def test_company_ca_as_tls_ca_is_trusted_only_for_the_host_in_the_url(tmp_path: Path) -> None:
+    company = CompanyCertificates(tmp_path)
+    for authority in (company.root, company.issuer):
+        client = cluster_tls_context(authority.read_text())
+        assert await answer(company.server_context(), client, "localhost") == b"hello"
+        with pytest.raises(ssl.SSLCertVerificationError) as refused:
+            await answer(company.server_context(), client, "other.example")
+        assert "host name" in untrusted_certificate_error("other.example", refused.value.verify_message).hint
+
+
+async def test_tls_ca_that_includes_the_clusters_ca_still_requires_a_master(tmp_path: Path) -> None:
+    make_key_file(tmp_path / "key")
+    company, master = CompanyCertificates(tmp_path), certificates(tmp_path / "key")
+    own = "".join(company.root.read_text().splitlines()[1:-1])
+    both = cluster_tls_context(f"{own} {master.authority}")
+    assert await answer(master.server, both) == b"hello"
+    assert both.minimum_version is ssl.TLSVersion.TLSv1_3
+    with pytest.raises(ssl.SSLCertVerificationError) as refused:
+        await answer(company.server_context(), both, "localhost")
+    assert "without the cluster's" in untrusted_certificate_error("localhost", refused.value.verify_message).hint
+
+
+async def test_master_accepts_tls_1_2_and_logs_why_it_refuses_weaker_clients(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    authority = ClusterAuthority(make_key_file(tmp_path / "key")).certificate
+    modern, weak = (ssl.create_default_context(cadata=authority) for _ in range(2))
+    modern.maximum_version = weak.maximum_version = ssl.TLSVersion.TLSv1_2
+    weak.set_ciphers("ECDHE-ECDSA-AES128-SHA256")
+    async with a_master(tmp_path / "m", tls="on", cluster_key_file=tmp_path / "key") as api:
+        for _ in range(2):
+            with pytest.raises(OSError):
+                await api.call("GET", "/livez", ssl=weak)
+        assert await api.call("GET", "/livez", ssl=modern) == (200, "ok\n")
+        await until(lambda: "must offer TLS 1.3, or TLS 1.2 with ECDHE" in caplog.text)
+    assert caplog.text.count("a TLS handshake failed (NO_SHARED_CIPHER)") == 1

@@ -27,6 +27,8 @@ from pistage.wire.packing import pack_value, pack_with_bytes, unpack_value
 from pistage.wire.secrets import RegistryLogin
 
 PROTOCOL: Final = 2
+#: The request header with which an agent asks a follower to relay its session, because it cannot reach the leader.
+RELAY_HEADER: Final = "Pistage-Relay"
 #: The reason that an agent gives for declining work while its runtime is opening without errors.
 STARTING: Final = "the agent is starting"
 #: The reason that an agent gives for declining work when it is about to exit. Any other reason is temporary.

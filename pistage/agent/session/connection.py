@@ -37,6 +37,7 @@ from pistage.wire import (
     pack_message,
     unpack_message,
 )
+from pistage.wire.session import RELAY_HEADER
 
 log = logging.getLogger(__name__)
 
@@ -127,6 +128,7 @@ class MasterSession:
         self._leader: URL | None = None  # the master of the most recent session
         self.calls = MasterCalls(self.known_masters, access)
         self._last_warning = ""
+        self._needs_relay = False  # since the last session, a leader outside `masters` was unreachable
 
     def known_masters(self) -> Sequence[URL]:
         """Return the known masters, starting with the one of the most recent session."""
@@ -158,7 +160,10 @@ class MasterSession:
                 is_denied = status in {401, 403}
                 if status == 410:
                     self.retirement = "this single-task agent is retired, and needs a new join token"
-                self._warn_once(f"no session with {master}: {self._access.explain(error)}")
+                is_hidden = master not in self._masters and not (is_denied or self.is_connected)
+                self._needs_relay |= is_hidden
+                remedy = "; asking the configured masters to relay the session" if is_hidden else ""
+                self._warn_once(f"no session with {master}: {self._access.explain(error)}{remedy}")
             finally:
                 was_connected, self.is_connected = self.is_connected, False
             if self.retirement:
@@ -185,9 +190,10 @@ class MasterSession:
 
         If the master redirected the agent, return the URL of the master to try next. Otherwise return None.
         """
+        url, headers = url_at(master, _PATH), {RELAY_HEADER: "1"} if self._needs_relay else {}
         try:
             async with asyncio.timeout(_DIAL_TIMEOUT_S):
-                socket = await http.ws_connect(url_at(master, _PATH), max_msg_size=limits.SESSION_MESSAGE_BYTES_MAX)
+                socket = await http.ws_connect(url, headers=headers, max_msg_size=limits.SESSION_MESSAGE_BYTES_MAX)
         except _RedirectedError as redirected:
             moved = master.join(URL(redirected.location))
             return moved.with_path(moved.path.rpartition(_PATH)[0])
@@ -223,7 +229,7 @@ class MasterSession:
             is_compressed = isinstance(message, OutputFrame) and len(message.data) >= _COMPRESSED_BYTES_MIN
             await socket.send_bytes(pack_message(message, codec if is_compressed else Codec.RAW))
 
-        self.is_connected, self._leader = True, master
+        self.is_connected, self._leader, self._needs_relay = True, master, False
         self._last_warning = ""
         log.info("master=%s epoch=%d connected", master, welcome.epoch)
         if welcome.note:

@@ -21,8 +21,10 @@ from pistage.agent.idleness import disconnected_timeout_s
 from pistage.agent.session.authentication import MasterAccess
 from pistage.agent.session.master_calls import refusal_in
 from pistage.client.tls import cluster_tls_context
+from pistage.config.layers import read_authority
 from pistage.config.services import AgentConfig
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
+from pistage.value import replace
 from pistage.wire.invitations import JOIN_PATH, PROOF, Invitation, digest_of, parse_join_token, proof_of
 
 log = logging.getLogger(__name__)
@@ -31,6 +33,7 @@ _FILE: Final = "credential"
 _SECRET_BYTES: Final = 32
 _AGAIN_S: Final = 1.0
 _ANSWER_S: Final = 20.0
+_UNREACHABLE: Final = "check that this machine can reach the masters, or set masters to their load balancer"
 
 
 async def join_cluster(settings: AgentConfig, token: str | None) -> tuple[AgentConfig, str | None]:
@@ -56,6 +59,7 @@ async def join_cluster(settings: AgentConfig, token: str | None) -> tuple[AgentC
             _write(file, known)
     else:
         invitation = parse_join_token(known["invitation"])
+    invitation = _overridden(invitation, settings)
     if not known["is_admitted"]:
         former = known.pop("former", "") or token or ""
         deadline = time.monotonic() + disconnected_timeout_s(settings.exit_when_idle)
@@ -72,6 +76,12 @@ async def join_cluster(settings: AgentConfig, token: str | None) -> tuple[AgentC
     if invitation.authority and not settings.tls_ca:
         given["tls_ca"] = invitation.authority
     return settings.model_copy(update=given), str(known["secret"])
+
+
+def _overridden(invitation: Invitation, settings: AgentConfig) -> Invitation:
+    """Replace the join token's URLs and CA by the agent's own settings, such as those of a load balancer."""
+    masters = tuple(settings.masters) if "masters" in settings.model_fields_set else invitation.masters
+    return replace(invitation, masters=masters, authority=read_authority(settings) or invitation.authority)
 
 
 def _former_in(known: dict[str, Any] | None) -> str:
@@ -99,7 +109,7 @@ async def _accept(invitation: Invitation, agent_id: str, secret: str, former: st
         while True:
             master = invitation.masters[turn % len(invitation.masters)]
             try:
-                async with http.post(master + JOIN_PATH, json=body, headers=headers) as answer:
+                async with http.post(master.rstrip("/") + JOIN_PATH, json=body, headers=headers) as answer:
                     if answer.status < 300:
                         log.info("joined the cluster of %s", master)
                         return
@@ -111,7 +121,7 @@ async def _accept(invitation: Invitation, agent_id: str, secret: str, former: st
                 reason = access.explain(error)
             if time.monotonic() >= deadline:
                 message = f"this agent could not join within its exit_when_idle: {master}: {reason}"
-                raise PistageError(Code.UNAVAILABLE, message, hint="check that this machine can reach the masters")
+                raise PistageError(Code.UNAVAILABLE, message, hint=_UNREACHABLE)
             log.warning("%s has not admitted this agent yet; will retry: %s", master, reason)
             turn += 1
             await asyncio.sleep(_AGAIN_S)

@@ -38,7 +38,7 @@ class By(Enum):
     READ = auto()  # the receiving master, once it has applied all acknowledged changes (a linearizable read)
     LEADER = auto()  # the leader, to which others forward; for changes and for data that only the leader has
     LEADER_READ = auto()  # the leader, as a linearizable read
-    REDIRECT = auto()  # the leader, to which other masters redirect the client
+    REDIRECT = auto()  # the leader, to which other masters redirect or relay a WebSocket
 
 
 class PageOf(Frozen, kw_only=False):

@@ -93,7 +93,7 @@ async def _answer_without_waiting(context: Masters, request: web.Request, handle
 def redirect_to_leader(context: Masters, handler: Handler) -> Handler:
     """Wrap `handler` so that other masters redirect the request to the leader.
 
-    This is for agents, which must hold their session directly with the leader.
+    This is for agents, which hold their session with the leader.
     """
 
     async def answer(request: web.Request) -> web.StreamResponse:
@@ -243,7 +243,7 @@ def _unreachable(url: str, error: Exception) -> PistageError:
 
 
 async def forward_socket(
-    context: Masters, request: web.Request, url: str, *, message_bytes_max: int
+    context: Masters, request: web.Request, url: str, *, message_bytes_max: int, autoping: bool = True
 ) -> aiohttp.ClientWebSocketResponse:
     """Open the requested WebSocket on the leader, on behalf of the same caller.
 
@@ -253,7 +253,7 @@ async def forward_socket(
     try:
         async with asyncio.timeout(_ANSWER_S), running(raise_once_deposed(context, url)):
             return await context.peers.http.ws_connect(
-                url + request.path_qs, headers=headers, max_msg_size=message_bytes_max
+                url + request.path_qs, headers=headers, max_msg_size=message_bytes_max, autoping=autoping
             )
     except (aiohttp.ClientError, TimeoutError) as error:
         raise _unreachable(url, error) from None
@@ -285,8 +285,10 @@ async def _send(
 
 
 async def _relay(request: web.Request, answer: aiohttp.ClientResponse, url: str) -> web.StreamResponse:
-    kept = {key: value for key, value in answer.headers.items() if key.lower() not in _HOP_BY_HOP}
-    response = web.StreamResponse(status=answer.status, headers=kept | {LEADER: url})
+    response = web.StreamResponse(status=answer.status, headers=answer.headers)  # Set-Cookie may repeat
+    for name in _HOP_BY_HOP:
+        response.headers.popall(name, None)
+    response.headers[LEADER] = url
     async with answer:
         await response.prepare(request)
         try:

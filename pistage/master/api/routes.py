@@ -43,7 +43,7 @@ from pistage.master.api.files.artifacts import ArtifactHandlers
 from pistage.master.api.files.blocks import AgentFileHandlers, PeerBlockHandlers
 from pistage.master.api.files.caches import CacheHandlers
 from pistage.master.api.files.previews import PreviewHandlers
-from pistage.master.api.leader_proxy import proxy_to_leader, redirect_to_leader
+from pistage.master.api.leader_proxy import proxy_to_leader
 from pistage.master.api.logs.routes import LogHandlers
 from pistage.master.api.logs.search import SearchHandlers
 from pistage.master.api.masters import Masters
@@ -67,6 +67,7 @@ from pistage.master.api.runs.shells import ShellHandlers
 from pistage.master.api.runs.sources import SourceHandlers
 from pistage.master.api.runs.statistics import StatisticsHandlers
 from pistage.master.api.runs.why import WhyHandlers
+from pistage.master.api.socket_relay import socket_at_leader
 from pistage.master.api.triggers.afters import AfterHandlers
 from pistage.master.api.triggers.backfills import BackfillHandlers
 from pistage.master.api.triggers.notices import NoticeHandlers
@@ -199,7 +200,7 @@ def _answered_by(route: declaration.Route, handler: Handler, masters: Masters) -
         case By.LEADER_READ:
             return proxy_to_leader(masters, linearizable_read(masters, handler), bytes_max=route.body_bytes_max)
         case By.REDIRECT:
-            return redirect_to_leader(masters, handler)
+            return socket_at_leader(masters, handler)
         case other:
             assert_never(other)
 

@@ -28,6 +28,7 @@ from pistage.master.api import leader_proxy
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, Route, summary
 from pistage.master.api.masters import Masters
+from pistage.master.api.socket_relay import relay_socket
 from pistage.master.audit.descriptions import printable
 from pistage.master.consensus.replica import Replica
 from pistage.master.secrets.shell_rule import refuse_shell
@@ -190,6 +191,8 @@ class ShellHandlers(Mutable, kw_only=False):
     @Route("GET", AGENT_SHELLS_PATH + "{shell}", Permission.AGENT, By.THIS_MASTER)
     @summary("Open an agent's WebSocket for a shell that the leader requested.")
     async def attach(self, request: web.Request) -> web.WebSocketResponse:
+        if (url := await leader_proxy.leader_url(self.masters)) is not None:
+            return await relay_socket(self.masters, request, url)
         socket = _new_socket()
 
         async def accept(shell: RequestedShell) -> ShellConnection:

@@ -4,6 +4,7 @@ By joining, the agent registers a credential of its own, which it stores on disk
 """
 
 import os
+import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -14,12 +15,16 @@ from aiohttp import web
 from pistage.agent.session.credential import join_cluster
 from pistage.config.services import AgentConfig
 from pistage.errors import PistageError
+from pistage.master.secrets.cluster_key import make_key_file
+from pistage.master.tls.certificates import read_authorities
 from pistage.wire.invitations import JOIN_PATH, Invitation, parse_join_token
 from tests.support.master.fakes import a_master
+from tests.support.master.tls.company import CompanyCertificates
+from tests.support.ports import free_port
 
 
 @asynccontextmanager
-async def a_proxy(answer: Callable[[], web.Response]) -> AsyncIterator[str]:
+async def a_proxy(answer: Callable[[], web.Response], tls: ssl.SSLContext | None = None) -> AsyncIterator[str]:
     """Start a fake reverse proxy that responds with `answer`, and yield a join token for its address."""
 
     async def join(_: web.Request) -> web.Response:
@@ -30,7 +35,7 @@ async def a_proxy(answer: Callable[[], web.Response]) -> AsyncIterator[str]:
     runner = web.AppRunner(app, shutdown_timeout=0.1)
     await runner.setup()
     try:
-        await web.TCPSite(runner, "127.0.0.1", 0).start()
+        await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=tls).start()
         yield Invitation(masters=(f"http://127.0.0.1:{runner.addresses[0][1]}",), secret="s").line()
     finally:
         await runner.cleanup()
@@ -93,3 +98,15 @@ async def test_rejoining_agent_keeps_its_id_but_a_copy_gets_a_new_id(tmp_path: P
             await join("copy")
         await api.call("POST", f"/api/v1/agents/{known}/revoke")
         assert await join("copy") == known
+
+
+async def test_own_masters_and_tls_ca_replace_those_of_the_join_token(tmp_path: Path) -> None:
+    company = CompanyCertificates(tmp_path)
+    make_key_file(tmp_path / "key")
+    hidden = (f"https://127.0.0.1:{free_port()}",)
+    line = Invitation(masters=hidden, authority=read_authorities(tmp_path / "key"), secret="s").line()
+    async with a_proxy(lambda: web.Response(status=204), company.server_context()) as own:
+        balancer = parse_join_token(own).masters[0].replace("http://127.0.0.1", "https://localhost")
+        given = AgentConfig(data_dir=tmp_path / "agent", join=line, masters=(balancer,), tls_ca=str(company.root))
+        settings, secret = await join_cluster(given, None)
+    assert secret and (settings.masters, settings.tls_ca) == (given.masters, given.tls_ca)

@@ -18,6 +18,12 @@ class LoginOptions(TypedDict, total=False):
     public_projects: list[str]
 
 
+class ProviderLogout(TypedDict, total=False):
+    """The rest of a logout: the browser must open `logout_url` to end its session at the SSO provider."""
+
+    logout_url: str
+
+
 class NewDeviceLogin(TypedDict, total=False):
     """A newly started device login.
 

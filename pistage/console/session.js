@@ -109,7 +109,7 @@ export async function check() {
 }
 
 export async function logOut() {
-  await send('DELETE', '/session')
+  const ended = await send('DELETE', '/session')
   isLeaving = true
-  location.assign(`${base}/login`) // lets go of all that was shown
+  location.assign(ended?.logout_url ?? `${base}/login`) // lets go of all that was shown
 }

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from pistage.config.services import SingleSignOn
-from pistage.value import Frozen
+from pistage.value import Frozen, Hidden
 
 _EMAIL, _VERIFIED = "email", "email_verified"
 #: A Git provider that acts as the identity provider puts the user's login name in one of these claims.
@@ -23,6 +23,7 @@ class ProviderUser(Frozen):
     logins: tuple[str, ...] = ()  # all of the user's names at the provider, except unverified addresses
     why_no_name: str = ""
     why_no_groups: str = ""  # set if the groups are unknown, which differs from having none
+    id_token: Hidden[str] = ""  # identifies the session at the provider
 
 
 def lacks_claims(settings: SingleSignOn, claims: Mapping[str, Any]) -> bool:

@@ -28,6 +28,7 @@ class ProviderMetadata(Model):
     token_endpoint: str
     jwks_uri: str
     userinfo_endpoint: str | None = None
+    end_session_endpoint: str | None = None  # OpenID Connect RP-Initiated Logout 1.0, section 2.1
     token_endpoint_auth_methods_supported: tuple[str, ...] | None = None
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from base64 import b64encode
 from collections.abc import Mapping
@@ -22,6 +23,9 @@ from pistage.master.sso.claims import ProviderUser, lacks_claims, user_in
 from pistage.master.sso.documents import CachedDocument, ProviderKeys, ProviderMetadata, ProviderTokens
 from pistage.master.sso.flows import CALLBACK_PATH, SsoFlow
 from pistage.validation import InvalidValueError, validated_json
+from pistage.value import replace
+
+log = logging.getLogger(__name__)
 
 _ANSWER_S: Final = 10.0  # a login makes up to five requests, and forwarding to the leader times out after a minute
 _ANSWER_BYTES_MAX: Final = limits.MIB
@@ -55,8 +59,11 @@ class IdentityProvider:
         if self._session is not None:
             await self._session.close()
 
-    async def login_url(self, flow: SsoFlow) -> str:
-        """Return the authorization URL to redirect the browser to (OpenID Connect Core 1.0, section 3.1.2.1)."""
+    async def login_url(self, flow: SsoFlow, *, is_forced: bool = False) -> str:
+        """Return the authorization URL to redirect the browser to (OpenID Connect Core 1.0, section 3.1.2.1).
+
+        With `is_forced`, the provider must ask for credentials even if the browser has a session there.
+        """
         metadata = await self._metadata.get(time.monotonic() - _ALIVE_S)
         asked = {
             "response_type": "code",
@@ -68,17 +75,37 @@ class IdentityProvider:
             "code_challenge": flow.challenge,
             "code_challenge_method": "S256",
         }
+        if is_forced:
+            asked["prompt"] = "login"
         return str(URL(metadata.authorization_endpoint).update_query(asked))
+
+    async def logout_url(self, id_token: str) -> str | None:
+        """Return the URL that ends the browser's session at the provider, or None if there is none or it is unknown.
+
+        It has no `post_logout_redirect_uri`: providers refuse the whole logout unless that URI is registered.
+        """
+        try:
+            endpoint = (await self._metadata.get(time.monotonic() - _KEPT_S)).end_session_endpoint
+        except PistageError as error:
+            log.warning("a logout did not end the session at the provider: %s", error)
+            return None
+        if not (endpoint and _is_protected(endpoint, self.settings.issuer)):
+            return None
+        hint = {"id_token_hint": id_token} if id_token else {}
+        return str(URL(endpoint).update_query({"client_id": self.settings.client_id} | hint))
 
     async def fetch_user(self, flow: SsoFlow, answer: Mapping[str, str]) -> ProviderUser:
         """Redeem the code in the callback's query `answer`, and return the user who logged in.
 
         Claims that the ID token lacks are taken from the userinfo endpoint.
         """
-        settings, code = self.settings, self._code_in(answer)
+        code = self._code_in(answer)
         metadata = await self._metadata.get(time.monotonic() - _KEPT_S)
         tokens = await self._redeem(metadata, flow, code)
-        claims = await self._verified(tokens.id_token, flow.nonce)
+        return replace(await self._user_of(metadata, tokens, flow.nonce), id_token=tokens.id_token)
+
+    async def _user_of(self, metadata: ProviderMetadata, tokens: ProviderTokens, nonce: str) -> ProviderUser:
+        settings, claims = self.settings, await self._verified(tokens.id_token, nonce)
         if not (settings.userinfo and metadata.userinfo_endpoint and lacks_claims(settings, claims)):
             return user_in(settings, claims, {})
         headers = {"Authorization": f"Bearer {tokens.access_token}"}

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import web
 
 from pistage.api_types.cluster import BrowserSession, LoginLink
-from pistage.api_types.logins import LoginOptions
+from pistage.api_types.logins import LoginOptions, ProviderLogout
 from pistage.api_types.requests.cluster import LoginBody, LoginLinkBody
 from pistage.api_types.requests.logins import PasswordBody
+from pistage.config.services import MasterConfig
 from pistage.core import limits
 from pistage.core.access import CLUSTER, UserKind
 from pistage.core.commands import LogOut, MakeLoginLink, SetPassword, versions
@@ -25,6 +26,7 @@ from pistage.master.audit.requests import CLAIMED_USER
 from pistage.master.consensus.members import Members
 from pistage.master.logins import verification
 from pistage.master.logins.sessions import Logins
+from pistage.master.sso.logout import LogoutCookies
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, csrf, http
 from pistage.master.web.caller import TOKEN_PREFIX, Credential, CredentialKind
@@ -41,6 +43,7 @@ _SHOWN: Final = '{"user", "password"}, {"token": cluster token} or {"code": logi
 class LoginHandlers(ClientHandlers, kw_only=False):
     """The routes under /api/v1/session, which log browsers in and out and set passwords."""
 
+    settings: MasterConfig
     members: Members
     logins: Logins
     directory: Directory
@@ -200,19 +203,31 @@ class LoginHandlers(ClientHandlers, kw_only=False):
         "/api/v1/session",
         Permission.PUBLIC,
         By.LEADER,
-        answers={204: None},
+        answers={204: None, 200: ProviderLogout},
         body_bytes_max=limits.LOGIN_BODY_BYTES_MAX,
         is_in_trial=True,
     )
-    @summary("Log out the browser that sends the cookie, on all masters.")
+    @summary("""Log out the browser that sends the cookie, on all masters. After single sign-on, the response may have
+    the `logout_url` that ends the provider's session.""")
     async def log_out(self, request: web.Request) -> web.Response:
         logins = self.logins
         csrf.reject_cross_origin(request, is_by_cookie=logins.cookie in request.cookies)
         secret = request.cookies.get(logins.cookie, "")
         if secret and await logins.find(secret):
             await self.replica.propose(LogOut(digest=logins.digest_of(secret)))
-        response = web.Response(status=204)
+        response = await self._log_out_at_provider(request)
         csrf.set_cookie(request, response, logins.cookie, "")
+        return response
+
+    async def _log_out_at_provider(self, request: web.Request) -> web.Response:
+        """Build the response to a logout, so that the browser's next SSO login needs credentials."""
+        response = web.Response(status=204)
+        if self.identity_provider is not None:
+            cookies = LogoutCookies(self.settings.public_url, self.logins.cookie)
+            id_token = cookies.id_token_in(request)
+            if id_token is not None and (url := await self.identity_provider.logout_url(id_token)):
+                response = http.answer(ProviderLogout(logout_url=url), headers=_NOT_STORED)
+            cookies.note_logout(response)
         return response
 
     @Route(

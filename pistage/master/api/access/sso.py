@@ -24,6 +24,7 @@ from pistage.master.logins.sessions import Logins
 from pistage.master.sso import flows, roles
 from pistage.master.sso.claims import ProviderUser
 from pistage.master.sso.flows import CALLBACK_PATH
+from pistage.master.sso.logout import LogoutCookies
 from pistage.master.state.queries.access import sso_queries
 from pistage.master.web import csrf, http
 from pistage.master.web.permissions import Permission
@@ -52,6 +53,10 @@ class SsoHandlers(Mutable, kw_only=False):
     @property
     def _flows(self) -> flows.SsoFlows:
         return flows.SsoFlows(self.logins.digest_of("the key of single sign-on"), self.clock.now_ms)
+
+    @property
+    def _logout(self) -> LogoutCookies:
+        return LogoutCookies(self.settings.public_url, self.logins.cookie)
 
     async def refuse_unless_ready(self) -> None:
         """Raise PistageError `not_found` if SSO is not configured, or `unavailable` until all masters support it."""
@@ -83,7 +88,8 @@ class SsoHandlers(Mutable, kw_only=False):
             # The cookie must be set on the callback's host. Redirect only once, because a proxy may hide the host.
             return _redirect(str(URL(self.settings.public_url + _LOGIN_PATH).with_query(next=page, moved=1)))
         secret = flows.secret_for(request.cookies.get(_COOKIE, ""))
-        response = _redirect(await self._provider().login_url(self._flows.begin(secret, page)))
+        flow = self._flows.begin(secret, page)
+        response = _redirect(await self._provider().login_url(flow, is_forced=self._logout.has_logged_out(request)))
         public = URL(self.settings.public_url + "/api/v1/sso/")
         response.set_cookie(
             _COOKIE,
@@ -112,8 +118,10 @@ class SsoHandlers(Mutable, kw_only=False):
     async def finish(self, request: web.Request) -> web.Response:
         provider = self._provider()
         flow = self._flows.resume(request.cookies.get(_COOKIE, ""), request.query.get("state", ""))
-        name = await self._admit(request, provider.settings, await provider.fetch_user(flow, request.query))
+        user = await provider.fetch_user(flow, request.query)
+        name = await self._admit(request, provider.settings, user)
         response = _redirect(self.settings.public_url + flow.page)
+        self._logout.note_login(response, user.id_token)  # first, because older masters forward only the last cookie
         await self.logins.log_in(request, response, name)
         return response
 

@@ -127,7 +127,7 @@ async def test_login_urls_use_a_public_url_with_a_path_prefix(provider: FakeProv
         proxied["Cookie"] = f"{cookie.key}={cookie.value}"
         async with api.session.get(back.replace(PUBLIC, api.url), headers=proxied, allow_redirects=False) as ended:
             assert ended.headers["Location"] == f"{PUBLIC}/runs"
-            assert [one["secure"] for one in ended.cookies.values()] == [True]
+            assert [one["secure"] for one in ended.cookies.values()] == [True] * 3  # the session, and those for logout
         async with Client([api.url], TOKEN) as client:
             assert (await client.make_login_link("/runs"))["url"].startswith(f"{PUBLIC}/login#")
             assert (await client.begin_device_login(None))["url"].startswith(f"{PUBLIC}/device?code=")

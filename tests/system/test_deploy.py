@@ -26,6 +26,7 @@ from pistage.config.services import AgentConfig, MasterConfig
 from pistage.core import limits
 from pistage.errors import PistageError
 from pistage.master.api.cluster.fleet_metrics import FLEET_METRICS
+from pistage.master.api.routes import declared_routes
 from tests.support.master.fakes import a_master
 from tests.support.paths import ROOT
 from tests.support.prometheus import promtool
@@ -98,6 +99,12 @@ def test_nginx_config_allows_the_largest_webhook_body() -> None:
     assert "Host $http_host;" in text  # $host has no port
     largest = re.search(r"client_max_body_size (\d+)m;", text)
     assert largest and int(largest[1]) * limits.MIB > limits.WEBHOOK_BODY_BYTES_MAX
+
+
+def test_nginx_balancer_allows_the_largest_body_of_any_route() -> None:
+    largest = re.search(r"client_max_body_size (\d+)m;", (DEPLOY / "nginx-balancer.conf").read_text(encoding="utf-8"))
+    sizes = [limits.WEBHOOK_BODY_BYTES_MAX, *(route.body_bytes_max for route in declared_routes())]
+    assert largest and int(largest[1]) * limits.MIB > max(sizes)
 
 
 def configurations() -> Iterator[str]:

@@ -48,7 +48,10 @@ TELLING = {
 
 
 def lowest() -> dict[str, str]:
-    """Return a pin to the lowest allowed version of each dependency, including those of the extras."""
+    """Return a pin to the lowest allowed version of each dependency, including those of the extras.
+
+    If the bound depends on the platform, pyproject.toml lists the lowest one last.
+    """
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     extras = project["optional-dependencies"]
     bounds = [*project["dependencies"], *extras["archive"], *extras["zstd"]]

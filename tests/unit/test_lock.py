@@ -26,13 +26,22 @@ def test_lock_has_exact_versions_and_no_urls() -> None:
 
 
 @pytest.mark.parametrize("python", ["3.11", "3.15"])
-def test_the_lock_satisfies_every_requirement_of_the_project(python: str) -> None:
+@pytest.mark.parametrize(("system", "machine"), [("linux", "x86_64"), ("darwin", "arm64"), ("darwin", "x86_64")])
+def test_the_lock_satisfies_every_requirement_of_the_project(python: str, system: str, machine: str) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     groups = [project["dependencies"], *project["optional-dependencies"].values()]
-    versions = locked({"python_version": python, "python_full_version": f"{python}.0"})
+    environment = {"python_version": python, "python_full_version": f"{python}.0"}
+    environment |= {"sys_platform": system, "platform_machine": machine}
+    versions = locked(environment)
     for wanted in (Requirement(line) for group in groups for line in group):
+        if wanted.marker is not None and not wanted.marker.evaluate(environment):
+            continue
         version = versions.get(canonicalize_name(wanted.name))
         assert version is not None and version in wanted.specifier, f"{wanted}: run scripts/lock"
+
+
+def test_intel_macs_get_the_last_cryptography_that_has_wheels_for_them() -> None:
+    assert locked({"sys_platform": "darwin", "platform_machine": "x86_64"})["cryptography"].startswith("48.")
 
 
 def test_the_tests_run_with_the_locked_versions() -> None:

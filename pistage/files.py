@@ -6,17 +6,18 @@ Error messages contain the name of the file, but never its content.
 from __future__ import annotations
 
 import os
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from pistage import platforms
 from pistage.core.values.pem import certificates_in, pem_in
 from pistage.core.values.text import NoTextError, decode_source, decode_text, describe_character, strip_invisible
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
     import ssl
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
 
     from pistage.core.values.nodes import MapNode
 
@@ -139,7 +140,7 @@ def tls_trusting(bundle: str | bytes, *, what: str = "the CA certificate", code:
         return ssl.create_default_context()
     with suppress(ssl.SSLError):
         if "TRUSTED CERTIFICATE" in (found := certificates_in(bundle)):  # used in Red Hat's CA bundles
-            with _in_memory(found) as file:
+            with platforms.private_file(found) as file:
                 return ssl.create_default_context(cafile=file)
         if found:
             return ssl.create_default_context(cadata=found)
@@ -161,7 +162,7 @@ def load_key_pair(context: ssl.SSLContext, certificates: bytes, key: bytes) -> N
 
     Raise `OSError` if they are invalid.
     """
-    with _in_memory(certificates_in(certificates) + pem_in(key, "PRIVATE KEY")) as file:
+    with platforms.private_file(certificates_in(certificates) + pem_in(key, "PRIVATE KEY")) as file:
         # Pass an empty password, or OpenSSL would prompt for one on the terminal.
         context.load_cert_chain(file, password="")
 
@@ -170,15 +171,3 @@ def display_name(file: str | Path, what: str = "") -> str:
     """Return a file name that is safe to print in a message, even if it is not valid UTF-8."""
     name = "standard input" if str(file) == "-" else str(file).encode("utf-8", "replace").decode()
     return f"{what} {name}".lstrip()
-
-
-@contextmanager
-def _in_memory(text: str) -> Iterator[str]:
-    """Yield the path of an in-memory file that contains `text`, for `ssl` functions that only accept a path."""
-    import tempfile
-
-    has_memfd = hasattr(os, "memfd_create")  # missing in conda's builds of Python
-    with os.fdopen(os.memfd_create("pem"), "wb") if has_memfd else tempfile.TemporaryFile(dir="/dev/shm") as file:
-        file.write(text.encode())
-        file.flush()
-        yield f"/proc/self/fd/{file.fileno()}"

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from pistage import platforms
 from pistage.config.services import AgentConfig
 from pistage.core import ids
 from pistage.errors import Code, PistageError
@@ -63,7 +64,7 @@ def replace_file(file: Path, text: str, *, mode: int) -> None:
         with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "w", encoding="utf-8") as stream:
             stream.write(text)
             stream.flush()
-            os.fsync(stream.fileno())
+            platforms.sync_file(stream.fileno())
         draft.replace(file)
         fsync_directory(file.parent)
     except OSError as error:
@@ -75,7 +76,7 @@ def fsync_directory(directory: Path) -> None:
     """Fsync a directory, so that files created or renamed in it survive a crash."""
     names = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(names)
+        platforms.sync_file(names)
     finally:
         os.close(names)
 

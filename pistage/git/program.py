@@ -179,7 +179,7 @@ async def _end_of(stream: asyncio.StreamReader) -> bytes:
 
 
 def _kill(process: asyncio.subprocess.Process) -> None:
-    with suppress(ProcessLookupError):
+    with suppress(ProcessLookupError, PermissionError):  # macOS reports a group of zombies as EPERM
         os.killpg(process.pid, signal.SIGKILL)
 
 

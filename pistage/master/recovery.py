@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-from pistage import raft, wire
+from pistage import platforms, raft, wire
 from pistage.core import limits, machine
 from pistage.core.machine.cluster import restores
 from pistage.errors import Code, PistageError
@@ -314,7 +314,7 @@ def _unpack(snapshot: Path, to: Path, progress: Callable[[str, int, int], None])
                 Code.STORAGE, f"{snapshot} is damaged: its checksum is wrong", hint="use an older snapshot"
             )
         target.flush()
-        os.fsync(target.fileno())
+        platforms.sync_file(target.fileno())
     sync_directory(to.parent)
 
 
@@ -341,7 +341,7 @@ def _found_new_group(path: Path, url: str, *, term: int, choices: RestoreChoices
         restores.cancel_unfinished(db, index, now, is_all=choices.cancels_unfinished)
     path.with_name(f"{path.name}-sums").unlink(missing_ok=True)  # recreated when the state is opened
     with path.open("rb") as file:
-        os.fsync(file.fileno())
+        platforms.sync_file(file.fileno())
     sync_directory(path.parent)
     return Identity(node_id=node_id, group_id=wire.new_id(), founders={node_id: url}), base
 

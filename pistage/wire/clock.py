@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import time
 from functools import cache
-from pathlib import Path
 from typing import Final
 
+from pistage import platforms
 from pistage.core import limits
 
 _NS_PER_MS: Final = 1_000_000
-_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _agreed_base_ms: int | None = None  # the machine's boot time, as agreed by the masters
 _followed_ms: int | None = None  # the machine's boot time, as an agent derived it from a master
 
@@ -36,16 +35,13 @@ def machine_ms() -> int:
 
 def boottime_ms() -> int:
     """Return the milliseconds since the machine booted, including time spent suspended."""
-    return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // _NS_PER_MS
+    return platforms.boottime_ns() // _NS_PER_MS
 
 
 @cache
 def boot_id() -> str:
     """Return the id of the machine's current boot, or "" if it is unknown."""
-    try:
-        return _BOOT_ID.read_text(encoding="ascii").strip()
-    except OSError:
-        return ""
+    return platforms.read_boot_id()
 
 
 def own_base_ms() -> int:

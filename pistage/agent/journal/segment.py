@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from pistage import platforms
 from pistage.agent.directory import fsync_directory
 from pistage.wire import pack_value, unpack_value
 
@@ -152,7 +153,7 @@ class Segment:
 
 def _flush(descriptor: int, directory: Path | None) -> None:
     """Fsync a file and, if given, its parent `directory`."""
-    os.fdatasync(descriptor)
+    platforms.sync_data(descriptor)
     if directory is not None:
         fsync_directory(directory)
 

@@ -14,10 +14,10 @@ import asyncio
 import contextlib
 import json
 import logging
-import time
 from collections.abc import Callable
 from pathlib import Path
 
+from pistage import platforms
 from pistage.value import Frozen
 from pistage.wire.clock import boot_id
 
@@ -33,7 +33,7 @@ _LOOK_EVERY_S = 0.25
 
 def boottime_s() -> float:
     """Return the seconds since boot, including time spent suspended."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
+    return platforms.boottime_ns() / 1e9
 
 
 class Expiry(Frozen):

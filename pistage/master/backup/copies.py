@@ -10,6 +10,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Final
 
+from pistage import platforms
 from pistage.errors import PistageError
 from pistage.master.logs import run_index
 from pistage.master.logs.compacted_file import BLOCK_BYTES, CompactedFile
@@ -165,4 +166,4 @@ def sync_tree(directory: Path) -> None:
 
 def sync_file(path: Path) -> None:
     with path.open("rb") as file:
-        os.fsync(file.fileno())
+        platforms.sync_file(file.fileno())

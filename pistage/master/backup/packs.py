@@ -17,6 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from pistage import platforms
 from pistage.client.backup import ProgressCallback
 from pistage.core import limits
 from pistage.master.backup import copies
@@ -167,7 +168,7 @@ class PackWriter:
         if self._file is not None:
             self._file.seek(-self._file.write(bytes(2 * tarfile.BLOCKSIZE)), os.SEEK_CUR)
             self._file.flush()
-            os.fsync(self._file.fileno())
+            platforms.sync_file(self._file.fileno())
             self.catalog.record_file(self._pack, *_fingerprint(pack_path(self._path, self._pack)))
         self.catalog.db.commit()
         self._checkpoint_at = time.monotonic()

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-import os
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
@@ -20,7 +19,7 @@ import aiohttp
 from aiohttp import web
 from yarl import URL
 
-from pistage import raft, wire
+from pistage import platforms, raft, wire
 from pistage.background import finish_even_if_cancelled
 from pistage.config.addresses import split_address
 from pistage.config.services import MasterConfig
@@ -197,7 +196,7 @@ def _candidate_id(path: Path) -> str:
     with path.open("w", encoding="ascii") as file:
         file.write(made + "\n")
         file.flush()
-        os.fsync(file.fileno())  # the peers may rely on it at once
+        platforms.sync_file(file.fileno())  # the peers may rely on it at once
     sync_directory(path.parent)
     return made
 

@@ -7,13 +7,12 @@ log entries. Every step survives a failure or a restart, so a retry continues th
 from __future__ import annotations
 
 import asyncio
-import os
 import shutil
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
-from pistage import raft
+from pistage import platforms, raft
 from pistage.background import finish_even_if_cancelled, run_in_thread
 from pistage.core import limits
 from pistage.master.consensus.kept_log import is_last_batch
@@ -111,7 +110,7 @@ async def write_rebuilt(state: StateDatabase, to: Path, progress: ProgressLog) -
 
         page_copy.rebuild(state.path, to, report)
         with to.open("rb") as file:
-            os.fsync(file.fileno())
+            platforms.sync_file(file.fileno())
 
     writing = asyncio.get_running_loop().run_in_executor(None, write)
     try:

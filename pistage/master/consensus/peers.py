@@ -22,7 +22,7 @@ from typing import Any, Final
 import aiohttp
 from aiohttp import WSMsgType, web
 
-from pistage import raft
+from pistage import platforms, raft
 from pistage.background import run_concurrently, run_in_thread
 from pistage.core import limits, machine
 from pistage.core.backoff import BackoffDelay
@@ -242,7 +242,7 @@ class Peers:
             with path.open("r+b", buffering=0) as file:
                 await self._fetch_parts(url, manifest, file.fileno(), progress)
                 await run_in_thread(file.truncate, manifest.size)
-                await run_in_thread(os.fsync, file.fileno())
+                await run_in_thread(platforms.sync_file, file.fileno())
 
     async def fetch_entries(self, source: str, after: int) -> Sequence[raft.Entry]:
         """Download a batch of the entries that master `source` has applied after the index `after`.
@@ -379,7 +379,7 @@ class _Link:
         if theirs.node_id != self.node_id:
             raise PistageError(Code.CONFLICT, f"a different master, {theirs.node_id}, responds at that URL")
         if (connection := stream.get_extra_info("socket")) is not None:
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNANSWERED_MS)
+            platforms.set_tcp_options(connection, USER_TIMEOUT=_UNANSWERED_MS)
         log.info("linked to master=%s at %s", self.node_id, self.url)
         # Only warn, because a lost key is replaced on one master at a time.
         if (other_key := key_mismatch_error(ours, theirs)) is not None:
@@ -443,9 +443,7 @@ def _enable_keepalive(connection: Any) -> None:
     """
     if connection is not None:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 30)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3)
+        platforms.set_tcp_options(connection, KEEPIDLE=30, KEEPINTVL=10, KEEPCNT=3)
 
 
 def _refuse_foreign_master(ours: PeerHello, theirs: PeerHello) -> None:

@@ -19,6 +19,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from pistage import platforms
 from pistage.errors import Code, PistageError
 from pistage.master.state.directories import disk_full, sync_directory
 
@@ -68,7 +69,7 @@ class BlockFiles:
             try:
                 with unfinished.open("xb", buffering=0) as file:
                     _write_all(file.fileno(), data)
-                    os.fsync(file.fileno())
+                    platforms.sync_file(file.fileno())
                 self._create_directory(path.parent)
                 with self._removing:
                     unfinished.replace(path)

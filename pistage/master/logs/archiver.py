@@ -10,14 +10,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 import shutil
 import threading
 from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
 
-from pistage import wire
+from pistage import platforms, wire
 from pistage.background import run_in_thread, running, wait_at_most
 from pistage.core import ids
 from pistage.core.changes import RunEnded
@@ -335,7 +334,7 @@ def fetch_stubs(url: str, name: str, into: Path) -> None:
         with (into / "index").open("wb") as file:
             file.write(index)
             file.flush()
-            os.fsync(file.fileno())
+            platforms.sync_file(file.fileno())
         for attempt_id, stub in stubs.items():
             put_stub(into, attempt_id, stub)
     except OSError as error:

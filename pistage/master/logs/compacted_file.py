@@ -27,6 +27,7 @@ from itertools import count
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from pistage import platforms
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 from pistage.master.logs.archive import archive_at
@@ -93,7 +94,7 @@ def write(
             writer = _Writer(file.fileno())
             streams = [(source, writer.write_stream(source, codec, between)) for source in sources]
             writer.write_directory(streams)
-            os.fsync(file.fileno())
+            platforms.sync_file(file.fileno())
     except BaseException:
         path.unlink(missing_ok=True)
         raise
@@ -116,7 +117,7 @@ class _Writer:
         while view:
             view = view[os.write(self._fd, view) :]
         if self._at - self._synced >= _SYNC_BYTES:
-            os.fdatasync(self._fd)
+            platforms.sync_data(self._fd)
             self._synced = self._at
 
     def write_stream(self, source: StreamFile, codec: Codec, between: Callable[[], None]) -> _StreamEntry:
@@ -359,7 +360,7 @@ def expand_compacted(path: Path, directory: Path) -> None:
                     digest.update(block)
                     plain.write(block)
                 plain.flush()
-                os.fsync(plain.fileno())
+                platforms.sync_file(plain.fileno())
             if digest.hexdigest() != sealed.sha256:
                 raise _damaged(path, f"step {step}, stream {stream}: its SHA-256 is wrong")
         sync_directory(fresh)

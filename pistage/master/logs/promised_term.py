@@ -5,9 +5,9 @@ The master rejects logs from the leaders of lower terms, even after a restart.
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
+from pistage import platforms
 from pistage.errors import Code, PistageError
 from pistage.master.state.directories import sync_directory
 
@@ -32,6 +32,6 @@ def write_promise(directory: Path, term: int) -> None:
     with fresh.open("w") as file:
         file.write(f"{term}\n")
         file.flush()
-        os.fsync(file.fileno())
+        platforms.sync_file(file.fileno())
     fresh.replace(directory / "term")
     sync_directory(directory)

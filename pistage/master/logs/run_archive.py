@@ -12,6 +12,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import IO, BinaryIO, Final
 
+from pistage import platforms
 from pistage.core import ids, limits
 from pistage.errors import Code, PistageError
 from pistage.master.logs.run_index import RECORD_BYTES
@@ -98,6 +99,6 @@ def _extract(source: IO[bytes], path: Path, *, is_durable: bool) -> None:
         shutil.copyfileobj(source, target)
         if is_durable:
             target.flush()
-            os.fsync(target.fileno())
+            platforms.sync_file(target.fileno())
     if path.suffix in {".sealed", ".stub"}:
         shutil.rmtree(path.with_suffix(""), ignore_errors=True)

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
+from pistage import platforms
 from pistage.errors import Code, PistageError
 from pistage.master.logs import run_index
 from pistage.master.logs.compacted_file import CompactedFile, expand_compacted
@@ -303,7 +304,7 @@ def put_stub(directory: Path, attempt_id: str, stub: bytes) -> None:
     with fresh.open("wb") as file:
         file.write(stub)
         file.flush()
-        os.fsync(file.fileno())
+        platforms.sync_file(file.fileno())
     try:
         CompactedFile.open(fresh)
     except PistageError as damage:

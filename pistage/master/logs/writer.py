@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import TypeVar
 
+from pistage import platforms
 from pistage.core import ids, limits
 from pistage.core.plans.service_steps import is_service_step
 from pistage.errors import Code, PistageError
@@ -277,7 +278,7 @@ class OutputWriter:
         fd = os.open(run.directory / "index", os.O_WRONLY | os.O_CLOEXEC)
         try:
             os.ftruncate(fd, count * RECORD_BYTES)
-            os.fsync(fd)
+            platforms.sync_file(fd)
         finally:
             os.close(fd)
         return self._open(run_id)  # truncates the streams to match
@@ -384,9 +385,9 @@ class OutputWriter:
     def _sync(self, fds: Sequence[int]) -> None:
         """Flush files to disk in parallel, so that the file system can commit them in one journal write."""
         if len(fds) == 1:
-            os.fdatasync(fds[0])
+            platforms.sync_data(fds[0])
             return
-        syncs = [self._syncers.submit(os.fdatasync, fd) for fd in fds]
+        syncs = [self._syncers.submit(platforms.sync_data, fd) for fd in fds]
         wait(syncs)  # wait for all, because the files are closed after an error
         for sync in syncs:
             sync.result()
@@ -415,7 +416,7 @@ class OutputWriter:
             return self._files[path]
         while len(self._files) >= _FILES_OPEN:
             _, fd = self._files.popitem(last=False)
-            os.fdatasync(fd)
+            platforms.sync_data(fd)
             os.close(fd)
         self._unseal(path.parent.parent, path.parent.name)
         path.parent.mkdir(exist_ok=True)

@@ -16,6 +16,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from pistage import platforms
 from pistage.core.values.text import NoTextError, decode_text, strip_invisible
 from pistage.errors import Code, PistageError
 
@@ -131,7 +132,7 @@ def _write(path: Path, lines: list[str]) -> None:
             with os.fdopen(fd, "w", encoding="ascii") as file:
                 file.write("".join(f"{line}\n" for line in lines))
                 file.flush()
-                os.fsync(file.fileno())
+                platforms.sync_file(file.fileno())
             if path.exists():
                 owner = path.stat()
                 if (owner.st_uid, owner.st_gid) != (os.getuid(), os.getgid()):

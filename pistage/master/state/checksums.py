@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from tempfile import TemporaryFile
 
+from pistage import platforms
 from pistage.errors import Code, PistageError
 from pistage.master.state.directories import sync_directory
 from pistage.master.state.progress import ProgressLog
@@ -168,6 +169,7 @@ class PageChecksums:
             cached_statements=cached_statements,
             factory=ChecksummedConnection,
         )
+        db.execute("PRAGMA fullfsync = ON")  # see `platforms.sync_file`
         db.sums_path = self._sums_path
         # Closing any descriptor of a file releases the process's locks on it, so this one stays open as long as the
         # connection.
@@ -244,7 +246,7 @@ class PageChecksums:
     def _sync_log(self) -> None:
         try:
             with self._wal_path.open("rb", buffering=0) as file:
-                os.fsync(file.fileno())
+                platforms.sync_file(file.fileno())
         except FileNotFoundError:
             pass
 
@@ -287,7 +289,7 @@ class PageChecksums:
         with fresh.open("wb") as file:
             file.write(body + zlib.crc32(body).to_bytes(4, "little"))
             file.flush()
-            os.fsync(file.fileno())
+            platforms.sync_file(file.fileno())
         fresh.replace(self._sums_path)
 
 
@@ -377,7 +379,7 @@ def _has_no_space(beside: Path) -> bool:
         # If the file system does not support unnamed files, a killed process may leave this file behind. Name it after
         # the database, so that it can be recognized.
         with TemporaryFile(dir=beside.parent, prefix=f"{beside.name}-probe-") as file:
-            os.posix_fallocate(file.fileno(), 0, _PROBE_BYTES)
+            platforms.allocate(file.fileno(), _PROBE_BYTES)
     except OSError as error:
         return error.errno in _NO_SPACE
     return False

@@ -9,7 +9,6 @@ import asyncio
 import copy
 import json
 import logging
-import os
 import sqlite3
 import threading
 import time
@@ -21,7 +20,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
-from pistage import raft
+from pistage import platforms, raft
 from pistage.core import limits, machine
 from pistage.core.commands import AuditEntry, Command, TurnBack
 from pistage.core.machine import Outcome, Subject
@@ -331,7 +330,7 @@ class StateDatabase:
             with _damage_path(self.path).open("w", encoding="utf-8") as file:
                 file.write(reason + "\n")
                 file.flush()
-                os.fsync(file.fileno())
+                platforms.sync_file(file.fileno())
             sync_directory(self.path.parent)
         except OSError as error:  # this master stops anyway, and the others will detect the divergence again
             log.error("%s is damaged, but the marker file for that could not be written: %s", self.path, error)

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from pistage import platforms
 from pistage.config.services import MasterConfig
 from pistage.errors import Code, PistageError
 from pistage.master.state.layout import MasterPath
@@ -68,6 +69,6 @@ def sync_directory(directory: Path) -> None:
     """Sync a directory, so that files created, renamed or deleted in it survive a crash."""
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(fd)
+        platforms.sync_file(fd)
     finally:
         os.close(fd)

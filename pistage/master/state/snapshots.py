@@ -16,7 +16,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
-from pistage import raft
+from pistage import platforms, raft
 from pistage.background import run_in_thread, wait_at_most
 from pistage.core import codec, limits, machine
 from pistage.core.machine.history import details
@@ -244,7 +244,7 @@ def copy_state(state_path: Path, to: Path, *, is_durable: bool = True) -> None:
     page_copy.rebuild(state_path, to, lambda done_bytes: False)
     if is_durable:
         with to.open("rb") as file:
-            os.fsync(file.fileno())
+            platforms.sync_file(file.fileno())
         sync_directory(to.parent)
 
 

@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from pistage import platforms
 from pistage.background import run_in_thread, wait_at_most
 from pistage.core import ids, limits
 from pistage.core.shares import share_of
@@ -129,7 +130,7 @@ class WebhookInbox:
         with os.fdopen(fd, "wb") as file:
             file.write(raw)
             file.flush()
-            os.fsync(file.fileno())
+            platforms.sync_file(file.fileno())
         fresh.replace(self._directory / name)
         sync_directory(self._directory)
         if is_new:

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from pistage import platforms
 from pistage.agent.runtimes.common.contract import SETS_BIND_PATHS, refused
 
 _SOCKETS: Final = frozenset({"docker.sock", "podman.sock", "containerd.sock"})
@@ -71,7 +72,7 @@ def _open_beneath(root: str, below: str, source: str) -> int:
 
     Links in `root` itself are followed, because the administrator configured it.
     """
-    flags = os.O_PATH | os.O_CLOEXEC
+    flags = platforms.O_REFERENCE | os.O_CLOEXEC
     try:
         descriptor = os.open(root, flags | os.O_DIRECTORY)
         for part in [] if below == "." else below.split("/"):
@@ -80,7 +81,7 @@ def _open_beneath(root: str, below: str, source: str) -> int:
                 descriptor = os.open(part, flags | os.O_NOFOLLOW, dir_fd=parent)
             finally:
                 os.close(parent)
-            # With O_PATH the link itself is opened, so it is rejected here for every path component.
+            # Linux opens the link itself, so it is rejected here for every path component. macOS fails to open it.
             if stat.S_ISLNK(os.fstat(descriptor).st_mode):
                 os.close(descriptor)
                 raise refused(f"{source} leads through a symbolic link ({part}), which is not followed")

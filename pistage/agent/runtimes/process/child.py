@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import fcntl
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from fcntl import F_SETPIPE_SZ, fcntl
 from pathlib import Path
 
 from pistage.agent.runtimes.common.contract import (
@@ -158,7 +158,7 @@ class ChildProcess:
         if self._transports[number].is_closing():  # the pipe was already read to its end
             return
         with suppress(OSError):  # the user's total pipe limit may be reached
-            fcntl(self._transports[number].get_extra_info("pipe"), F_SETPIPE_SZ, _WIDE_PIPE_BYTES)
+            fcntl.fcntl(self._transports[number].get_extra_info("pipe"), fcntl.F_SETPIPE_SZ, _WIDE_PIPE_BYTES)
 
     async def signal(self, name: str) -> None:
         if name == "KILL":

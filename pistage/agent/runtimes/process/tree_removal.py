@@ -9,6 +9,8 @@ import stat
 import time
 from pathlib import Path
 
+from pistage import platforms
+
 _PASSES_S = 60.0
 
 
@@ -72,7 +74,7 @@ def _is_unlinked(name: str, directory: int) -> bool:
     """Remove a file and return True, or return False if it is a directory."""
     try:
         os.unlink(name, dir_fd=directory)
-    except IsADirectoryError:
+    except (IsADirectoryError, PermissionError):  # macOS reports a directory as EPERM
         return False
     return True
 
@@ -80,10 +82,10 @@ def _is_unlinked(name: str, directory: int) -> bool:
 def _opened(path: Path | str, directory: int | None = None) -> int:
     """Open a directory without following a link, and make it readable and writable for its owner."""
     here = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-    found = os.open(path, os.O_PATH | here, dir_fd=directory)
+    found = os.open(path, platforms.O_REFERENCE | here, dir_fd=directory)
     try:
         if stat.S_IMODE(os.fstat(found).st_mode) & stat.S_IRWXU != stat.S_IRWXU:
-            os.chmod(f"/proc/self/fd/{found}", stat.S_IRWXU)  # noqa: PTH101 - uses the open descriptor
+            platforms.chmod_reference(found, stat.S_IRWXU)
         return os.open(".", os.O_RDONLY | here, dir_fd=found)
     finally:
         os.close(found)

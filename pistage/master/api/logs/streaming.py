@@ -8,11 +8,13 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import MutableMapping
+from contextlib import suppress
 from typing import Final
 
 from aiohttp import web
 from aiohttp.http import StreamWriter
 
+from pistage import platforms
 from pistage.core import limits
 from pistage.master.logs.reading.fair_share import FairShare
 from pistage.master.web import http
@@ -157,12 +159,10 @@ def _configure_socket(transport: asyncio.Transport, *, is_one_of_many: bool) -> 
     if connection is None or connection.family not in {socket.AF_INET, socket.AF_INET6}:
         return
     silent_s = limits.READER_SILENT_S
-    for option, value in (
-        (socket.TCP_KEEPIDLE, silent_s // 4),
-        (socket.TCP_KEEPINTVL, silent_s // 4),
-        (socket.TCP_USER_TIMEOUT, silent_s * 1000),
-    ):
-        connection.setsockopt(socket.IPPROTO_TCP, option, value)
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    if is_one_of_many:  # otherwise the kernel may buffer megabytes per client
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * SLICE_BYTES)
+    with suppress(OSError):  # macOS rejects options once the client has reset the connection
+        platforms.set_tcp_options(
+            connection, KEEPIDLE=silent_s // 4, KEEPINTVL=silent_s // 4, USER_TIMEOUT=silent_s * 1000
+        )
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        if is_one_of_many:  # otherwise the kernel may buffer megabytes per client
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * SLICE_BYTES)

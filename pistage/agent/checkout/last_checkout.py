@@ -61,6 +61,9 @@ class LastCheckout:
         await run_in_thread(_begin, self._tree, stamp)
         self._files.mkdir(exist_ok=True)
         await self._mirror.git("read-tree", "--reset", "-u", commit, variables=self._variables)
+        if same := await run_in_thread(listing.colliding_paths, self._files, [entry.path for entry in entries]):
+            names = ", ".join(map(display_path, same[:2]))
+            raise refusal(f"the agent's file system cannot tell {names} apart: put data_dir on a case-sensitive volume")
         (self._tree / _STAMP).write_bytes(stamp)
 
     async def lfs_objects(self, remote: GitRemote, commit: str, files: CheckoutFiles) -> Mapping[str, Path]:

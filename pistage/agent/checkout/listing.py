@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import os
+import unicodedata
 from collections import defaultdict
+from collections.abc import Iterable
+from itertools import combinations
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from pistage.agent.checkout.files import refusal
@@ -47,6 +51,23 @@ def tree_entries(listed: bytes) -> list[TreeEntry]:
             raise refusal(f"it has the path {display_path(path)}, which Git forbids")
         entries.append(TreeEntry(mode, name, int(size) if size.isdigit() else 0, path))
     return entries
+
+
+def colliding_paths(top: Path, paths: Iterable[str]) -> list[str]:
+    """Return those of `paths` under `top` that are the same file as another one with a similar name.
+
+    By default, macOS ignores case and Unicode normalization, so that `README` and `readme` are one file.
+    """
+    alike: defaultdict[str, list[str]] = defaultdict(list)
+    for path in paths:
+        alike[unicodedata.normalize("NFD", path).casefold()].append(path)
+    same = (
+        pair
+        for group in alike.values()
+        for pair in combinations(group, 2)
+        if all((top / path).is_file() for path in pair) and (top / pair[0]).samefile(top / pair[1])
+    )
+    return sorted({path for pair in same for path in pair})
 
 
 def submodules_in(listed: bytes) -> list[Submodule]:

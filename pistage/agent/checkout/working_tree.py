@@ -23,7 +23,7 @@ from pistage.agent.checkout.history import (
     read_shallow_commits,
     write_history,
 )
-from pistage.agent.checkout.listing import EXECUTABLE, LINK, SUBMODULE, Submodule, submodules_in
+from pistage.agent.checkout.listing import EXECUTABLE, LINK, SUBMODULE, Submodule, colliding_paths, submodules_in
 from pistage.agent.checkout.named_refs import NamedRefs
 from pistage.agent.runtimes.common.file_trees import display_path
 from pistage.background import run_in_thread
@@ -80,7 +80,9 @@ async def _add_repository(
     await run_in_thread(add_history, files, history, scratch, place, urls)
     pointers = await run_in_thread(files.add_lfs_objects, place.prefix, await tree.lfs_paths(scratch / "staged"))
     unfetched = linked.intersection(one.path for one in named) - there
+    colliding = await run_in_thread(colliding_paths, tree.top, copied)
     for paths, what in (
+        (colliding, "separate contents for names that this file system cannot tell apart: {}"),
         (sparse, "files that are outside the sparse checkout: {}"),
         (unfetched, "submodules that were not fetched: {}; run `git submodule update --init --recursive`"),
         (listed.nested, "nested repositories that are not submodules: {}"),

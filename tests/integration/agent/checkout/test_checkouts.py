@@ -196,3 +196,14 @@ async def test_checkout_writes_nothing_at_mount_targets(prices: WorkingTree, che
         commit, replace(task(script("true")), contexts=(Context(id="c1", image="a", mounts=mounts),))
     )
     assert sorted(one.name for one in made.directory.iterdir()) == [".git", "database"]
+
+
+async def test_names_that_the_agents_file_system_merges_fail_the_checkout(
+    prices: WorkingTree, check_out: CheckingOut, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commit = prices.commit({"README": "1", "readme": "2", "Docs/a": "3", "docs/b": "4"})
+    with monkeypatch.context() as patched, pytest.raises(ExecutionError, match="cannot tell README, readme apart"):
+        patched.setattr(Path, "samefile", lambda one, other: str(one).lower() == str(other).lower())
+        await check_out(commit)
+    made = await check_out(commit)
+    assert (made.read("README"), made.read("readme")) == ("1", "2")

@@ -191,3 +191,14 @@ async def test_nested_repos_lfs_pointers_and_shallow_history_are_reported(tmp_pa
     nested, pointers, history = (await check_out(local(tree, commit), depth=0, has_lfs=True)).remarks
     assert "vendor/" in nested and "a.png; run `git lfs pull`" in pointers and "--unshallow" in history
     assert (await check_out(local(tree, commit))).remarks == (nested,)
+
+
+async def test_names_that_the_file_system_cannot_tell_apart_are_reported(tmp_path: Path) -> None:
+    tree = WorkingTree(tmp_path / "tree")
+    commit = tree.commit(dict.fromkeys(("README", "readme", "caf\xe9", "cafe\u0301", "Makefile", "makefile"), "1"))
+    for name, alias in (("README", "readme"), ("caf\xe9", "cafe\u0301")):  # as if APFS had stored them
+        (tree.directory / alias).unlink()
+        (tree.directory / alias).hardlink_to(tree.directory / name)
+    made = await CheckingOut(tmp_path, NONE, tree.directory)(local(tree, commit))
+    (remark,) = made.remarks
+    assert "cannot tell apart: README, " in remark and remark.count("caf") == 2 and "akefile" not in remark

@@ -2,8 +2,8 @@
 
 A task that can write to a directory's parent could replace the directory with a symlink after the check. The path is
 therefore opened component by component without following symlinks. The opened directory is then "pinned": mounted at a
-path that the agent owns, which is passed to the engine. An agent that is not root cannot mount, so it can only bind the
-allowed directories themselves, which no task can rename.
+path that the agent owns, which is passed to the engine. An agent that is not root, or runs on macOS, cannot mount, so
+it can only bind the allowed directories themselves, which no task can rename.
 """
 
 from __future__ import annotations
@@ -15,11 +15,14 @@ import stat
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
+from pistage import platforms
 from pistage.agent.runtimes.common.binds import allowed_bind, open_bind, refuse_engine_socket
 from pistage.agent.runtimes.common.contract import refused
 from pistage.agent.runtimes.docker import mounts
 from pistage.core import ids
 from pistage.value import Frozen
+
+_BIND_THE_ROOT = "bind the directory of bind_paths itself instead"
 
 
 class _BindRequest(Frozen):
@@ -101,9 +104,11 @@ class BindPolicy:
         descriptor = open_bind(wish.root, wish.path, wish.source)
         try:
             refuse_engine_socket(descriptor, wish.source, self._engine_socket or "")
+            if not platforms.IS_LINUX:
+                return _for_virtual_machine(wish)
             is_open_below = wish.is_read_only and not self.engine_closes_below and any(mounts.below(Path(wish.path)))
             if wish.path == wish.root and not is_open_below:
-                return str(Path(f"/proc/self/fd/{descriptor}").readlink())
+                return mounts.path_of(descriptor)
             if self._home() != home:
                 where = self._pins.parent
                 raise refused(f"{wish.source} cannot be mounted safely: the engine cannot see {where}; check data_dir")
@@ -125,8 +130,7 @@ class BindPolicy:
             if wish.is_read_only:
                 mounts.make_read_only(target)
         except OSError as error:
-            hint = "bind the directory of bind_paths itself instead"
-            raise refused(f"{wish.source} cannot be mounted safely ({error.strerror}): {hint}") from None
+            raise refused(f"{wish.source} cannot be mounted safely ({error.strerror}): {_BIND_THE_ROOT}") from None
         return str(target)
 
     def unpin(self, attempt_id: str) -> None:
@@ -157,6 +161,12 @@ class BindPolicy:
             for directory in list(self._pins.iterdir()):
                 if ids.is_id(directory.name) and directory.name not in attempts:
                     self.unpin(directory.name)
+
+
+def _for_virtual_machine(wish: _BindRequest) -> str:
+    if wish.path != wish.root:
+        raise refused(f"{wish.source} cannot be mounted safely on macOS: {_BIND_THE_ROOT}")
+    return os.path.realpath(wish.path)  # /tmp and /var are links on macOS, but directories in the virtual machine
 
 
 def _remove_empty(file: Path) -> None:

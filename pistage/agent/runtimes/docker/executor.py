@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from pistage import platforms
 from pistage.agent.gpus import GpuPool
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common import output_files
@@ -420,6 +421,9 @@ class DockerExecutor:
     async def _create(
         self, name: str, spec: policy.ContainerSpec, auth: RegistryAuth | None, vetted: Sequence[str]
     ) -> str | None:
+        for source in () if platforms.IS_LINUX else vetted:
+            create = partial(self._create_as, auth=auth, vetted=(source,))
+            await self._resources.shared_paths.require(source, spec.image, create)
         self._made.add(name)
         return await self._create_as(name, spec, auth, vetted)
 

@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, TypeVar
 
+from pistage import platforms
+
 T = TypeVar("T")
 
 _BIND: Final = 4096
@@ -21,8 +23,6 @@ _PRIVATE: Final = 1 << 18
 _REMOUNT: Final = 32
 _READ_ONLY: Final = 1
 _DETACH: Final = 2
-#: Mount flags to preserve, for which `statvfs` and `mount` use the same numbers.
-_KEPT: Final = os.ST_NOSUID | os.ST_NODEV | os.ST_NOEXEC | os.ST_NOATIME | os.ST_NODIRATIME
 _SHARED_ROOT: Final = 0x200  # CLONE_FS: the root and working directory that threads share
 _MOUNTS: Final = 0x20000
 _ESCAPED: Final = re.compile(r"\\([0-7]{3})")
@@ -38,10 +38,17 @@ def bind(descriptor: int, target: Path) -> None:
     _check_errno(_libc.mount(None, os.fsencode(target), None, _PRIVATE | _RECURSIVE, None))
 
 
+def path_of(descriptor: int) -> str:
+    """Return the current path of an open file or directory."""
+    return str(Path(f"/proc/self/fd/{descriptor}").readlink())
+
+
 def make_read_only(top: Path) -> None:
     """Make a mount and all its submounts read-only. Docker before version 25 does this only for the top mount."""
+    # The mount flags to preserve, for which `statvfs` and `mount` use the same numbers.
+    kept = os.ST_NOSUID | os.ST_NODEV | os.ST_NOEXEC | os.ST_NOATIME | os.ST_NODIRATIME
     for point in (top, *below(top)):
-        flags = _BIND | _REMOUNT | _READ_ONLY | (os.statvfs(point).f_flag & _KEPT)
+        flags = _BIND | _REMOUNT | _READ_ONLY | (os.statvfs(point).f_flag & kept)
         _check_errno(_libc.mount(None, os.fsencode(point), None, flags, None))
 
 
@@ -89,7 +96,8 @@ def call_in_engine_namespace(socket_path: str | None, call: Callable[[], T]) -> 
     directories than the engine, and the engine sees none of its mounts. Raise `OSError` if the engine's namespace
     cannot be entered.
     """
-    namespace = None if socket_path is None or os.geteuid() != 0 else _other_namespace(socket_path)
+    may_enter = platforms.IS_LINUX and os.geteuid() == 0
+    namespace = None if socket_path is None or not may_enter else _other_namespace(socket_path)
     if namespace is None:
         return call()
     outcome: list[T | BaseException] = []

@@ -24,6 +24,7 @@ from pistage.agent.runtimes.docker.image_source import EngineSource, note_pull_l
 from pistage.agent.runtimes.docker.networks_and_volumes import NetworksAndVolumes
 from pistage.agent.runtimes.docker.pulled_images import OwnImages
 from pistage.agent.runtimes.docker.scripts import DockerPackages
+from pistage.agent.runtimes.docker.shared_paths import SharedPaths
 from pistage.background import finish_even_if_cancelled, start_in_group
 from pistage.config.local_mounts import opened_paths
 from pistage.config.services import AgentConfig
@@ -47,6 +48,7 @@ class DockerResources:
         self.image_source = EngineSource(self.images, self.own_images, settings)
         self.images.on_pulled = partial(self.image_source.find_local, is_pulled=True)
         self.tags = TagResolver(self.image_source, settings.pull)
+        self.shared_paths = SharedPaths(self.engine)
         self.objects = NetworksAndVolumes(self.engine, self.complete_call)
         self.binds = BindPolicy(
             settings.bind_paths,

@@ -28,6 +28,7 @@ from aiodocker.execs import Exec
 from aiodocker.networks import DockerNetwork
 from aiodocker.volumes import DockerVolume
 
+from pistage import platforms
 from pistage.agent.runtimes.docker.engine import aiodocker_adapter
 from pistage.agent.runtimes.docker.engine.address import find_engine, socket_path
 from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream
@@ -193,7 +194,7 @@ class Engine:
 
     async def clock_ahead_ns(self) -> int:
         """Return how many nanoseconds the engine's clock is ahead of the agent's."""
-        if self.socket_path is not None:
+        if self.socket_path is not None and platforms.IS_LINUX:  # on macOS, it runs in a virtual machine
             return 0
         before_ns = time.time_ns()
         info = await self.info()

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from pistage import platforms
 from pistage.agent.runtimes.common.cgroups import Cgroup, has_killed_for_memory
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
@@ -25,7 +26,7 @@ async def process_end(engine: Engine, container: str, note_kill: Callable[[], No
     The exit cannot be detected if the engine runs on another machine or in another PID namespace. `note_kill` is called
     if the kernel's OOM killer killed a process of the container.
     """
-    if engine.socket_path is None:
+    if engine.socket_path is None or not platforms.IS_LINUX:
         return False
     try:
         known = await engine.inspect(container) or {}

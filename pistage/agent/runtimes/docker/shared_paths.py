@@ -1,0 +1,110 @@
+"""Checks that a container engine in a virtual machine sees the agent's own files at the source of a bind mount.
+
+The virtual machine shares only some of the host's directories. At any other path it has nothing, or files of its own,
+which a step would use without an error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import tarfile
+import tempfile
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from aiohttp import StreamReader
+
+from pistage.agent.runtimes import supervisor
+from pistage.agent.runtimes.common.contract import refused
+from pistage.agent.runtimes.docker import policy
+from pistage.agent.runtimes.docker.engine.client import Engine
+from pistage.agent.runtimes.docker.engine.errors import EngineError
+from pistage.wire import new_id
+
+_TARGET: Final = "/pistage-shared"
+_PATIENCE_S: Final = 60.0
+
+
+class SharedPaths:
+    """Verifies each source of a bind mount once, by comparing a sample of its content in a temporary container."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._verified: set[str] = set()
+        self._lock = asyncio.Lock()
+
+    async def require(
+        self, source: str, image: str, create: Callable[[str, policy.ContainerSpec], Awaitable[object]]
+    ) -> None:
+        """Raise `ExecutionError` (`refused`) unless the engine sees the agent's files at the host path `source`.
+
+        The callback `create` creates a container with the given name and specification.
+        """
+        async with self._lock:
+            if source in self._verified:
+                return
+            name = f"pistage-{new_id()}-shared"
+            mount = policy.VolumeMount(source=source, target=_TARGET, is_read_only=True, is_bind=True)
+            spec = policy.ContainerSpec(
+                image=image,
+                entrypoint=(supervisor.PATH, "init"),
+                command=("",),
+                user="0",
+                workdir="/",
+                has_network=False,
+                mounts=[mount],
+            )
+            try:
+                with _sample_of(Path(source)) as sample:
+                    await create(name, spec)
+                    cause = await self._compare(name, sample, Path(_TARGET, sample.relative_to(source)))
+            except (EngineError, OSError, EOFError) as error:
+                cause = error.message if isinstance(error, EngineError) else str(error)
+            finally:
+                await self._engine.remove(name)
+            if cause:
+                raise refused(
+                    f"{source} cannot be mounted, because the engine's virtual machine does not see it ({cause}): "
+                    "add it to the shared directories of Docker Desktop, Colima or the Podman machine"
+                )
+            self._verified.add(source)
+
+    async def _compare(self, container: str, sample: Path, inside: Path) -> str:
+        """Return how the file `inside` the container differs from `sample`, or "" if it does not."""
+        await self._engine.unpack(container, supervisor.archive(self._engine.architecture))
+        await self._engine.start(container)
+        before = await asyncio.to_thread(sample.stat)
+        async with self._engine.packed(container, str(inside), timeout_s=_PATIENCE_S) as archive:
+            seen_s = await _first_mtime(archive)
+        after = await asyncio.to_thread(sample.stat)
+        return "" if before.st_mtime - 1 < seen_s < after.st_mtime + 1 else f"it has a different {sample.name}"
+
+
+async def _first_mtime(archive: StreamReader) -> float:
+    """Return the modification time of the first member of a tar stream, without reading the rest."""
+    while True:
+        header = tarfile.TarInfo.frombuf(await archive.readexactly(tarfile.BLOCKSIZE), "utf-8", "replace")
+        if header.type not in {tarfile.XHDTYPE, tarfile.GNUTYPE_LONGNAME, tarfile.GNUTYPE_LONGLINK}:
+            return header.mtime
+        await archive.readexactly(header.size + -header.size % tarfile.BLOCKSIZE)
+
+
+@contextmanager
+def _sample_of(source: Path) -> Iterator[Path]:
+    """Yield the oldest file in `source`, which is least likely to change, or else a directory or a temporary file."""
+    if not source.is_dir():
+        yield source
+    elif oldest := min(_candidates_in(source), default=None):
+        yield oldest[-1]
+    else:
+        with tempfile.NamedTemporaryFile(dir=source, prefix=".pistage-") as marker:
+            yield Path(marker.name)
+
+
+def _candidates_in(directory: Path) -> Iterator[tuple[bool, float, Path]]:
+    for entry in directory.iterdir():
+        with suppress(FileNotFoundError):
+            if not entry.is_symlink() and (entry.is_file() or entry.is_dir()):
+                yield entry.is_dir(), entry.stat().st_mtime, entry

@@ -14,8 +14,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from contextlib import AsyncExitStack, ExitStack, aclosing, asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any, Concatenate, Final, NamedTuple, TypeVar
 
-from pistage.cli.arguments.options import client_options, user_config_file
+from pistage.cli.arguments.options import client_options, logins_file, user_config_file
 from pistage.cli.local.home import POLL_S, LocalDataDir
+from pistage.cli.local.system import refuse_unless_local_runs
 from pistage.cli.process import signals
 from pistage.cli.screen.approvals import awaited_approvals
 from pistage.cli.screen.stdio import print_message
@@ -146,11 +147,8 @@ async def connect(
         return
     home = LocalDataDir(settings.data_dir)
     if not (may_found or home.is_used()):
-        raise PistageError(
-            Code.UNAVAILABLE,
-            "no server is configured, and nothing has been run here yet",
-            hint="set --server or PISTAGE_SERVER, or start with `pistage run FILE` or `pistage dev`",
-        )
+        raise _no_cluster(config)
+    refuse_unless_local_runs()
     given = _given_token(config)
     while True:
         async with AsyncExitStack() as stack:
@@ -176,6 +174,21 @@ async def connect(
                     yield connection
                 return
         await pause(POLL_S)  # the owner has exited or is exiting: try again
+
+
+def _no_cluster(config: Config[ClientConfig]) -> PistageError:
+    hint = "set --server or PISTAGE_SERVER, or start with `pistage run FILE` or `pistage dev`"
+    if reason := why_logins_are_ignored(config):
+        hint += f"; {reason}"
+    return PistageError(Code.UNAVAILABLE, "no server is configured, and nothing has been run here yet", hint=hint)
+
+
+def why_logins_are_ignored(config: Config[ClientConfig]) -> str:
+    """Return which setting makes commands use a local cluster although the user has logged in to a server, or ""."""
+    chosen = [key for key in ("server", "data_dir") if config.origins.get(key, "default") != "default"]
+    if config.settings.server or not chosen or not os.access(logins_file(), os.F_OK):
+        return ""
+    return f"saved logins are ignored, because {chosen[0]} ({config.origins[chosen[0]]}) selects a local cluster"
 
 
 def client_of(servers: Sequence[str], token: str | None, authorities: str = "", project: str | None = None) -> Client:

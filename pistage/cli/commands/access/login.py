@@ -13,7 +13,7 @@ import click
 
 from pistage.cli.arguments import options
 from pistage.cli.commands.open import has_display
-from pistage.cli.connection import client_of
+from pistage.cli.connection import client_of, why_logins_are_ignored
 from pistage.cli.process import signals
 from pistage.cli.screen import stdio, terminal
 from pistage.config.addresses import is_loopback
@@ -184,9 +184,8 @@ def _tell_of(login: SavedLogin, made: TerminalToken) -> None:
     stdio.print_message(f"logged in to {', '.join(login.servers)} as {login.user}, for {scope}{until}")
     usual = options.load_client(None, {})
     if login_for(usual.settings.server, [login]) is None or not usual.settings.server:
-        stdio.print_message(
-            f"note: commands are configured for another cluster; add --server {login.servers[0]}", fg="yellow"
-        )
+        reason = why_logins_are_ignored(usual) or "commands are configured for another cluster"
+        stdio.print_message(f"note: {reason}; add --server {login.servers[0]}", fg="yellow")
     elif usual.settings.token != login.token:
         key = "token" if usual.settings.token else "token_file"
         stdio.print_message(f"note: commands use another token, from {usual.origins[key]}", fg="yellow")

@@ -116,6 +116,24 @@ def test_password_login_replaces_the_previous_login(
     assert execute(["logout"]) == 0  # a token for a single project can also revoke itself
 
 
+def test_data_dir_is_named_as_the_reason_that_a_login_is_not_used(
+    real: MasterBeside,
+    typed: Callable[[str], None],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    real.do(a_person(real.api, "ada", default="viewer"))
+    monkeypatch.setenv("PISTAGE_DATA_DIR", str(tmp_path / "empty"))
+    typed(f"{PASSWORD}\n")
+    reason = "saved logins are ignored, because data_dir (environment PISTAGE_DATA_DIR) selects a local cluster"
+    assert execute(["login", "--server", real.api.url, "--user", "ada"]) == 0
+    assert f"{reason}; add --server {real.api.url}" in capsys.readouterr().err
+    assert execute(["whoami"]) == 7
+    assert reason in capsys.readouterr().err
+    assert execute(["whoami", "--server", real.api.url]) == 0
+
+
 def test_ca_certificate_is_saved_with_the_token(
     typed: Callable[[str], None], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

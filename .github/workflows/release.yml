@@ -47,8 +47,54 @@ jobs:
           name: ${{ matrix.arch }}
           path: release
 
+  client: # these runners have no engine for Linux containers, so no step runs
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [macos-15, macos-15-intel, windows-2025]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 15
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: '3.12'
+      - name: Install the wheel, and its dependencies from wheels
+        run: |
+          python -m pip wheel --no-deps --wheel-dir dist .
+          python -m pip install --only-binary :all: dist/*.whl
+      - name: Run the commands that need no cluster
+        working-directory: ${{ runner.temp }}
+        run: |
+          test "v$(pistage version | tr -d '\r')" = "$GITHUB_REF_NAME"
+          pistage --help
+          printf 'name: Smoke\nimage: alpine\nrun: echo hello\n' >smoke.yaml
+          pistage lint smoke.yaml
+          printf 'on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [{run: make}]}}\n' >workflow.yml
+          pistage import workflow.yml
+      - name: Start an embedded master, which stores a secret and plans a run
+        if: runner.os == 'macOS'
+        working-directory: ${{ runner.temp }}
+        run: |
+          printf 'not-a-real-secret' | pistage secret set smoke
+          pistage secret ls | grep smoke
+          pistage plan smoke.yaml
+      - name: Check that a local run names what it needs
+        working-directory: ${{ runner.temp }}
+        env:
+          DOCKER_HOST: unix:///nonexistent/docker.sock
+          ADVICE: ${{ runner.os == 'macOS' && 'start Docker Desktop' || 'WSL 2' }}
+        run: |
+          if pistage run --runtime docker smoke.yaml 2>refusal; then exit 1; fi
+          grep "$ADVICE" refusal
+
   publish:
-    needs: [test, executable]
+    needs: [test, executable, client]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TypeGuard
 
 from tests.support.cases import assert_none
+from tests.support.macos.linux_names import LINUX_ONLY_NAMES
 from tests.support.manual import TABLES
 from tests.support.paths import ROOT, TESTS
 
@@ -25,6 +26,7 @@ TEST_FILES = sorted(TESTS.rglob("*.py"))
 MAY_IMPORT: dict[str, set[str]] = {
     "errors": set(),
     "value": set(),
+    "platforms": set(),
     "validation": set(),
     "core": {"errors"},
     "raft": {"errors"},
@@ -126,6 +128,16 @@ INSIDE: dict[str, dict[str, set[str]]] = {
         "root": {"arguments", "screen"},
     },
 }
+#: The modules that may use what only Linux has. On macOS, they are not called or their callers expect `OSError`.
+LINUX_ONLY_MODULES = (
+    "pistage/platforms.py",
+    "pistage/agent/capacity.py",
+    "pistage/agent/runtimes/common/cgroups.py",
+    "pistage/agent/runtimes/docker/engine/process_end.py",
+    "pistage/agent/runtimes/docker/mounts.py",
+    "pistage/agent/runtimes/oci/",
+    "pistage/agent/runtimes/process/",
+)
 #: Modules that a pure package must not import: they bring in time, randomness, the OS or concurrency.
 IMPURE = {
     "asyncio",
@@ -215,7 +227,7 @@ def test_packages_import_only_what_the_table_allows() -> None:
         f"{name_of(file)}:{line} imports {other}"
         for file in FILES
         for other, line in rooms_imported(file)
-        if other not in MAY_IMPORT[room_of(file)] | {room_of(file), "value"}
+        if other not in MAY_IMPORT[room_of(file)] | {room_of(file), "value", "platforms"}
     )
 
 
@@ -243,7 +255,16 @@ def test_import_table_matches_the_documentation() -> None:
         if said == "all":
             assert allowed >= set(MAY_IMPORT) - {room}
         elif said == "all but raft and former":
-            assert allowed >= set(MAY_IMPORT) - {"raft", "former", "value", "validation", "cli", "__main__", "__init__"}
+            assert allowed >= set(MAY_IMPORT) - {
+                "raft",
+                "former",
+                "value",
+                "platforms",
+                "validation",
+                "cli",
+                "__main__",
+                "__init__",
+            }
         else:
             assert set(said.split(", ")) - {"nothing"} == allowed, room
 
@@ -344,6 +365,29 @@ def impurities_of(file: Path) -> Iterator[str]:
 def _reads_own_resource(file: Path, call: ast.Call) -> bool:
     """Check whether the call reads a packaged resource (schema.sql), which is a constant and not input."""
     return "machine" in name_of(file) and "files(" in ast.unparse(call)
+
+
+def test_linux_only_names_and_paths_are_confined() -> None:
+    assert_none(
+        f"{name_of(file)}:{node.lineno} uses {used}: go through pistage.platforms"
+        for file in FILES
+        if not name_of(file).startswith(LINUX_ONLY_MODULES) or file.name == "tree_removal.py"
+        for node in nodes_of(file)
+        if isinstance(node, ast.Attribute | ast.alias | ast.Constant) and (used := _linux_only(node, file))
+    )
+
+
+def _linux_only(node: ast.Attribute | ast.alias | ast.Constant, file: Path) -> str:
+    if isinstance(node, ast.Constant):
+        return node.value if isinstance(node.value, str) and node.value.startswith(("/proc/", "/sys/")) else ""
+    name = node.attr if isinstance(node, ast.Attribute) else node.name
+    is_weak_sync = name == "fsync" and room_of(file) in {"master", "agent"}  # not durable on macOS
+    return name if is_weak_sync or any(name in names for names in LINUX_ONLY_NAMES.values()) else ""
+
+
+def test_pure_packages_do_not_depend_on_the_platform() -> None:
+    pure = (file for file in FILES if room_of(file) in {"core", "raft"})
+    assert_none(name_of(file) for file in pure if any(other == "platforms" for other, _ in rooms_imported(file)))
 
 
 def test_sqlite_and_msgpack_imports_are_confined() -> None:

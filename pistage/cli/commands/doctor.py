@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Literal
 
 import click
 
+from pistage import platforms
 from pistage.cli.arguments import options
 from pistage.cli.local import oci_probes, probes
 from pistage.cli.local.home import LocalDataDir
-from pistage.cli.local.system import refuse_unless_linux
+from pistage.cli.local.system import START_MACOS_ENGINE, refuse_unless_local_runs
 from pistage.cli.permissive_defaults import HOW_TO_CLOSE, fetch_risks
 from pistage.cli.screen import stdio, terminal
 from pistage.config.client import ClientConfig
@@ -99,18 +100,19 @@ def doctor_verb(
 async def _examine(config: Config[ClientConfig], images: Sequence[str]) -> list[Check]:
     checks = [_python(), *_disk(config.settings.data_dir)]
     try:
-        refuse_unless_linux()
+        refuse_unless_local_runs()
     except PistageError as refusal:
-        checks.append(Check(name="system", verdict="note", text=refusal.message))
+        checks.append(Check(name="system", verdict="note", text=refusal.message, hint=refusal.hint or ""))
     else:
-        checks += [check async for check in _runtimes(config.settings.data_dir, images)]
+        runtimes = _engine_alone(images) if platforms.IS_MACOS else _runtimes(config.settings.data_dir, images)
+        checks += [check async for check in runtimes]
     checks.append(_git())
     checks += await _server(config)
     return checks
 
 
 async def _kubernetes(file: Path | None) -> list[Check]:
-    refuse_unless_linux()
+    refuse_unless_local_runs()
     from pistage.agent.runtimes.kubernetes.checks import examine_cluster
     from pistage.config.layers import load
     from pistage.config.services import AgentConfig
@@ -189,6 +191,16 @@ async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Che
             yield _image(image, await oci_probes.check_oci_image(settings, image), "name it in PISTAGE_IMAGE_ARCHIVES")
         else:
             yield _image(image, await probes.probe_image(image), "load it into the engine")
+
+
+async def _engine_alone(images: Sequence[str]) -> AsyncIterator[Check]:
+    """Check the container engine and its images on macOS, where the other runtimes do not exist."""
+    if not (engine := await probes.probe_engine()).is_usable:
+        yield Check(name="engine", verdict="bad", text=engine.reason, hint=START_MACOS_ENGINE)
+        return
+    yield Check(name="engine", verdict="fine", text=engine.reason)
+    for image in images:
+        yield _image(image, await probes.probe_image(image), "load it into the engine")
 
 
 def _image(image: str, probe: probes.Probe, by_hand: str) -> Check:

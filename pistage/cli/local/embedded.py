@@ -12,10 +12,11 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from pistage import platforms
 from pistage.background import wait_at_most
 from pistage.cli.local import oci_probes, probes
 from pistage.cli.local.home import Endpoint
-from pistage.cli.local.system import refuse_unless_linux
+from pistage.cli.local.system import START_MACOS_ENGINE, allow_many_open_files, refuse_unless_local_runs
 from pistage.cli.process import signals
 from pistage.config.layers import load
 from pistage.config.local_mounts import opened_trees
@@ -40,6 +41,8 @@ _LEASE_S = 86400.0
 #: Time at shutdown to deliver the notifications of runs that just finished. The next cluster on this data directory
 #: retries the rest.
 _NOTICES_S = 5.0
+#: macOS starts a process with a limit of 256, and may reject a limit above this one (OPEN_MAX).
+_MACOS_OPEN_FILES = 10_240
 
 
 class RuntimeChoice(Frozen):
@@ -63,9 +66,11 @@ class Cluster(Frozen):
 def load_services(*, needs_agent: bool) -> None:
     """Import the modules needed to run a master in this process and, with `needs_agent`, an agent.
 
-    Raises PistageError `usage` on any system other than Linux.
+    Raises PistageError `usage` on any system other than Linux and macOS.
     """
-    refuse_unless_linux()
+    refuse_unless_local_runs()
+    if platforms.IS_MACOS:
+        allow_many_open_files(_MACOS_OPEN_FILES)
     import pistage.master.service
 
     if needs_agent:
@@ -210,9 +215,9 @@ async def choose_runtime(
 ) -> RuntimeChoice:
     """Choose the runtime for the agent that runs inside this CLI process.
 
-    Use `asked` if it is set, otherwise the first of docker, oci and sandbox that works. Steps may mount anything under
-    `open_paths` and PISTAGE_BIND_PATHS. The oci runtime is chosen only if it can mount those paths and store the
-    default image in the data directory `home`. The caller must have locked `home`.
+    Use `asked` if it is set, otherwise the first of docker, oci and sandbox that works. Of these, macOS has only
+    docker. Steps may mount anything under `open_paths` and PISTAGE_BIND_PATHS. The oci runtime is chosen only if it can
+    mount those paths and store the default image in the data directory `home`. The caller must have locked `home`.
 
     Raises PistageError `unavailable` if no runtime works, or if docker was requested and no container engine responds.
     With `may_wait`, a missing engine is not an error, because the cluster can wait for the engine.
@@ -225,6 +230,8 @@ async def choose_runtime(
 async def _chosen(
     asked: str | None, home: LocalDataDir | None, open_paths: Sequence[str], *, may_wait: bool
 ) -> RuntimeChoice:
+    if platforms.IS_MACOS:
+        return await _chosen_on_macos(asked, may_wait=may_wait)
     if asked == "docker" and not may_wait and not (engine := await probes.probe_engine()).is_usable:
         raise PistageError(
             Code.UNAVAILABLE,
@@ -257,6 +264,17 @@ async def _chosen(
         f"no runtime is available: no containers ({why}) and no sandbox ({sandbox.reason})",
         hint="start a Docker engine, or install runc or bubblewrap; `pistage doctor` shows details",
     )
+
+
+async def _chosen_on_macos(asked: str | None, *, may_wait: bool) -> RuntimeChoice:
+    if asked == "kubernetes":
+        return RuntimeChoice(runtime="kubernetes", ignores_images=False)
+    if asked not in {None, "docker"}:
+        hint = "omit --runtime: on macOS, steps run in Docker Desktop, Colima or a Podman machine"
+        raise PistageError(Code.USAGE, f"the runtime {asked} needs Linux", hint=hint)
+    if not (asked and may_wait) and not (engine := await probes.probe_engine()).is_usable:
+        raise PistageError(Code.UNAVAILABLE, engine.reason, hint=START_MACOS_ENGINE)
+    return RuntimeChoice(runtime="docker", ignores_images=False)
 
 
 def _note(runtime: str, reason: str) -> str:

@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.agent.runtimes.oci import ON_OCI, oci_settings
 from tests.support.cli.fake_master import FakeMaster
+from tests.support.macos.laptop import Laptop
 
 ENGINE = os.environ.get("DOCKER_HOST", "")
 #: Removes functions that Python has only if its build system had them. conda-forge builds on a system from 2014.
@@ -19,12 +20,6 @@ for name in ("pidfd_open", "P_PIDFD", "copy_file_range", "memfd_create", "MFD_CL
 vars(signal).pop("pidfd_send_signal", None)
 """
 WINDOWS = "import sys; sys.modules['fcntl'] = None"
-MACOS = """
-import asyncio, fcntl, os, sys, sysconfig
-sysconfig.get_config_vars()  # which are found by the name of the platform
-sys.platform = "darwin"
-del os.fdatasync, os.ST_NOATIME, fcntl.F_SETPIPE_SZ
-"""
 HANDS_ON_A_FILE = """
 name: Files
 image: busybox
@@ -55,19 +50,28 @@ def test_python_without_optional_functions_runs_a_pipeline(
 
 
 @pytest.mark.parametrize(
-    ("system", "command"),
-    [(WINDOWS, "lint -"), (MACOS, "run -"), (MACOS, "dev"), (MACOS, "serve --role agent")],
-    ids=["windows", "run", "dev", "serve"],
+    ("command", "code", "advice"),
+    [
+        ("serve --role agent", 2, "`pistage dev` starts a cluster"),
+        ("run --runtime host -", 2, "the runtime host needs Linux"),
+        ("dev --runtime oci", 2, "omit --runtime"),
+        ("run -", 7, "start Docker Desktop"),
+        ("doctor", 1, "start Docker Desktop"),
+    ],
 )
-def test_command_that_needs_linux_fails_with_one_line(system: str, command: str, tmp_path: Path) -> None:
-    done = pistage(system, tmp_path, command)
-    (line,) = done.stderr.splitlines()
-    assert done.returncode == 2 and "Linux" in line
+def test_macos_without_an_engine_says_what_to_do(command: str, code: int, advice: str, tmp_path: Path) -> None:
+    found, output = Laptop(tmp_path, f"unix://{tmp_path}/none").pistage(*command.split(), text="name: a\nrun: b")
+    assert found == code and advice in output and "--server" not in output, output
 
 
 def test_client_commands_work_on_macos(master: FakeMaster, tmp_path: Path) -> None:
-    assert pistage(MACOS, tmp_path, f"ps --server {master.url}").returncode == 0
-    assert "note  system: masters and agents need Linux" in pistage(MACOS, tmp_path, "doctor").stdout
+    code, output = Laptop(tmp_path, f"unix://{tmp_path}/none").pistage("ps", "--server", master.url)
+    assert code == 0, output
+
+
+def test_local_run_on_windows_is_referred_to_wsl(tmp_path: Path) -> None:
+    done = pistage(WINDOWS, tmp_path, "run --runtime host -")
+    assert done.returncode == 2 and "WSL 2" in done.stderr and "--server" not in done.stderr
 
 
 def test_inaccessible_home_directory_is_treated_as_missing(tmp_path: Path) -> None:

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import resource
 import signal
 import sys
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
-from typing import Final
 
 import click
 
 from pistage.cli.arguments import options
-from pistage.cli.local.system import refuse_unless_linux
+from pistage.cli.local.system import MASTER_OPEN_FILES, allow_many_open_files, refuse_unless_linux
 from pistage.cli.process import signals
 from pistage.cli.process.diagnostics import start_logging
 from pistage.cli.process.memory import keep_freed_memory, long_lived
@@ -27,9 +25,6 @@ from pistage.config.services import AgentConfig, MasterConfig
 from pistage.errors import Code, PistageError
 
 log = logging.getLogger("pistage")
-#: File descriptors that a master needs: for log files, agent connections, log readers (`limits.READERS_MAX`) and the
-#: files that they read.
-MASTER_OPEN_FILES: Final = 16_384
 
 
 @click.command(
@@ -59,7 +54,7 @@ def serve_verb(role: str, config_file: Path | None, flags: Mapping[str, object],
         # Raise the open file limit for a master, and for a Kubernetes agent, which holds a connection for each pod. Its
         # steps run in pods, so they do not inherit the raised limit.
         if isinstance(settings, MasterConfig) or settings.runtime == "kubernetes":
-            allow_many_open_files()
+            allow_many_open_files(MASTER_OPEN_FILES)
         asyncio.run(serve_master(settings) if isinstance(settings, MasterConfig) else serve_agent(settings))
     except (Exception, KeyboardInterrupt) as error:
         if (settings.log_format if settings else peek("log_format", flags=flags, file=config_file)) != "json":
@@ -179,22 +174,3 @@ def stop_event() -> asyncio.Event:
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopped.set)
     return stopped
-
-
-def allow_many_open_files(wanted: int = MASTER_OPEN_FILES) -> int:
-    """Raise the soft limit on open files, usually 1,024, to `wanted` if possible. Return the limit obtained.
-
-    A master that runs out of file descriptors stops, because its next write may need to open a file.
-    """
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    unlimited = resource.RLIM_INFINITY
-    if soft == unlimited or soft >= wanted:
-        return wanted
-    allowed = wanted if hard == unlimited else min(wanted, hard)
-    try:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
-    except (ValueError, OSError):  # the operating system enforces a further limit
-        allowed = soft
-    if allowed < wanted:
-        log.warning("this process may open only %d files, and a busy master needs more: see ulimit -n", allowed)
-    return allowed

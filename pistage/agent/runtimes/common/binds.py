@@ -74,7 +74,7 @@ def _open_beneath(root: str, below: str, source: str) -> int:
     """
     flags = platforms.O_REFERENCE | os.O_CLOEXEC
     try:
-        descriptor = os.open(root, flags | os.O_DIRECTORY)
+        descriptor = os.open(root, flags)  # `--mount` may name a single file
         for part in [] if below == "." else below.split("/"):
             parent = descriptor
             try:

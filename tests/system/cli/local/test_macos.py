@@ -118,7 +118,7 @@ def test_dev_runs_scripts_and_debugs_a_paused_step(laptop: Laptop) -> None:
 def test_only_directories_that_the_engine_shares_can_be_mounted(engine: str, tmp_path: Path) -> None:
     for directory in ("shared/full", "shared/empty", "private/other", "private/stale"):
         (tmp_path / directory).mkdir(parents=True)
-    for file in ("shared/full/données", "private/stale/file"):
+    for file in ("shared/file", "shared/full/données", "private/stale/file"):
         (tmp_path / file).touch()
         os.utime(tmp_path / file, (1e9, 1e9))
     with a_laptop_apart(tmp_path, engine) as laptop, dev(laptop):
@@ -126,6 +126,10 @@ def test_only_directories_that_the_engine_shares_can_be_mounted(engine: str, tmp
         for name, found in (("full", "données"), ("empty", "*")):
             output = succeed(laptop, "run", "--mount", f"{tmp_path}/shared/{name}:/src", "-", text=MOUNTED)
             assert f"found {found}\n" in output and (tmp_path / "shared" / name / "written").exists()
+        text = "name: File\nimage: busybox\nretry: 0\nrun: test -f /file"
+        succeed(laptop, "run", "--mount", f"{tmp_path}/shared/file:/file:ro", "-", text=text)
+        code, output = laptop.pistage("run", "--mount", f"{tmp_path}/shared/full/written:/file", "-", text=text)
+        assert code == 1 and "cannot be mounted safely" in output, output  # a step could swap it for a link
         for name in ("missing", "other", "stale"):
             code, output = laptop.pistage("run", "--mount", f"{name}:/src", "-", text=MOUNTED)
             assert code == 1 and "virtual machine does not see it" in output, output

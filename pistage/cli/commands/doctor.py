@@ -195,10 +195,12 @@ async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Che
 
 async def _engine_alone(images: Sequence[str]) -> AsyncIterator[Check]:
     """Check the container engine and its images on macOS, where the other runtimes do not exist."""
-    if not (engine := await probes.probe_engine()).is_usable:
-        yield Check(name="engine", verdict="bad", text=engine.reason, hint=START_MACOS_ENGINE)
+    if not (engine := await probes.probe_engine(checks_limits=True)).is_usable:
+        yield Check(name="engine", verdict="bad", text=engine.reason, hint=engine.hint or START_MACOS_ENGINE)
         return
     yield Check(name="engine", verdict="fine", text=engine.reason)
+    for lack in engine.lacks:
+        yield Check(name="engine lacks", verdict="note", text=lack)
     for image in images:
         yield _image(image, await probes.probe_image(image), "load it into the engine")
 

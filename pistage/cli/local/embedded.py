@@ -273,7 +273,7 @@ async def _chosen_on_macos(asked: str | None, *, may_wait: bool) -> RuntimeChoic
         hint = "omit --runtime: on macOS, steps run in Docker Desktop, Colima or a Podman machine"
         raise PistageError(Code.USAGE, f"the runtime {asked} needs Linux", hint=hint)
     if not (asked and may_wait) and not (engine := await probes.probe_engine()).is_usable:
-        raise PistageError(Code.UNAVAILABLE, engine.reason, hint=START_MACOS_ENGINE)
+        raise PistageError(Code.UNAVAILABLE, engine.reason, hint=engine.hint or START_MACOS_ENGINE)
     return RuntimeChoice(runtime="docker", ignores_images=False)
 
 

@@ -5,6 +5,8 @@ Most functions test for the feature instead of the system, because builds of Pyt
 
 import errno
 import os
+import re
+import signal
 import sys
 import time
 from collections.abc import Iterator
@@ -18,6 +20,19 @@ IS_WINDOWS = sys.platform == "win32"
 
 #: Opens a file or directory only to refer to it. Without O_PATH, that needs permission to read it.
 O_REFERENCE: Final[int] = getattr(os, "O_PATH", os.O_RDONLY | getattr(os, "O_NONBLOCK", 0))
+#: Without this flag, `os.read` and `os.write` convert line endings on Windows.
+O_BINARY: Final[int] = getattr(os, "O_BINARY", 0)
+#: Windows lacks this flag, and lets only privileged users create symbolic links.
+O_NOFOLLOW: Final[int] = getattr(os, "O_NOFOLLOW", 0)
+#: The longest time that one wait may block, because Ctrl-C interrupts neither sockets nor locks on Windows.
+SIGNAL_POLL_S: Final = 0.25
+#: What a file name must not contain on Windows: a device name such as NUL.txt, a trailing dot or space, separators,
+#: wildcards, control characters, and bytes that are not UTF-8.
+_INVALID_ON_WINDOWS: Final = (
+    r"(?i)^(?=(?:con|conin\$|conout\$|prn|aux|nul|(?:com|lpt)[0-9¹²³]) *(?:\.|\Z)).|[. ]\Z"
+    r'|[<>:"/\\|?*\x00-\x1f\ud800-\udfff]'
+)
+_WINSOCK_ERRORS: Final = range(10_000, 12_000)
 
 
 def boottime_ns() -> int:
@@ -108,3 +123,81 @@ def set_tcp_options(connection: Any, **options: int) -> None:
         known = "TCP_KEEPALIVE" if IS_MACOS and name == "KEEPIDLE" else f"TCP_{name}"
         if hasattr(socket, known):
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, known), value)
+
+
+def try_lock(fd: int, *, is_shared: bool = False) -> bool:
+    """Lock an open file until it is closed. Return False if another process holds a conflicting lock.
+
+    On Windows every lock is exclusive, and other processes cannot read the file's first byte.
+    """
+    if sys.platform == "win32":
+        import msvcrt
+
+        os.lseek(fd, 0, os.SEEK_SET)
+        try:
+            msvcrt.locking(fd, msvcrt.LK_NBLCK, 1)
+        except PermissionError:
+            return False
+        return True
+    import fcntl
+
+    try:
+        fcntl.flock(fd, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def read_at(fd: int, length: int, offset: int) -> bytes:
+    """Read up to `length` bytes at `offset`. On Windows this moves the position, so threads must not share `fd`."""
+    if hasattr(os, "pread"):
+        return os.pread(fd, length, offset)
+    os.lseek(fd, offset, os.SEEK_SET)
+    return os.read(fd, length)
+
+
+def describe_errno(number: int) -> str:
+    """Return the system's description of an error number, in lower case."""
+    if sys.platform == "win32" and number in _WINSOCK_ERRORS:
+        import ctypes
+
+        return ctypes.FormatError(number).rstrip(". \r\n").lower()
+    return os.strerror(number).lower()
+
+
+def is_closed_pipe(error: BaseException) -> bool:
+    """Return whether `error` comes from writing to a pipe that has no reader. Windows reports that as EINVAL."""
+    if sys.platform == "win32" and isinstance(error, OSError) and error.errno == errno.EINVAL:
+        return error.winerror is None and error.filename is None
+    return isinstance(error, BrokenPipeError)
+
+
+def signals_named(*names: str) -> list[signal.Signals]:
+    """Return those of the named signals that this system has."""
+    return [getattr(signal, name) for name in names if hasattr(signal, name)]
+
+
+def windows_file_name(name: str) -> str:
+    """Percent-encode the characters that keep `name` from being the name of one ordinary file on Windows."""
+
+    def encode(found: re.Match[str]) -> str:
+        return "".join(f"%{byte:02X}" for byte in found[0].encode("utf-8", "surrogateescape"))
+
+    return re.sub(_INVALID_ON_WINDOWS, encode, name)
+
+
+def change_console_mode(fd: int, *, enable: int = 0, disable: int = 0) -> int | None:
+    """Set and clear mode flags of a Windows console, and return its previous mode.
+
+    Return None if `fd` is not a console, or if the console lacks a flag.
+    """
+    if sys.platform == "win32":
+        import ctypes
+        import msvcrt
+
+        kernel, handle, mode = ctypes.windll.kernel32, ctypes.c_void_p(msvcrt.get_osfhandle(fd)), ctypes.c_ulong()
+        if kernel.GetConsoleMode(handle, ctypes.byref(mode)) and kernel.SetConsoleMode(
+            handle, mode.value & ~disable | enable
+        ):
+            return mode.value
+    return None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import json
 import os
@@ -18,6 +17,7 @@ from pistage.client.network import CONNECTION_ERRORS, BrokenError, Response
 from pistage.client.transport import SILENCE_S, Request, RetryDeadline, Transport
 from pistage.core import limits
 from pistage.errors import Code, PistageError
+from pistage.platforms import IS_WINDOWS, O_NOFOLLOW, try_lock
 
 #: A snapshot ends with the SHA-256 of all preceding bytes.
 TRAILER_BYTES: Final = hashlib.sha256().digest_size
@@ -156,9 +156,8 @@ class _Download:
         self._part, self._saved = (path.with_name(f".{path.name}.{suffix}") for suffix in ("part", "transfer"))
         self._file = open(self._part, "a+b", opener=_open_private)  # noqa: SIM115 - closed by `close`
         try:
-            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            is_own = os.path.samestat(os.fstat(self._file.fileno()), self._part.stat())
-        except (BlockingIOError, FileNotFoundError):
+            is_own = try_lock(fd := self._file.fileno()) and os.path.samestat(os.fstat(fd), self._part.stat())
+        except FileNotFoundError:
             is_own = False
         if not is_own:
             self._file.close()
@@ -215,15 +214,23 @@ class _Download:
         self._saved.unlink(missing_ok=True)
         self._file.flush()
         os.fsync(self._file.fileno())
+        self._release_name()
         self._part.replace(self._path)
         return self._size
 
     def discard(self) -> None:
         self._saved.unlink(missing_ok=True)
+        self._release_name()
         self._part.unlink(missing_ok=True)
 
     def close(self) -> None:
         self._file.close()
+
+    def _release_name(self) -> None:
+        """Close the file on Windows, which neither renames nor deletes an open file. Elsewhere, keep its lock."""
+        if IS_WINDOWS:
+            with suppress(OSError):  # `finish` has already flushed it
+                self._file.close()
 
     def _begin(self, answer: Response) -> None:
         """Record a response's headers, and empty the file unless the response continues it."""
@@ -258,4 +265,4 @@ class _Download:
 
 
 def _open_private(path: str, flags: int) -> int:
-    return os.open(path, flags | os.O_NOFOLLOW, 0o600)
+    return os.open(path, flags | O_NOFOLLOW, 0o600)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import time
@@ -16,6 +15,7 @@ from pistage.client.blocking import pause
 from pistage.config.local_mounts import close_paths
 from pistage.errors import Code, PistageError
 from pistage.files import read_token_file
+from pistage.platforms import try_lock
 
 POLL_S: Final = 0.05
 _START_S: Final = 15.0
@@ -61,7 +61,7 @@ class LocalDataDir:
         The context manager yields False if another process has the lock. The lock is also released if the process
         exits.
         """
-        return self._locked("lock", fcntl.LOCK_EX)
+        return self._locked("lock", is_shared=False)
 
     def guest_lock(self) -> AbstractContextManager[bool]:
         """Take a shared file lock that prevents the local cluster from shutting down while it is being used.
@@ -69,14 +69,14 @@ class LocalDataDir:
         Use this when another `pistage` process runs the cluster. The context manager yields False if the other process
         is already about to exit.
         """
-        return self._locked("guests", fcntl.LOCK_SH)
+        return self._locked("guests", is_shared=True)
 
     def try_leave(self) -> int | None:
         """Try to stop other processes from connecting to the local cluster, in preparation for shutting it down.
 
         Return the file descriptor of the lock, or None if other processes are still connected.
         """
-        return self._try_lock("guests", fcntl.LOCK_EX)
+        return self._try_lock("guests", is_shared=False)
 
     def is_owned_at(self, endpoint: Endpoint) -> bool:
         """Return whether the local master at `endpoint` is still running in this data directory.
@@ -143,25 +143,23 @@ class LocalDataDir:
         return token
 
     @contextmanager
-    def _locked(self, name: str, operation: int) -> Iterator[bool]:
-        fd = self._try_lock(name, operation)
+    def _locked(self, name: str, *, is_shared: bool) -> Iterator[bool]:
+        fd = self._try_lock(name, is_shared=is_shared)
         try:
             yield fd is not None
         finally:
             if fd is not None:
                 os.close(fd)
 
-    def _try_lock(self, name: str, operation: int) -> int | None:
+    def _try_lock(self, name: str, *, is_shared: bool) -> int | None:
         try:
             self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
-            fd = os.open(self.path / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            fd = os.open(self.path / name, os.O_RDWR | os.O_CREAT, 0o600)
         except OSError as error:
             raise PistageError(
                 Code.STORAGE, f"cannot write to {self.path}: {error.strerror}", hint="set --data-dir"
             ) from None
-        try:
-            fcntl.flock(fd, operation | fcntl.LOCK_NB)
-        except BlockingIOError:
+        if not try_lock(fd, is_shared=is_shared):
             os.close(fd)
             return None
         return fd

@@ -165,5 +165,5 @@ def sync_tree(directory: Path) -> None:
 
 
 def sync_file(path: Path) -> None:
-    with path.open("rb") as file:
+    with path.open("r+b" if platforms.IS_WINDOWS else "rb") as file:  # Windows syncs only a writable file
         platforms.sync_file(file.fileno())

@@ -7,7 +7,6 @@ time and disk space only for new data.
 
 from __future__ import annotations
 
-import fcntl
 import logging
 import re
 import shutil
@@ -26,10 +25,12 @@ from pistage.master.backup import copies
 from pistage.master.backup.copies import STATE, UnreadableItem
 from pistage.master.backup.packs import PackWriter, read_block
 from pistage.master.logs.run_archive import unpack_run
+from pistage.master.logs.run_index import close_compacted
 from pistage.master.state.backup_catalog import find_member
 from pistage.master.state.directories import sync_directory
 from pistage.master.state.queries import backup_queries
 from pistage.master.state.queries.backup_queries import RunWithOutput
+from pistage.platforms import try_lock
 from pistage.value import Mutable, field
 
 log = logging.getLogger(__name__)
@@ -96,10 +97,8 @@ async def _record(client: Client) -> None:
 def _alone_in(directory: Path) -> Iterator[None]:
     directory.mkdir(mode=0o700, exist_ok=True)
     with (directory / "lock").open("a") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise PistageError(Code.CONFLICT, f"another backup is being written to {directory}") from None
+        if not try_lock(lock.fileno()):
+            raise PistageError(Code.CONFLICT, f"another backup is being written to {directory}")
         yield
 
 
@@ -210,6 +209,7 @@ class _Backup(Mutable, kw_only=False):
             return copies.verify_logs(unpacked, run)
         finally:
             packed.unlink(missing_ok=True)
+            close_compacted(unpacked)  # Windows does not delete open files
             shutil.rmtree(unpacked, ignore_errors=True)
 
     async def _save_bundle(self, bundle: str) -> str:

@@ -189,7 +189,7 @@ def _read_member(backup: Path, member: PackMember) -> Iterator[bytes]:
     """Yield the bytes of a member up to the first error, so the caller must verify them."""
     with suppress(OSError), pack_path(backup, member.pack).open("rb", buffering=0) as file:
         for at in range(0, member.size, limits.MIB):
-            yield os.pread(file.fileno(), min(limits.MIB, member.size - at), member.start + at)
+            yield platforms.read_at(file.fileno(), min(limits.MIB, member.size - at), member.start + at)
 
 
 def _tar_entries(directory: Path, prefix: Path) -> Iterator[bytes]:
@@ -203,7 +203,7 @@ def _tar_entries(directory: Path, prefix: Path) -> Iterator[bytes]:
 
 
 def _header(name: Path, size: int) -> bytes:
-    entry = tarfile.TarInfo(str(name))
+    entry = tarfile.TarInfo(name.as_posix())
     entry.size, entry.mode, entry.mtime = size, 0o640, int(time.time())
     return entry.tobuf(tarfile.GNU_FORMAT)
 

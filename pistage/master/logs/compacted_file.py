@@ -181,7 +181,7 @@ class CompactedFile:
 
         Raises FileNotFoundError if it does not exist, or PistageError `storage` if it is damaged.
         """
-        return cls(path, os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+        return cls(path, os.open(path, os.O_RDONLY | platforms.O_BINARY))
 
     def __del__(self) -> None:
         os.close(self._fd)
@@ -250,7 +250,7 @@ class CompactedFile:
 
     def _stored(self, offset: int, length: int) -> bytes:
         if self._archived is None:
-            return os.pread(self._fd, length, offset)
+            return platforms.read_at(self._fd, length, offset)
         url, name = self._archived
         return archive_at(url).read(name, offset, length)
 
@@ -293,14 +293,14 @@ def _read_directory(path: Path, fd: int, size: int) -> tuple[tuple[str, str] | N
     `location` is the archive URL and object name if the file is a stub for archived logs, otherwise None.
     """
     try:
-        magic, tail_at = os.pread(fd, len(_MAGIC), 0), size - _TAIL.size
+        magic, tail_at = platforms.read_at(fd, len(_MAGIC), 0), size - _TAIL.size
         if tail_at < len(_MAGIC) or magic not in {_MAGIC, _STUB_MAGIC}:
             raise _damaged(path, "it lacks the header of a compacted log file")
-        check, length, end = _TAIL.unpack(os.pread(fd, _TAIL.size, tail_at))
+        check, length, end = _TAIL.unpack(platforms.read_at(fd, _TAIL.size, tail_at))
         begin = tail_at - length
         if end != _MAGIC or begin < len(_MAGIC) or length > _DIRECTORY_BYTES_MAX:
             raise _damaged(path, "it lacks the trailer of a compacted log file")
-        body = os.pread(fd, length, begin)
+        body = platforms.read_at(fd, length, begin)
     except OSError as error:
         raise _damaged(path, error.strerror or str(error)) from None
     if zlib.crc32(body) != check:

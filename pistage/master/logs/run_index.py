@@ -18,6 +18,7 @@ from typing import Final
 from pistage.core import ids
 from pistage.errors import Code, PistageError
 from pistage.master.logs.compacted_file import UNSEALING, CompactedFile, OpenFiles
+from pistage.platforms import read_at
 from pistage.value import Frozen
 from pistage.wire import GapReason
 
@@ -182,7 +183,7 @@ def read_raw(index: Path, start: int, count: int) -> bytes:
     try:
         with index.open("rb", buffering=0) as file:
             left = os.fstat(file.fileno()).st_size - start * RECORD_BYTES
-            return os.pread(file.fileno(), max(0, min(count * RECORD_BYTES, left)), start * RECORD_BYTES)
+            return read_at(file.fileno(), max(0, min(count * RECORD_BYTES, left)), start * RECORD_BYTES)
     except FileNotFoundError:
         return b""
 
@@ -317,7 +318,7 @@ def read_bytes(directory: Path, key: StreamKey, place: int, length: int) -> byte
             return sealed.read(step, stream, place, length)
         case file:
             with file:
-                return os.pread(file.fileno(), length, place)
+                return read_at(file.fileno(), length, place)
 
 
 def stored_length(directory: Path, key: StreamKey) -> int:

@@ -127,15 +127,15 @@ def _write(path: Path, lines: list[str]) -> None:
     """Replace the key file atomically, since a partially written key would be useless."""
     scratch = path.with_name(f".{path.name}.{os.getpid()}")
     try:
-        fd = os.open(scratch, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+        fd = os.open(scratch, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         try:
-            with os.fdopen(fd, "w", encoding="ascii") as file:
+            with os.fdopen(fd, "w", encoding="ascii", newline="\n") as file:
                 file.write("".join(f"{line}\n" for line in lines))
                 file.flush()
                 platforms.sync_file(file.fileno())
             if path.exists():
-                owner = path.stat()
-                if (owner.st_uid, owner.st_gid) != (os.getuid(), os.getgid()):
+                owner, own = path.stat(), scratch.stat()
+                if (owner.st_uid, owner.st_gid) != (own.st_uid, own.st_gid):
                     os.chown(scratch, owner.st_uid, owner.st_gid)
             scratch.replace(path)
         finally:

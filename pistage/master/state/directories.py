@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 from collections.abc import Iterator
@@ -29,12 +28,10 @@ def locked(directory: Path) -> Iterator[None]:
             Code.USAGE, f"cannot use the data directory {directory}: {error.strerror}", hint="set data_dir"
         ) from None
     try:
-        try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+        if not platforms.try_lock(fd):
             raise PistageError(
                 Code.CONFLICT, f"another master has {directory} open", hint="stop it, or set another data_dir"
-            ) from None
+            )
         yield
     finally:
         os.close(fd)
@@ -67,6 +64,8 @@ def read_only_uri(path: Path) -> str:
 
 def sync_directory(directory: Path) -> None:
     """Sync a directory, so that files created, renamed or deleted in it survive a crash."""
+    if platforms.IS_WINDOWS:  # it cannot open a directory, and NTFS journals these changes
+        return
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         platforms.sync_file(fd)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any, TypeVar
 
@@ -13,6 +12,7 @@ from yarl import URL
 from pistage.client.network import CONNECT_S, BrokenError, untrusted_certificate_error
 from pistage.client.proxies import proxy_for
 from pistage.client.tls import cluster_tls_context
+from pistage.platforms import describe_errno
 
 T = TypeVar("T")
 _FAILURES = (aiohttp.ClientError, ConnectionError)
@@ -136,6 +136,6 @@ def _reason(error: BaseException) -> str:
         case aiohttp.ClientConnectorSSLError():
             return str(error)
         case aiohttp.ClientConnectorError() if error.os_error.errno:
-            return os.strerror(error.os_error.errno).lower()
+            return describe_errno(error.os_error.errno)
         case _:
             return str(error) or type(error).__name__

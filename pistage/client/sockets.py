@@ -5,9 +5,9 @@ Its coroutines never suspend, so no event loop is needed. See `blocking`.
 
 from __future__ import annotations
 
-import errno
+import io
 import os
-import select
+import selectors
 import socket
 import ssl
 import threading
@@ -22,6 +22,7 @@ from pistage.client.network import CONNECT_S, BrokenError, untrusted_certificate
 from pistage.client.proxies import Proxy, proxy_for
 from pistage.client.responses import read_body, read_head
 from pistage.client.tls import cluster_tls_context
+from pistage.platforms import SIGNAL_POLL_S, describe_errno
 
 T = TypeVar("T")
 #: Delay before also trying a host's next address (Happy Eyeballs, RFC 8305).
@@ -79,7 +80,9 @@ class SocketNetwork:
         Another thread can interrupt the sleep by calling `cut`, which makes this method raise an error.
         """
         with self.explained():
-            self._woken.wait(seconds)
+            deadline = time.monotonic() + seconds
+            while self._cut is None and (left_s := deadline - time.monotonic()) > 0:
+                self._woken.wait(min(left_s, SIGNAL_POLL_S))
 
     async def aside(self, work: Callable[..., T], *arguments: Any) -> T:
         """Run the blocking function `work` in the calling thread, and return its result.
@@ -220,12 +223,13 @@ class _Connection:
     def __init__(self, origin: str, made: socket.socket) -> None:
         self.origin = origin
         self._socket = made
-        self._stream = cast(BinaryIO, made.makefile("rb", _BUFFER_BYTES))
+        self._reader = _SocketReader(made)
+        self._stream = cast(BinaryIO, io.BufferedReader(self._reader, _BUFFER_BYTES))
         self._refusal: OSError | None = None  # the error from sending the last request, if any
 
     def send(self, request: bytes, silence_s: float) -> None:
         self._socket.settimeout(silence_s)
-        self._refusal = None
+        self._reader.silence_s, self._refusal = silence_s, None
         try:
             # Send in parts so that each part gets its own timeout, because the link may be slow.
             for start in range(0, len(request), _SENT_AT_ONCE):
@@ -234,6 +238,7 @@ class _Connection:
             self._refusal = error
 
     def read_head(self) -> HTTPResponse:
+        self._socket.settimeout(min(self._reader.silence_s, SIGNAL_POLL_S))
         try:
             return read_head(self._stream)
         except OSError as error:
@@ -247,6 +252,25 @@ class _Connection:
     def close(self) -> None:
         self._stream.close()
         self._socket.close()
+
+
+class _SocketReader(io.RawIOBase):
+    """Reads from a socket that has a short timeout, so that Ctrl-C is noticed. Times out after `silence_s`."""
+
+    def __init__(self, made: socket.socket) -> None:
+        self._socket, self.silence_s = made, 0.0
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        deadline = time.monotonic() + self.silence_s
+        while True:
+            try:
+                return self._socket.recv_into(buffer)
+            except TimeoutError as error:
+                if error.errno or time.monotonic() >= deadline:  # with an errno, the connection itself is lost
+                    raise
 
 
 def _dial(host: str, port: int, is_cut: Callable[[], bool]) -> socket.socket:
@@ -263,7 +287,7 @@ def _dial(host: str, port: int, is_cut: Callable[[], bool]) -> socket.socket:
         raise BrokenError(f"the name {host} is not known") from None
     deadline = time.monotonic() + CONNECT_S
     failure: OSError = TimeoutError()
-    poll = select.poll()
+    selector = selectors.DefaultSelector()
     tried: dict[int, socket.socket] = {}
     try:
         while addresses or tried:
@@ -272,17 +296,20 @@ def _dial(host: str, port: int, is_cut: Callable[[], bool]) -> socket.socket:
                 begun = socket.socket(family, kind, protocol)
                 tried[begun.fileno()] = begun
                 begun.setblocking(False)
-                if (code := begun.connect_ex(address)) not in {0, errno.EINPROGRESS}:
-                    failure = OSError(code, os.strerror(code))
+                try:
+                    with suppress(BlockingIOError):
+                        begun.connect(address)
+                except OSError as error:
+                    failure = error
                     tried.pop(begun.fileno()).close()
                     continue
-                poll.register(begun, select.POLLOUT)
+                selector.register(begun, selectors.EVENT_WRITE)
             left_s = deadline - time.monotonic()
             if left_s <= 0 or is_cut():
                 break
-            for fd, _ in poll.poll(1000 * min(left_s, _NEXT_ADDRESS_S)):
-                poll.unregister(fd)
-                connected = tried.pop(fd)
+            for key, _ in selector.select(min(left_s, _NEXT_ADDRESS_S)):
+                selector.unregister(key.fd)
+                connected = tried.pop(key.fd)
                 if not (code := connected.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):
                     connected.settimeout(CONNECT_S)  # for the TLS handshake
                     return connected
@@ -290,6 +317,7 @@ def _dial(host: str, port: int, is_cut: Callable[[], bool]) -> socket.socket:
                 connected.close()
         raise failure
     finally:
+        selector.close()
         for unused in tried.values():
             unused.close()
 
@@ -313,4 +341,4 @@ def _request(method: str, target: str, host: str, headers: Mapping[str, str], bo
 
 
 def _reason(error: OSError) -> str:
-    return os.strerror(error.errno).lower() if error.errno else str(error) or type(error).__name__
+    return describe_errno(error.errno) if error.errno else str(error) or type(error).__name__

@@ -20,12 +20,14 @@ _TRIES_MAX: Final = 5  # download attempts for an artifact that is replaced duri
 class SavedArtifact(ClientValue):
     """The result of an artifact download: the number of files and their total size in bytes.
 
-    `left_out` lists the symbolic links that were skipped because they point outside the directory.
+    `left_out` lists the symbolic links that were skipped because they point outside the directory, or because
+    this is Windows. `renamed` lists the files that the file system cannot store under their own names.
     """
 
     files: int
     size: int
     left_out: tuple[str, ...]
+    renamed: tuple[str, ...] = ()
 
 
 async def save_artifact(transport: Transport, path: str, into: Path) -> SavedArtifact:
@@ -60,7 +62,7 @@ async def _save_once(transport: Transport, path: str, placed: ArtifactExtractor)
             await transport.network.aside(placed.take, piece)
         start, files = end, files + sum(entry["kind"] == "file" for entry in entries)
     await transport.network.aside(placed.finish)
-    return SavedArtifact(files=files, size=start, left_out=tuple(placed.left_out))
+    return SavedArtifact(files=files, size=start, left_out=tuple(placed.left_out), renamed=tuple(placed.renamed))
 
 
 async def _content(

@@ -1,7 +1,7 @@
 """Extracts a downloaded artifact into a directory, with protection against path traversal and symlink attacks.
 
-Every path is opened one component at a time, without following symbolic links. So neither the artifact's paths and
-links nor existing files can redirect a write outside the directory.
+No path is entered through a symbolic link. So neither the artifact's paths and links nor existing files can redirect a
+write outside the directory.
 """
 
 from __future__ import annotations
@@ -12,11 +12,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
+from pistage.client.target_directory import PosixTarget, WindowsTarget
 from pistage.core.paths.containment import is_clean, stays_inside
 from pistage.errors import Code, PistageError
+from pistage.platforms import O_BINARY
 
-_DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-_NEW_FILE: Final = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
+_NEW_FILE: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | O_BINARY
 _PERMISSIONS: Final = 0o777  # never apply setuid, setgid or sticky bits from an artifact
 
 Entry = Mapping[str, Any]
@@ -30,16 +31,19 @@ class ArtifactExtractor:
     under a temporary name until it is complete.
 
     Raises PistageError `storage` if a write fails, and `invalid` for a path outside `root`. Symbolic links that point
-    outside `root` are not created, and are listed in `left_out`.
+    outside `root` are not created, and are listed in `left_out`. On Windows that applies to all links, and modes are
+    ignored. Files whose names the file system cannot store or tell apart are listed in `renamed`.
     """
 
     def __init__(self, root: Path) -> None:
         self._root = root
         with _explained(root):
             root.mkdir(parents=True, exist_ok=True)
-            self._root_fd = os.open(root, _DIRECTORY & ~os.O_NOFOLLOW)
-        self._parent, self._parent_fd = "", os.dup(self._root_fd)
-        self._unfinished = f".{os.getpid()}.part"
+            self._target = PosixTarget(root) if hasattr(os, "O_DIRECTORY") else WindowsTarget(root)
+        self._is_posix = isinstance(self._target, PosixTarget)
+        self._parent = ""
+        self._written: set[tuple[int, int | str]] = set()
+        self._unfinished = f".{os.urandom(8).hex()}.part"  # an artifact cannot guess this name
         self._entries: Iterator[Entry] = iter(())
         self._file: int | None = None
         self._current: Entry = {}
@@ -48,6 +52,7 @@ class ArtifactExtractor:
         # Directory modes are applied last, because the directories must stay writable until then.
         self._modes: list[tuple[str, int]] = []
         self.left_out: list[str] = []
+        self.renamed: list[str] = []
 
     def expect(self, entries: Sequence[Entry]) -> None:
         """Start extracting the next batch of an artifact's files, directories and links.
@@ -77,15 +82,14 @@ class ArtifactExtractor:
         """Create the symbolic links and apply the directory modes. Call this after all files are written."""
         for path, target in self._links:
             with _explained(self._root / path):
-                name = self._enter(path)
-                with suppress(FileNotFoundError):
-                    os.unlink(self._unfinished, dir_fd=self._parent_fd)
-                os.symlink(target, self._unfinished, dir_fd=self._parent_fd)
-                self._rename(name)
+                self._enter(path)
+                os.symlink(target, self._remove_unfinished(), dir_fd=self._target.fd)
+                self._rename(path)
         for path, mode in reversed(self._modes):
             with _explained(self._root / path):
                 self._enter(f"{path}/.")
-                os.fchmod(self._parent_fd, mode & _PERMISSIONS)
+                if self._target.fd is not None:
+                    os.fchmod(self._target.fd, mode & _PERMISSIONS)
 
     def close(self) -> None:
         """Close all descriptors, and delete a partly written file."""
@@ -93,9 +97,8 @@ class ArtifactExtractor:
             os.close(self._file)
             self._file = None
             with suppress(OSError):
-                os.unlink(self._unfinished, dir_fd=self._parent_fd)
-        os.close(self._parent_fd)
-        os.close(self._root_fd)
+                self._remove_unfinished()
+        self._target.close()
 
     def _begin_next(self) -> None:
         """Advance the extraction to the next file that needs content, and open that file.
@@ -110,7 +113,7 @@ class ArtifactExtractor:
                 with _explained(self._root / path):
                     self._enter(f"{path}/.")
                 self._modes.append((path, entry["mode"]))
-            elif kind == "link" and stays_inside(path, entry["target"]):
+            elif kind == "link" and self._is_posix and stays_inside(path, entry["target"]):
                 self._links.append((path, entry["target"]))
             elif kind == "link":
                 self.left_out.append(f"{path} -> {entry['target']}")
@@ -123,40 +126,55 @@ class ArtifactExtractor:
     def _begin_file(self, entry: Entry) -> None:
         with _explained(self._root / entry["path"]):
             self._enter(entry["path"])
-            self._file = os.open(self._unfinished, _NEW_FILE, 0o600, dir_fd=self._parent_fd)
+            self._file = os.open(self._remove_unfinished(), _NEW_FILE, 0o600, dir_fd=self._target.fd)
         self._current, self._left = entry, entry["size"]
 
     def _end_file(self) -> None:
         assert self._file is not None
         with _explained(self._root / self._current["path"]):
-            os.fchmod(self._file, self._current["mode"] & _PERMISSIONS)
+            if self._is_posix:
+                os.fchmod(self._file, self._current["mode"] & _PERMISSIONS)
             os.close(self._file)
             self._file = None
-            self._rename(self._current["path"].rpartition("/")[2])
+            self._rename(self._current["path"])
 
-    def _rename(self, name: str) -> None:
-        os.replace(self._unfinished, name, src_dir_fd=self._parent_fd, dst_dir_fd=self._parent_fd)
+    def _remove_unfinished(self) -> str:
+        """Delete the temporary file in the current directory, and return its path."""
+        path = self._target.path_of(self._unfinished)
+        with suppress(FileNotFoundError):
+            os.unlink(path, dir_fd=self._target.fd)
+        return path
 
-    def _enter(self, path: str) -> str:
-        """Open the parent directory of `path` so that the extractor can create the file there.
+    def _rename(self, path: str) -> None:
+        """Give the temporary file the name of the entry `path`, or a similar name if that is invalid or taken."""
+        target, parts = self._target, [self._target.valid_name(part) for part in path.split("/")]
+        name, number = parts[-1], 1
+        # Only the file system knows which names it treats as equal, such as `a` and `A`.
+        while self._identity(parts[-1]) in self._written:
+            parts[-1] = f"{name}~{(number := number + 1)}"
+        os.replace(
+            target.path_of(self._unfinished), target.path_of(parts[-1]), src_dir_fd=target.fd, dst_dir_fd=target.fd
+        )
+        if identity := self._identity(parts[-1]):
+            self._written.add(identity)
+        if (saved := "/".join(parts)) != path:
+            self.renamed.append(f"{path} -> {saved}")
 
-        Missing directories are created, and symbolic links are not followed. The open directory is stored in
-        `_parent_fd`. Return the last component of `path`.
-        """
-        parent, _, name = path.rpartition("/")
+    def _identity(self, name: str) -> tuple[int, int | str] | None:
+        """Return what identifies a file in the current directory under any of its names, or None if it is missing."""
+        path = self._target.path_of(name)
+        try:
+            status = os.lstat(path, dir_fd=self._target.fd)
+        except FileNotFoundError:
+            return None
+        return status.st_dev, status.st_ino or f"{self._parent}/{name}".casefold()  # some shares have no inode numbers
+
+    def _enter(self, path: str) -> None:
+        """Make the parent directory of `path` the target's current directory, and create it if it is missing."""
+        parent = path.rpartition("/")[0]
         if parent != self._parent:
-            fd = os.dup(self._root_fd)
-            for part in parent.split("/") if parent else ():
-                try:
-                    with suppress(FileExistsError):
-                        os.mkdir(part, 0o777, dir_fd=fd)
-                    below = os.open(part, _DIRECTORY, dir_fd=fd)
-                finally:
-                    os.close(fd)
-                fd = below
-            os.close(self._parent_fd)
-            self._parent, self._parent_fd = parent, fd
-        return name
+            self._target.enter([self._target.valid_name(part) for part in parent.split("/") if part])
+            self._parent = parent
 
 
 @contextmanager
@@ -164,7 +182,7 @@ def _explained(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        shown = os.fsencode(path).decode("utf-8", "replace")
+        shown = str(path).encode("utf-8", "surrogateescape").decode("utf-8", "replace")
         raise PistageError(
             Code.STORAGE,
             f"cannot write {shown}: {error.strerror}",

@@ -115,7 +115,10 @@ def test_path_outside_the_target_directory_is_rejected(tmp_path: Path, path: str
     assert seen(tmp_path) == {"out": None}
 
 
-def test_existing_symlink_is_not_followed(tmp_path: Path) -> None:
+@pytest.mark.parametrize("system", ["posix", "windows"])
+def test_existing_symlink_is_not_followed(tmp_path: Path, system: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if system == "windows":
+        monkeypatch.delattr(os, "O_DIRECTORY")
     (tmp_path / "secret").mkdir()
     (tmp_path / "secret/file").write_bytes(b"old")
     (tmp_path / "out").mkdir()
@@ -129,4 +132,4 @@ def test_existing_symlink_is_not_followed(tmp_path: Path) -> None:
     placed.close()
     assert (tmp_path / "secret/file").read_bytes() == b"old"
     assert (tmp_path / "out/file").read_bytes() == b"new"
-    assert (tmp_path / "out/file").stat().st_mode & 0o7777 == 0o755
+    assert (tmp_path / "out/file").stat().st_mode & 0o7777 == (0o755 if system == "posix" else 0o600)

@@ -14,6 +14,7 @@ from pistage.cli.connection import connected
 from pistage.cli.screen import stdio
 from pistage.client import Client, all_items
 from pistage.errors import Code, PistageError
+from pistage.platforms import IS_LINUX, IS_WINDOWS, windows_file_name
 
 _NAMED_MAX: Final = 10
 _LAST_YEAR: Final = "9999"
@@ -73,15 +74,17 @@ async def get_artifacts(client: Client, *, run: str, artifact: str, into: Path |
         raise PistageError(
             Code.NOT_FOUND, "the run has no artifacts", hint="artifacts are deleted with the logs of their run"
         )
-    for one in found:
-        place = into or Path()
-        if len(found) > 1:
-            place = place / _directory(one["task"]) / _directory(one["name"])
+    for one, below in zip(found, _subdirectories(found), strict=True):
+        place = (into or Path()) / below
         saved = await client.save_artifact(run, one["task"], one["name"], place)
         stdio.print_message(f"{_title(one)}: {_files(saved.files)}, {stdio.size(saved.size)}, in {place}")
-        downloaded.append(one | {"directory": str(place), "left_out": list(saved.left_out)})
+        changes = {"left_out": list(saved.left_out), "renamed": list(saved.renamed)}
+        downloaded.append(one | {"directory": str(place), **changes})
         for link in saved.left_out:
-            stdio.print_message(f"skipped a link that points outside the artifact: {link}", fg="yellow")
+            kind = "a symbolic link" if IS_WINDOWS else "a link that points outside the artifact"
+            stdio.print_message(f"skipped {kind}: {link}", fg="yellow")
+        for file in saved.renamed:
+            stdio.print_message(f"renamed a file for this file system: {file}", fg="yellow")
     if is_json:
         stdio.print_value(downloaded, fmt="json")
 
@@ -127,9 +130,22 @@ def _kept(artifact: dict[str, Any]) -> str:
     return "forever" if until.startswith(_LAST_YEAR) else f"until {until[:10]}" if until else "with the run"
 
 
+def _subdirectories(artifacts: list[dict[str, Any]]) -> list[str]:
+    """Return a separate relative directory for each artifact, even on systems that ignore case."""
+    places: dict[str, str] = {}
+    for one in artifacts:
+        place = first = f"{_directory(one['task'])}/{_directory(one['name'])}"
+        number = 1
+        while (key := place if IS_LINUX else place.casefold()) in places:
+            place = f"{first}~{(number := number + 1)}"
+        places[key] = place
+    return list(places.values()) if len(places) > 1 else [""]
+
+
 def _directory(name: str) -> str:
     """Percent-encode a name so that it is a single, safe directory name."""
-    return name.replace("%", "%25").replace("/", "%2F") if name.strip(".") else name.replace(".", "%2E")
+    name = name.replace("%", "%25").replace("/", "%2F") if name.strip(".") else name.replace(".", "%2E")
+    return windows_file_name(name) if IS_WINDOWS else name
 
 
 def _files(number: int) -> str:

@@ -1,7 +1,7 @@
 """Attaches this process's standard streams, terminal and signals to a debug shell in a step.
 
 The streams are shared with other processes, so they are never set to non-blocking mode. Instead, each is read or
-written only when it is ready.
+written only when it is ready. Windows cannot poll them: see `windows_console`.
 """
 
 from __future__ import annotations
@@ -11,21 +11,19 @@ import os
 import re
 import select
 import signal
-import termios
-import tty
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Final
 
 from pistage.background import running
-from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen import stdio, terminal, windows_console
+from pistage.platforms import IS_WINDOWS, signals_named
 
 if TYPE_CHECKING:
     from pistage.client import Client
     from pistage.client.shells.session import ShellSession
 
 _READ_BYTES: Final = 65_536
-_ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 #: Resets the terminal modes that a killed program may have left set: alternate screen, cursor, cursor keys, mouse
 #: reporting, bracketed paste and colours.
 _RESET: Final = b"\x1b[?1047l\x1b[?25h\x1b[?1l\x1b[?1000l\x1b[?1002l\x1b[?1003l\x1b[?1006l\x1b[?2004l\x1b[0m\r\n"
@@ -55,13 +53,15 @@ class ShellAttachment:
         name = name if re.fullmatch(r"[A-Za-z0-9._+-]{1,64}", name) else "xterm"
         size = _size() if self._has_terminal else None
         async with client.open_shell(run_id, task, command, step=step, size=size, terminal=name) as shell:
-            _cancel_at_signals()
+            if not IS_WINDOWS:  # there, the handlers raise KeyboardInterrupt
+                _cancel_at_signals()
             if self._has_terminal and not command:
                 self._greet(shell)
             with _raw_terminal() if self._has_terminal else nullcontext():
-                async with running(_pass_input(shell), *([_pass_sizes(shell)] if self._has_terminal else [])):
+                sizes = [_pass_sizes(shell)] if self._has_terminal else []
+                async with running(_pass_input(shell, has_terminal=self._has_terminal), *sizes):
                     async for stream, data in shell.output():
-                        await _write(stream, data)
+                        await (windows_console.write if IS_WINDOWS else _write)(stream, data)
         assert shell.exit_code is not None, "the shell's output has ended"
         return shell.exit_code
 
@@ -80,7 +80,7 @@ class ShellAttachment:
 def _cancel_at_signals() -> None:
     main = asyncio.current_task()
     assert main is not None, "must be called in a task"
-    for number in _ENDING:
+    for number in signals_named("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT"):
         if signal.getsignal(number) != signal.SIG_IGN:
             asyncio.get_running_loop().add_signal_handler(number, main.cancel)
 
@@ -88,14 +88,24 @@ def _cancel_at_signals() -> None:
 @contextmanager
 def _raw_terminal() -> Iterator[None]:
     """Put the terminal in raw mode during the block, so that all keys, including Ctrl-C, go to the shell."""
+    with windows_console.raw_mode() if IS_WINDOWS else _raw_mode():
+        try:
+            yield
+        except BaseException:
+            with suppress(OSError):
+                os.write(1, _RESET)
+            raise
+
+
+@contextmanager
+def _raw_mode() -> Iterator[None]:
+    import termios
+    import tty
+
     before = termios.tcgetattr(0)
     try:
         tty.setraw(0, termios.TCSANOW)
         yield
-    except BaseException:
-        with suppress(OSError):
-            os.write(1, _RESET)
-        raise
     finally:
         with suppress(termios.error):  # the terminal has hung up
             termios.tcsetattr(0, termios.TCSAFLUSH, before)
@@ -108,22 +118,25 @@ def _size() -> tuple[int, int]:
 
 async def _pass_sizes(shell: ShellSession) -> None:
     has_changed = asyncio.Event()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGWINCH, has_changed.set)
+    for number in signals_named("SIGWINCH"):
+        asyncio.get_running_loop().add_signal_handler(number, has_changed.set)
     while True:  # also send the size at the start: it may have changed since the request
         has_changed.clear()
         with suppress(OSError):
             await shell.resize(*_size())
-        await has_changed.wait()
+        await (windows_console.until_resized() if IS_WINDOWS else has_changed.wait())
 
 
-async def _pass_input(shell: ShellSession) -> None:
+async def _pass_input(shell: ShellSession, *, has_terminal: bool) -> None:
     with suppress(OSError):  # stdin is closed, or its terminal has hung up
-        while True:
-            await _until_ready(0, is_written=False)
-            if not (data := os.read(0, _READ_BYTES)):
-                break
+        while data := await (windows_console.read(has_terminal=has_terminal) if IS_WINDOWS else _read()):
             await shell.write(data)
     await shell.end_input()
+
+
+async def _read() -> bytes:
+    await _until_ready(0, is_written=False)
+    return os.read(0, _READ_BYTES)
 
 
 async def _write(fd: int, data: bytes) -> None:

@@ -1,0 +1,80 @@
+"""The standard streams of a debug shell on Windows, where only threads can wait for a console or a pipe."""
+
+from __future__ import annotations
+
+import asyncio
+import codecs
+import os
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from typing import Final, TypeVar
+
+from pistage.platforms import change_console_mode
+
+T = TypeVar("T")
+_READ_BYTES: Final = 16_384
+_RESIZE_POLL_S: Final = 0.25
+_LINE_EDITING: Final = 0x1 | 0x2 | 0x4  # ENABLE_PROCESSED_INPUT, ENABLE_LINE_INPUT and ENABLE_ECHO_INPUT
+_KEY_SEQUENCES: Final = 0x200  # ENABLE_VIRTUAL_TERMINAL_INPUT
+_BARE_NEWLINES: Final = 0x8  # DISABLE_NEWLINE_AUTO_RETURN
+_DECODERS: Final = {fd: codecs.getincrementaldecoder("utf-8")("replace") for fd in (1, 2)}
+
+
+@contextmanager
+def raw_mode() -> Iterator[None]:
+    """Make the console act as a terminal in raw mode during the block."""
+    before = (
+        change_console_mode(0, enable=_KEY_SEQUENCES, disable=_LINE_EDITING),
+        change_console_mode(1, enable=_BARE_NEWLINES),
+    )
+    try:
+        yield
+    finally:
+        for fd, mode in enumerate(before):
+            if mode is not None:
+                change_console_mode(fd, enable=mode, disable=~mode)
+
+
+async def until_resized() -> None:
+    size = os.get_terminal_size(1)
+    while os.get_terminal_size(1) == size:  # noqa: ASYNC110 - Windows has no signal for it
+        await asyncio.sleep(_RESIZE_POLL_S)
+
+
+async def read(*, has_terminal: bool) -> bytes:
+    """Read from standard input, or return b"" at its end. Keys from a console arrive as UTF-8."""
+
+    def work() -> bytes:
+        with open(0, "rb", buffering=0, closefd=False) as stream:
+            return stream.read(_READ_BYTES)
+
+    return await _in_thread(work) or (b"\x1a" if has_terminal else b"")  # Python reports Ctrl-Z as the end
+
+
+async def write(fd: int, data: bytes) -> None:
+    """Write bytes to a file or pipe unchanged, or to a console as UTF-8."""
+    if os.isatty(fd):  # a console cannot show a character that is split between two writes
+        data = _DECODERS[fd].decode(data).encode()
+
+    def work() -> None:
+        with open(fd, "wb", closefd=False) as stream:
+            stream.write(data)
+
+    await _in_thread(work)
+
+
+async def _in_thread(work: Callable[[], T]) -> T:
+    """Run `work` in a daemon thread, because the process must be able to exit while `work` is blocked."""
+    result: Future[T] = Future()
+    result.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            result.set_result(work())
+        except OSError as error:
+            result.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return await asyncio.wrap_future(result)

@@ -35,6 +35,7 @@ nav:
   - Getting started:
       - index.md
       - start/installation.md
+      - start/windows.md
       - start/tutorial.md
       - start/team-cluster.md
       - guides/migration.md

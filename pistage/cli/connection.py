@@ -145,10 +145,13 @@ async def connect(
         ) as client:
             yield Connection(client=client)
         return
+    refuse_unless_local_runs(
+        "no server is configured, and a local cluster needs",
+        otherwise="connect to a cluster: see pistage login --help",
+    )
     home = LocalDataDir(settings.data_dir)
     if not (may_found or home.is_used()):
         raise _no_cluster(config)
-    refuse_unless_local_runs()
     given = _given_token(config)
     while True:
         async with AsyncExitStack() as stack:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 import posixpath
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from pistage.core.definition import ActionText, Catalogue
 
 _SUFFIXES = frozenset({".yaml", ".yml", ".json"})
+_DOTS = frozenset({".", ".."})
 
 
 def submission(
@@ -41,7 +43,7 @@ def submission(
     is_script = False
     if target == "-" or Path(target).is_file() or Path(target).is_fifo():  # `<(…)` and /dev/stdin are pipes
         is_script, body["definition"] = _definition_in(target, script_name)
-    elif Path(target).suffix in _SUFFIXES or target.startswith(("/", "./", "../", "~")) or target in {".", ".."}:
+    elif Path(target).suffix in _SUFFIXES or _is_path(target):
         what = "is a directory, not a file" if Path(target).is_dir() else "does not exist"
         raise PistageError(Code.NOT_FOUND, f"{target} {what}", hint="name a pipeline file, or - for stdin")
     else:
@@ -68,6 +70,10 @@ def inputs_of(
     if mounts:
         body["mounts"] = list(mounts)
     return body
+
+
+def _is_path(target: str) -> bool:
+    return bool(Path(target).anchor) or target.startswith("~") or target.replace(os.sep, "/").split("/")[0] in _DOTS
 
 
 def _definition_in(file: str, script_name: str | None) -> tuple[bool, str]:

@@ -14,10 +14,11 @@ import click
 
 from pistage import __version__
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.arguments.suggested_commands import choose_project, with_project
+from pistage.cli.arguments.suggested_commands import choose_project, for_this_shell, with_project
 from pistage.cli.screen import terminal
 from pistage.cli.screen.exit_errors import INTERRUPTED, expected_error
 from pistage.errors import Code, PistageError
+from pistage.platforms import IS_WINDOWS, is_closed_pipe
 
 CLOSED_PIPE: Final = 141  # the shell's exit code for a process killed by SIGPIPE
 #: The meaning of each exit code, for the manual. `errors.TABLE` maps each error to its exit code.
@@ -204,17 +205,20 @@ def load_command(name: str) -> click.Command:
 def main(argv: Sequence[str] | None = None) -> None:
     """Run the program and exit with its exit code."""
     gc.disable()  # until the command is called: imports create no garbage to collect
+    if IS_WINDOWS:
+        from pistage.cli.screen.windows_startup import prepare_windows_process
+
+        prepare_windows_process()
     terminal.accept_all_characters()
     _settle_home()
     code = execute(argv)
     try:
         sys.stdout.flush()
-    except BrokenPipeError:
-        discard_stdout()
     except OSError as error:
         # A full disk may show up only on this final flush. Some Python versions keep the buffer and would fail again at
         # exit.
-        code = code or _report_error(error)
+        if not is_closed_pipe(error):
+            code = code or _report_error(error)
         discard_stdout()
     gc.freeze()  # skip garbage collection at exit
     sys.exit(code)
@@ -232,6 +236,8 @@ def _settle_home() -> None:
         Path("~/.config").expanduser().lstat()
     except (RuntimeError, PermissionError):
         os.environ["HOME"] = "/"  # as container engines do for a user without an entry in /etc/passwd
+        if IS_WINDOWS:  # there, all users may create directories in the root of a drive
+            os.environ.setdefault("USERPROFILE", os.devnull)
     except OSError:
         pass  # a missing directory is created on first use
 
@@ -243,10 +249,10 @@ def execute(argv: Sequence[str] | None = None) -> int:
         result = _call_verb(words)
     except click.exceptions.Exit as end:  # after --help and --version
         return end.exit_code
-    except BrokenPipeError:  # normal for `pistage logs … | head`
-        discard_stdout()
-        return CLOSED_PIPE
     except (Exception, KeyboardInterrupt) as error:
+        if is_closed_pipe(error):  # normal for `pistage logs … | head`
+            discard_stdout()
+            return CLOSED_PIPE
         return _report_error(error)
     finally:
         choose_project(None)
@@ -273,7 +279,7 @@ def _show_click_error(error: click.ClickException) -> None:
         click.UsageError(message, context).show()
     else:
         error.show()
-        terminal.echo("A name with spaces needs quotes: 'Night Build#7'", err=True)
+        terminal.echo("A name with spaces needs quotes: " + for_this_shell("'Night Build#7'"), err=True)
 
 
 def _report_error(error: BaseException) -> int:

@@ -9,6 +9,7 @@ import os
 import re
 import shutil
 import signal
+import socket
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -18,6 +19,7 @@ from typing import Final
 from pistage.core import limits
 from pistage.core.values.pem import certificates_in
 from pistage.errors import Code, PistageError
+from pistage.platforms import IS_WINDOWS
 from pistage.wire.git import GitRemote
 
 _TIMEOUT_S: Final = 120.0
@@ -146,7 +148,7 @@ async def _start(
     except OSError as error:
         if has_git():
             raise GitError(Code.UNAVAILABLE, f"git cannot be started: {error.strerror}") from None
-        message = f"the program git is not installed on {os.uname().nodename}"
+        message = f"the program git is not installed on {socket.gethostname()}"
         raise PistageError(Code.CONFLICT, message, hint="install Git 2.31 or newer there") from None
 
 
@@ -180,7 +182,10 @@ async def _end_of(stream: asyncio.StreamReader) -> bytes:
 
 def _kill(process: asyncio.subprocess.Process) -> None:
     with suppress(ProcessLookupError, PermissionError):  # macOS reports a group of zombies as EPERM
-        os.killpg(process.pid, signal.SIGKILL)
+        if IS_WINDOWS:
+            process.kill()
+        else:
+            os.killpg(process.pid, signal.SIGKILL)
 
 
 async def _end(process: asyncio.subprocess.Process) -> None:

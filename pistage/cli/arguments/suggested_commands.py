@@ -1,6 +1,6 @@
-"""Adds `--project` to the `pistage` commands that hints suggest, so that they work as printed.
+"""Adds `--project` to the `pistage` commands that hints suggest, and adapts their quotes, so that they work as printed.
 
-Only the CLI knows the user's default project, so the masters' hints need not name one.
+Only the CLI knows the user's default project and system, so the masters' hints need not consider them.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ from typing import Final
 
 import click
 
+from pistage.platforms import IS_WINDOWS
+
 #: The project to add to suggested commands, together with the root click context. Set only if the project may differ
 #: from the user's default.
 _CHOSEN: Final[ContextVar[tuple[str, click.Context] | None]] = ContextVar("chosen_project", default=None)
@@ -22,6 +24,8 @@ _OUTSIDE_PROJECTS: Final = "agent cluster config dev doctor invitation login log
 _COMMAND: Final = r"(?<![\w'\"/.-])pistage ([a-z]+)(?=( [a-z-]+)?((?:(?!pistage )[^`;\n])*))"
 #: A step in a reason, such as "step 1 (make): ". The name of an unnamed step is the user's script.
 _STEP: Final = r"\bstep [\w.]+ \(.*?(?:\)(?::| failed)|$)"
+#: An argument in single quotes that means the same in double quotes.
+_QUOTED: Final = r"""(?<!\S)'([^'"$`]*[^'"$`\\])'(?![\w"])"""
 
 
 def choose_project(project: str | None) -> None:
@@ -32,16 +36,34 @@ def choose_project(project: str | None) -> None:
 def with_project(text: str) -> str:
     """Add `--project NAME` to each `pistage` command that a message suggests, using the project from `choose_project`.
 
-    Use this only on Pistage's own messages, never on logs or other data.
+    On Windows, also change the command's quotes. Use this only on Pistage's own messages, never on logs or other data.
     """
+    text = _add_project(text)
+    for found in _commands_in(text) if IS_WINDOWS else ():
+        text = text[: found.end()] + for_this_shell(text[found.end() : found.end(3)]) + text[found.end(3) :]
+    return text
+
+
+def for_this_shell(words: str) -> str:
+    """Change single quotes around arguments to double quotes on Windows, because cmd.exe knows only those.
+
+    Arguments that PowerShell or Git Bash would expand in double quotes are left as they are.
+    """
+    return re.sub(_QUOTED, r'"\1"', words) if IS_WINDOWS else words
+
+
+def _commands_in(text: str) -> list[re.Match[str]]:
+    """Return the commands that a message suggests, last first."""
+    steps = [range(*step.span()) for step in re.finditer(_STEP, text)]
+    return [found for found in re.finditer(_COMMAND, text) if not any(found.start() in step for step in steps)][::-1]
+
+
+def _add_project(text: str) -> str:
     if (chosen := _CHOSEN.get()) is None:
         return text
     project, root = chosen
     assert isinstance(root.command, click.Group), "the root command has subcommands"
-    steps = [range(*step.span()) for step in re.finditer(_STEP, text)]
-    for found in reversed(list(re.finditer(_COMMAND, text))):
-        if any(found.start() in step for step in steps):
-            continue
+    for found in _commands_in(text):
         if found[1] in _OUTSIDE_PROJECTS.split() or re.search("--project|--help", text[found.end() : found.end(3)]):
             continue
         command, end = root.command.get_command(root, found[1]), found.end()

@@ -11,6 +11,7 @@ import click
 from pistage.cli import completion, pipeline_files
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
+from pistage.cli.arguments.wildcards import expand_wildcards
 from pistage.cli.connection import call_cluster, connected
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.client import Client
@@ -49,7 +50,7 @@ async def list_actions(client: Client, *, fmt: str) -> None:
     Registering an existing name creates a new version. Existing runs keep the old version.
     """,
 )
-@click.argument("files", nargs=-1, required=True, metavar="FILE...")
+@click.argument("files", nargs=-1, required=True, metavar="FILE...", callback=expand_wildcards)
 @click.option(
     "--untrusted/--no-untrusted",
     "allows_untrusted",

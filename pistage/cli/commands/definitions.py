@@ -12,6 +12,7 @@ import click
 
 from pistage.cli import completion, pipeline_files
 from pistage.cli.arguments import options
+from pistage.cli.arguments.wildcards import expand_wildcards
 from pistage.cli.local.home import LocalDataDir
 from pistage.cli.local.tree_paths import require_tree_root, tree_of
 from pistage.cli.screen import artifacts_and_caches, findings, stdio, terminal
@@ -44,7 +45,7 @@ _LATER: Final = "  (evaluated at run time)"
     unknown action is a warning, and so is an approver that this cluster does not know.
     """,
 )
-@click.argument("files", nargs=-1, metavar="[FILE]...")
+@click.argument("files", nargs=-1, metavar="[FILE]...", callback=expand_wildcards)
 @click.option("--actions", type=_DIRECTORY, metavar="DIR", help="Directory with the actions that the files use.")
 @stdio.format_option("table", "json", "yaml", "name")
 @options.client_options

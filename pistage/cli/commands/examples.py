@@ -13,12 +13,14 @@ from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.local.tree_paths import DIRECTORY, find_tree_root
 from pistage.cli.screen import stdio
 from pistage.errors import Code, PistageError
+from pistage.platforms import IS_WINDOWS
 from pistage.predefined import example, examples
 
 _FIRST = "hello"
 _FIRST_FILE = "pipeline.yaml"
 _ABOUT_CI = "# Each task starts with the files of the repository in /workspace."
 _EDITORS = "# For editors: pistage schema >schema.json, and here `# yaml-language-server: $schema=schema.json`"
+_WHERE = "needs WSL 2" if IS_WINDOWS else "no server needed"
 
 
 @click.command(
@@ -48,7 +50,7 @@ def _begin_directory(directory: Path) -> dict[str, str]:
     name = _quoted(file)
     stdio.print_message(f"wrote {name}. Next:")
     return {
-        f"pistage run {name}": "runs it; no server needed",
+        f"pistage run {name}": f"runs it; {_WHERE}",
         f"pistage plan {name}": "shows what would run",
         "pistage example ls": "lists more examples",
     }
@@ -70,7 +72,7 @@ def _begin_tree(top: Path) -> dict[str, str]:
     stdio.print_message(f"wrote {_quoted(file)}{markers and ' for '}{markers}; check its commands. Next:")
     named = "" if find_tree_root(Path()) == top else f" {_quoted(file)}"
     rows = {
-        f"pistage run{named}": "runs it on your working tree; no server needed",
+        f"pistage run{named}": f"runs it on your working tree; {_WHERE}",
         f"pistage plan{named}": "shows what would run",
         "pistage repo add --help": "explains how to run it on every push",
     }
@@ -133,7 +135,7 @@ def _make_directory(directory: Path) -> None:
 def _write(file: Path, text: str, *, otherwise: str) -> None:
     """Write a new file. If it already exists, raise PistageError `conflict` with `otherwise` as the hint."""
     try:
-        with file.open("x", encoding="utf-8") as stream:
+        with file.open("x", encoding="utf-8", newline="\n") as stream:
             stream.write(text)
     except FileExistsError:
         raise PistageError(Code.CONFLICT, f"{file} already exists and was not changed", hint=otherwise) from None

@@ -13,6 +13,7 @@ from typing import Any
 
 import click
 
+from pistage.cli.arguments.wildcards import expand_wildcards
 from pistage.cli.local.tree_paths import DIRECTORY, find_tree_root, require_tree_root
 from pistage.cli.screen import stdio, terminal
 from pistage.core import limits
@@ -37,7 +38,9 @@ def importable_files(top: Path) -> list[Path]:
     left, and 2 if a file could not be read or written.
     """,
 )
-@click.argument("files", nargs=-1, type=click.Path(dir_okay=False, allow_dash=True), metavar="[FILE]...")
+@click.argument(
+    "files", nargs=-1, type=click.Path(dir_okay=False, allow_dash=True), metavar="[FILE]...", callback=expand_wildcards
+)
 @click.option(
     "--to", type=click.Path(file_okay=False, path_type=Path), metavar="DIRECTORY", help="Write the files here."
 )
@@ -118,7 +121,7 @@ def _write(file: Path, text: str) -> str | None:
     """Write a new file. Return an error message if that fails, otherwise None."""
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
-        with file.open("x", encoding="utf-8") as stream:
+        with file.open("x", encoding="utf-8", newline="\n") as stream:
             stream.write(text)
     except OSError as error:
         if isinstance(error, FileExistsError) and os.path.lexists(file):

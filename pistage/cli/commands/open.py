@@ -80,4 +80,4 @@ def has_display(environ: Mapping[str, str], platform: str) -> bool:
     """Return whether a browser started from this process could show a window to the user."""
     if any(environ.get(name) for name in ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")):
         return True
-    return platform == "darwin" and "SSH_CONNECTION" not in environ
+    return platform in {"darwin", "win32"} and "SSH_CONNECTION" not in environ

@@ -19,10 +19,14 @@ START_MACOS_ENGINE: Final = "start Docker Desktop, Colima or a Podman machine, o
 _USE_WSL: Final = "on Windows, install Pistage in WSL 2 and run this command there"
 
 
-def refuse_unless_local_runs() -> None:
-    """Raise PistageError `usage` unless this system can run the embedded cluster. Call it before importing a master."""
+def refuse_unless_local_runs(needs: str = "local runs need", *, otherwise: str = "") -> None:
+    """Raise PistageError `usage` unless this system can run the embedded cluster. Call it before importing a master.
+
+    `needs` starts the message. `otherwise` is a remedy that works on any system.
+    """
     if not _has_local_runs():
-        raise PistageError(Code.USAGE, "local runs need Linux or macOS", hint=_USE_WSL)
+        hint = f"{_USE_WSL}; or {otherwise}" if otherwise else _USE_WSL
+        raise PistageError(Code.USAGE, f"{needs} Linux or macOS", hint=hint)
 
 
 def refuse_unless_linux() -> None:

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from pistage.client.blocking import run_blocking
 from pistage.errors import PistageError
+from pistage.platforms import signals_named
 
 Result = TypeVar("Result")
 
@@ -27,9 +28,9 @@ def run(main: Coroutine[Any, Any, Result]) -> Result:
 
     The coroutine must use blocking I/O.
 
-    Meanwhile, SIGTERM and SIGHUP raise KeyboardInterrupt, as Ctrl-C does.
+    Meanwhile, SIGTERM, SIGHUP and Ctrl-Break on Windows raise KeyboardInterrupt, as Ctrl-C does.
     """
-    before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGHUP)}
+    before = {one: signal.getsignal(one) for one in signals_named("SIGTERM", "SIGHUP", "SIGBREAK")}
     # Leave signals alone that are deliberately ignored, for example by nohup.
     caught = [number for number, handler in before.items() if handler != signal.SIG_IGN]
     for number in caught:

@@ -17,6 +17,7 @@ from pistage.cli import cluster_status as group_status
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.connection import call_cluster, connected
+from pistage.cli.local.system import refuse_unless_local_runs
 from pistage.cli.process import signals
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.screen.meter import progress_meter
@@ -225,6 +226,7 @@ def _print_keys(keys: list[str]) -> None:
     help="Address of a master, such as 10.0.0.1; repeatable.",
 )
 def init(*, directory: Path, masters: tuple[str, ...]) -> None:
+    refuse_unless_local_runs("the configuration of masters needs")
     from pistage.cli.commands.cluster.init_files import write_configuration
 
     write_configuration(directory, masters)
@@ -265,6 +267,7 @@ def master_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(function)
     def resolved(*args: Any, config_file: Path | None, flags: Mapping[str, object], **kwargs: Any) -> Any:
+        refuse_unless_local_runs("a master's data directory needs")
         return function(*args, settings=load(MasterConfig, flags=flags, file=config_file).settings, **kwargs)
 
     return options.config_file_option(options.keys_as_options("master")(resolved))

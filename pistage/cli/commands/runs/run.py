@@ -16,6 +16,7 @@ from pistage.cli.arguments.parsed import ParsedParamType
 from pistage.cli.connection import Connection, connect
 from pistage.cli.follow_options import FollowOptions, add_follow_options, fresh_option, hold_option, require_detachable
 from pistage.cli.local.home import LocalDataDir
+from pistage.cli.local.system import refuse_unless_local_runs
 from pistage.cli.local.tree_paths import tree_of
 from pistage.cli.process import signals
 from pistage.cli.screen import findings, stdio, terminal
@@ -112,6 +113,10 @@ def run_verb(
     if (tree := tree_of(target)) is not None:
         from pistage.cli.working_tree_runs import chosen_files
 
+        refuse_unless_local_runs(
+            "the files in .pistage/ run on this machine, which needs",
+            otherwise="push the branch, and run it on the cluster: pistage run REPOSITORY/PIPELINE --branch BRANCH",
+        )
         files = chosen_files(*tree, config, has_options=bool(given or start_node or only))
         hint = " (with --server '')" if config.settings.server else ""
         follow = replace(follow, server_hint=hint)

@@ -79,6 +79,7 @@ def test_a_browser_is_started_where_there_is_a_display_or_on_request(
         ({"WAYLAND_DISPLAY": "wayland-0"}, "linux", True),
         ({"BROWSER": "firefox"}, "linux", True),
         ({}, "darwin", True),
+        ({}, "win32", True),
         ({"SSH_CONNECTION": "a"}, "darwin", False),
     ],
 )

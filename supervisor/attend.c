@@ -85,7 +85,6 @@ int is_named(const char *variable, char **among, size_t count) {
 static void start_command(size_t count, char **words, int (*begin)(char **)) {
     size_t own = number_in(words[0]), all = 0;
     if (count < own + 6) fail("a command", "it has no words");
-    if (!is_kept && (is_there(AGAIN) || !has_lease())) return;          /* a later `follow` reports the reason */
     while (environ[all]) all++;
     char *variables[own + all + 1], **inherited = environ;
     memcpy(variables, words + 1, own * sizeof *words);
@@ -96,6 +95,12 @@ static void start_command(size_t count, char **words, int (*begin)(char **)) {
     environ = variables;
     if (!begin(words + 1 + own)) fail(HOME, "its output cannot be kept there");
     environ = inherited;
+}
+
+static int run_attached(char **words) {
+    int count = 0;
+    while (words[count]) count++;
+    leave(run(count, words));
 }
 
 /* KEY OFFSET OFFSET */
@@ -186,7 +191,10 @@ static void carry_out(char kind, size_t count, char **words) {
     case 'K': end_pod("killed"); break;
     case 'I': make_directories(count, words); break;
     case 'U': if ((why = become_user(words[0]))) fail(words[0], why); break;
-    case 'S': start_command(count, words, run_detached); break;
+    case 'S':                   /* if the command may not start, a later `follow` reports the reason */
+        if (is_kept || (!is_there(AGAIN) && has_lease())) start_command(count, words, run_detached);
+        break;
+    case 'E': start_command(count, words, run_attached); break;
     case 'R': start_command(count, words, run_kept), watch(words[1 + number_in(words[0])]);
     case 'Z': watch(words[0]);
     case 'F': follow(words); break;
@@ -222,8 +230,17 @@ static void take_order(void) {
     for (size_t at = 0; at < length; at++) count += !order[at];
     char *words[count + 5], *word = order;
     for (size_t at = 0; at < count; at++) words[at] = word, word += length_of(word) + 1;
-    for (size_t at = count; at < count + 5; at++) words[at] = at == count && (*head == 'S' || *head == 'R') && count ? NULL : "";
+    for (size_t at = count; at < count + 5; at++) words[at] = "";
+    if (count && (*head == 'S' || *head == 'R' || *head == 'E')) words[count] = NULL;
     carry_out(*head, count, words);
+}
+
+/* obey: execute a single request. With 'E', this is `run` for a command that has secrets, because an engine may store
+ * the arguments and variables of an exec. Nothing starts unless the whole request arrives. */
+int obey(int count, char **words) {
+    (void)count, (void)words;
+    take_order();
+    return 0;
 }
 
 int attend(int count, char **words) {

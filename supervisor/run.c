@@ -14,6 +14,8 @@
 
 #define NOT_BEGUN 125
 
+enum { KILLS_UNKNOWN = 3, HAS_KILLED, HAS_NOT_KILLED };         /* exit codes of `oom` */
+
 struct stream {
     int from, file, to;         /* the command's pipe, the spool, the exec's stream; -1 once closed */
     int left;                   /* unread bytes that the command wrote before it exited */
@@ -57,15 +59,28 @@ static void tell_end(struct stream *stream) {
     stream->is_told = 1;
 }
 
-/* Return the number of OOM kills in this container. */
-static unsigned long kills_for_memory(void) {
-    static const char *const files[] = {"/sys/fs/cgroup/memory.events", "/sys/fs/cgroup/memory/memory.oom_control"};
-    for (int at = 0; at < 2; at++) {
+/* Return the number of OOM kills in this container, or -1 if it is unknown. A container that shares the host's
+ * cgroup namespace finds its own cgroup below the root. */
+static long kills_for_memory(void) {
+    char group[512], below[600];
+    size_t length = read_text("/proc/self/cgroup", group, sizeof group);
+    if (length) group[length - 1] = 0;
+    JOIN(below, "/sys/fs/cgroup", begins_with(group, "0::") ? group + 3 : "", "/memory.events");
+    const char *files[] = {"/sys/fs/cgroup/memory.events", "/sys/fs/cgroup/memory/memory.oom_control", below};
+    for (int at = 0; at < 3; at++) {
         char text[1024] = "\n", *found;
         if (read_text(files[at], text + 1, sizeof text - 1) && (found = find(text, "\noom_kill ")))
             return number_in(found + 10);
     }
-    return 0;
+    return -1;
+}
+
+/* oom KEY: report whether an OOM kill occurred since a command started. Used if its wrapper wrote no trailer. */
+int oom(int count, char **words) {
+    char path[256], before[16];
+    JOIN(path, HOME "/", count ? words[0] : "", "/kills");
+    if (!read_text(path, before, sizeof before)) return KILLS_UNKNOWN;
+    return kills_for_memory() > (long)number_in(before) ? HAS_KILLED : HAS_NOT_KILLED;
 }
 
 /* Create the command's spool directory, files and pipes. Returns 0 on failure, for example if the directory already
@@ -86,11 +101,11 @@ static int has_spool(const char *key, struct stream streams[2]) {
     return 1;
 }
 
-static void note_pid(const char *key) {
+static void note_number(const char *key, const char *name, unsigned number) {
     char path[256], digits[12];
-    JOIN(path, HOME "/", key, "/pid");
+    JOIN(path, HOME "/", key, name);
     int file = open(path, O_WRONLY | O_CREAT | O_CLOEXEC);
-    SAY(file, digits_of(getpid(), digits), "\n");
+    SAY(file, digits_of(number, digits), "\n");
     close(file);
 }
 
@@ -130,8 +145,7 @@ static void serve(struct stream *stream) {
 }
 
 /* Relay output until both trailers are sent and all leftover processes have closed the command's streams. */
-static int see_through(pid_t command, int signals, const char *nonce, struct stream streams[2]) {
-    unsigned long before = kills_for_memory();
+static int see_through(pid_t command, int signals, const char *nonce, long kills, struct stream streams[2]) {
     struct pollfd waits[3] = {{signals, POLLIN, 0}};
     int status = 0, is_void = 0;
     begin_usage();
@@ -141,7 +155,7 @@ static int see_through(pid_t command, int signals, const char *nonce, struct str
             if (waits[1 + at].revents) serve(&streams[at]);
         if (waits[0].revents && has_ended(signals, command, streams, &status)) {
             is_void = is_detached && end_of_pod();
-            if (!is_void) note_end(nonce, code_of(status), kills_for_memory() > before, streams);
+            if (!is_void) note_end(nonce, code_of(status), kills_for_memory() > kills, streams);
         }
         if (is_void && streams[0].from < 0 && streams[1].from < 0) break;
     }
@@ -152,7 +166,9 @@ static int run_with(char **words, struct stream streams[2]) {
     block_signals();
     int signals = open_signals();
     adopt_orphans();
-    note_pid(words[0]);
+    long kills = kills_for_memory();    /* before the command starts, because it may be killed at once */
+    note_number(words[0], "/pid", getpid());
+    if (kills >= 0) note_number(words[0], "/kills", kills);
     pid_t command = start(words + 4, words[2], words[3], streams[0].to, streams[1].to, -1);
     if (command < 0) return NOT_BEGUN;
     if (is_kept) tell_begun();
@@ -161,7 +177,7 @@ static int run_with(char **words, struct stream streams[2]) {
         streams[at].to = is_detached ? -1 : 1 + at;
         never_block(1 + at);
     }
-    return see_through(command, signals, words[1], streams);
+    return see_through(command, signals, words[1], kills, streams);
 }
 
 int run(int count, char **words) {

@@ -85,6 +85,7 @@ int remove_all(int directory, const char *name, int depth);
 /* subcommands */
 int init(int count, char **words);
 int run(int count, char **words);
+int oom(int count, char **words);
 int spool(int count, char **words);
 int drain(int count, char **words);
 int tell(int count, char **words);
@@ -96,6 +97,7 @@ int keep(int count, char **words);
 int launch(int count, char **words);
 int hold(int count, char **words);
 int attend(int count, char **words);
+int obey(int count, char **words);
 int shell(int count, char **words);
 int forward(int count, char **words);
 

@@ -5,6 +5,9 @@ and stderr both to spool files in the container and to the exec's stream, which 
 the wrapper appends a trailer with a nonce and the exit code to each. Once the agent has read both trailers, it has all
 output and the exit status, even if a background process still holds the streams open. A restarted agent reads the same
 data from the spool files.
+
+An engine may store the arguments and variables of an exec. For a command with secrets, the wrapper reads both from its
+standard input instead.
 """
 
 from __future__ import annotations
@@ -35,6 +38,8 @@ from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneE
 from pistage.agent.runtimes.docker.engine.resource_exhaustion import retry_during_shortage
 from pistage.agent.runtimes.docker.main_process import wait_for_engine
 from pistage.agent.runtimes.docker.shell_exec import ShellExec
+from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
+from pistage.agent.runtimes.supervisor.requests import start_arguments
 from pistage.agent.runtimes.supervisor.trailer import TrailerReader, exit_of
 from pistage.core.plans.plan import FailureClass
 
@@ -44,7 +49,10 @@ _NO_SPOOL = 125  # exit code of the wrapper if it could not start
 _NOTHING_RUNS = 3
 _HAS_ENDED = 1
 _IS_RUNNING = 0
+_HAS_KILLED, _HAS_NOT_KILLED = 4, 5  # exit codes of the supervisor's `oom` command
+_SUPERVISOR = "supervisor:"  # journal key prefix, plus the container's name, for the version of its supervisor
 _KILLED = frozenset({137, 143})  # exit codes for SIGKILL and SIGTERM
+_OOM = Exit(code=137, is_oom=True)
 _NOT_RUNNING = frozenset({404, 409})  # statuses for an exec in a missing or stopped container
 
 
@@ -126,8 +134,10 @@ class SharedContainer:
         nonce = os.urandom(12).hex()
         self._notebook.write(note, nonce)
         await self._notebook.flush()  # otherwise a command could start twice in a container that survives a reboot
-        stream = await self._launch(command, nonce)
-        return ExecProcess(self._engine, self._container, command.key, nonce, user=self._user(command), stream=stream)
+        stream, user = await self._launch(command, nonce), self._user(command)
+        # A command with secrets does not start if the connection breaks before they have arrived.
+        again = partial(self._launch, command, nonce) if command.has_secrets else None
+        return ExecProcess(self._engine, self._container, command.key, nonce, user=user, relaunch=again, stream=stream)
 
     async def _found(self, command: StepCommand, nonce: str) -> RunningCommand:
         try:
@@ -161,8 +171,12 @@ class SharedContainer:
         self._container = container
 
     async def _begin(self, container: str) -> None:
-        await self._engine.unpack(container, supervisor.archive(self._engine.architecture))
+        await self._install(container)
         await retry_during_shortage(lambda: self._engine.start(container))
+
+    async def _install(self, container: str, *, is_ready: bool = False) -> None:
+        await self._engine.unpack(container, supervisor.archive(self._engine.architecture, is_ready=is_ready))
+        self._notebook.write(_SUPERVISOR + self._name, supervisor.version())
 
     async def _inherited(self, fresh: str | None) -> str:
         """Reattach to the container that the attempt used before the agent restarted, and return the id.
@@ -175,9 +189,9 @@ class SharedContainer:
         has_run = any(self._keys is None or key in self._keys for key in begun)
         status = known["State"]["Status"] if known else "gone"
         if known and status == "running":
-            if known["Path"] != supervisor.PATH:  # created by an older version, which ran commands through a shell
-                archive = supervisor.archive(self._engine.architecture, is_ready=True)
-                await self._engine.unpack(known["Id"], archive)
+            if self._notebook.read(_SUPERVISOR + self._name) != supervisor.version():
+                # Another version created the container. The first one ran commands through a shell.
+                await self._install(known["Id"], is_ready=known["Path"] != supervisor.PATH)
             return str(known["Id"])
         if known and status == "created" and not (has_run and fresh):
             await self._begin(known["Id"])
@@ -190,24 +204,42 @@ class SharedContainer:
     async def _launch(self, command: StepCommand, nonce: str) -> Stream:
         if command.archive:
             await self._engine.unpack(self._container, command.archive)
-        ours = [supervisor.PATH, "run", command.key, nonce, command.workdir, command.input or "/dev/null"]
-        body = {
-            "Cmd": [
-                *ours,
-                *container_argv(command, self._config.get("Entrypoint") or (), self._config.get("Cmd") or ()),
-            ],
-            "Env": [f"{name}={value}" for name, value in {**command.env, **secret_paths(command)}.items()],
-            "User": self._user(command),
-            "WorkingDir": "/",
-            "AttachStdout": True,
-            "AttachStderr": True,
-        }
-        exec_id = await self._engine.create_exec(self._container, body)
-        command.launch.begin()
-        return await self._engine.start_exec(exec_id)
+        words = container_argv(command, self._config.get("Entrypoint") or (), self._config.get("Cmd") or ())
+        return await launch_exec(self._engine, self._container, command, words, nonce=nonce, user=self._user(command))
 
     def _user(self, command: StepCommand) -> str:
         return command.user or self._config.get("User") or ""
+
+
+async def launch_exec(
+    engine: Engine, container: str, command: StepCommand, words: Sequence[str], *, nonce: str, user: str
+) -> Stream:
+    """Run the command line `words` under the supervisor's wrapper, and return the stream for an `ExecProcess`."""
+    env = {**command.env, **secret_paths(command)}
+    if command.has_secrets:
+        arguments = start_arguments(
+            words, env, key=command.key, nonce=nonce, workdir=command.workdir, stdin=command.input
+        )
+        request = order(SupervisorOrder.EXEC, *arguments)
+        pipes = await ShellExec.start(engine, container, user, verb="obey")
+        command.launch.begin()
+        try:
+            await pipes.write(request)
+        except BaseException:
+            await pipes.close()
+            raise
+        return pipes.stream
+    body = {
+        "Cmd": [supervisor.PATH, "run", command.key, nonce, command.workdir, command.input or "/dev/null", *words],
+        "Env": [f"{name}={value}" for name, value in env.items()],
+        "User": user,
+        "WorkingDir": "/",
+        "AttachStdout": True,
+        "AttachStderr": True,
+    }
+    exec_id = await engine.create_exec(container, body)
+    command.launch.begin()
+    return await engine.start_exec(exec_id)
 
 
 def is_supervised_container(known: Mapping[str, Any]) -> bool:
@@ -275,11 +307,15 @@ class ExecProcess:
     async def _read_stopped(self, sink: Sink) -> Exit:
         """Copy a command's saved output from its stopped container to `sink`, and return the command's exit status.
 
-        Raise `ExecutionError` (`lost`) if the command was still running when the container stopped.
+        Raise `ExecutionError` (`lost`) if the command was still running when the container stopped, unless the kernel
+        killed the container for its memory usage.
         """
         ended = exit_of(await spool.read_stopped(self._engine, self.container, self._key, self._nonce, sink))
         if ended is not None and (ended.code not in _KILLED or ended.is_oom):
             return ended
+        state = (await self._engine.inspect(self.container) or {}).get("State") or {}
+        if state.get("OOMKilled") and state.get("ExitCode") == _OOM.code:
+            return _OOM
         raise ExecutionError(FailureClass.LOST, "its container stopped while the command was running")
 
     async def _listen(self, sink: Sink) -> Exit | None:
@@ -293,6 +329,7 @@ class ExecProcess:
         reader = TrailerReader(self._nonce, sink)
         try:
             while reader.exit is None and (message := await stream.read_out()) is not None:
+                self._relaunch = None
                 await reader.feed(message.stream, message.data)
         except OSError as error:
             raise EngineGoneError(str(error)) from None
@@ -314,7 +351,7 @@ class ExecProcess:
             if reader.exit is not None:
                 return reader.exit
             if state == _NOTHING_RUNS and self._relaunch is not None:
-                # The agent stopped between writing the journal entry and starting the exec, so the command never ran.
+                # The agent stopped or lost its connection before the wrapper had the command, so that never ran.
                 self._stream, self._relaunch = await self._relaunch(), None
                 await self._listen(sink)
             elif state != _IS_RUNNING:
@@ -369,14 +406,30 @@ class ExecProcess:
         if has_read_all:
             await reader.flush()
         known = await self._engine.inspect(self.container) or {"State": {"Status": "gone"}}
-        if known["State"].get("OOMKilled"):
-            return Exit(code=137, is_oom=True)
+        if await self._has_killed_for_memory(known["State"]):
+            return _OOM
         if known["State"]["Status"] != "running" or (not has_read_all and await self._has_stopped()):
             return await self._read_stopped(sink)
         if state == _NOTHING_RUNS:
             reason = "the command could not be started in its container; see its log"
             raise ExecutionError(FailureClass.FAILURE, reason, exit_code=_NO_SPOOL)
         return Exit(code=137)
+
+    async def _has_killed_for_memory(self, state: Mapping[str, Any]) -> bool:
+        """Return whether the kernel has OOM-killed a process in the container since the command started.
+
+        The engine's `state` counts only if the supervisor cannot tell. Engines miss kills, and remember those of
+        earlier commands.
+        """
+        with contextlib.suppress(EngineError):
+            exec_id = await self._helper("oom", self._key)
+            await self._read_all(await self._engine.start_exec(exec_id))
+            if (code := (await self._engine.exec_state(exec_id) or {}).get("ExitCode")) in {
+                _HAS_KILLED,
+                _HAS_NOT_KILLED,
+            }:
+                return bool(code == _HAS_KILLED)
+        return bool(state.get("OOMKilled"))
 
     async def _helper(self, *words: str, user: str = "0") -> str:
         body = {"Cmd": [supervisor.PATH, *words], "User": user, "AttachStdout": True, "AttachStderr": True}

@@ -1,6 +1,7 @@
-"""Runs the supervisor of a debug shell as a Docker exec.
+"""Runs the supervisor as a Docker exec with standard input, which carries debug shells and secrets.
 
-The engine does not store the exec's streams, and closes its stdin when the agent disconnects.
+An engine may store the request that creates an exec. It does not store the exec's streams, and closes its stdin when
+the agent disconnects.
 """
 
 from __future__ import annotations
@@ -16,33 +17,33 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 
 
 class ShellExec:
-    """Carries the input and output of a debug shell over a `docker exec` stream. Implements `ShellPipes`."""
+    """Carries the supervisor's input and output over a `docker exec` stream. Implements `ShellPipes`."""
 
     def __init__(self, stream: Stream) -> None:
-        self._stream = stream
+        self.stream = stream
 
     @classmethod
-    async def start(cls, engine: Engine, container: str, user: str) -> ShellExec:
-        """Start the helper process that serves a debug shell in a container, and return the connection.
+    async def start(cls, engine: Engine, container: str, user: str, *, verb: str = "shell") -> ShellExec:
+        """Start the supervisor's subcommand `verb` in a container, and return the connection.
 
         The step supervisor's binary must already be in the container. An empty `user` selects the container's default
         user.
         """
         streams = {"AttachStdin": True, "AttachStdout": True, "AttachStderr": True}
-        body = {"Cmd": [supervisor.PATH, "shell"], "User": user, "WorkingDir": "/", **streams}
+        body = {"Cmd": [supervisor.PATH, verb], "User": user, "WorkingDir": "/", **streams}
         return cls(await engine.start_exec(await engine.create_exec(container, body)))
 
     async def write(self, data: bytes) -> None:
-        if (transport := transport_of(self._stream)) is not None and not transport.is_closing():
+        if (transport := transport_of(self.stream)) is not None and not transport.is_closing():
             with suppress(OSError, aiohttp.ClientError):
-                await self._stream.write_in(data)
+                await self.stream.write_in(data)
 
     async def read(self) -> bytes:
         with suppress(OSError, aiohttp.ClientError):
-            while (message := await self._stream.read_out()) is not None:
+            while (message := await self.stream.read_out()) is not None:
                 if message.data:
                     return message.data
         return b""
 
     async def close(self) -> None:
-        await close(self._stream)
+        await close(self.stream)

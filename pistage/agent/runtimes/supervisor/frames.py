@@ -27,6 +27,7 @@ class SupervisorOrder(StrEnum):
     DIRECTORIES = "I"  # OWNER DIRECTORY… -- OWN…: create directories, like the supervisor's `init` command
     USER = "U"  # USER: execute the following requests as this user
     START = "S"  # COUNT VARIABLE… KEY NONCE DIRECTORY INPUT WORD…: start a command at most once
+    EXEC = "E"  # only in `obey` mode: takes the arguments of START, and continues like the supervisor's `run` command
     RUN = "R"  # only in the supervisor's `keep` mode: START followed by WATCH
     # Only in `keep` mode. Takes KEY, and responds with `BEGUN`, then with single bytes that signal new output until the
     # runner exits.

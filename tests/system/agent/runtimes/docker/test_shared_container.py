@@ -1,6 +1,6 @@
-"""Test of backward compatibility: an upgraded agent resumes Docker containers that Pistage's first release started.
+"""Tests of backward compatibility: an upgraded agent resumes Docker containers that earlier releases started.
 
-That release ran the commands of several steps through a shell in one shared container.
+The first release ran the commands of several steps through a shell in one shared container.
 """
 
 import asyncio
@@ -10,12 +10,15 @@ from typing import Any
 import pytest
 from aiodocker.stream import Stream
 
+from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, StepCommand
 from pistage.agent.runtimes.docker.engine.attached import close
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.policy import ContainerSpec
 from pistage.agent.runtimes.docker.shared_container import SharedContainer
 from pistage.wire import new_id
+from tests.support.agent.runtimes.contexts import client_of
+from tests.support.oci_images import entry, tar_of
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.engine, pytest.mark.timeout(300)]
@@ -142,3 +145,36 @@ async def test_a_container_of_the_first_release_is_resumed(engine: str) -> None:
     finally:
         await client.remove(name)
         await client.close()
+
+
+async def test_an_older_supervisor_is_replaced_before_it_would_receive_secrets(engine: str) -> None:
+    name = f"pistage-test-{new_id()}"
+    older = b'#!/bin/sh\n[ "$1" = init ] || exit 2\n: >/.pistage/ready\nexec sleep 600\n'
+
+    async def image() -> dict[str, Any]:
+        return {"Config": {}}
+
+    async def create(spec: ContainerSpec) -> None:
+        return None  # the container already exists
+
+    async with client_of(engine) as client:
+        await client.create(name, {"Image": "busybox", "Entrypoint": [supervisor.PATH], "Cmd": ["init"]})
+        try:
+            await client.unpack(name, tar_of(entry(supervisor.PATH.lstrip("/"), older, mode=0o755)))
+            await client.start(name)
+            await until_ready(client, name)
+            places: dict[str, Any] = {"workdirs": (), "own": (), "users": ("",)}
+            shared = SharedContainer(client, Notes(), context_id="c1", image=image, create=create, name=name, **places)
+            secrets: dict[str, Any] = {"env": {"A": "one"}, "secret_files": {"B": "two"}, "has_secrets": True}
+            running = await shared.start(StepCommand(key="2", script='echo $A; cat "$B"', workdir="/", **secrets))
+            assert (await running.ended(heard := Heard())).code == 0
+            assert heard.stdout == b"one\ntwo"
+        finally:
+            await client.remove(name)
+
+
+async def until_ready(client: Engine, container: str) -> None:
+    body = {"Cmd": ["sh", "-c", "until [ -e /.pistage/ready ]; do sleep 0.05; done; echo"], "AttachStdout": True}
+    stream = await client.start_exec(await client.create_exec(container, body))
+    await stream.read_out()
+    await close(stream)

@@ -151,6 +151,29 @@ def test_command_output_is_spooled_with_an_exit_code_trailer(inside: Inside) -> 
     assert inside(script) == f"7\n{out}{err}{out}{err}word{out[3:]}1\nword{err[14:]}"
 
 
+def test_obey_starts_a_command_only_from_a_complete_request(inside: Inside, tmp_path: Path) -> None:
+    words = ["sh", "-c", 'echo "$SET $KEPT"; cat; exit 3']
+    request = order(SupervisorOrder.EXEC, 1, "SET=new\nline", "key", "nonce", "/data", "/dev/null", *words)
+    (tmp_path / "data/request").write_bytes(request + b"not for the command")
+    script = f"""
+        : >/.pistage/ready; export SET=old KEPT=kept
+        head -c {len(request) - 1} request | "$@" obey; ls /.pistage
+        "$@" obey <request 2>err; "$@" obey <request; echo $?
+    """
+    assert inside(script) == "ready\nnew\nline kept\n\x01nonce:3\n125\n"
+
+
+def test_oom_compares_the_counter_with_its_value_at_the_start_of_a_command(inside: Inside) -> None:
+    script = """
+        : >/.pistage/ready; "$@" run a nonce / /dev/null true >out 2>err
+        mkdir -p /sys/fs/cgroup; echo oom_kill 2 >/sys/fs/cgroup/memory.events
+        "$@" run b nonce / /dev/null sh -c 'echo oom_kill 3 >/sys/fs/cgroup/memory.events' 2>err
+        "$@" run c nonce / /dev/null true 2>err
+        for key in a b c; do "$@" oom $key; echo $?; done
+    """
+    assert inside(script) == "\x01nonce:0:oom\n\x01nonce:0\n3\n4\n5\n"
+
+
 def test_large_output_reaches_a_slow_reader_completely(inside: Inside) -> None:
     script = ': >/.pistage/ready; "$@" run key nonce / /dev/null seq 200000 | (sleep 0.1; cat)'
     assert inside(script) == "".join(f"{number}\n" for number in range(1, 200001)) + "\x01nonce:0\n"

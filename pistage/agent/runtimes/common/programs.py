@@ -235,6 +235,9 @@ async def install(
             await stop()
         reason = f"its requirements were not installed within {limits.PACKAGES_TIMEOUT_S:g} s"
         raise ExecutionError(FailureClass.FAILURE, reason) from None
+    if ended.code != 0 and ended.is_oom:
+        reason = f"its requirements could not be installed: {program.installer} used more memory than the step's limit"
+        raise ExecutionError(FailureClass.OOM, reason)
     if ended.code != 0:
         raise failed_install(program, ended.code, said.text)
 

@@ -6,19 +6,21 @@ mounts read-only.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
+from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common import programs
-from pistage.agent.runtimes.common.contract import STDOUT, ExecutionError, Exit, Sink, StepCommand
+from pistage.agent.runtimes.common.contract import ExecutionError, Exit, Sink, StepCommand
 from pistage.agent.runtimes.common.packages import Packages
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
-from pistage.agent.runtimes.docker.engine.loglines import strip_timestamp
 from pistage.agent.runtimes.docker.failures import translated_errors
+from pistage.agent.runtimes.docker.shared_container import ExecProcess, launch_exec
 from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import Context, FailureClass, Program, RegistryAuth
 from pistage.value import replace
@@ -26,7 +28,6 @@ from pistage.wire import Assign
 
 #: Creates a named container, given registry credentials and approved bind sources. The caller must remove it.
 Create = Callable[[str, policy.ContainerSpec, RegistryAuth | None, Sequence[str]], Awaitable[str | None]]
-_TAIL_LINES = 20
 _IN_USE = 409
 
 
@@ -146,7 +147,7 @@ class DockerPrograms:
         """Install the packages that a script requires into a cache volume, using a separate container.
 
         That container gets no variables, mounts or commands from the pipeline file, because other runs reuse the
-        installed packages.
+        installed packages. The installer runs under the supervisor, because the URL of an index may contain a password.
         """
         source = programs.source_of(self._packages.settings, program)
         words = programs.install_argv(
@@ -158,15 +159,15 @@ class DockerPrograms:
             mounts.append(policy.VolumeMount(source=path, target=programs.INDEX, is_read_only=True, is_bind=True))
         spec = policy.ContainerSpec(
             image=context.image,
-            entrypoint=words[:1],
-            command=words[1:],
-            env={"HOME": "/tmp"},
+            entrypoint=(supervisor.PATH, "init"),
+            command=("",),
             workdir="/",
             user="0",
             labels={"pistage.context": context.id},
             mounts=mounts,
             resources=context.resources,
         )
+        command = StepCommand(key="install", script=None, env={"HOME": "/tmp"}, workdir="/", has_secrets=True)
         vetted = [mount.source for mount in mounts if mount.is_bind]
         # The next attempt that installs this package set uses the same container name. Remove the container here, while
         # the set is still locked. Closing an attempt does not remove it.
@@ -174,13 +175,16 @@ class DockerPrograms:
         try:
             container = await self._create(name, spec, context.auth, vetted)
             assert container is not None, "the name is free: an earlier container was removed, and the key is locked"
-            await programs.install(program, partial(self._run, container))
+            await programs.install(program, partial(self._run, container, command, words))
         finally:
             await self._engine.remove(name)
 
-    async def _run(self, container: str, said: Sink) -> Exit:
+    async def _run(self, container: str, command: StepCommand, words: Sequence[str], said: Sink) -> Exit:
+        await self._engine.unpack(container, supervisor.archive(self._engine.architecture))
         await self._engine.start(container)
-        if code := await self._engine.wait(container):
-            tail = [data async for _, data in self._engine.logs(container, is_following=False, tail=_TAIL_LINES)]
-            await said.write(STDOUT, 0, b"".join(map(strip_timestamp, tail)))
-        return Exit(code=code)
+        nonce = os.urandom(12).hex()
+        launch = partial(launch_exec, self._engine, container, command, words, nonce=nonce, user="0")
+        process = ExecProcess(
+            self._engine, container, command.key, nonce, user="0", relaunch=launch, stream=await launch()
+        )
+        return await process.ended(said)

@@ -14,12 +14,13 @@ import pytest
 
 from pistage.agent.gpus import GpuPool
 from pistage.agent.journal.entries import Journal
-from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.contract import ExecutionError, Exit
 from pistage.agent.runtimes.docker.engine import resource_exhaustion
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.executor import DockerExecutor
 from pistage.agent.runtimes.docker.policy import ContainerSpec
 from pistage.agent.runtimes.docker.runtime import DockerRuntime
+from pistage.agent.runtimes.docker.shared_container import ExecProcess
 from pistage.config.services import AgentConfig
 from pistage.core.plans.languages import Installer
 from pistage.core.plans.plan import Attachment, FailureClass, Network, Program, Service, Step, Task
@@ -43,11 +44,15 @@ class SlowEngine:
             self.may[call].set()
         self.socket_path = "/run/docker.sock"
         self.is_away = False
+        self.architecture = "amd64"
 
     async def create(self, name: str, body: dict[str, Any]) -> str:
         await self._held_up("create")
         self.containers[name] = asyncio.Event()
         return name
+
+    async def unpack(self, name: str, archive: bytes) -> None:
+        self._ended(name)
 
     async def start(self, name: str) -> None:
         self._ended(name)
@@ -72,7 +77,7 @@ class SlowEngine:
             ended.set()
 
     async def image(self, name: str) -> dict[str, Any]:
-        return {"Id": "sha256:1", "Config": {}}
+        return {"Id": "sha256:1", "Os": "linux", "Config": {}}
 
     async def create_network(self, body: Any) -> None:
         await self._held_up("network")
@@ -172,8 +177,19 @@ async def test_a_network_created_by_a_cancelled_call_can_be_removed(tmp_path: Pa
     assert not engine.networks
 
 
-async def test_package_install_shared_by_two_attempts_survives_the_cancellation_of_one(tmp_path: Path) -> None:
+async def test_package_install_shared_by_two_attempts_survives_the_cancellation_of_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     engine = SlowEngine()
+
+    async def launch(_: object, container: str, *arguments: object, **options: object) -> None:
+        await engine.start(container)
+
+    async def ended(process: ExecProcess, _: object) -> Exit:
+        return Exit(code=await engine.wait(process.container))
+
+    monkeypatch.setattr("pistage.agent.runtimes.docker.scripts.launch_exec", launch)
+    monkeypatch.setattr(ExecProcess, "ended", ended)
     program = Program(
         language="python", text="x", command=("python",), requirements=("requests",), installer=Installer.PIP
     )

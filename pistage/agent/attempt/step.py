@@ -445,10 +445,14 @@ class StepRunner:
 
     async def _command(self, step: Step, command: StepCommand, output: StepOutput, bounds: StopConditions) -> Exit:
         """Run one command until it exits, then remove its secret files. An interrupted command is terminated first."""
+        has_files = bool(command.secret_files)
         try:
             return await self._run(step, command, output, bounds)
+        except asyncio.CancelledError:
+            has_files = False  # the command may outlive the agent; otherwise the executor removes its files
+            raise
         finally:
-            if command.secret_files:
+            if has_files:
                 with suppress(ExecutionError):  # the files were in the memory of a container that is gone
                     await self._executor.forget_secrets(self._assign.task.context_of(step), command)
 

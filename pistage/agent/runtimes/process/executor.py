@@ -322,9 +322,11 @@ class ProcessExecutor(ABC):
         self._gpus.release(context)
 
     async def kill(self) -> None:
-        """Kill all child processes of the attempt, leaving its directories in place."""
+        """Kill all child processes of the attempt and remove its secret files, leaving its directories in place."""
         for child in self._children:
             await child.kill()
+        if any(step.secrets for step in self._assign.task.steps()):
+            self._resources.secret_files.remove(self._assign.attempt_id)
 
     async def close(self) -> None:
         await self.kill()
@@ -332,8 +334,6 @@ class ProcessExecutor(ABC):
             child.close()
         if not self._is_removed_as_empty():
             await asyncio.to_thread(remove_tree, self._root)
-        if any(step.secrets for step in self._assign.task.steps()):
-            self._resources.secret_files.remove(self._assign.attempt_id)
         self._gpus.release_all()
         self._resources.programs.let_go(self._assign.attempt_id)
         self._resources.executors.discard(self)

@@ -2,6 +2,6 @@
 
 `runtime` connects to the engine through the `engine` package and creates an `executor` for each attempt. A command runs
 either as a container's `main_process` or as an exec in a `shared_container`, and `services` runs sidecars. `policy` and
-`binds` restrict what a container may access. `container_log` and `spool` recover output after a restart: see
-docs/internals/decisions/0004-log-capture.md.
+`binds` restrict what a container may access, and `image_configuration` finds its default user and command.
+`container_log` and `spool` recover output after a restart: see docs/internals/decisions/0004-log-capture.md.
 """

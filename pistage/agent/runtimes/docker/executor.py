@@ -28,7 +28,6 @@ from pistage.agent.runtimes.common.contract import (
 )
 from pistage.agent.runtimes.common.devices import AttemptGpus
 from pistage.agent.runtimes.common.file_trees import FileTree
-from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.step_users import marked_if_private
 from pistage.agent.runtimes.common.volumes import declared_name, own_volumes, physical_volume, volume_names
@@ -38,7 +37,8 @@ from pistage.agent.runtimes.docker.container_log import ContainerLog
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.resource_exhaustion import retry_during_shortage
 from pistage.agent.runtimes.docker.failures import translated_errors
-from pistage.agent.runtimes.docker.inits import brings_init, is_missing
+from pistage.agent.runtimes.docker.image_configuration import ConfiguredImages
+from pistage.agent.runtimes.docker.inits import SYSTEM_INITS, brings_init, is_missing
 from pistage.agent.runtimes.docker.main_process import MainProcess, wait_for_engine
 from pistage.agent.runtimes.docker.pulled_images import IMAGES_LABEL
 from pistage.agent.runtimes.docker.resources import DockerResources
@@ -77,9 +77,6 @@ class DockerExecutor:
     ) -> None:
         self._resources = resources
         self._engine = resources.engine
-        tags = AttemptTags(resources.tags, assign, notebook, fetch_login)
-        self._images = AttemptImages(resources.images, assign, fetch_login, tags, takes_ids=True)
-        self.pulls = self._images.pulls
         self._assign = assign
         self._notebook = notebook
         self._prefix = f"pistage-{assign.attempt_id}"
@@ -92,6 +89,9 @@ class DockerExecutor:
             "pistage.fence": str(assign.fence),
             IMAGES_LABEL: " ".join(assign.task.images),
         }
+        tags = AttemptTags(resources.tags, assign, notebook, fetch_login)
+        self._images = ConfiguredImages(resources, assign, fetch_login, tags, self._labels)
+        self.pulls = self._images.pulls
         self._gpus = AttemptGpus(pool, assign.attempt_id, notebook)
         self._made: set[str] = set()
         self._removals: dict[str, asyncio.Task[bool]] = {}
@@ -126,7 +126,10 @@ class DockerExecutor:
         with translated_errors():
             image = await self._images.ensure(service.image, service.auth)
             refuse_links_over_volumes(service, image)
-            if needs_supervisor(service, image):
+            is_supervised = await self._was_supervised(name)
+            if is_supervised is None:
+                is_supervised = needs_supervisor(service, image) or self._needs_wrapper(service, command, image)
+            if is_supervised:
                 shared = self._shared_of_service(service, command.key)
                 kept = self._services.kept[name] = ExecService(service, name, shared, image, self._notebook)
                 await kept.start(command, follow)
@@ -241,15 +244,33 @@ class DockerExecutor:
 
         The supervisor is needed if the container engine provides no init process. The supervisor is also needed if the
         command runs as a non-root user, because the engine creates directories and volumes owned by root. In both
-        cases, the result is still False if the command is itself an init program.
+        cases, the result is still False if the command is itself an init program. See also `_needs_wrapper`.
         """
-        if self._notebook.is_inherited:
-            known = await self._engine.inspect(f"{self._prefix}-{context.id}")
-            if known is not None:  # follow the decision made before the agent restarted
-                return is_supervised_container(known)
+        if (was_supervised := await self._was_supervised(f"{self._prefix}-{context.id}")) is not None:
+            return was_supervised
+        if command.is_resumed:  # its container is gone, and a new one must not run the command again
+            return False
         image = await self._images.ensure(context.image, context.auth)
+        if self._needs_wrapper(context, command, image):
+            return True
         is_roots = is_root(command.user or (image.get("Config") or {}).get("User"))
         return not (is_roots and self._resources.has_init) and not brings_init(command, image)
+
+    def _needs_wrapper(self, container: Context | Service, command: StepCommand, image: dict[str, Any]) -> bool:
+        """Return whether a command needs the supervisor to receive secrets or to detect out-of-memory kills.
+
+        On cgroup v2, engines miss a kill if the container exits and its cgroup is removed before they read the counter.
+        """
+        is_limited = self._resources.has_cgroup_v2 and bool(container.resources.memory_bytes)
+        return command.has_secrets or (is_limited and not brings_init(command, image, among=SYSTEM_INITS))
+
+    async def _was_supervised(self, name: str) -> bool | None:
+        """Return whether a container was started under the supervisor before the agent restarted.
+
+        Return None if it was not started. Otherwise the earlier decision holds, even if another version made it.
+        """
+        known = await self._engine.inspect(name) if self._notebook.is_inherited else None
+        return None if known is None or known["State"]["Status"] == "created" else is_supervised_container(known)
 
     def _shared_container(self, context: Context) -> SharedContainer:
         if context.id not in self._shared:
@@ -396,6 +417,7 @@ class DockerExecutor:
             mounts=mounts,
             resources=context.resources,
             shm_bytes=context.shm_bytes,
+            has_secret_files=any(use.is_file for step in self._assign.task.steps_in(context) for use in step.secrets),
         )
         container = await self._create(f"{self._prefix}-{context.id}", spec, context.auth, vetted)
         if container is not None and (directories := output_files.directories_of(self._assign.task, context)):
@@ -412,6 +434,7 @@ class DockerExecutor:
             mounts=mounts,
             resources=service.resources,
             shm_bytes=service.shm_bytes,
+            has_secret_files=any(use.is_file for use in service.secrets),
         )
         container = await self._create(f"{self._prefix}-{suffix}", spec, service.auth, vetted)
         if container is not None and service.links:

@@ -9,10 +9,10 @@ from typing import Any, Final
 from pistage.agent.runtimes.common.contract import StepCommand
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 
-#: Init programs commonly found in images. Most of them only work as PID 1.
-_NAMES: Final = frozenset(
-    {"catatonit", "docker-init", "dumb-init", "init", "my_init", "s6-svscan", "systemd", "tini", "tini-static"}
-)
+#: Init programs that manage services, and only work as PID 1.
+SYSTEM_INITS: Final = frozenset({"init", "my_init", "s6-svscan", "systemd"})
+#: Init programs commonly found in images.
+_NAMES: Final = SYSTEM_INITS | {"catatonit", "docker-init", "dumb-init", "tini", "tini-static"}
 #: Error message fragments that show that the engine cannot find its init binary.
 _MISSING: Final = ("docker-init", "init binary", "catatonit")
 #: The last stderr line of the engine's init (tini, or Podman's catatonit) when it cannot start a program.
@@ -24,15 +24,15 @@ def is_init(program: str) -> bool:
     return program.rpartition("/")[2] in _NAMES
 
 
-def brings_init(command: StepCommand, image: dict[str, Any]) -> bool:
-    """Return whether the container's command is itself an init program."""
+def brings_init(command: StepCommand, image: dict[str, Any], *, among: frozenset[str] = _NAMES) -> bool:
+    """Return whether the container's command is itself one of the init programs `among`."""
     if command.script is not None:
         return False
     config = image.get("Config") or {}
     words: Sequence[str] = (
         command.entrypoint or config.get("Entrypoint") or command.command or config.get("Cmd") or [""]
     )
-    return is_init(words[0])
+    return words[0].rpartition("/")[2] in among
 
 
 def is_missing(error: EngineError) -> bool:

@@ -14,6 +14,7 @@ from typing import Any
 
 from pistage.agent.gpus import CDI_GPU_PREFIX, KFD, Gpu, device_request
 from pistage.agent.runtimes.common import volumes
+from pistage.agent.runtimes.common.containers import SECRETS
 from pistage.agent.runtimes.common.contract import refused
 from pistage.agent.runtimes.common.volumes import NAME, RUN_RESOURCE_PREFIX
 from pistage.core import limits
@@ -55,6 +56,7 @@ _HOST_CONFIG = frozenset(
         "Memory",
         "MemorySwap",
         "ShmSize",
+        "Tmpfs",
         "PidsLimit",
         "DeviceRequests",
         "Devices",
@@ -64,6 +66,7 @@ _HOST_CONFIG = frozenset(
 _MOUNT = frozenset({"Type", "Source", "Target", "ReadOnly"})
 _RENDER_NODE = re.compile(r"/dev/dri/renderD\d{1,4}")
 _GPU_ID = re.compile(rf"(?:{re.escape(CDI_GPU_PREFIX)})?(?:[0-9]{{1,3}}|GPU-[0-9a-fA-F-]{{8,64}})")
+_SHM_OPTIONS = "rw,nosuid,nodev,noexec,mode=1777,size="
 _LOG_DRIVERS = frozenset({"local", "json-file"})
 
 
@@ -103,6 +106,7 @@ class ContainerSpec(Frozen):
     has_network: bool = True  # whether to use the engine's default network if `networks` is empty
     log_driver: str = "local"
     shm_bytes: int = 0
+    has_secret_files: bool = False
 
     def render(self) -> dict[str, Any]:
         """Return the request body for the engine's container creation call."""
@@ -144,7 +148,10 @@ class ContainerSpec(Frozen):
         if self.resources.memory_bytes:
             # Equal limits prevent the container from using swap beyond its memory limit.
             config["Memory"] = config["MemorySwap"] = self.resources.memory_bytes
-        if self.shm_bytes:
+        if self.has_secret_files:
+            # Podman's own /dev/shm is also mounted in its storage directory, where a backup would copy the files.
+            config["Tmpfs"] = {SECRETS: f"{_SHM_OPTIONS}{self.shm_bytes or 64 * limits.MIB}"}
+        elif self.shm_bytes:
             config["ShmSize"] = self.shm_bytes
         if cards := [gpu for gpu in self.gpus if gpu.vendor == "nvidia"]:
             config["DeviceRequests"] = [device_request(cards)]
@@ -179,6 +186,9 @@ def refuse_unless_allowed(body: Mapping[str, Any], *, vetted_binds: Sequence[str
         _check_network_name(name)
     for mount in host.get("Mounts", ()):
         _check_mount(mount, vetted_binds)
+    for path, options in host.get("Tmpfs", {}).items():
+        if path != SECRETS or not re.fullmatch(rf"{_SHM_OPTIONS}[0-9]+", options):
+            raise refused(f"a container may not be given Tmpfs other than {SECRETS}")
     for request in host.get("DeviceRequests", ()):
         is_gpu = set(request) - {"Driver"} == {"DeviceIDs", "Capabilities"} and request["Capabilities"] == [["gpu"]]
         is_gpu = is_gpu and request.get("Driver", "cdi") == "cdi"

@@ -60,6 +60,7 @@ class DockerResources:
         self.log_driver = "local"
         self.loses_newlines = False
         self.has_init = True  # until the engine reports that it has no init to add
+        self.has_cgroup_v2 = False
         self.cores = 0  # cores of the engine's machine, or 0 if unknown
         self._agent_id = agent_id
         self._background: asyncio.TaskGroup | None = None

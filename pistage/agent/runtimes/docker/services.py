@@ -59,8 +59,8 @@ class Services:
         await all_of(map(self.wait_until_ready, self._services))
 
     async def launch_those_that_need_nothing(self) -> None:
-        """Start the services that need no secrets or files, so that they can become ready during the checkout."""
-        services = self._services.items()
+        """Start the services that need no supervisor or files, so that they can become ready during the checkout."""
+        services = [(name, one) for name, one in self._services.items() if not one.memory_bytes]
         await all_of(self.launch(name) for name, one in services if not (one.secrets or one.mounts or one.links))
 
     async def complaints(self) -> Sequence[str]:

@@ -170,7 +170,7 @@ class RecordingEngine:
         raise EngineError(400, "only recorded")
 
     async def image(self, name: str) -> dict[str, Any]:
-        return {"Config": {"User": ""}}
+        return {"Os": "linux", "Config": {"User": ""}}
 
     async def listed(self, kind: str, labels: list[str]) -> list[dict[str, Any]]:
         return []
@@ -347,3 +347,13 @@ def test_network_and_volume_names_derive_from_the_run_id() -> None:
     assert policy.physical_network(Network(name="../x"), "run", 2) == "pistage-run-2"
     assert policy.physical_volume(Volume(name="$(x)"), "run", 0) == "pistage-run-0"
     assert policy.physical_volume(Volume(name="cache", is_external=True), "run", 0) == "cache"
+
+
+def test_only_the_directory_of_secret_files_may_be_a_tmpfs() -> None:
+    body = ContainerSpec(image="x", shm_bytes=4096, has_secret_files=True).render()
+    refuse_unless_allowed(body)
+    options = "rw,nosuid,nodev,noexec,mode=1777,size=4096"
+    assert body["HostConfig"]["Tmpfs"] == {"/dev/shm": options}
+    for other in ({"/etc": options}, {"/dev/shm": f"{options},dev"}):
+        with pytest.raises(ExecutionError, match="Tmpfs"):
+            refuse_unless_allowed(body | {"HostConfig": {"Tmpfs": other}})

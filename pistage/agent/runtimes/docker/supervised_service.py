@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pistage.agent.runtimes.common.containers import secret_paths
-from pistage.agent.runtimes.common.contract import AttemptNotes, Exit, RunningCommand, Sink
+from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError, Exit, RunningCommand, Sink
 from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration, read_configuration
 from pistage.agent.runtimes.docker.shared_container import SharedContainer
@@ -62,7 +62,13 @@ class ExecService(SupervisedService):
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
         env = {**self.command.env, **secret_paths(self.command)}
         command = replace(self.command, key=key, entrypoint=tuple(words), command=(), env=env, secret_files={})
-        return (await (await self._shared.start(replace(command, workdir=self._image.workdir or "/"))).ended(said)).code
+        process = await self._shared.start(replace(command, workdir=self._image.workdir or "/"))
+        try:
+            return (await process.ended(said)).code
+        except ExecutionError as error:
+            if error.exit_code is None:
+                raise
+            return error.exit_code  # the check could not start, for example because the service uses all its memory
 
     async def look(self) -> tuple[Exit | None, bytes]:
         return self._exit, self._said.text

@@ -109,3 +109,22 @@ async def test_commands_that_started_without_the_supervisor_are_resumed_without_
     end = await master.finished(assign)
     assert end.result.state is State.SUCCEEDED, end.result.reason
     assert [master.stdout(assign.attempt_id, step) for step in ("1", service_step(0))] == [b"on\n", b"1\n"]
+
+
+async def test_health_check_that_cannot_start_is_repeated(
+    master: FakeMaster, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create_exec, failed = Engine.create_exec, []
+
+    async def killed_once(client: Engine, container: str, body: dict[str, Any]) -> str:
+        if not failed and any(word.startswith("check-") for word in body["Cmd"]):
+            failed.append(body)
+            body = body | {"Cmd": ["sh", "-c", "kill -9 $$"]}
+        return await create_exec(client, container, body)
+
+    monkeypatch.setattr(Engine, "create_exec", killed_once)
+    await start("2")
+    health = HealthCheck(command="true", interval_s=0.1, retries=2)
+    service = Service(name="db", image="busybox", command=("sleep", "600"), health=health, memory_bytes=LIMIT)
+    end = await master.run(task(script("true"), services=(service,)))
+    assert (len(failed), end.result.state) == (1, State.SUCCEEDED), end.result.reason

@@ -28,7 +28,7 @@ async def remove_files(engine: Engine, container: str, command: StepCommand, use
 
 async def _execute(engine: Engine, container: str, user: str, orders: Iterable[bytes]) -> None:
     """Send requests to the supervisor, and wait until it has executed all of them."""
-    answers, pipes = FrameReader(_refusal), await ShellExec.start(engine, container, user, verb="attend")
+    answers, pipes = FrameReader(_refusal), await ShellExec.start(engine, container, user, words=("attend",))
     try:
         await pipes.write(b"".join([*orders, order(SupervisorOrder.PING)]))
         while (answer := answers.next()) is None:

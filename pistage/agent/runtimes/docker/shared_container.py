@@ -35,6 +35,7 @@ from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream
 from pistage.agent.runtimes.docker.engine.attached import close
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
+from pistage.agent.runtimes.docker.engine.process_end import has_seen_kill
 from pistage.agent.runtimes.docker.engine.resource_exhaustion import retry_during_shortage
 from pistage.agent.runtimes.docker.main_process import wait_for_engine
 from pistage.agent.runtimes.docker.shell_exec import ShellExec
@@ -221,7 +222,7 @@ async def launch_exec(
             words, env, key=command.key, nonce=nonce, workdir=command.workdir, stdin=command.input
         )
         request = order(SupervisorOrder.EXEC, *arguments)
-        pipes = await ShellExec.start(engine, container, user, verb="obey")
+        pipes = await ShellExec.start(engine, container, user, words=("obey", command.key))
         command.launch.begin()
         try:
             await pipes.write(request)
@@ -287,10 +288,26 @@ class ExecProcess:
             return ended
         try:
             return await self._read_spool(sink)
-        except EngineError:
-            if not await self._has_stopped():
+        except (EngineError, EngineGoneError) as error:
+            if await self._is_starved():
+                return (
+                    exit_of(await spool.read_stopped(self._engine, self.container, self._key, self._nonce, sink))
+                    or _OOM
+                )
+            if isinstance(error, EngineGoneError) or not await self._has_stopped():
                 raise
         return await self._read_stopped(sink)
+
+    async def _is_starved(self) -> bool:
+        """Return whether the wrapper has exited in a running container that has run out of memory.
+
+        If files in memory fill the container, a kill frees nothing, and no helper can start.
+        """
+        known = await self._engine.inspect(self.container)
+        if known is None or known["State"]["Status"] != "running" or not has_seen_kill(self._engine, known):
+            return False
+        execs = [await self._engine.exec_state(one) for one in known.get("ExecIDs") or ()]
+        return not any(one and one["Running"] and self._key in one["ProcessConfig"]["arguments"] for one in execs)
 
     async def _has_stopped(self) -> bool:
         """Wait briefly for the container to stop, and return whether it did.
@@ -406,7 +423,7 @@ class ExecProcess:
         if has_read_all:
             await reader.flush()
         known = await self._engine.inspect(self.container) or {"State": {"Status": "gone"}}
-        if await self._has_killed_for_memory(known["State"]):
+        if await self._has_killed_for_memory(known):
             return _OOM
         if known["State"]["Status"] != "running" or (not has_read_all and await self._has_stopped()):
             return await self._read_stopped(sink)
@@ -415,11 +432,11 @@ class ExecProcess:
             raise ExecutionError(FailureClass.FAILURE, reason, exit_code=_NO_SPOOL)
         return Exit(code=137)
 
-    async def _has_killed_for_memory(self, state: Mapping[str, Any]) -> bool:
+    async def _has_killed_for_memory(self, known: Mapping[str, Any]) -> bool:
         """Return whether the kernel has OOM-killed a process in the container since the command started.
 
-        The engine's `state` counts only if the supervisor cannot tell. Engines miss kills, and remember those of
-        earlier commands.
+        Evidence from outside counts only if the supervisor cannot tell, because it may be missing or concern an earlier
+        command.
         """
         with contextlib.suppress(EngineError):
             exec_id = await self._helper("oom", self._key)
@@ -429,7 +446,7 @@ class ExecProcess:
                 _HAS_NOT_KILLED,
             }:
                 return bool(code == _HAS_KILLED)
-        return bool(state.get("OOMKilled"))
+        return has_seen_kill(self._engine, known)
 
     async def _helper(self, *words: str, user: str = "0") -> str:
         body = {"Cmd": [supervisor.PATH, *words], "User": user, "AttachStdout": True, "AttachStderr": True}

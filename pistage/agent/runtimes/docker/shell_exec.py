@@ -6,6 +6,7 @@ the agent disconnects.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 
 import aiohttp
@@ -23,14 +24,14 @@ class ShellExec:
         self.stream = stream
 
     @classmethod
-    async def start(cls, engine: Engine, container: str, user: str, *, verb: str = "shell") -> ShellExec:
-        """Start the supervisor's subcommand `verb` in a container, and return the connection.
+    async def start(cls, engine: Engine, container: str, user: str, *, words: Sequence[str] = ("shell",)) -> ShellExec:
+        """Start the supervisor's subcommand `words` in a container, and return the connection.
 
         The step supervisor's binary must already be in the container. An empty `user` selects the container's default
         user.
         """
         streams = {"AttachStdin": True, "AttachStdout": True, "AttachStderr": True}
-        body = {"Cmd": [supervisor.PATH, verb], "User": user, "WorkingDir": "/", **streams}
+        body = {"Cmd": [supervisor.PATH, *words], "User": user, "WorkingDir": "/", **streams}
         return cls(await engine.start_exec(await engine.create_exec(container, body)))
 
     async def write(self, data: bytes) -> None:

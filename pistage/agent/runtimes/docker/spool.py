@@ -30,8 +30,8 @@ async def read_stopped(engine: Engine, container: str, key: str, nonce: str, sin
     Return a `TrailerScanner` for each stream. The scanner holds the command's exit status, if the stream recorded a
     status. Raise `EngineError` if the container or an output file is gone.
 
-    Do not use this on a running container. The engine cannot kill a container during the transfer, and the transfer may
-    stall while `sink` waits for a master.
+    Use this on a running container only as a last resort. The engine cannot kill a container during the transfer, and
+    the transfer may stall while `sink` waits for a master.
     """
     reader = TrailerReader(nonce, sink, is_from_start=True)  # the sink skips what it already has
     for number, name in _FILES.items():

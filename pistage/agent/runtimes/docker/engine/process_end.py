@@ -8,9 +8,9 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from pistage import platforms
 from pistage.agent.runtimes.common.cgroups import Cgroup, has_killed_for_memory
@@ -54,6 +54,13 @@ async def process_end(engine: Engine, container: str, note_kill: Callable[[], No
     finally:
         os.close(descriptor)
     return True
+
+
+def has_seen_kill(engine: Engine, known: Mapping[str, Any]) -> bool:
+    """Return whether the engine or a visible cgroup reports an OOM kill in a container, given its inspect data."""
+    pid = known["State"].get("Pid")
+    is_visible = pid and engine.socket_path is not None and _is_of(pid, known["Id"])
+    return bool(known["State"].get("OOMKilled") or (is_visible and has_killed_for_memory(_kills_of(pid))))
 
 
 def _pidfd_open(pid: int) -> int:

@@ -78,6 +78,9 @@ class RestartedEngine:
     async def exec_state(self, exec_id: str) -> dict[str, Any]:
         return {"ExitCode": 0 if self.started > 2 else 126}
 
+    async def inspect(self, container: str) -> dict[str, Any]:
+        return {"State": {"Status": "running"}}
+
     async def json(self, *arguments: Any, **given: Any) -> dict[str, Any]:
         return {}
 
@@ -132,6 +135,9 @@ class RefusingEngine:
 
     async def create_exec(self, container: str, body: Any) -> str:
         raise EngineError(500, "no room for an exec")
+
+    async def inspect(self, container: str) -> dict[str, Any]:
+        return {"State": {"Status": "running"}}
 
     async def wait(self, container: str) -> None:
         await asyncio.Event().wait()

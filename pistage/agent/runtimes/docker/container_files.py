@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import os
 import posixpath
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Final
 
 from pistage.agent.runtimes import supervisor
+from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.file_trees import ContentChunk, FoundFiles, path_sort_key
 from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream
 from pistage.agent.runtimes.docker.engine.attached import close
@@ -19,12 +21,15 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineGoneError
 from pistage.agent.runtimes.docker.engine.tar_stream import Owner, archive_of, tar_stream
 from pistage.agent.runtimes.docker.failures import translated_errors
+from pistage.agent.runtimes.supervisor.frames import FrameReader, SupervisorAnswer, SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.listed_files import ListedTree
 from pistage.core.paths.selection import Selection
+from pistage.core.plans.plan import FailureClass
 from pistage.value import Frozen
 from pistage.wire.bundles import BundleEntry, FileKind
 
 _HOME: Final = posixpath.dirname(supervisor.PATH)
+_WHO: Final = re.compile(r"([0-9a-f]+) ([0-9a-f]+) (.*)", re.DOTALL)
 
 
 class _User(Frozen, kw_only=False):
@@ -35,14 +40,18 @@ class _User(Frozen, kw_only=False):
 class ContainerTree(ListedTree):
     """Lists, reads and writes the files below the absolute path `top` in a Docker container. Implements `FileTree`.
 
-    The callback `opened` must ensure that the container is running, and return its id.
+    The callback `opened` must ensure that the container is running, and return its id. `rounds_times` means that the
+    engine rounds the modification times in an archive to microseconds.
     """
 
-    def __init__(self, engine: Engine, opened: Callable[[], Awaitable[str]], *, top: str, user: str) -> None:
+    def __init__(
+        self, engine: Engine, opened: Callable[[], Awaitable[str]], *, top: str, user: str, rounds_times: bool = False
+    ) -> None:
         super().__init__(top)
         self._engine = engine
         self._opened = opened
         self._user = user
+        self._rounds_times = rounds_times
         self._known: _User | None = None
 
     async def home(self) -> str:
@@ -81,6 +90,25 @@ class ContainerTree(ListedTree):
             made = [BundleEntry(path=path, kind=FileKind.DIRECTORY, mode=0o755) for path in missing]
             tar = tar_stream([*made, *entries], contents, top=self._top.strip("/"), owner=user.owner)
             await self._engine.unpack_stream(container, tar)
+            rounded = [one for one in entries if one.mtime_ns % 1_000 and one.kind is not FileKind.LINK]
+            if self._rounds_times and rounded:
+                await self._set_times(container, rounded)
+
+    async def _set_times(self, container: str, entries: Sequence[BundleEntry]) -> None:
+        """Set exact modification times through the supervisor, because build tools compare them with recorded ones."""
+        answers = FrameReader(_times_not_set)
+        orders = [
+            order(SupervisorOrder.MODE, f"{self._top}/{one.path}", one.mode, *divmod(max(0, one.mtime_ns), 10**9))
+            for one in entries
+        ]
+        async with self._helper(container, "attend") as stream:
+            await stream.write_in(b"".join([*orders, order(SupervisorOrder.PING)]))
+            while (answer := answers.next()) is None:
+                if (message := await stream.read_out()) is None:
+                    raise self.broken("the times of the files were not confirmed")
+                answers.feed(message.data)
+        if answer.kind is not SupervisorAnswer.CLOCK:
+            raise _times_not_set(answer.data.decode(errors="replace"))
 
     async def _missing_above(self, entries: Sequence[BundleEntry]) -> Sequence[str]:
         """Return the parent directories of `entries` that neither exist nor are entries themselves.
@@ -102,7 +130,11 @@ class ContainerTree(ListedTree):
                 text = b""
                 while (message := await stream.read_out()) is not None:
                     text += message.data
-            user, group, home = text.decode("utf-8", "surrogateescape").split(" ", 2)
+            if (found := _WHO.fullmatch(text.decode("utf-8", "surrogateescape"))) is None:
+                raise self.broken(
+                    f"the user {self._user} could not be looked up: {text[:200].decode(errors='replace')}"
+                )
+            user, group, home = found.groups()
             self._known = _User(Owner(user=int(user, 16), group=int(group, 16)), home or "/")
         return self._known
 
@@ -122,6 +154,10 @@ class ContainerTree(ListedTree):
             raise EngineGoneError(str(error)) from None
         finally:
             await close(stream)
+
+
+def _times_not_set(why: str) -> ExecutionError:
+    return ExecutionError(FailureClass.FAILURE, f"the times of restored files could not be set: {why}")
 
 
 def _above(path: str) -> Iterator[str]:

@@ -13,7 +13,7 @@ from pistage import platforms
 from pistage.agent.gpus import GpuPool
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common import output_files
-from pistage.agent.runtimes.common.containers import SERVICE_WORKSPACE, WORKSPACE, workspace_target
+from pistage.agent.runtimes.common.containers import SERVICE_WORKSPACE, WORKSPACE, container_argv, workspace_target
 from pistage.agent.runtimes.common.contract import (
     AttemptNotes,
     ExecutionError,
@@ -32,11 +32,12 @@ from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.step_users import marked_if_private
 from pistage.agent.runtimes.common.volumes import declared_name, own_volumes, physical_volume, volume_names
 from pistage.agent.runtimes.docker import policy
+from pistage.agent.runtimes.docker.archives import fetch_directory
 from pistage.agent.runtimes.docker.container_files import ContainerTree
 from pistage.agent.runtimes.docker.container_log import ContainerLog
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.resource_exhaustion import retry_during_shortage
-from pistage.agent.runtimes.docker.failures import translated_errors
+from pistage.agent.runtimes.docker.failures import removed_externally, translated_errors
 from pistage.agent.runtimes.docker.image_configuration import ConfiguredImages
 from pistage.agent.runtimes.docker.inits import SYSTEM_INITS, brings_init, is_missing
 from pistage.agent.runtimes.docker.main_process import MainProcess, wait_for_engine
@@ -50,13 +51,12 @@ from pistage.agent.runtimes.docker.supervised_service import ExecService, needs_
 from pistage.agent.runtimes.supervisor.ports import forward_argv, wait_until_forwarding
 from pistage.background import all_of
 from pistage.core.plans.env_files import ENV
-from pistage.core.plans.plan import Context, FailureClass, RegistryAuth, Service, Step
+from pistage.core.plans.plan import Context, RegistryAuth, Service, Step
 from pistage.core.plans.registries import digest_in
 from pistage.core.plans.users import is_root
 from pistage.value import replace
 from pistage.wire import Assign
 
-_NOT_FOUND = 404
 _FORWARDS = "forwards:"  # prefix of the journal key that marks a context whose service ports are forwarded
 
 
@@ -103,7 +103,14 @@ class DockerExecutor:
         self._workspace_container = ""
         self._workspace_lock = asyncio.Lock()
         self._programs = DockerPrograms(self._engine, self._images, resources.packages, assign, create=self._create_as)
-        self._services = Services(self._engine, self._images, assign, self._create_service, network=self._prefix)
+        self._services = Services(
+            self._engine,
+            self._images,
+            assign,
+            self._create_service,
+            network=self._prefix,
+            is_podman=resources.is_podman,
+        )
 
     async def wait_for_place(self, tell: ReportWaiting) -> bool:
         """Return at once, because the masters have already reserved capacity for the attempt."""
@@ -124,7 +131,7 @@ class DockerExecutor:
     async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
         service, name = self._assign.task.services[index], f"{self._prefix}-{command.key}"
         with translated_errors():
-            image = await self._images.ensure(service.image, service.auth)
+            image = await self._services.fetch_image(service)
             refuse_links_over_volumes(service, image)
             is_supervised = await self._was_supervised(name)
             if is_supervised is None:
@@ -298,7 +305,8 @@ class DockerExecutor:
         step = self._assign.task.first_step()
         context = self._assign.task.context_of(step)
         user = step.user or await self._image_user(context)
-        return ContainerTree(self._engine, lambda: self._workspace_keeper(context), top=WORKSPACE, user=user)
+        opened = partial(self._workspace_keeper, context)
+        return ContainerTree(self._engine, opened, top=WORKSPACE, user=user, rounds_times=self._resources.is_podman)
 
     async def known_user(self, step: Step) -> str | None:
         if step.user or not (name := self._assign.task.context_of(step).image):
@@ -312,7 +320,8 @@ class DockerExecutor:
     async def files_of(self, step: Step) -> FileTree:
         context = self._assign.task.context_of(step)
         user = step.user or await self._image_user(context)
-        return ContainerTree(self._engine, self._shared_container(context).opened, top="/", user=user)
+        opened = self._shared_container(context).opened
+        return ContainerTree(self._engine, opened, top="/", user=user, rounds_times=self._resources.is_podman)
 
     async def _image_user(self, context: Context) -> str:
         with translated_errors():
@@ -348,7 +357,12 @@ class DockerExecutor:
             return await self._found(name, command)
         image = await self._images.ensure(context.image, context.auth)
         entrypoint, words = command.entrypoint, command.command
-        if command.script is not None:
+        has_init, config = not brings_init(command, image), image.get("Config") or {}
+        if has_init and self._resources.is_podman:
+            # Podman's init exits with 1 if it cannot run the command. The supervisor exits with 127 or 126 instead.
+            argv = container_argv(command, config.get("Entrypoint") or (), config.get("Cmd") or ())
+            entrypoint, words = (supervisor.PATH,), ("feed", command.input or "/dev/null", *argv)
+        elif command.script is not None:
             shell, *rest = script_argv(command.script)
             entrypoint, words = (shell,), tuple(rest)
         elif command.input:
@@ -360,7 +374,7 @@ class DockerExecutor:
             env=command.env,
             workdir=command.workdir,
             user=command.user or "",
-            has_init=not brings_init(command, image),
+            has_init=has_init,
         )
         try:
             return await self._start_as(spec, context, command)
@@ -377,7 +391,7 @@ class DockerExecutor:
             return await self._found(f"{self._prefix}-{context.id}", command)
         if command.archive:
             await self._engine.unpack(container, command.archive)
-        if command.input:
+        if spec.entrypoint == (supervisor.PATH,):
             await self._engine.unpack(container, supervisor.archive(self._engine.architecture))
         log = self._log_of(container, command)
         return await retry_during_shortage(lambda: MainProcess.start(self._engine, log, command.launch))
@@ -396,7 +410,7 @@ class DockerExecutor:
         """Reattach to a container that was created before the agent restarted."""
         known = await self._engine.inspect(name)
         if known is None:
-            raise ExecutionError(FailureClass.LOST, "its container was removed by something other than Pistage")
+            raise removed_externally()
         return MainProcess(self._engine, self._log_of(known["Id"], command), None)
 
     async def _create_step(self, context: Context, spec: policy.ContainerSpec) -> str | None:
@@ -479,29 +493,25 @@ class DockerExecutor:
             labels=self._labels | dict(spec.labels),
             resources=self._resources.limits_of(spec.resources),
             log_driver=self._resources.log_driver,
+            # Podman removes a running container gracefully, which is slow and looks like the command's own exit.
+            stop_timeout_s=0 if self._resources.is_podman else None,
         )
         body = spec.render()
         policy.refuse_unless_allowed(body, vetted_binds=vetted)
-        for _ in range(2):
+        for is_last_try in (False, True):
             try:
                 container = await retry_during_shortage(partial(self._send_creation, name, body))
                 break
-            except EngineError as error:
-                match error.status:
-                    case 404:
-                        # The image has been removed since it was checked.
-                        self._images.forget(image)
-                        await self._images.ensure(image, auth)
-                        body = replace(spec, image=self._images.reference_of(image)).render()
-                    case 409 if await self._was_started(name):
-                        return None
-                    case 409:
-                        # The existing container may be incomplete. It never ran, so it is safe to recreate.
-                        await self._engine.remove(name)
-                    case _:
-                        raise
-        else:
-            raise EngineError(409, f"the engine did not create container {name}")
+            except EngineError:
+                # Engines differ in how they report a name that is in use or a missing image, so check both.
+                if await self._was_started(name):
+                    return None
+                if is_last_try:
+                    raise
+                await self._engine.remove(name)  # a container that never ran may be incomplete
+                self._images.forget(image)
+                await self._images.ensure(image, auth)
+                body = replace(spec, image=self._images.reference_of(image)).render()
         for network, aliases in spec.networks[1:]:
             # Engines before API 1.44 accept one network at creation; join the others before the start.
             await self._resources.objects.join(network, container, aliases)
@@ -560,16 +570,12 @@ class DockerExecutor:
         with translated_errors():
             while True:
                 try:
-                    archive = await self._engine.pack(
-                        f"{self._prefix}-{context_id}", directory, bytes_max=output_files.TAR_BYTES_MAX
+                    archive = await fetch_directory(
+                        self._engine, f"{self._prefix}-{context_id}", directory, bytes_max=output_files.TAR_BYTES_MAX
                     )
                     break
                 except EngineGoneError as gone:
                     await wait_for_engine(self._engine, gone)
-                except EngineError as error:
-                    if error.status != _NOT_FOUND:
-                        raise
-                    return {}  # a step has removed the directory
         if archive is None:
             raise output_files.too_large(variable)
         return await asyncio.to_thread(output_files.files_of_tar, archive, variable)

@@ -28,8 +28,14 @@ def translated_errors() -> Iterator[None]:
         raise ExecutionError(failure, error.message, exit_code=_exit_code(error)) from None
 
 
+def removed_externally() -> ExecutionError:
+    """Build the error for a container that is gone although Pistage has not removed it."""
+    return ExecutionError(FailureClass.LOST, "its container was removed by something other than Pistage")
+
+
 def _exit_code(error: EngineError) -> int | None:
     """Return the exit code that a shell would use for the engine's error: 127 (not found) or 126 (not executable)."""
-    if "no such file or directory" in error.message or "not found" in error.message:
+    message = error.message.lower()  # crun capitalizes the names of errors, and runc does not
+    if "no such file or directory" in message or "not found" in message:
         return 127
-    return 126 if "permission denied" in error.message else None
+    return 126 if "permission denied" in message else None

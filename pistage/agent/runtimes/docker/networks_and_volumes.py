@@ -12,8 +12,6 @@ from pistage.agent.runtimes.docker.engine.resource_exhaustion import retry_durin
 from pistage.core import ids
 from pistage.wire.orphans import WorkOwner
 
-_NOT_FOUND = 404
-
 
 class NetworksAndVolumes:
     """Creates Docker networks and volumes, and removes those that carry given labels.
@@ -33,11 +31,10 @@ class NetworksAndVolumes:
         Concurrent calls for one name are serialized, because engines allow two networks with the same name.
         """
         async with self._locks.setdefault(name, asyncio.Lock()):
-            known = await self._engine.listed("networks", _filters(labels))
-            if any(network["Name"] == name for network in known):
+            if await self._exists("networks", name, labels):
                 return
             body = {"Name": name, "Driver": driver, "CheckDuplicate": True, "Labels": dict(labels)}
-            await retry_during_shortage(lambda: self._whole(self._engine.create_network(body)))
+            await self._create("networks", body, self._engine.create_network)
 
     async def network_names(self) -> set[str]:
         """Return the names of all networks in the engine."""
@@ -46,7 +43,20 @@ class NetworksAndVolumes:
     async def make_volume(self, name: str, driver: str, labels: Mapping[str, str]) -> None:
         """Create a volume if missing."""
         body = {"Name": name, "Driver": driver, "Labels": dict(labels)}
-        await retry_during_shortage(lambda: self._whole(self._engine.create_volume(body)))
+        await self._create("volumes", body, self._engine.create_volume)
+
+    async def _create(
+        self, kind: str, body: Mapping[str, Any], create: Callable[[Mapping[str, Any]], Coroutine[Any, Any, None]]
+    ) -> None:
+        """Create a network or volume. A refusal is ignored if a concurrent request has created the same one."""
+        try:
+            await retry_during_shortage(lambda: self._whole(create(body)))
+        except EngineError:
+            if not await self._exists(kind, body["Name"], body["Labels"]):
+                raise
+
+    async def _exists(self, kind: str, name: str, labels: Mapping[str, str]) -> bool:
+        return any(known["Name"] == name for known in await self._engine.listed(kind, _filters(labels)))
 
     async def join(self, network: str, container: str, aliases: Sequence[str]) -> None:
         """Connect a container to an additional network before it starts."""
@@ -97,7 +107,9 @@ class NetworksAndVolumes:
     ) -> None:
         refusal: EngineError | None = None
         for known in await self._engine.listed(kind, _filters(labels)):
-            if not is_wanted(known.get("Labels") or {}):
+            has = known.get("Labels") or {}
+            # Some versions of Podman list the volumes that match any one of the labels.
+            if not (labels.items() <= has.items() and is_wanted(has)):
                 continue
             try:
                 if kind == "networks":
@@ -105,7 +117,7 @@ class NetworksAndVolumes:
                 else:
                     await self._engine.remove_volume(known["Name"])
             except EngineError as error:
-                if error.status != _NOT_FOUND:
+                if await self._exists(kind, known["Name"], labels):
                     refusal = error  # in use; the others can still be removed
         if refusal is not None:
             raise refusal

@@ -40,6 +40,7 @@ _TOP_LEVEL = frozenset(
         "HostConfig",
         "NetworkingConfig",
         "Healthcheck",
+        "StopTimeout",
         "AttachStdin",
         "AttachStdout",
         "AttachStderr",
@@ -102,11 +103,13 @@ class ContainerSpec(Frozen):
     resources: Resources = field(default_factory=Resources)
     gpus: Sequence[Gpu] = ()
     health: HealthCheck | None = None
+    image_check: Mapping[str, Any] = field(default_factory=dict)  # the image's HEALTHCHECK, which `health` overrides
     has_init: bool = False
     has_network: bool = True  # whether to use the engine's default network if `networks` is empty
     log_driver: str = "local"
     shm_bytes: int = 0
     has_secret_files: bool = False
+    stop_timeout_s: int | None = None  # None selects the engine's default
 
     def render(self) -> dict[str, Any]:
         """Return the request body for the engine's container creation call."""
@@ -127,10 +130,12 @@ class ContainerSpec(Frozen):
             name, aliases = self.networks[0]
             body["NetworkingConfig"] = {"EndpointsConfig": {name: {"Aliases": list(aliases)}}}
         if self.health is not None:
-            # Without a command, the image's health check is used.
+            # Without a command, the image's health check is used. Podman needs it to be repeated in the request.
             test = {"Test": ["CMD-SHELL", self.health.command]} if self.health.command else {}
             interval = round(self.health.interval_s * 1e9)
-            body["Healthcheck"] = {**test, "Interval": interval, "Retries": self.health.retries}
+            body["Healthcheck"] = {**self.image_check, **test, "Interval": interval, "Retries": self.health.retries}
+        if self.stop_timeout_s is not None:
+            body["StopTimeout"] = self.stop_timeout_s
         return body
 
     def _host_config(self) -> dict[str, Any]:

@@ -69,6 +69,10 @@ class DockerResources:
     def agent_id(self) -> str:
         return self._agent_id()
 
+    @property
+    def is_podman(self) -> bool:
+        return self.image_source.is_podman
+
     def limits_of(self, wanted: Resources) -> Resources:
         """Return the resource limits for a container, with the CPU limit capped at the machine's core count.
 

@@ -8,7 +8,9 @@ from __future__ import annotations
 import asyncio
 import io
 import tarfile
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from pistage.agent.runtimes.common.containers import links_of, own_check, service_environment, service_failure
@@ -16,11 +18,11 @@ from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.engine.client import Engine
-from pistage.agent.runtimes.docker.engine.errors import EngineError
+from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.loglines import strip_timestamp
 from pistage.agent.runtimes.docker.engine.resource_exhaustion import is_shortage, retry_during_shortage
 from pistage.agent.runtimes.supervisor.services import SupervisedService
-from pistage.background import all_of
+from pistage.background import all_of, running
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass, HealthCheck, Service, ServicePort
 from pistage.wire import Assign
@@ -44,13 +46,16 @@ class Services:
         create: Callable[[str, policy.ContainerSpec], Awaitable[str | None]],
         *,
         network: str,
+        is_podman: bool = False,
     ) -> None:
         self._engine = engine
         self._images = images
         self._services = {f"{network}-s{index}": service for index, service in enumerate(assign.task.services)}
         self._create = create
         self._network = network
-        self._launched: set[str] = set()
+        self._is_podman = is_podman
+        self._launched: dict[str, float] = {}  # the monotonic time of each container's launch
+        self._checks: dict[str, HealthCheck | None] = {}
         self.kept: dict[str, SupervisedService] = {}  # keyed by container name
 
     async def start(self) -> None:
@@ -80,19 +85,29 @@ class Services:
             routes += [(port, joined.get(self._network, {}).get("IPAddress", "")) for port in service.ports]
         return routes
 
+    async def fetch_image(self, service: Service) -> dict[str, Any]:
+        """Return the description of a service's image, with the HEALTHCHECK that only Podman's own API reports."""
+        image = await self._images.ensure(service.image, service.auth)
+        if not self._is_podman or _image_check(image):
+            return image
+        native = await self._engine.json("GET", f"libpod/images/{image['Id'].removeprefix('sha256:')}/json")
+        return image | {"Config": {**(image.get("Config") or {}), "Healthcheck": native.get("Healthcheck")}}
+
     async def launch(self, name: str) -> None:
         """Start the service container `name`, unless it was already started."""
         if name in self._launched:
             return
-        self._launched.add(name)
+        self._launched[name] = time.monotonic()
         service = self._services[name]
-        image = await self._images.ensure(service.image, service.auth)
+        image = await self.fetch_image(service)
+        self._checks[name] = service.health or _check_of(image)
         spec = policy.ContainerSpec(
             image=service.image,
             command=service.command,
             env=service_environment(service),
             user=service.user or "",
-            health=service.health or _check_of(image),
+            health=self._checks[name],
+            image_check=_image_check(image),
         )
         await self._create(name.removeprefix(f"{self._network}-"), spec)
         try:
@@ -102,17 +117,33 @@ class Services:
                 raise
             reason = f"service {service.name} could not be started: {error.message}"
             raise ExecutionError(FailureClass.FAILURE, reason) from None
+        self._launched[name] = time.monotonic()
 
     async def wait_until_ready(self, name: str) -> None:
         """Wait until the service container `name` is ready. Raise `ExecutionError` if it exits or times out."""
         service = self._services[name]
         try:
-            async with asyncio.timeout(limits.SERVICE_READY_TIMEOUT_S):
+            async with asyncio.timeout(limits.SERVICE_READY_TIMEOUT_S), running(self._trigger_checks(name)):
                 await self._ready(name, service)
         except TimeoutError:
             what, check = f"was not ready within {limits.SERVICE_READY_TIMEOUT_S} s", _said(await self._state(name))
             reason = service_failure(service, what, await self._last_lines(name), check)
             raise ExecutionError(FailureClass.FAILURE, reason) from None
+
+    async def _trigger_checks(self, name: str) -> None:
+        """Ask Podman to run a service's health check at each interval. Without systemd, it runs none by itself."""
+        while self._is_podman and (check := self._checks.get(name)) is not None:
+            await asyncio.sleep(check.interval_s)
+            with suppress(EngineError, EngineGoneError):  # the container's state has the result
+                await self._engine.json("GET", f"libpod/containers/{name}/healthcheck")
+
+    def _is_overdue(self, name: str, service: Service) -> bool:
+        """Return whether a service has had the time that the pipeline's health check allows.
+
+        The engine's count of failed checks is not enough, because Podman runs the first one at once.
+        """
+        check = service.health
+        return check is not None and time.monotonic() - self._launched[name] >= check.interval_s * check.retries
 
     async def _ready(self, name: str, service: Service) -> None:
         while True:
@@ -142,7 +173,7 @@ class Services:
                 return None
             memory = ", killed for using too much memory" if state.get("OOMKilled") else ""
             return service_failure(service, f"ended with exit code {code}{memory}", await self._last_lines(name))
-        if health.get("Status") == "unhealthy" and not (is_starting and service.health is None):
+        if health.get("Status") == "unhealthy" and (not is_starting or self._is_overdue(name, service)):
             printed = await self._last_lines(name) if is_starting else b""
             return service_failure(service, "is not healthy", printed, _said(state))
         return None
@@ -182,8 +213,12 @@ def _said(state: Mapping[str, Any]) -> bytes:
     return str(((state.get("Health") or {}).get("Log") or [{}])[-1].get("Output", "")).encode(errors="replace")
 
 
+def _image_check(image: Mapping[str, Any]) -> Mapping[str, Any]:
+    return (image.get("Config") or {}).get("Healthcheck") or {}
+
+
 def _check_of(image: Mapping[str, Any]) -> HealthCheck | None:
-    check = (image.get("Config") or {}).get("Healthcheck") or {}
+    check = _image_check(image)
     if (check.get("Test") or ["NONE"])[0] == "NONE":
         return None
     return own_check((check.get("Interval") or 0) / 1e9, check.get("Retries") or 0)

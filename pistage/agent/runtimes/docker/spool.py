@@ -14,8 +14,8 @@ from aiohttp import StreamReader
 
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, Sink
+from pistage.agent.runtimes.docker.archives import IncompleteArchiveError, retry_download
 from pistage.agent.runtimes.docker.engine.client import Engine
-from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.supervisor.trailer import TrailerReader, TrailerScanner
 from pistage.core import limits
 
@@ -33,6 +33,10 @@ async def read_stopped(engine: Engine, container: str, key: str, nonce: str, sin
     Use this on a running container only as a last resort. The engine cannot kill a container during the transfer, and
     the transfer may stall while `sink` waits for a master.
     """
+    return await retry_download(engine, container, lambda: _download(engine, container, key, nonce, sink))
+
+
+async def _download(engine: Engine, container: str, key: str, nonce: str, sink: Sink) -> dict[int, TrailerScanner]:
     reader = TrailerReader(nonce, sink, is_from_start=True)  # the sink skips what it already has
     for number, name in _FILES.items():
         path = PurePosixPath(supervisor.PATH).with_name(key) / name
@@ -42,7 +46,7 @@ async def read_stopped(engine: Engine, container: str, key: str, nonce: str, sin
                 for at in range(0, size, limits.FRAME_BYTES_MAX):
                     await reader.feed(number, await tar.readexactly(min(limits.FRAME_BYTES_MAX, size - at)))
             except (asyncio.IncompleteReadError, tarfile.HeaderError):
-                raise EngineError(502, f"the engine sent only a part of {path}") from None
+                raise IncompleteArchiveError(str(path)) from None
         await reader.flush()
     return reader.scanners
 

@@ -29,6 +29,10 @@ _PHRASES: Final = (
     "address pool",
     "no available ipv4 addresses",
     "no available addresses",
+    "could not find free subnet",  # Podman, like the next three
+    "failed to find free ip",
+    "exceeded num_locks",
+    "database is locked",
     "exchange full",
     "no space left on device",
     "disk quota exceeded",

@@ -230,8 +230,8 @@ class ShortEngine(SlowEngine):
             self.times -= 1
             raise EngineError(404 if call == "network" else 500, self.message)
 
-    async def inspect(self, name: str) -> dict[str, Any]:  # type: ignore[override]
-        return {"State": {"Status": "running"}}
+    async def inspect(self, name: str) -> dict[str, Any] | None:  # type: ignore[override]
+        return {"State": {"Status": "running"}} if name in self.containers else None
 
 
 @pytest.mark.parametrize(
@@ -268,7 +268,7 @@ async def test_temporary_resource_shortage_is_retried(
     ],
 )
 async def test_a_permanent_shortage_is_reported_at_once(tmp_path: Path, message: str, failure: FailureClass) -> None:
-    async with resources(tmp_path, ShortEngine("create", message, times=1)) as there:
+    async with resources(tmp_path, ShortEngine("create", message, times=2)) as there:
         place, _ = await there.place(SERVED)
         with pytest.raises(ExecutionError) as caught:
             await place.prepare()

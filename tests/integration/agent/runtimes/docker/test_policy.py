@@ -169,6 +169,12 @@ class RecordingEngine:
         self.created.append(body)
         raise EngineError(400, "only recorded")
 
+    async def inspect(self, name: str) -> None:
+        return None
+
+    async def remove(self, name: str) -> None:
+        pass
+
     async def image(self, name: str) -> dict[str, Any]:
         return {"Os": "linux", "Config": {"User": ""}}
 

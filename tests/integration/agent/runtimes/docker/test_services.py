@@ -49,10 +49,10 @@ def _asks_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(services, "_POLL_S", 0.0)
 
 
-def services_of(engine: OneService, health: HealthCheck | None = None) -> Services:
+def services_of(engine: OneService, health: HealthCheck | None = None, *, is_podman: bool = False) -> Services:
     service = Service(name="db", image="x", health=health)
     assign = an_assign(task(script("true"), services=(service,)))
-    return Services(engine, engine, assign, engine.create, network="net")  # type: ignore[arg-type]
+    return Services(engine, engine, assign, engine.create, network="net", is_podman=is_podman)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ async def test_image_health_check_applies_if_the_pipeline_has_none(
     engine = OneService(STARTING, STARTING, HEALTHY, ENDED) if asked else OneService(RUNS, ENDED)
     engine.check = check
     await services_of(engine).start()
-    assert engine.specs[0].render().get("Healthcheck") == asked
+    assert engine.specs[0].render().get("Healthcheck") == (asked and {"Test": ["CMD", "ready"], **asked})
     assert engine.states == [ENDED], "asked until it was ready, and no longer"
 
 
@@ -80,6 +80,35 @@ async def test_unhealthy_state_from_an_image_check_does_not_end_the_wait() -> No
     engine = OneService(unhealthy, HEALTHY, ENDED, check={"Test": ["CMD", "ready"]})
     await services_of(engine).start()
     assert engine.states == [ENDED]
+
+
+class PodmanService(OneService):
+    """A fake Podman without systemd. Only its own API reports the image's health check, and runs it on request."""
+
+    async def ensure(self, name: str, auth: object) -> dict[str, Any]:
+        return {"Id": "sha256:1", "Config": {}}
+
+    async def json(self, method: str, path: str) -> dict[str, Any]:
+        if path == "libpod/containers/net-s0/healthcheck":
+            self.states = [HEALTHY]
+        return {"Healthcheck": self.check} if path == "libpod/images/1/json" else {}
+
+
+async def test_image_health_check_is_found_and_run_on_podman() -> None:
+    check = {"Test": ["CMD", "ready"], "Interval": 10**6, "Timeout": 10**9, "Retries": 2}
+    engine = PodmanService(STARTING, check=check)
+    await services_of(engine, is_podman=True).start()
+    assert engine.specs[0].render()["Healthcheck"] == check
+    assert engine.states == [HEALTHY]
+
+
+async def test_unhealthy_state_ends_the_wait_only_after_the_time_for_all_retries() -> None:
+    unhealthy = {"Status": "running", "Health": {"Status": "unhealthy"}}
+    engine = OneService(unhealthy, HEALTHY, ENDED)
+    await services_of(engine, HealthCheck(command="true", interval_s=3600, retries=1)).start()
+    assert engine.states == [ENDED]
+    with pytest.raises(ExecutionError, match="service db is not healthy"):
+        await services_of(OneService(unhealthy), HealthCheck(command="true", interval_s=0.001, retries=1)).start()
 
 
 async def test_a_service_that_fails_at_its_start_is_reported_with_its_output() -> None:

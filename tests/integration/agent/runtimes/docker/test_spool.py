@@ -97,15 +97,18 @@ async def test_engine_error_messages_are_not_logged_as_output(monkeypatch: pytes
 
 
 class PackingEngine:
-    """A fake engine that returns the same tar archive for every file."""
+    """A fake engine that returns the next tar archive for each request. The last archive repeats."""
 
-    def __init__(self, tar: bytes) -> None:
-        self._tar = tar
+    def __init__(self, *tars: bytes) -> None:
+        self._tars = list(tars)
+
+    async def inspect(self, container: str) -> dict[str, Any]:
+        return {"State": {"Status": "exited"}}
 
     @asynccontextmanager
     async def packed(self, container: str, path: str) -> AsyncIterator[asyncio.StreamReader]:
         reader = asyncio.StreamReader()
-        reader.feed_data(self._tar)
+        reader.feed_data(self._tars.pop(0) if len(self._tars) > 1 else self._tars[0])
         reader.feed_eof()
         yield reader
 
@@ -125,7 +128,12 @@ async def test_spool_of_a_stopped_container_is_read_with_any_pax_headers(size: i
 
 
 @pytest.mark.parametrize("tar", [b"", bytes(1024), tar_of(b"x" * 100)[:600]], ids=["nothing", "no file", "cut"])
-async def test_truncated_tar_is_an_engine_error(tar: bytes) -> None:
+async def test_truncated_tar_is_downloaded_again_and_then_an_engine_error(
+    tar: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pistage.agent.runtimes.docker.archives._DELAYS_S", (0.0,))
+    await read_stopped(PackingEngine(tar, tar_of(b"x" * 100)), "c", "1", NONCE, sink := Kept())
+    assert sink.streams == {STDOUT: b"x" * 100, STDERR: b"x" * 100}
     with pytest.raises(EngineError, match=r"only a part of /\.pistage/1/out"):
         await read_stopped(PackingEngine(tar), "c", "1", NONCE, Kept())
 

@@ -1,0 +1,76 @@
+"""Downloads files through the engine's archive API, and repeats downloads that are refused or incomplete.
+
+Podman sends the status 200 before it reads the files. If it unmounts a container that has just exited at that moment,
+the archive is empty.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import tarfile
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from http import HTTPStatus
+from typing import Final, TypeVar
+
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.docker.engine.client import Engine
+from pistage.agent.runtimes.docker.engine.errors import EngineError
+from pistage.agent.runtimes.docker.failures import removed_externally
+from pistage.core.plans.plan import FailureClass
+
+T = TypeVar("T")
+
+_DELAYS_S: Final = (0.05, 0.1, 0.2, 0.4, 0.8)
+
+
+class IncompleteArchiveError(EngineError):
+    """The engine accepted a download, but did not send all of the archive."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__(HTTPStatus.BAD_GATEWAY, f"the engine sent only a part of {path}")
+
+
+async def retry_download(engine: Engine, container: str, download: Callable[[], Awaitable[T]]) -> T:
+    """Call `download`, and repeat it a few times after an `EngineError`, unless the container is gone."""
+    for delay_s in _DELAYS_S:
+        try:
+            return await download()
+        except EngineError:
+            if await engine.inspect(container) is None:
+                raise
+        await asyncio.sleep(delay_s)
+    return await download()
+
+
+async def fetch_directory(engine: Engine, container: str, path: str, *, bytes_max: int) -> bytes | None:
+    """Return a complete tar archive of a directory in a container, or None if it exceeds `bytes_max`.
+
+    The archive has no entries if the container has no such directory. Raise `ExecutionError` (`lost`) if the container
+    is gone or the archive stays incomplete.
+    """
+
+    async def download() -> bytes | None:
+        archive = await engine.pack(container, path, bytes_max=bytes_max)
+        if archive is not None and not await asyncio.to_thread(_is_complete, archive):
+            raise IncompleteArchiveError(path)
+        return archive
+
+    try:
+        return await retry_download(engine, container, download)
+    except IncompleteArchiveError as error:
+        raise ExecutionError(FailureClass.LOST, error.message) from None
+    except EngineError as error:
+        if await engine.inspect(container) is None:
+            raise removed_externally() from None
+        if error.status != HTTPStatus.NOT_FOUND:
+            raise
+        return bytes(2 * tarfile.BLOCKSIZE)
+
+
+def _is_complete(archive: bytes) -> bool:
+    """Return whether an archive has an entry, as that of an empty directory does, and the end-of-archive marker."""
+    with suppress(tarfile.TarError), tarfile.open(fileobj=io.BytesIO(archive), mode="r:") as tar:
+        return bool(tar.getmembers()) and archive.startswith(bytes(2 * tarfile.BLOCKSIZE), tar.offset)
+    return False

@@ -24,6 +24,7 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.loglines import strip_timestamp
 from pistage.agent.runtimes.docker.engine.process_end import process_end
+from pistage.agent.runtimes.docker.failures import removed_externally
 from pistage.agent.runtimes.docker.inits import is_init, parse_init_error
 from pistage.background import running
 from pistage.core.backoff import BackoffDelay
@@ -197,6 +198,8 @@ class MainProcess:
     async def _exit(self, code: int) -> Exit:
         if code in _KILLED and (self._log.has_absences or self._engine.absence_count != self._before):
             raise ExecutionError(FailureClass.LOST, "the container was killed when the engine stopped")
+        if code < 0:
+            raise ExecutionError(FailureClass.LOST, "its container stopped, and the engine did not record an exit code")
         if code == 0:
             return Exit(code=code)
         if code in _NOT_STARTED:
@@ -205,6 +208,8 @@ class MainProcess:
                     reason = f"its container could not be started: {complaint}"
                     raise ExecutionError(FailureClass.FAILURE, reason, exit_code=code)
         known = await self._engine.inspect(self.container) or {}
+        if code in _KILLED and (not known or known["State"].get("Status") in {"removing", "dead"}):
+            raise removed_externally()
         return Exit(code=code, is_oom=self._is_oom or bool(known.get("State", {}).get("OOMKilled")))
 
     async def signal(self, name: str) -> None:

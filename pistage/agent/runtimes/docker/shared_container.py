@@ -54,7 +54,6 @@ _HAS_KILLED, _HAS_NOT_KILLED = 4, 5  # exit codes of the supervisor's `oom` comm
 _SUPERVISOR = "supervisor:"  # journal key prefix, plus the container's name, for the version of its supervisor
 _KILLED = frozenset({137, 143})  # exit codes for SIGKILL and SIGTERM
 _OOM = Exit(code=137, is_oom=True)
-_NOT_RUNNING = frozenset({404, 409})  # statuses for an exec in a missing or stopped container
 
 
 class _ContainerStoppedError(ExecutionError):
@@ -106,7 +105,7 @@ class SharedContainer:
         try:
             return await self._start_new(command, note)
         except EngineError as error:
-            if error.status not in _NOT_RUNNING:
+            if await self._engine.status(self._container) == "running":
                 raise
             raise ExecutionError(FailureClass.LOST, f"its container is gone: {error.message}") from None
 

@@ -402,9 +402,23 @@ class Engine:
             await docker.containers.container(container).start()
 
     async def wait(self, container: str) -> int:
-        """Wait without a timeout until a container exits, and return its exit code."""
-        async with self._calling("wait", None) as docker:
-            return int((await docker.containers.container(container).wait())["StatusCode"])
+        """Wait without a timeout until a container exits, and return its exit code, or -1 if that is unknown."""
+        while True:
+            async with self._calling("wait", None) as docker:
+                code = int((await docker.containers.container(container).wait())["StatusCode"])
+            if code >= 0:
+                return code
+            # Podman answers -1 if the wait failed or the container is being removed.
+            state = (await self.inspect(container) or {}).get("State") or {}
+            if state.get("Status") in {"exited", "created"}:
+                # A container that ran during a power failure has the exit code 0, but no end time.
+                return -1 if state["FinishedAt"].startswith("0001-") else int(state["ExitCode"])
+            await asyncio.sleep(_WATCH_AGAIN_S)
+
+    async def status(self, container: str) -> str | None:
+        """Return a container's status, such as "running" or "exited", or None if the container does not exist."""
+        known = await self.inspect(container)
+        return None if known is None else str(known["State"]["Status"])
 
     async def inspect(self, container: str) -> dict[str, Any] | None:
         """Return a container's inspect data, or None if the container does not exist."""
@@ -416,7 +430,7 @@ class Engine:
             async with self._calling("kill") as docker:
                 await docker.containers.container(container).kill(signal=signal)
         except EngineError as error:
-            if error.status not in {404, 409}:
+            if error.status not in {404, 409} and await self.status(container) == "running":
                 raise
 
     async def remove(self, container: str) -> None:
@@ -427,9 +441,10 @@ class Engine:
                     await docker.containers.container(container).delete(force=True, v=True)
                 return
             except EngineError as error:
-                if error.status == 404:
+                if error.status == 404 or (status := await self.status(container)) is None:
                     return
-                if error.status != 409:  # 409 means that an earlier removal is still in progress
+                # An earlier removal may be in progress. Docker answers 409, but reports "running" until the kill.
+                if status != "removing" and error.status != 409:
                     raise
                 await asyncio.sleep(0.25)
         raise EngineGoneError(f"timed out removing container {container[:12]}")

@@ -194,8 +194,8 @@ async def test_attempt_is_marked_lost_if_its_container_is_removed_externally(
     async with client_of(engine) as client:
         await client.remove(f"pistage-{assign.attempt_id}-c1")
     end = await master.finished(assign)
-    # When the engine removes a running container, it may still report that the container was killed.
-    assert end.result.state is State.LOST or end.result.exit_code == 137
+    # In a shared container, the supervisor may outlive the command just long enough to report the kill.
+    assert end.result.state is State.LOST or (is_shared and end.result.exit_code == 137), end.result
 
 
 async def test_container_is_removed_if_the_master_rejects_its_attempt_as_stale(

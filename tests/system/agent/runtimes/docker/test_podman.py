@@ -1,0 +1,75 @@
+"""Tests of the `docker` runtime on the real Podman at PISTAGE_TEST_PODMAN (scripts/services/podman starts one)."""
+
+import json
+import os
+from collections import Counter
+
+import pytest
+
+from pistage.agent.runtimes.docker.engine.tar_stream import archive_of
+from pistage.background import all_of
+from pistage.core.model import State
+from pistage.core.plans.plan import HealthCheck, Service
+from pistage.core.plans.runtime_expressions import Output
+from tests.support.agent.fake_master import FakeMaster, script, task
+from tests.support.agent.fixtures import StartAgent, StopAgent, nothing_left
+from tests.support.agent.runtimes.contexts import client_of
+
+OUTPUTS = (Output(name="value", declared="{}"),)
+
+
+@pytest.fixture
+def podman(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+    """Return the settings of an agent that uses Podman's local images."""
+    if not (address := os.environ.get("PISTAGE_TEST_PODMAN")):
+        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(
+            "no Podman: export PISTAGE_TEST_PODMAN=$(scripts/services/podman start DIR)"
+        )
+    # The fake master assigns tasks even to an agent that is still starting, so let the agent connect only afterwards.
+    monkeypatch.setattr("pistage.agent.service._OPENING_S", 600.0)
+    return {"runtime": "docker", "engine": address, "pull": "missing"}
+
+
+async def test_task_with_a_service_and_outputs_survives_an_agent_restart(
+    master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, podman: dict[str, str]
+) -> None:
+    serve = "echo served >/tmp/index.html; exec httpd -f -h /tmp"
+    health = HealthCheck(command="wget -qO- 127.0.0.1", interval_s=0.5, retries=10_000)
+    service = Service(name="web", image="busybox", command=("sh", "-c", serve), health=health)
+    # The first step ends only after the restart, so the new agent must find both containers.
+    steps = (
+        script("echo once >>runs; echo begun; until [ -e /tmp/go ]; do sleep 0.1; done"),
+        script('until wget -qO page web; do sleep 0.1; done; cat runs page >"$PISTAGE_OUTPUTS/value"', id="2"),
+    )
+    agent = await start_agent(**podman)
+    assign = await master.assign(task(*steps, services=(service,), outputs=OUTPUTS))
+    await master.until(lambda: master.stdout(assign.attempt_id) or master.end_of(assign))
+    assert master.end_of(assign) is None
+    await stop_agent(agent)
+    await start_agent(**podman)
+    async with client_of(podman["engine"]) as client:
+        await client.unpack(f"pistage-{assign.attempt_id}-c1", archive_of("tmp/go", b""))
+    end = await master.finished(assign)
+    assert (end.result.state, end.result.reason) == (State.SUCCEEDED, "")
+    assert json.loads(end.outputs) == {"value": "once\nserved"}
+    assert master.stdout(assign.attempt_id) == b"begun\n"
+    await nothing_left(podman["engine"], agent.agent_id)
+
+
+@pytest.mark.nightly("tests/integration/agent/runtimes/docker/test_engine_differences.py")
+@pytest.mark.timeout(1800)
+async def test_200_tasks_with_outputs_lose_no_attempt(
+    master: FakeMaster, start_agent: StartAgent, podman: dict[str, str]
+) -> None:
+    agent = await start_agent(**podman)
+    results: Counter[tuple[State, str, bool]] = Counter()
+
+    async def run_each(numbers: range) -> None:
+        for number in numbers:
+            end = await master.run(task(script(f'echo {number} >"$PISTAGE_OUTPUTS/value"'), outputs=OUTPUTS))
+            is_right = json.loads(end.outputs or "{}") == {"value": str(number)}
+            results[end.result.state, end.result.reason, is_right] += 1
+
+    await all_of(run_each(range(first, 200, 4)) for first in range(4))
+    assert results == {(State.SUCCEEDED, "", True): 200}
+    await nothing_left(podman["engine"], agent.agent_id)

@@ -8,9 +8,10 @@ before the output that is logged after the engine restarts. Message timestamps s
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 
 from pistage.agent.journal.entries import JournalError
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, AttemptNotes, Sink
@@ -21,6 +22,7 @@ from pistage.value import Frozen, Mutable, field
 
 #: The most output that an engine can lose when it stops: the capacity of its pipe and buffers.
 _TAIL_BYTES = 64 * limits.KIB
+_SETTLE_S = 0.5  # a line that is unchanged after this time has been written completely
 
 
 class ReceivedOutput:
@@ -67,6 +69,9 @@ class ContainerLog(Mutable, kw_only=False):
     An engine outage leaves a gap in the output. Outages are recorded in the journal, so that a restarted agent computes
     the same byte offsets. `outlives_engine` means that the log is written by a separate process that survives an
     outage, so nothing is lost.
+
+    `tears_lines` means that the engine returns a line that is still being written as if it were complete, and skips the
+    rest of that line when following. Podman does that, so its log is polled.
     """
 
     engine: Engine
@@ -75,12 +80,14 @@ class ContainerLog(Mutable, kw_only=False):
     key: str
     loses_newlines: bool
     outlives_engine: bool
+    tears_lines: bool = False
     _absences: list[_Absence] = field(default_factory=list)
     _told: int = 0  # number of outages reported to the sink
     # For each stream, the offset up to which the sink's output came from the log.
     _brought: dict[int, int] = field(default_factory=dict)
     _walks: dict[int, _Walk] = field(default_factory=dict)
     _last: tuple[int, bytes] | None = None  # last stream and message read
+    _unconfirmed: tuple[int, bytes] | None = None  # the last message of the previous poll
 
     def __post_init__(self) -> None:
         for at_ns, *heard in self.notebook.read(self._note) or ():
@@ -117,6 +124,9 @@ class ContainerLog(Mutable, kw_only=False):
 
         This may return before the container has exited. After the exit, call `complete` to read the rest.
         """
+        if self.tears_lines:
+            await self._poll(sink)
+            return
         if self._told < len(self._absences):
             # Report gaps before following the log, because a stream has a gap even if no more output arrives.
             await self._read(sink, is_following=False)
@@ -125,8 +135,7 @@ class ContainerLog(Mutable, kw_only=False):
 
     async def complete(self, sink: Sink) -> None:
         """Copy the remaining output from the container engine's log to `sink`, after the container exits."""
-        last = [message async for message in self.engine.logs(self.container, is_following=False, tail=1)]
-        if last[-1:] != [self._last]:
+        if await self._has_more():
             await self._read(sink, is_following=False)
         for walk in self._walks.values():
             # Output received by attaching to the container is exact. Only output that was read from the engine's log
@@ -135,11 +144,34 @@ class ContainerLog(Mutable, kw_only=False):
             if is_from_log and (newline := walk.mender.finish()):
                 await sink.write(walk.stream, walk.offset, newline)
 
-    async def _read(self, sink: Sink, *, is_following: bool) -> None:
+    async def _has_more(self) -> bool:
+        last = [message async for message in self.engine.logs(self.container, is_following=False, tail=1)]
+        return last[-1:] != [self._last]
+
+    async def _poll(self, sink: Sink) -> None:
+        """Copy the log's complete lines to `sink`. The last line counts as complete if two reads agree on it."""
+        if await self._has_more():
+            await self._read(sink, is_following=False, is_polling=True)
+        if self._unconfirmed != self._last:
+            await asyncio.sleep(_SETTLE_S)
+            await self._read(sink, is_following=False, is_polling=True)
+
+    async def _confirmed(self, messages: AsyncIterator[tuple[int, bytes]]) -> AsyncIterator[tuple[int, bytes]]:
+        earlier, held = self._unconfirmed, None
+        async for message in messages:
+            if held is not None:
+                yield held
+            held = message
+        self._unconfirmed = held
+        if held is not None and held == earlier:
+            yield held
+
+    async def _read(self, sink: Sink, *, is_following: bool, is_polling: bool = False) -> None:
         ahead_ns = await self.engine.clock_ahead_ns() if self._absences else 0
         bounds = [absence.at_ns + ahead_ns for absence in self._absences]
         self._walks = walks = {number: _Walk(number, self._mender()) for number in (STDOUT, STDERR)}
-        async for stream, message in self.engine.logs(self.container, is_following=is_following):
+        messages = self.engine.logs(self.container, is_following=is_following)
+        async for stream, message in self._confirmed(messages) if is_polling else messages:
             walk, self._last = walks[stream], (stream, message)
             while walk.crossed < len(bounds) and time_of(message) > bounds[walk.crossed]:
                 await self._cross(walk, sink)

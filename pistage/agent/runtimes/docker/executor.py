@@ -404,6 +404,7 @@ class DockerExecutor:
             command.key,
             loses_newlines=self._resources.loses_newlines,
             outlives_engine=self._resources.log_driver != "local",
+            tears_lines=self._resources.is_podman,
         )
 
     async def _found(self, name: str, command: StepCommand) -> RunningCommand:

@@ -254,3 +254,42 @@ def test_only_the_end_of_received_output_is_remembered() -> None:
 def test_times_are_read_in_the_time_zone_of_the_engine(zone: str) -> None:
     at_ns = 1_790_000_000_123_456_789
     assert time_of(stamped(at_ns, b"text with spaces\n", zone)) == at_ns
+
+
+class TearingEngine(FakeEngine):
+    """A fake Podman whose first complete read of the log sees only the start of the last line."""
+
+    is_torn = True
+
+    async def logs(self, container: str, *, is_following: bool, tail: int = 0) -> AsyncIterator[tuple[int, bytes]]:
+        assert not is_following, "Podman would skip the rest of the line"
+        *earlier, (stream, last) = self.messages[-tail:]
+        for message in [*earlier, (stream, last[:-4] + b"\n" if self.is_torn else last)]:
+            yield message
+        self.is_torn &= bool(tail)
+
+
+class TextSink:
+    """A sink for one stream, which skips the bytes that it already has."""
+
+    text = b""
+
+    async def write(self, stream: int, offset: int, chunk: bytes) -> None:
+        self.text += chunk[len(self.text) - offset :]
+
+    def length_of(self, stream: int) -> int:
+        return len(self.text)
+
+
+async def test_line_that_is_still_being_written_is_not_stored(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pistage.agent.runtimes.docker.container_log._SETTLE_S", 0.0)
+    engine, sink = TearingEngine(), cast(Any, TextSink())
+    engine.write(STDOUT, SECOND, b"first\n")
+    engine.write(STDOUT, 2 * SECOND, b"second line\n")
+    log = ContainerLog(
+        cast(Engine, engine), "c", cast(Any, Notes()), "1", loses_newlines=False, outlives_engine=True, tears_lines=True
+    )
+    await log.tell(sink)
+    assert sink.text == b"first\n"
+    await log.tell(sink)
+    assert sink.text == b"first\nsecond line\n"

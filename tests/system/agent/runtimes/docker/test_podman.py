@@ -19,14 +19,12 @@ OUTPUTS = (Output(name="value", declared="{}"),)
 
 
 @pytest.fixture
-def podman(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+def podman() -> dict[str, str]:
     """Return the settings of an agent that uses Podman's local images."""
     if not (address := os.environ.get("PISTAGE_TEST_PODMAN")):
         (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(
             "no Podman: export PISTAGE_TEST_PODMAN=$(scripts/services/podman start DIR)"
         )
-    # The fake master assigns tasks even to an agent that is still starting, so let the agent connect only afterwards.
-    monkeypatch.setattr("pistage.agent.service._OPENING_S", 600.0)
     return {"runtime": "docker", "engine": address, "pull": "missing"}
 
 

@@ -64,13 +64,26 @@ async def engine() -> AsyncIterator[Engine]:
         await engine.close()
 
 
+async def log_driver_of(engine: Engine) -> str:
+    """Return `local`, or `json-file` for an engine that lacks that driver, as Podman does."""
+    return "local" if "local" in (await engine.info())["Plugins"]["Log"] else "json-file"
+
+
 async def printed_through(engine: Engine, sink: SlowSink, command: str) -> MainProcess:
-    spec = policy.ContainerSpec(image="busybox", entrypoint=("/bin/sh", "-ec"), command=(command,), log_driver="local")
+    driver = await log_driver_of(engine)
+    spec = policy.ContainerSpec(image="busybox", entrypoint=("/bin/sh", "-ec"), command=(command,), log_driver=driver)
     container = await engine.create(f"keeping-up-{os.getpid()}-{os.urandom(4).hex()}", spec.render())
     try:
         notes: Any = Notes()
+        is_local = driver == "local"
         log = ContainerLog(
-            engine, container, notes, "1", loses_newlines=engine.api_version < (1, 42), outlives_engine=False
+            engine,
+            container,
+            notes,
+            "1",
+            loses_newlines=is_local and engine.api_version < (1, 42),
+            outlives_engine=not is_local,
+            tears_lines=not is_local,
         )
         process = await MainProcess.start(engine, log, LaunchGate())
         assert (await process.ended(sink)).code == 0
@@ -127,7 +140,8 @@ async def test_process_exit_is_detected_only_with_a_local_engine(
 ) -> None:
     if lacks_the_call:
         monkeypatch.delattr(os, "pidfd_open", raising=False)
-    spec = policy.ContainerSpec(image="busybox", entrypoint=("sleep",), command=("60",), log_driver="local")
+    driver = await log_driver_of(engine)
+    spec = policy.ContainerSpec(image="busybox", entrypoint=("sleep",), command=("60",), log_driver=driver)
     container = await engine.create(f"ending-{os.getpid()}-{os.urandom(4).hex()}", spec.render())
     try:
         assert await process_end(engine, container), "it has not begun"
@@ -149,7 +163,8 @@ async def test_oom_kill_is_detected_from_the_kernel_counter(
     engine: Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The counter is faked, because the engine may remove the real one before a busy machine has read it."""
-    spec = policy.ContainerSpec(image="busybox", entrypoint=("sleep",), command=("600",), log_driver="local")
+    driver = await log_driver_of(engine)
+    spec = policy.ContainerSpec(image="busybox", entrypoint=("sleep",), command=("600",), log_driver=driver)
     container = await engine.create(f"killed-{os.getpid()}-{os.urandom(4).hex()}", spec.render())
     counts, is_watched, noted = tmp_path / "counts", asyncio.Event(), []
 

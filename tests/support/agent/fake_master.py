@@ -201,6 +201,8 @@ class FakeMaster:
         self._fence += 1
         assign = an_assign(task, **({"fence": self._fence, "cluster_id": self.cluster_id} | fields))
         self.live_runs.append(assign.run_id)
+        # With a slow engine, an agent connects while it is still starting, and again when it is ready.
+        await self.until(lambda: bool(self.sockets) and self.hellos[-1].refusal != wire.STARTING)
         await self.send(assign)
         return assign
 

@@ -10,7 +10,6 @@ import pytest
 
 from pistage.agent.service import AgentService
 from pistage.config.services import AgentConfig
-from pistage.wire import STARTING
 from tests.support.agent.fake_master import TOKEN, FakeMaster, fake_master
 from tests.support.engine import leftovers, require_engine
 
@@ -77,8 +76,6 @@ async def start_agent(
             stack.callback(agent.request_stop)
             before = len(master.hellos)
             await master.until(lambda: len(master.hellos) > before and bool(master.sockets))
-            # With a slow engine, the agent connects before it is ready. Only a real master waits for that.
-            await master.until(lambda: agent._admission.refusal != STARTING)
             return agent
 
         yield start

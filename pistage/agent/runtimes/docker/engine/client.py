@@ -35,6 +35,7 @@ from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream
 from pistage.agent.runtimes.docker.engine.attached import UrgentReads
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.facts import EngineFacts
+from pistage.agent.runtimes.docker.engine.tar_stream import without_padding
 from pistage.core.plans.plan import RegistryAuth
 from pistage.errors import PistageError
 from pistage.files import load_key_pair, tls_trusting_file
@@ -364,7 +365,7 @@ class Engine:
         """Unpack a tar archive at the root of a container, which need not be running."""
         path, headers = f"containers/{container}/archive", {"Content-Type": "application/x-tar"}
         query = {"path": "/", "noOverwriteDirNonDir": "0" if replaces_directories else "1"}
-        data = io.BytesIO(archive)  # a file object is sent in chunks
+        data = io.BytesIO(without_padding(archive))  # a file object is sent in chunks
         async with self._request("PUT", path, query=query, data=data, headers=headers, timeout_s=_CALL_TIMEOUT_S):
             pass
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import tarfile
 from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
@@ -101,6 +102,16 @@ class _Tar:
         if nanoseconds:
             member.pax_headers = {"mtime": f"{seconds}.{nanoseconds:09}"}
         return member.tobuf(tarfile.PAX_FORMAT, "utf-8", "surrogateescape")
+
+
+def without_padding(archive: bytes) -> bytes:
+    """Return an uncompressed tar archive without the zeros that follow its end marker.
+
+    Podman stops reading at the marker, and then sometimes fails the upload with a broken pipe.
+    """
+    with tarfile.open(fileobj=io.BytesIO(archive), mode="r:") as tar:
+        tar.getmembers()
+        return archive[: tar.offset + 2 * _BLOCK]
 
 
 def archive_of(name: str, content: bytes) -> bytes:

@@ -82,6 +82,8 @@ class Scene:
         self.calls.append(call := f"{request.method} {action}")
         if call == "POST create":
             self.bodies.append(json.loads(await request.read()))
+        elif call == "PUT archive":
+            self.bodies.append(await request.read())
         waiting = self.answers[call]
         status, body = waiting.pop(0) if len(waiting) > 1 else waiting[0]
         if isinstance(body, bytes):
@@ -235,6 +237,12 @@ async def test_unreadable_outputs_are_lost_instead_of_empty(scene: Scene, answer
 async def test_empty_or_removed_directory_has_no_outputs(scene: Scene, answer: Answer) -> None:
     scene.answers |= {"GET archive": [answer], "GET json": [container("exited")]}
     assert await scene.executor.outputs(TASK.contexts[0]) == {}
+
+
+async def test_uploaded_archive_ends_at_its_end_marker(scene: Scene) -> None:
+    scene.answers["PUT archive"] = [DONE]
+    await scene.runtime.engine.unpack("c", (archive := tar_of(zeros=bytes(2048))) + bytes(8192))
+    assert scene.bodies == [archive]
 
 
 class SilentEngine:

@@ -116,6 +116,14 @@ def _checked_subnet(value: str) -> str:
     return str(subnet)
 
 
+def _checked_variables(value: object) -> object:
+    """Check the names before the types, whose errors would quote a name such as `HTTP_PROXY=http://ann:password@…`."""
+    for name, text in value.items() if isinstance(value, dict) else ():
+        if not re.fullmatch(r"(?!PISTAGE_)[A-Za-z_]\w*", str(name), re.ASCII) or "\0" in str(text):
+            raise ValueError("expected `NAME: value`; a name has letters, digits and _, and PISTAGE_* is reserved")
+    return value
+
+
 def _as_scopes(value: object) -> object:
     """Split OIDC scopes at commas, and at spaces, which is how identity providers write them."""
     return as_list(",".join(value.split())) if isinstance(value, str) else value
@@ -166,6 +174,14 @@ class Interpreter(_Section):
     command: Words | None = None
     packages: FilePath | None = None
     index: Annotated[str, AfterValidator(_checked_url), Meta(max_length=500)] | None = None
+
+
+class StepDefaults(_Section):
+    """An agent's settings for the variables and the CA bundle of all steps, services and package installers."""
+
+    env: Hidden[Annotated[dict[str, str], BeforeValidator(_checked_variables)]] = field(default_factory=dict)
+    ca: FilePath | None = None
+    inherit: bool = True  # pass on the agent's own proxy variables and CA certificates
 
 
 class SingleSignOn(_Section):
@@ -330,6 +346,11 @@ class MasterConfig(_Section):
         Strings,
         "private address ranges that notifications may be sent to, such as 10.0.0.0/8; same on every master",
     ] = ()
+    notice_proxy_resolves: Annotated[
+        bool,
+        "give the host names of notifications to the HTTP proxy unchecked; the proxy must then refuse internal"
+        " addresses; same on every master",
+    ] = False
     traces_url: Annotated[
         str,
         AfterValidator(_checked_url_if_set),
@@ -507,6 +528,12 @@ class AgentConfig(_Section):
         "script languages by name, each with command (the interpreter for scripts without an image), packages (a"
         " directory of packages) and index (the URL of a package index)",
     ] = field(default_factory=dict)
+    step_defaults: Annotated[
+        StepDefaults,
+        BeforeValidator(_as_document),
+        "defaults for all steps, services and package installers; keys: env (variables), ca (a file of additional CA"
+        " certificates) and inherit (pass on the agent's proxy and CA certificates; default: true)",
+    ] = field(default_factory=StepDefaults)
     output_wait: Annotated[
         Seconds,
         "how long a step may be blocked because no master can store its logs, before it fails",

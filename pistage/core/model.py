@@ -98,6 +98,7 @@ class Feature(StrEnum):
     TRACES = "traces"  # sets TRACEPARENT in steps
     DATED_REUSE = "dated_reuse"  # passes the logical date to a task with `reuse`
     RECALLS = "recalls"  # the agent gives back attempts for which it has no capacity
+    TRUST = "trust"  # the agent is told whether a run is trusted
 
 
 class Trait(StrEnum):

@@ -126,6 +126,10 @@ def _environment(settings: Mapping[str, str], personal: Mapping[str, str] | None
         if trusted := os.environ.get("SSL_CERT_FILE"):  # Python honors this variable, but Git does not
             settings = {"http.sslCAInfo": trusted, **settings}
         personal = {name: os.environ[name] for name in _INHERITED if name in os.environ} | _APART
+        if proxy := personal.get("HTTP_PROXY"):  # Git reads only the lowercase spelling
+            personal.setdefault("http_proxy", proxy)
+        if (direct := personal.get("no_proxy", personal.get("NO_PROXY", ""))) != "*":  # as for other requests
+            personal["no_proxy"] = personal["NO_PROXY"] = f"{direct},localhost,127.0.0.1,::1".lstrip(",")
     return {**personal, **_ENVIRONMENT, **as_variables(settings, personal)}
 
 
@@ -195,7 +199,11 @@ async def _end(process: asyncio.subprocess.Process) -> None:
 
 
 def _masked(errors: bytes, remote: GitRemote | None) -> bytes:
-    """Mask the remote's credentials in Git's error output, which may quote a server response that repeats them."""
+    """Mask credentials in Git's error output, which may quote the proxy's URL, or a response that repeats them."""
+    for proxy in (value for name, value in os.environ.items() if name.lower() in _PROXIES):
+        login = proxy.rpartition("@")[0].split("://", 1)[-1]
+        for quoted in filter(None, (login, re.split("[/?#]", login)[0])):  # Git cuts the URL at an unescaped delimiter
+            errors = errors.replace(os.fsencode(quoted), b"***")
     if remote is None or not remote.password:
         return errors
     for secret in (remote.authorization.removeprefix("Basic "), remote.password):

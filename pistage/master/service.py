@@ -415,7 +415,7 @@ class Master:
         transport = HttpReplicationTransport(peers, replica.identity.group_id)
         sealer = _sealer(stack, replica, output_store, logs, OutputRepair(replica, transport, logs))
         replication = _replication(settings, replica, output_store, transport)
-        outbound_http = OutboundHttp(AddressRules.of(settings.notice_allow))
+        outbound_http = OutboundHttp.of_master(settings)
         stack.push_async_callback(outbound_http.close)
         clock = MasterClock(replica, lambda: peers.clocks, MasterPath.CLOCK.within(settings.data_dir))
         peers.on_clock(clock.update)

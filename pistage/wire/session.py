@@ -225,6 +225,7 @@ class Assign(Tagged, tag="assign"):
     shows_pulls: bool = False  # whether all masters accept `AttemptWaits.is_pull`
     records_images: bool = False  # whether all masters accept `ImageResolved`
     is_traced: bool = False  # whether the leader exports spans for the steps
+    is_trusted: bool = False  # whether the run is known to be trusted; older masters never set it
 
 
 class UnknownAssign(Tagged, tag="assign"):

@@ -35,7 +35,7 @@ class FakeProxy:
                 writer.write(b"HTTP/1.0 200 Connection established\r\n\r\n")
             else:
                 asks.write(head)
-            await asyncio.gather(_copy(reader, asks), _copy(answers, writer))
+            await asyncio.gather(copy_stream(reader, asks), copy_stream(answers, writer))
 
 
 @asynccontextmanager
@@ -51,7 +51,7 @@ async def a_proxy(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FakeProxy]:
             yield proxy
 
 
-async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def copy_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     with closing(writer), suppress(ConnectionError):
         while piece := await reader.read(65536):
             writer.write(piece)

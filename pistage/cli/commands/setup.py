@@ -69,6 +69,8 @@ def _resolved(role: str, file: Path | None, flags: Mapping[str, object]) -> tupl
 def _printable(key: str, value: Any) -> Any:
     if key == "token" and value is not None:
         return "***"
+    if key == "step_defaults":  # the values may contain passwords
+        return value.model_dump(mode="json", exclude_none=True) | {"env": dict.fromkeys(value.env, "***")}
     if isinstance(value, Path):
         return str(value)
     if hasattr(value, "model_dump"):

@@ -102,6 +102,7 @@ async def cluster(
         lease=_LEASE_S,
         public_url=told.public_url if is_lasting else "",
         notice_allow=told.notice_allow,
+        notice_proxy_resolves=told.notice_proxy_resolves,
         default_image=told.default_image or DEFAULT_IMAGE,
         cluster_key_file=_cluster_key_file(home),
         lost_cluster_keys=told.lost_cluster_keys,
@@ -147,7 +148,13 @@ def dev_address(given: str | None) -> str:
 
 def _settings_in(environ: Mapping[str, str]) -> MasterConfig:
     """Load the master settings that `dev` and `run` accept only as environment variables."""
-    keys = ("PISTAGE_NOTICE_ALLOW", "PISTAGE_DEFAULT_IMAGE", "PISTAGE_LOST_CLUSTER_KEYS", "PISTAGE_PUBLIC_URL")
+    keys = (
+        "PISTAGE_NOTICE_ALLOW",
+        "PISTAGE_DEFAULT_IMAGE",
+        "PISTAGE_LOST_CLUSTER_KEYS",
+        "PISTAGE_PUBLIC_URL",
+        "PISTAGE_NOTICE_PROXY_RESOLVES",
+    )
     return load(MasterConfig, environ={key: environ[key] for key in keys if key in environ}).settings
 
 
@@ -158,7 +165,7 @@ def _kubernetes_settings() -> dict[str, Any]:
 
 def _agent_settings(*prefixes: str) -> dict[str, Any]:
     known = load(AgentConfig, environ={key: text for key, text in os.environ.items() if key.startswith(prefixes)})
-    return known.settings.model_dump(exclude_unset=True)
+    return {key: getattr(known.settings, key) for key in known.settings.model_dump(exclude_unset=True)}
 
 
 def _oci_settings(home: LocalDataDir, choice: RuntimeChoice) -> dict[str, Any]:
@@ -189,7 +196,7 @@ async def _agent(
         allow_host_runtime=choice.runtime == "host",
         bind_paths=choice.open_paths,
         disk_free_min=0,  # no other agent could take the task, so it would wait forever
-        **_agent_settings("PISTAGE_PULL"),
+        **_agent_settings("PISTAGE_PULL", "PISTAGE_STEP_DEFAULTS"),
         **(_kubernetes_settings() if choice.runtime == "kubernetes" else {}),
         **(_oci_settings(home, choice) if choice.runtime == "oci" else {}),
     )

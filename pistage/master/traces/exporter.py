@@ -17,6 +17,7 @@ from typing import Final
 
 import aiohttp
 
+from pistage.client.aio import through_proxy
 from pistage.core.commands import RecordTraced, versions
 from pistage.core.notices import retry_delay_ms
 from pistage.errors import PistageError
@@ -64,7 +65,9 @@ class TraceExporter:
         self._cursor = self._cursor if recorded is None else recorded
         is_recorded = recorded is not None or await self._record()
         try:
-            async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as session:
+            async with aiohttp.ClientSession(
+                cookie_jar=aiohttp.DummyCookieJar(), middlewares=[through_proxy]
+            ) as session:
                 while True:
                     async with self._replica.reader.single() as snapshot:
                         events = await trace_queries.events_after(snapshot, self._cursor, _EVENTS_AT_ONCE)

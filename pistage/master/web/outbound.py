@@ -1,7 +1,8 @@
 """Sends HTTP requests to user-configured URLs, with protection against server-side request forgery (SSRF).
 
 No request reaches a loopback, link-local or private address unless the configuration allows it. A host name is resolved
-once, all of its addresses are checked, and the connection goes to a checked address.
+once, all of its addresses are checked, and the connection goes to a checked address. An HTTP proxy is also given a
+checked address instead of the name, unless the configuration leaves the check of names to the proxy.
 """
 
 from __future__ import annotations
@@ -22,9 +23,12 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from yarl import URL
 
 from pistage import wire
+from pistage.client.proxies import proxy_for
+from pistage.config.services import MasterConfig
 from pistage.core import limits
 from pistage.core.notices import NoticeState, explanation_in, state_after_answer
 from pistage.core.ssrf import AddressRules, literal_in
+from pistage.errors import PistageError
 from pistage.value import Frozen
 
 log = logging.getLogger(__name__)
@@ -34,6 +38,9 @@ _ANSWER_S: Final = 2.0  # time to read the rest of a response, so that the serve
 #: a thread even after its request has timed out.
 _LOOKUPS_AT_ONCE: Final = 2 * limits.NOTICES_AT_ONCE
 _RULE_HINT: Final = "the masters' notice_allow setting lists the allowed addresses"
+_UNRESOLVED: Final = (
+    "its host name could not be resolved; if only the proxy can, set notice_proxy_resolves on the masters"
+)
 
 #: A function that resolves a host name to its IP addresses.
 Lookup = Callable[[str], Awaitable[Sequence[str]]]
@@ -55,6 +62,10 @@ class _ForbiddenAddressError(Exception):
     """A host name resolves to a forbidden address. It is not an OSError, which aiohttp treats as a network failure."""
 
 
+class _UnresolvedError(OSError):
+    """The master cannot resolve the host name of a request that would go through the proxy."""
+
+
 #: The reason to report for each error class, most specific first. The error's own text may leak the URL or an address.
 _FAULTS: Final[tuple[tuple[type[Exception] | tuple[type[Exception], ...], str], ...]] = (
     (aiohttp.InvalidURL, "its URL cannot be used"),
@@ -62,6 +73,8 @@ _FAULTS: Final[tuple[tuple[type[Exception] | tuple[type[Exception], ...], str], 
         TimeoutError,
         f"no answer within {limits.NOTICE_TOTAL_S:g} s, or no connection within {limits.NOTICE_CONNECT_S:g} s",
     ),
+    (_UnresolvedError, _UNRESOLVED),
+    (aiohttp.ClientProxyConnectionError, "the connection to the proxy failed"),
     (aiohttp.ClientConnectorDNSError, "its host name could not be resolved"),
     ((aiohttp.ClientConnectorCertificateError, aiohttp.ClientSSLError), "TLS verification of its host failed"),
     (aiohttp.ClientConnectorError, "the connection to its host failed"),
@@ -70,18 +83,27 @@ _FAULTS: Final[tuple[tuple[type[Exception] | tuple[type[Exception], ...], str], 
 
 
 class OutboundHttp:
-    """The HTTP client that sends notifications, with SSRF protection. Each master has one, and must close it."""
+    """The HTTP client that sends notifications, with SSRF protection. Each master has one, and must close it.
 
-    def __init__(self, rules: AddressRules, *, lookup: Lookup | None = None) -> None:
+    With `proxy_resolves`, the proxy receives host names unchecked, and must itself refuse internal addresses.
+    """
+
+    def __init__(self, rules: AddressRules, *, lookup: Lookup | None = None, proxy_resolves: bool = False) -> None:
         self._rules = rules
+        self._proxy_resolves = proxy_resolves
         self._threads = ThreadPoolExecutor(_LOOKUPS_AT_ONCE, "lookup")
-        self._lookup = lookup or self._look_up
-        self._session: aiohttp.ClientSession | None = None
+        self._resolver = _CheckedResolver(rules, lookup or self._look_up)
+        self._sessions: dict[bool, aiohttp.ClientSession] = {}  # keyed by whether the session connects to the proxy
+
+    @classmethod
+    def of_master(cls, settings: MasterConfig) -> OutboundHttp:
+        """Create the client that a master's settings describe."""
+        return cls(AddressRules.of(settings.notice_allow), proxy_resolves=settings.notice_proxy_resolves)
 
     async def close(self) -> None:
         """Close the connections, without waiting for stuck DNS lookups."""
-        if self._session is not None:
-            await self._session.close()
+        for session in self._sessions.values():
+            await session.close()
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     def problem_of(self, url: str) -> str | None:
@@ -100,39 +122,69 @@ class OutboundHttp:
     async def post(self, url: str, body: bytes, headers: Mapping[str, str]) -> PostResult:
         """Send one POST request, without retries.
 
-        Ignores redirects and proxy variables, and returns no text of the response but a known explanation.
+        Honors the proxy variables, ignores redirects, and returns no text of the response but a known explanation.
         """
         if (problem := self.problem_of(url)) is not None:
             return PostResult(verdict=NoticeState.GIVEN_UP, reason=problem)
         try:
-            async with self._client().post(
-                URL(url, encoded=True), data=body, headers=headers, allow_redirects=False
-            ) as response:
+            async with await self._send(URL(url, encoded=True), body, headers) as response:
                 return _result_of(response, await _drain(response))
         except _ForbiddenAddressError as refused:
             return PostResult(verdict=NoticeState.GIVEN_UP, reason=str(refused))
+        except PistageError as unsupported:
+            return PostResult(verdict=NoticeState.WAITING, reason=f"the master's {unsupported.message}")
         except (aiohttp.ClientError, OSError, ValueError) as error:
             return PostResult(verdict=NoticeState.WAITING, reason=reason_of_fault(error))
 
-    def _client(self) -> aiohttp.ClientSession:
-        if self._session is None:
-            # Use one connection per request, so that no connection outlives the check of its address.
+    async def _send(self, url: URL, body: bytes, headers: Mapping[str, str]) -> aiohttp.ClientResponse:
+        target = url if proxy_for(str(url)) is None else await self._target_for_proxy(url)
+        # NO_PROXY can list the name or its address.
+        if (proxy := proxy_for(str(url)) and proxy_for(str(target))) is None:
+            return await self._client(is_proxied=False).post(url, data=body, headers=headers, allow_redirects=False)
+        is_tunneled = url.scheme == "https"  # aiohttp sends `proxy_headers` only in a CONNECT request
+        return await self._client(is_proxied=True).post(
+            target,
+            data=body,
+            headers={**headers, "Host": url.host_port_subcomponent or "", **({} if is_tunneled else proxy.headers)},
+            allow_redirects=False,
+            proxy=proxy.url,
+            proxy_headers=proxy.headers,
+            server_hostname=(url.raw_host or "").rstrip(".") if is_tunneled else None,
+        )
+
+    async def _target_for_proxy(self, url: URL) -> URL:
+        """Replace the host name with a checked address, so that the proxy cannot resolve the name to another one."""
+        host = url.raw_host or ""
+        is_local = host.lower().rstrip(".").rpartition(".")[2] == "localhost"  # RFC 6761
+        if literal_in(host) is not None or (self._proxy_resolves and not is_local):
+            return url
+        try:
+            async with asyncio.timeout(limits.NOTICE_CONNECT_S):
+                found = await self._resolver.resolve(host)
+        except OSError:
+            raise _UnresolvedError from None
+        return url.with_host(min(found, key=lambda one: one["family"] != socket.AF_INET)["host"])
+
+    def _client(self, *, is_proxied: bool) -> aiohttp.ClientSession:
+        if is_proxied not in self._sessions:
+            # Use one connection per request, so that no connection outlives the check of its address. The proxy's own
+            # address comes from the administrator, and is not checked.
             connector = aiohttp.TCPConnector(
-                resolver=_CheckedResolver(self._rules, self._lookup),
+                resolver=None if is_proxied else self._resolver,
                 use_dns_cache=False,
                 force_close=True,
                 limit=2 * limits.NOTICES_AT_ONCE,
-                socket_factory=self._socket,
+                socket_factory=None if is_proxied else self._socket,
             )
             timeout = aiohttp.ClientTimeout(total=limits.NOTICE_TOTAL_S, sock_connect=limits.NOTICE_CONNECT_S)
-            self._session = aiohttp.ClientSession(
+            self._sessions[is_proxied] = aiohttp.ClientSession(
                 connector=connector,
                 timeout=timeout,
                 cookie_jar=aiohttp.DummyCookieJar(),
                 auto_decompress=False,
                 trust_env=False,
             )
-        return self._session
+        return self._sessions[is_proxied]
 
     def _socket(self, info: tuple[Any, Any, int, str, tuple[Any, ...]]) -> socket.socket:
         """Create the socket for a connection, after a final check of the address that it will connect to."""
@@ -194,6 +246,8 @@ def _result_of(response: aiohttp.ClientResponse, body: bytes) -> PostResult:
 
 def reason_of_fault(error: Exception) -> str:
     """Describe why a request got no response, without revealing its URL."""
+    if isinstance(error, aiohttp.ClientHttpProxyError):
+        return f"the proxy answered {error.status}"
     return next(reason for kinds, reason in _FAULTS if isinstance(error, kinds))
 
 

@@ -26,6 +26,7 @@ from pistage.core.values.text import truncate_end
 from pistage.errors import Code, PistageError
 from pistage.files import tls_trusting
 from pistage.master.repositories.forges.interface import RateLimitedError
+from pistage.master.web.outbound import reason_of_fault
 from pistage.validation import InvalidValueError, Model, validated_json
 from pistage.value import Frozen
 
@@ -236,6 +237,8 @@ class ForgeHttp:
                 "its certificate is not trusted",
                 "repeat pistage forge add, and give its CA certificate with --ca-file FILE",
             )
+        elif isinstance(error, aiohttp.ClientHttpProxyError | aiohttp.ClientProxyConnectionError):
+            reason, hint = reason_of_fault(error), "check HTTPS_PROXY and NO_PROXY on the masters"
         elif isinstance(error, aiohttp.ClientConnectorError):
             reason, hint = "the connection to its host failed", "the masters must reach it at this address"
         elif isinstance(error, TimeoutError):

@@ -160,6 +160,7 @@ def _assignment(row: Row) -> wire.Assign:
         # service logs.
         shows_pulls=bool(row["has_service_logs"] and _has(row["info"], Feature.PULLS)),
         records_images=bool(row["has_digests"] and _has(row["info"], Feature.TAGS)),
+        is_trusted=not row["is_untrusted"] and _has(row["info"], Feature.TRUST),
     )
 
 

@@ -29,6 +29,14 @@ def test_config_shows_values_and_origins_but_not_the_token(
     assert "very secret" not in out
 
 
+def test_config_hides_the_values_of_default_variables(capsys: pytest.CaptureFixture[str]) -> None:
+    given = "{env: {HTTPS_PROXY: 'http://ann:s3cret@proxy', RETRIES: 3}, inherit: false}"
+    for form in ("table", "json"):
+        assert execute(["config", "--role", "agent", "--step-defaults", given, "-o", form]) == 0
+        out = capsys.readouterr().out
+        assert "HTTPS_PROXY" in out and "s3cret" not in out
+
+
 def test_user_config_file_is_read_by_default(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     file = tmp_path / "config" / "pistage" / "client.yaml"
     file.parent.mkdir(parents=True)

@@ -31,6 +31,7 @@ from pistage.wire.trace_ids import traceparent_of
 from tests.support import nightly
 from tests.support.cases import each
 from tests.support.chaos.cluster import until
+from tests.support.fake_proxy import a_proxy
 from tests.support.git.watched import a_watched
 from tests.support.master.backup.clusters import context_of, restore, save_snapshot
 from tests.support.master.fake_receiver import FakeReceiver, a_receiver
@@ -183,6 +184,16 @@ async def test_assignment_is_traced_only_for_agents_that_support_it(
             for _ in range(2):  # a new session gets the assignment again
                 async with an_agent(api, agent_id, features=features, labels={"age": label}) as (agent, _):
                     assert (await agent.receive(wire.Assign)).is_traced == (is_on and label == "new")
+
+
+async def test_traces_go_through_the_proxy(
+    collector: FakeReceiver, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    url = collector.url.replace("127.0.0.1", "127.0.0.2")
+    async with a_proxy(monkeypatch) as proxy, a_master(tmp_path, traces_url=url) as api:
+        await a_cancelled_run(api)
+        await collector.until(bool)
+    assert proxy.heads[0].startswith(f"POST {url}")
 
 
 async def test_unfinished_step_span_ends_with_its_attempt(api: Api, collector: FakeReceiver) -> None:

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from pistage.core.notices import NoticeState
 from pistage.core.ssrf import AddressRules
 from pistage.master.web import outbound as module
 from pistage.master.web.outbound import OutboundHttp, PostResult
+from tests.support.fake_proxy import a_proxy
 from tests.support.master.fake_receiver import FakeReceiver, a_receiver
 
 LOOPBACK = AddressRules.of(["127.0.0.0/8"])
@@ -142,12 +144,68 @@ async def test_redirects_are_not_followed(status: int) -> None:
             assert other.got == []
 
 
-async def test_proxies_of_the_environment_are_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with a_receiver() as proxy, a_receiver() as receiver, outward() as post:
-        for name in ("http_proxy", "HTTP_PROXY", "https_proxy", "all_proxy", "ALL_PROXY"):
-            monkeypatch.setenv(name, proxy.url)
-        assert (await post(receiver.url)).verdict is NoticeState.DELIVERED
-        assert (len(proxy.got), len(receiver.got)) == (0, 1)
+@pytest.mark.parametrize("scheme", ["http", "https"])
+async def test_proxy_gets_the_checked_address_instead_of_the_name(scheme: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    authority, tls = trustme.CA(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    authority.issue_cert(NAME).configure_cert(tls)
+    trusting = ssl.create_default_context(cadata=authority.cert_pem.bytes().decode())
+    monkeypatch.setattr(aiohttp, "TCPConnector", partial(aiohttp.TCPConnector, ssl=trusting))
+    names = Names(["127.0.0.2"], ["10.0.0.1"])
+    async with a_proxy(monkeypatch) as proxy, a_receiver(tls=tls if scheme == "https" else None) as receiver:
+        url = named(receiver).replace("http", scheme, 1)
+        async with outward(lookup=names.look_up) as post:
+            assert (await post(url)).verdict is NoticeState.DELIVERED
+            assert "resolves to a private address" in (await post(url)).reason
+    (head,), (got,) = proxy.heads, receiver.got
+    assert "127.0.0.2:" in head.splitlines()[0] and got.headers["Host"] == url.split("/")[2]
+    assert scheme == "http" or "Proxy-Authorization" not in got.headers
+
+
+@pytest.mark.parametrize("proxy_resolves", [True, False])
+async def test_proxy_resolves_names_only_if_configured(proxy_resolves: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    made = OutboundHttp(AddressRules(), lookup=Names([]).look_up, proxy_resolves=proxy_resolves)
+    async with a_proxy(monkeypatch) as proxy, a_receiver() as receiver:
+        result = await made.post(named(receiver), b"{}", {})
+        await made.close()
+    if proxy_resolves:
+        assert result.verdict is NoticeState.DELIVERED and proxy.heads[0].startswith(f"POST {named(receiver)} ")
+    else:
+        assert "set notice_proxy_resolves" in result.reason and not proxy.heads
+
+
+async def test_proxy_that_resolves_opens_no_other_way_around_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    made = OutboundHttp(AddressRules(), lookup=Names(["127.0.0.1"]).look_up, proxy_resolves=True)
+    async with a_proxy(monkeypatch) as proxy, a_receiver(statuses=[307], headers={"Location": "/y"}) as receiver:
+        monkeypatch.setenv("no_proxy", "direct.example")
+        for host in ("127.0.0.2", "127.1", "[::ffff:127.0.0.1]", "localhost", "a.LOCALHOST.", "direct.example"):
+            assert (await made.post(named(receiver, host), b"{}", {})).verdict is NoticeState.GIVEN_UP, host
+        assert not proxy.heads and not receiver.got
+        assert "redirects are not followed" in (await made.post(named(receiver), b"{}", {})).reason
+        await made.close()
+    assert len(receiver.got) == 1
+
+
+async def test_name_of_the_master_itself_is_not_sent_to_the_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
+    lookup = Names(["127.0.0.1"]).look_up
+    async with a_proxy(monkeypatch) as proxy, a_receiver() as receiver, outward(lookup=lookup) as post:
+        assert (await post(named(receiver))).verdict is NoticeState.DELIVERED
+    assert not proxy.heads
+
+
+async def test_proxy_failures_are_retried_and_named_without_the_password(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with outward() as post:
+        async with a_proxy(monkeypatch) as proxy:
+            proxy.refuses = True
+            results = [await post("https://127.0.0.2:1/x")]
+        results.append(await post("https://127.0.0.2:1/x"))
+        monkeypatch.setenv("https_proxy", "socks5://ann:secret@127.0.0.1:1")
+        results.append(await post("https://127.0.0.2:1/x"))
+    assert {result.verdict for result in results} == {NoticeState.WAITING}
+    assert [result.reason for result in results] == [
+        "the proxy answered 407",
+        "the connection to the proxy failed",
+        "the master's HTTPS_PROXY: expected http://[USER:PASSWORD@]HOST:PORT",
+    ]
 
 
 async def test_connections_and_cookies_are_not_reused() -> None:

@@ -37,6 +37,7 @@ def facts(number: int) -> dict[str, Any]:
         "run_id": wire.new_id(),
         "run_name": f"CI{number}",
         "is_traced": bool(number % 2),
+        "is_trusted": bool(number % 2),
         "run_url": f"http://pistage/{number}",
         "scheduled": logical_time(None, number * 10**12),
         "scheduled_at": 10**12,  # part of the reuse key

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from pistage import wire
+from pistage.core.model import Feature
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.wire.secrets import REGISTRY_LOGIN_PATH, RegistryLogin, RegistryLoginRequest
 from pistage.wire.stored_files import pack_fields, unpack_fields
@@ -107,6 +108,17 @@ async def test_agent_gets_a_login_only_for_its_live_attempt(tmp_path: Path, key:
         await agent.accept(assign)
         await agent.finish(assign)
         assert await asked(api, assign) == "stale_fence"
+
+
+@pytest.mark.parametrize("features", [(), (Feature.TRUST,)])
+async def test_only_a_trusted_run_is_marked_for_the_passwords_of_agents(
+    features: tuple[Feature, ...], tmp_path: Path, key: dict[str, Any]
+) -> None:
+    async with a_master(tmp_path / "m", **key) as api, an_agent(api, features=features) as (agent, _):
+        await deliveries.put(api, definition=PRIVATE, inputs={}, untrusted={"fork": True})
+        for is_fork in (True, False):
+            assert (await deliveries.send(api, {"fork": is_fork}))[0] == 201
+            assert (await agent.receive(wire.Assign)).is_trusted == (bool(features) and not is_fork)
 
 
 async def test_untrusted_run_gets_a_login_only_if_explicitly_allowed(tmp_path: Path, key: dict[str, Any]) -> None:

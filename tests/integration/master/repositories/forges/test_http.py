@@ -23,6 +23,7 @@ from pistage.master.repositories.forges.github import GitHubApi, api_url_of
 from pistage.master.repositories.forges.gitlab import GitLabApi
 from pistage.master.repositories.forges.http import REQUESTS_AT_ONCE, ForgeHttp, ForgeItem, forge_session
 from pistage.master.repositories.forges.interface import ForgeCredentials, ForgeRepository, RateLimitedError
+from tests.support.fake_proxy import a_proxy
 from tests.support.forges.github import APP_ID, FakeGitHub, FakeGitHubForApp, refusal
 from tests.support.forges.gitlab import FakeGitLab
 from tests.support.forges.servers import a_forge, be_patient
@@ -99,6 +100,13 @@ async def test_list_that_shifts_between_pages_is_rejected(github: FakeGitHub, se
     repository = repository_at(github, session)
     assert (await error_of(repository.fetch_pull_requests())).code is Code.UNAVAILABLE
     assert len(await repository.fetch_pull_requests()) == 149
+
+
+async def test_refusal_of_the_proxy_is_named(session: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with a_proxy(monkeypatch) as proxy:
+        proxy.refuses = True
+        error = await error_of(ForgeHttp(session, "https://127.0.0.2:1").send("GET", "/user", "token"))
+    assert error.message.endswith("the proxy answered 407") and "HTTPS_PROXY" in error.hint
 
 
 async def test_too_many_pull_requests_are_refused(github: FakeGitHub, session: Any) -> None:

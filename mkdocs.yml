@@ -76,6 +76,7 @@ nav:
           - operations/deployment.md
           - operations/high-availability.md
           - operations/tls.md
+          - operations/proxies.md
           - operations/agents.md
           - operations/autoscaling.md
           - operations/kubernetes.md

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import platform
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
@@ -35,6 +36,7 @@ from pistage.agent.session.connection import MasterSession, Send
 from pistage.agent.session.lease import Expiry, Lease
 from pistage.agent.session.reports import Reports
 from pistage.agent.session.shell_sockets import serve_shell
+from pistage.agent.step_defaults import AgentDefaults
 from pistage.background import start_in_group
 from pistage.client.shells.connection import ShellConnection
 from pistage.config.services import AgentConfig
@@ -105,6 +107,7 @@ class AgentService:
         self._fetch_secrets = secret_fetcher(self._session.calls, self._incarnation)
         self._transfers = FileTransfers.of_agent(settings, self._session)
         self._checkouts = Checkouts.of_agent(settings, self._session.calls, self._incarnation)
+        self._defaults = AgentDefaults.load(settings, os.environ)
         self._runners: dict[str, Runner] = {}
         self._entries: dict[str, JournalEntry] = {}
         self._pending = PendingAssignments()
@@ -549,6 +552,7 @@ class AgentService:
             fetch_secrets=self._fetch_secrets,
             fetch_login=login_fetcher(self._session.calls, self._incarnation),
             checkouts=self._checkouts,
+            defaults=self._defaults,
             free_more=self._housekeeper.free_more,
         )
         for event in entry.events:

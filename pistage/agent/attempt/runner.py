@@ -21,7 +21,9 @@ from pistage.agent.attempt.report_files import ReportFiles
 from pistage.agent.attempt.reuse_inputs import InputObserver
 from pistage.agent.attempt.secrets import AttemptSecrets, FetchSecrets, no_secrets
 from pistage.agent.attempt.services import AttemptServices
+from pistage.agent.attempt.shells import AttemptShells
 from pistage.agent.attempt.step import StepRunner
+from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.attempt.step_tree import AttemptWalk
 from pistage.agent.attempt.warnings import AttemptWarnings
 from pistage.agent.attempt.workspace_files import WorkspaceFiles
@@ -33,6 +35,7 @@ from pistage.agent.logs import masked_log
 from pistage.agent.logs.masking import Masks
 from pistage.agent.logs.outbox import Outbox
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, FetchLogin, Runtime, no_login, refused
+from pistage.agent.step_defaults import AgentDefaults
 from pistage.background import running
 from pistage.core import limits
 from pistage.core.approvals import APPROVED_BY
@@ -71,12 +74,12 @@ class Runner:
         fetch_secrets: FetchSecrets = no_secrets,
         fetch_login: FetchLogin = no_login,
         checkouts: Checkouts | None = None,
+        defaults: AgentDefaults | None = None,
         free_more: Callable[[int, bool], Awaitable[bool]] | None = None,
     ) -> None:
         self._free_more, self._began_ns = free_more, time.time_ns()
-        self._entry = entry
-        self._assign = entry.assign
-        self._runtime = runtime
+        self._entry, self._assign = entry, entry.assign
+        self._runtime, self._outbox = runtime, outbox
         self._brake = StopController(check_lease)
         self._publish = publish
         self.is_abandoned = False  # the masters have discarded the attempt
@@ -87,8 +90,9 @@ class Runner:
         self._is_unplaced = False
         self._returns: set[FailureClass] = set()  # failures that return the task to the queue if no step has started
         self._masks = Masks(())  # set when the attempt starts
-        self._secrets = AttemptSecrets(entry.assign, fetch_secrets, fetch_login)
-        self._executor: Executor = runtime.executor(entry.assign, entry, gpus, self._secrets.login)
+        self._defaults = given = AttemptDefaults(defaults or AgentDefaults(), entry)
+        self._secrets = AttemptSecrets(entry.assign, fetch_secrets, fetch_login, given.secrets)
+        self._executor: Executor = runtime.executor(given.for_runtime(), entry, gpus, self._secrets.login)
         self._outputs = AttemptOutputs(entry, self._executor, self._secrets.title_of)
         self._remarks = AttemptWarnings(entry)
         self.images = ImageReports(entry.assign, self._report)
@@ -107,14 +111,13 @@ class Runner:
             self._brake,
             caches=StepCaches(entry, self._executor, transfers, self._remarks, report=self._report),
             secrets=self._secrets,
+            defaults=given,
             files=self._checkout,
             agent_name=agent_name,
             grace_s=grace_s,
             report=self._report,
         )
-        self._services = AttemptServices(entry, self._executor, outbox, self._secrets, self._report)
-        self.shells = self._steps.shells
-        self._outbox = outbox
+        self._services = AttemptServices(entry, self._executor, outbox, self._secrets, self._report, defaults=given)
         self._deadline: asyncio.TimerHandle | None = None
 
     @property
@@ -128,6 +131,10 @@ class Runner:
     @property
     def fence(self) -> int:
         return self._assign.fence
+
+    @property
+    def shells(self) -> AttemptShells:
+        return self._steps.shells
 
     @property
     def holds(self) -> AttemptHolds:
@@ -225,6 +232,7 @@ class Runner:
 
     async def run(self) -> None:
         """Run the attempt. On return, its result is in the journal and its resources are removed from this machine."""
+        self._executor.provisions = self._defaults.provisions()
         if self.finished is None:
             try:
                 await self._open_secrets()
@@ -234,13 +242,15 @@ class Runner:
             self.shells.note_secrets()
             await self._begin_masking()
             if not any(isinstance(event, Accepted) for event in self._entry.events):
+                self._defaults.record()
+                notes = (*self._runtime.notes(self._assign), *env_vars.notes_of(self._assign.task))
                 await self._report(
                     Accepted(
                         at=now_ms(),
                         attempt_id=self.attempt_id,
                         fence=self.fence,
                         runtime=self._runtime.name,
-                        notes=(*self._runtime.notes(self._assign), *env_vars.notes_of(self._assign.task)),
+                        notes=(*notes, *self._defaults.notes),
                     )
                 )
             async with self._services.followed():

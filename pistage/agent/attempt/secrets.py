@@ -144,9 +144,15 @@ def login_fetcher(calls: MasterCalls, incarnation: str) -> FetchLogin:
 
 
 class AttemptSecrets:
-    """The secrets that one attempt's steps use, and the registry passwords that the masters store for its images."""
+    """The secrets that one attempt's steps use, and the registry passwords that the masters store for its images.
 
-    def __init__(self, assign: Assign, fetch: FetchSecrets, fetch_login: FetchLogin = no_login) -> None:
+    `of_agent` are the passwords in the agent's default variables.
+    """
+
+    def __init__(
+        self, assign: Assign, fetch: FetchSecrets, fetch_login: FetchLogin = no_login, of_agent: Collection[str] = ()
+    ) -> None:
+        self._of_agent = of_agent
         self._assign, self._fetch, self._fetch_login = assign, fetch, fetch_login
         self.is_needed = any(assign.task.secret_uses()) or bool(stored_password_names(assign.task))
         self._values: Mapping[str, str] = {}
@@ -154,18 +160,18 @@ class AttemptSecrets:
     @property
     def values(self) -> Collection[str]:
         """Return the secret values, all of which must be masked."""
-        return self._values.values()
+        return (*self._values.values(), *self._of_agent)
 
     def title_of(self, value: str) -> str:
         """Return a label by which error messages can refer to a secret without revealing its `value`.
 
         The label is the secret's name, or the name of the environment variable for an unnamed secret. A value that
-        matches none of the task's secrets is labeled "the password of a registry".
+        matches none of the task's secrets is a password of the agent or of a registry.
         """
         for use in self._assign.task.secret_uses():
             if self._values.get(use.name) == value:
                 return f"'{use.name}'" if re.fullmatch(SECRET_NAME, use.name) else f"${use.variable}"
-        return "the password of a registry"
+        return "a password of the agent" if value in self._of_agent else "the password of a registry"
 
     async def open(self) -> None:
         """Fetch the secret values. Raises ExecutionError if the masters deny them."""

@@ -10,6 +10,7 @@ from typing import Final
 
 from pistage.agent.attempt import results
 from pistage.agent.attempt.secrets import AttemptSecrets
+from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.attempt.step_logs import StepOutput
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.masking import Masks
@@ -48,12 +49,15 @@ class AttemptServices:
         outbox: Outbox,
         secrets: AttemptSecrets,
         report: Callable[[AttemptEvent], Awaitable[None]],
+        *,
+        defaults: AttemptDefaults,
     ) -> None:
         self._entry = entry
         self._task = entry.assign.task
         self._executor = executor
         self._outbox = outbox
         self._secrets = secrets
+        self._defaults = defaults
         self._report = report
         self.masks = Masks(())  # set when the attempt starts
         self._logs: dict[int, _ServiceLog] = {}
@@ -103,7 +107,10 @@ class AttemptServices:
             if is_new and service.links:
                 await self._refuse_dangling_links(service)
             env, files = {**command.env, **self._secrets.variables(service)}, self._secrets.files(service)
-            command = replace(command, env=env, secret_files=files, has_secrets=bool(service.secrets))
+            has_secrets = bool(service.secrets or self._defaults.secrets)
+            command = replace(
+                command, env=self._defaults.under(env, files), secret_files=files, has_secrets=has_secrets
+            )
             await self._executor.start_service(index, command, partial(self._follow, index))
         except ExecutionError as failure:
             is_clear = failure.failure is not FailureClass.FAILURE or failure.reason.startswith("service ")

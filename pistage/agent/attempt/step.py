@@ -16,6 +16,7 @@ from pistage.agent.attempt.outputs import AttemptOutputs
 from pistage.agent.attempt.reuse_inputs import note_failed_try
 from pistage.agent.attempt.secrets import AttemptSecrets
 from pistage.agent.attempt.shells import AttemptShells
+from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.attempt.step_logs import StepOutput
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.masking import Masks
@@ -52,6 +53,7 @@ class StepRunner:
         *,
         caches: StepCaches,
         secrets: AttemptSecrets,
+        defaults: AttemptDefaults,
         files: checkout.AttemptCheckout,
         agent_name: str,
         grace_s: float,
@@ -65,6 +67,7 @@ class StepRunner:
         self._caches = caches
         self._checkout = files
         self._secrets = secrets
+        self._defaults = defaults
         self._outbox = outbox
         self._brake = brake
         self._agent_name = agent_name
@@ -402,15 +405,17 @@ class StepRunner:
             handed=self._variables.for_step(step),
             has_several_users=checkout.users_in(self._entry) is not StepUsers.NOBODY,
         )
+        env = with_inner_secrets({**env, **self._secrets.variables(step)}, is_plugin=step.is_plugin)
+        files = self._secrets.files(step)
         return StepCommand(
             key=key,
             script=script if script is not None else script_of(step),
             program=None if script is not None else step.program,
             entrypoint=None if script is not None else step.entrypoint,
             command=None if script is not None else step.command,
-            env=with_inner_secrets({**env, **self._secrets.variables(step)}, is_plugin=step.is_plugin),
-            has_secrets=bool(step.secrets),
-            secret_files=self._secrets.files(step),
+            env=self._defaults.under(env, files),
+            has_secrets=bool(step.secrets or self._defaults.secrets),
+            secret_files=files,
             workdir=step.workdir,
             user=step.user,
             # Commands that follow a pause are not reported as started, so they never count as resumed after an agent

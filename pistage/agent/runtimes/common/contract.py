@@ -22,6 +22,8 @@ from pistage.wire.secrets import RegistryLogin
 
 #: How to set `bind_paths` for local runs, quoted in the error messages that mention the setting.
 SETS_BIND_PATHS = "`pistage dev --bind-paths DIR`, or PISTAGE_BIND_PATHS without a server"
+#: The path at which steps, services and package installers find the agent's CA bundle.
+CA_BUNDLE = "/pistage/ca-bundle.pem"
 STDOUT = 1
 STDERR = 2
 #: Errors that indicate a resource shortage on this machine. The attempt counts as lost rather than failed, since it may
@@ -160,6 +162,17 @@ class Exit(Frozen, not_compared="usage"):
     usage: StepUsage | None = None
 
 
+class Provisions(Frozen):
+    """What the agent provides to an attempt besides its commands.
+
+    Every user of every container must be able to read `ca_bundle` at `CA_BUNDLE`, unless it is empty. `installer_env`
+    holds the variables of package installers, and may contain secrets.
+    """
+
+    ca_bundle: Hidden[bytes] = b""
+    installer_env: Hidden[Mapping[str, str]] = field(default_factory=dict)
+
+
 class RuntimeOffer(Frozen):
     """The capacity, labels and restrictions that a runtime reports if its steps run on other machines, as in
     Kubernetes.
@@ -286,6 +299,8 @@ class Executor(Protocol):
 
     #: The image pulls that the executor performs itself. A pod's pulls are part of `wait_for_place`.
     pulls: AttemptPulls
+    #: The agent sets this before it calls `wait_for_place`.
+    provisions: Provisions
 
     async def wait_for_place(self, tell: ReportWaiting) -> bool:
         """Wait until the runtime has capacity to run the attempt.

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from pistage.agent.runtimes.common.contract import ExecutionError, Exit, Sink, StepCommand
+from pistage.agent.runtimes.common.contract import CA_BUNDLE, ExecutionError, Exit, Sink, StepCommand
 from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.config.services import AgentConfig, Interpreter
 from pistage.core import limits
@@ -122,6 +122,17 @@ def archive_of(program: Program, directory: str, packages: str) -> bytes:
             member = _member(f"{directory.strip('/')}/{name}", tarfile.SYMTYPE, 0o777)
             member.linkname = target
             tar.addfile(member)
+    return packed.getvalue()
+
+
+def archive_of_bundle(ca_bundle: bytes) -> bytes:
+    """Build a tar archive of the agent's CA bundle, to unpack at `/`. All users can read it."""
+    packed = io.BytesIO()
+    with tarfile.open(fileobj=packed, mode="w") as tar:
+        tar.addfile(_member(ROOT.lstrip("/"), tarfile.DIRTYPE, 0o755))
+        member = _member(CA_BUNDLE.lstrip("/"), tarfile.REGTYPE, 0o644)
+        member.size = len(ca_bundle)
+        tar.addfile(member, io.BytesIO(ca_bundle))
     return packed.getvalue()
 
 

@@ -12,13 +12,14 @@ from typing import Any
 from pistage import platforms
 from pistage.agent.gpus import GpuPool
 from pistage.agent.runtimes import supervisor
-from pistage.agent.runtimes.common import output_files
+from pistage.agent.runtimes.common import output_files, programs
 from pistage.agent.runtimes.common.containers import SERVICE_WORKSPACE, WORKSPACE, container_argv, workspace_target
 from pistage.agent.runtimes.common.contract import (
     AttemptNotes,
     ExecutionError,
     FetchLogin,
     FollowService,
+    Provisions,
     ReportWaiting,
     RunningCommand,
     ShellLauncher,
@@ -77,6 +78,7 @@ class DockerExecutor:
     ) -> None:
         self._resources = resources
         self._engine = resources.engine
+        self.provisions = Provisions()
         self._assign = assign
         self._notebook = notebook
         self._prefix = f"pistage-{assign.attempt_id}"
@@ -421,7 +423,7 @@ class DockerExecutor:
         Return None if that container had already been started before the agent restarted.
         """
         mounts, vetted = self._mounts(context)
-        mounts += await self._programs.mounts(context)
+        mounts += await self._programs.mounts(context, self.provisions.installer_env)
         devices = await self._gpus.of(context)
         spec = replace(
             spec,
@@ -516,6 +518,8 @@ class DockerExecutor:
         for network, aliases in spec.networks[1:]:
             # Engines before API 1.44 accept one network at creation; join the others before the start.
             await self._resources.objects.join(network, container, aliases)
+        if self.provisions.ca_bundle:
+            await self._engine.unpack(container, programs.archive_of_bundle(self.provisions.ca_bundle))
         return container
 
     async def _send_creation(self, name: str, body: Mapping[str, Any]) -> str:

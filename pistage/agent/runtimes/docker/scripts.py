@@ -7,7 +7,7 @@ mounts read-only.
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -111,16 +111,16 @@ class DockerPrograms:
         archive = programs.archive_of(program, seen, packages)
         return replace(programs.in_container(command, program, packages), archive=archive)
 
-    async def mounts(self, context: Context) -> list[policy.VolumeMount]:
+    async def mounts(self, context: Context, env: Mapping[str, str]) -> list[policy.VolumeMount]:
         """Return read-only mounts of the packages that the scripts in one container require, installing them if
-        necessary.
+        necessary. `env` holds the installer's variables.
         """
         steps = self._assign.task.steps_in(context)
         found = {}
         for program in [step.program for step in steps if step.program is not None and step.program.requirements]:
             key = await self._key(context, program)
             if key not in found:
-                await self._ensure(context, program, key)
+                await self._ensure(context, program, key, env)
                 found[key] = policy.VolumeMount(
                     source=self._packages.volume_of(key), target=f"{programs.PACKAGES}/{key}", is_read_only=True
                 )
@@ -135,15 +135,15 @@ class DockerPrograms:
         source = programs.source_of(self._packages.settings, program)
         return programs.packages_key(program, [str(image.get("Id")), *program.command], source)
 
-    async def _ensure(self, context: Context, program: Program, key: str) -> None:
+    async def _ensure(self, context: Context, program: Program, key: str, env: Mapping[str, str]) -> None:
         async def make() -> None:
             await self._packages.make(key)
-            await self._install(context, program, key)
+            await self._install(context, program, key, env)
 
         is_there = partial(self._packages.is_there, key)
         await self._packages.shelf.ensure(key, self._assign.attempt_id, is_there=is_there, make=make)
 
-    async def _install(self, context: Context, program: Program, key: str) -> None:
+    async def _install(self, context: Context, program: Program, key: str, env: Mapping[str, str]) -> None:
         """Install the packages that a script requires into a cache volume, using a separate container.
 
         That container gets no variables, mounts or commands from the pipeline file, because other runs reuse the
@@ -167,7 +167,7 @@ class DockerPrograms:
             mounts=mounts,
             resources=context.resources,
         )
-        command = StepCommand(key="install", script=None, env={"HOME": "/tmp"}, workdir="/", has_secrets=True)
+        command = StepCommand(key="install", script=None, env={"HOME": "/tmp", **env}, workdir="/", has_secrets=True)
         vetted = [mount.source for mount in mounts if mount.is_bind]
         # The next attempt that installs this package set uses the same container name. Remove the container here, while
         # the set is still locked. Closing an attempt does not remove it.

@@ -15,6 +15,7 @@ from pistage.agent.runtimes.common.contract import (
     ExecutionError,
     FetchLogin,
     FollowService,
+    Provisions,
     ReportWaiting,
     RunningCommand,
     ShellLauncher,
@@ -41,7 +42,7 @@ from pistage.agent.runtimes.kubernetes.pod import AttemptPod
 from pistage.agent.runtimes.kubernetes.scripts import PodScripts
 from pistage.agent.runtimes.kubernetes.services import PodService
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
-from pistage.agent.runtimes.supervisor.requests import directory_orders, secret_orders, secret_removals
+from pistage.agent.runtimes.supervisor.requests import bundle_orders, directory_orders, secret_orders, secret_removals
 from pistage.background import run_concurrently
 from pistage.core.plans.env_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, OnPartition, Service, Step, Task
@@ -55,6 +56,7 @@ Container = TypeVar("Container", Context, Service)
 
 _POD: Final = "pod:running"  # journal key for the pod's uid, lease duration and security level
 _STARTED: Final = "exec:"  # journal key prefix that marks a command as started
+_BUNDLE: Final = "ca-bundle:"  # journal key prefix that marks a container as having the CA bundle
 _COMPLAINTS_S: Final = 30.0
 
 
@@ -88,6 +90,8 @@ class KubernetesExecutor:
         if specs.pull_policy_in(template) == "Never":  # nodes know preloaded images only by tag
             self._tags.policies = dict.fromkeys(self._tags.policies, PullPolicy.NEVER)
         self.pulls = self._tags.pulls
+        self.provisions = Provisions()
+        self._bundle_lock = asyncio.Lock()
         noted, settings = notebook.read(_POD), site.settings
         if noted is not None:  # an existing pod retains the security level with which it was created
             settings = settings.model_copy(update={"kubernetes_security": noted[2]})
@@ -159,7 +163,15 @@ class KubernetesExecutor:
         await self.wait_for_place(None)
 
     async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
+        await self._write_bundle([one.name for one in self._containers.values() if one.context is None][index])
         await self._services()[index].start(command, follow)
+
+    async def _write_bundle(self, container: str) -> None:
+        """Write the agent's CA bundle only once, because a running command may be reading it."""
+        async with self._bundle_lock:
+            if self.provisions.ca_bundle and not self._notebook.read(_BUNDLE + container):
+                await self._pod().carry_out(container, *bundle_orders(self.provisions))
+                self._notebook.write(_BUNDLE + container, True)
 
     def _services(self) -> list[PodService]:
         containers = [one for one in self._containers.values() if one.context is None]
@@ -202,9 +214,11 @@ class KubernetesExecutor:
 
         The requests create the command's directories and files, and switch to its user.
         """
+        await self._write_bundle(container.name)
         before = await self._directories(container, context)
         if command.program is not None:
-            scripts = self._scripts.setdefault(context.id, PodScripts(self._pod(), context.id, self._site.settings))
+            scripts = PodScripts(self._pod(), context.id, self._site.settings, self.provisions.installer_env)
+            scripts = self._scripts.setdefault(context.id, scripts)
             command, files = await scripts.prepared(command, command.program)
             before += files
         before.append(await self._become(container, command.user))

@@ -7,7 +7,7 @@ packages in its own pod.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
@@ -30,7 +30,8 @@ _INDEX_BYTES_MAX: Final = limits.GIB  # the package directory is copied into eac
 class PodScripts:
     """Prepares the script steps of one container in a pod."""
 
-    def __init__(self, pod: AttemptPod, container: str, settings: AgentConfig) -> None:
+    def __init__(self, pod: AttemptPod, container: str, settings: AgentConfig, env: Mapping[str, str]) -> None:
+        self._installer_env = {"HOME": "/tmp", **env}
         self._pod = pod
         self._container = container
         self._settings = settings
@@ -68,7 +69,7 @@ class PodScripts:
         async def run(said: Sink) -> Exit:
             if source.packages is not None:
                 await self._copy(source.packages, index)
-            await command.start(words, {"HOME": "/tmp"}, workdir="/")
+            await command.start(words, self._installer_env, workdir="/")
             return await command.ended(said)
 
         await programs.install(program, run, stop=lambda: command.signal("KILL"))

@@ -373,8 +373,8 @@ def _mounts(container: PodContainer, task: Task, claimed: Sequence[str]) -> Iter
     yield {"name": "pistage-lease", "mountPath": "/.pistage-pod"}
     yield {"name": f"output-{own}", "mountPath": SPOOLS}
     yield {"name": f"shm-{own}", "mountPath": SECRETS}
+    yield {"name": f"files-{own}", "mountPath": programs.ROOT}
     if container.context is not None:
-        yield {"name": f"files-{own}", "mountPath": programs.ROOT}
         if all(mount.target != WORKSPACE for mount in container.context.mounts):
             yield {"name": "workspace-all" if task.shares_workspace else f"workspace-{own}", "mountPath": WORKSPACE}
     elif workspace_target(task, container.asked):

@@ -10,7 +10,7 @@ import hashlib
 import json
 import os
 import stat
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import Final
@@ -41,7 +41,10 @@ class OciContainer:
     the agent restarted.
     """
 
-    def __init__(self, machine: OciMachine, attempt_id: str, name: str) -> None:
+    def __init__(
+        self, machine: OciMachine, attempt_id: str, name: str, setup: Callable[[], list[bytes]] = list
+    ) -> None:
+        self._setup = setup
         self._machine = machine
         self._attempt_id = attempt_id
         self._child: int | None = None  # pid of runc, if this agent process started it
@@ -75,6 +78,8 @@ class OciContainer:
         if not await self.answers():
             await self.stop()
             raise runc.failed_start(self.bundle)
+        if orders := self._setup():
+            await self.carry_out(*orders)
 
     def _write_bundle(self, wish: OciContainerOptions, specification: str) -> None:
         for name in ("root", "upper", "work"):

@@ -33,14 +33,17 @@ class AttemptContainers:
 
     Step containers are named `c1`, `c2` and so on, as in the plan. Service containers are named `s` plus a number. A
     container named `files` gives the agent access to the workspace. Each installation of script packages also gets a
-    separate container.
+    separate container. `setup` returns the supervisor requests that each new container receives first.
     """
 
-    def __init__(self, machine: OciMachine, attempt_id: str, notebook: AttemptNotes) -> None:
+    def __init__(
+        self, machine: OciMachine, attempt_id: str, notebook: AttemptNotes, setup: Callable[[], list[bytes]] = list
+    ) -> None:
         assert ids.is_id(attempt_id), "the attempt id must be safe as a directory name"
         self._machine = machine
         self._attempt_id = attempt_id
         self._notebook = notebook
+        self._setup = setup
         self._known: dict[str, OciContainer] = {}
         self._turns: dict[str, asyncio.Lock] = {}
         self._open: set[str] = set()
@@ -51,7 +54,7 @@ class AttemptContainers:
         """Return the handle for the named container, which need not exist."""
         assert name.replace("-", "").isalnum(), "container names come only from the agent and the planner"
         if name not in self._known:
-            self._known[name] = OciContainer(self._machine, self._attempt_id, name)
+            self._known[name] = OciContainer(self._machine, self._attempt_id, name, self._setup)
         return self._known[name]
 
     async def opened(self, name: str, make: Callable[[OciContainer], Awaitable[None]]) -> OciContainer:

@@ -15,6 +15,7 @@ from pistage.agent.runtimes.common.contract import (
     ExecutionError,
     FetchLogin,
     FollowService,
+    Provisions,
     ReportWaiting,
     RunningCommand,
     ShellLauncher,
@@ -40,7 +41,13 @@ from pistage.agent.runtimes.oci.supervisor_connection import LinkBrokenError, So
 from pistage.agent.runtimes.supervisor.file_requests import SupervisorFileTree
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.ports import forward_argv, wait_until_forwarding
-from pistage.agent.runtimes.supervisor.requests import directory_orders, program_orders, secret_orders, secret_removals
+from pistage.agent.runtimes.supervisor.requests import (
+    bundle_orders,
+    directory_orders,
+    program_orders,
+    secret_orders,
+    secret_removals,
+)
 from pistage.agent.runtimes.supervisor.socket_pipes import SocketPipes
 from pistage.core.plans.env_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, Step
@@ -73,8 +80,11 @@ class OciExecutor:
         tags = AttemptTags(machine.images.tags, assign, notebook, fetch_login)
         self._images = AttemptImages(machine.images.of(assign.attempt_id), assign, fetch_login, tags)
         self.pulls = self._images.pulls
+        self.provisions = Provisions()
         self._known_images: dict[str, StoredImage] = {}  # keyed by context id
-        self._containers = AttemptContainers(machine, assign.attempt_id, notebook)
+        self._containers = AttemptContainers(
+            machine, assign.attempt_id, notebook, lambda: bundle_orders(self.provisions)
+        )
         self._commands: list[OciCommand] = []
         self._services = [
             OciService(service, f"s{index}", self._containers, self._images, notebook, machine=machine, assign=assign)
@@ -175,7 +185,7 @@ class OciExecutor:
     async def _make(self, context: Context, container: OciContainer) -> None:
         image, holder = await self._image(context), self._assign.attempt_id
         packages = [
-            await self._packages.mount_of(step.program, image, holder, self._containers.named)
+            await self._packages.mount_of(step.program, image, holder, self._containers.named, self.provisions)
             for step in self._assign.task.steps_in(context)
             if step.program is not None and step.program.requirements
         ]

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from pistage.agent.runtimes.common import programs
-from pistage.agent.runtimes.common.contract import Exit, Sink
+from pistage.agent.runtimes.common.contract import Exit, Provisions, Sink
 from pistage.agent.runtimes.common.packages import Packages
 from pistage.agent.runtimes.oci.command import OciCommand
 from pistage.agent.runtimes.oci.container import OciContainer
@@ -33,7 +33,12 @@ class OciPackages:
         return f"{programs.PACKAGES}/{self._key(program, image)}" if program.requirements else ""
 
     async def mount_of(
-        self, program: Program, image: StoredImage, holder: str, container: Callable[[str], OciContainer]
+        self,
+        program: Program,
+        image: StoredImage,
+        holder: str,
+        container: Callable[[str], OciContainer],
+        provisions: Provisions,
     ) -> DirectoryMount:
         """Return a read-only mount of the packages that a script requires.
 
@@ -52,7 +57,7 @@ class OciPackages:
                 await installer.remove()  # a container may be left from before an agent restart
                 await self._machine.remove(directory)
                 mount = DirectoryMount(source=make_directory(directory), target=programs.PACKAGES)
-                await self._install(program, image, installer, mount)
+                await self._install(program, image, installer, mount, provisions)
             finally:
                 await installer.remove()
 
@@ -67,7 +72,12 @@ class OciPackages:
         return programs.packages_key(program, [image.id, *program.command], source)
 
     async def _install(
-        self, program: Program, image: StoredImage, installer: OciContainer, packages: DirectoryMount
+        self,
+        program: Program,
+        image: StoredImage,
+        installer: OciContainer,
+        packages: DirectoryMount,
+        provisions: Provisions,
     ) -> None:
         """Install the packages that a script requires, by running pip or npm in the container `installer`.
 
@@ -85,7 +95,7 @@ class OciPackages:
         command = OciCommand(installer, "install", os.urandom(12).hex())
 
         async def run(said: Sink) -> Exit:
-            await command.start(words, {"HOME": "/tmp"}, workdir="/", before=())
+            await command.start(words, {"HOME": "/tmp", **provisions.installer_env}, workdir="/", before=())
             return await command.ended(said)
 
         await programs.install(program, run)

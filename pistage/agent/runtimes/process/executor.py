@@ -15,6 +15,7 @@ from pistage.agent.runtimes.common.contract import (
     AttemptNotes,
     ExecutionError,
     FollowService,
+    Provisions,
     ReportWaiting,
     RunningCommand,
     RuntimeOffer,
@@ -125,6 +126,8 @@ class ProcessExecutor(ABC):
         resources.executors.add(self)
         self._children: list[ChildProcess] = []
         self.pulls = AttemptPulls()
+        self.provisions = Provisions()
+        self._ca_bundle = self._root / "ca-bundle.pem"
 
     @abstractmethod
     async def launch(self, directory: Path, context: Context, command: StepCommand) -> ChildProcess:
@@ -246,6 +249,8 @@ class ProcessExecutor(ABC):
         assert context.id.isalnum(), "contexts are named by the planner"
         directory = self._root / context.id
         self._make_room(directory)
+        if self.provisions.ca_bundle and not self._ca_bundle.exists():
+            self._ca_bundle.write_bytes(self.provisions.ca_bundle)
         if self._assign.task.outputs:
             (self._root / "outputs").mkdir(exist_ok=True)
             command = self.with_outputs(command, self._root / "outputs")

@@ -6,13 +6,14 @@ import asyncio
 import contextlib
 import os
 import signal
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from pistage.agent.gpus import Gpu, GpuPool, detect_gpus
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common import output_files
 from pistage.agent.runtimes.common.contract import (
+    CA_BUNDLE,
     AttemptNotes,
     Executor,
     FetchLogin,
@@ -69,6 +70,7 @@ class HostExecutor(ProcessExecutor):
         self, words: Sequence[str], directory: Path, volumes: Sequence[tuple[Path, str, bool]]
     ) -> ChildProcess:
         env = {"PATH": _path(), "HOME": str(directory / "workspace"), "TMPDIR": str(directory / "tmp")}
+        env |= self._with_local_bundle(self.provisions.installer_env)
         return await ChildProcess.launch(ProcessSpec(argv=words, env=env, directory=directory))
 
     async def prepare(self) -> None:
@@ -113,9 +115,13 @@ class HostExecutor(ProcessExecutor):
                 where.mkdir(parents=True, exist_ok=True)
         inherited = {name: os.environ[name] for name in ("HOME", "LANG", "TZ") if name in os.environ}
         gpus = self._gpus.environment(await self._gpus.of(context))
-        env = {"PATH": _path(), "TMPDIR": str(directory / "tmp")} | inherited | dict(command.env)
+        env = {"PATH": _path(), "TMPDIR": str(directory / "tmp")} | inherited | self._with_local_bundle(command.env)
         env |= gpus  # applied last, so that a step cannot select other GPUs
         return ProcessSpec(argv=argv_of(command), env=env, directory=where)
+
+    def _with_local_bundle(self, env: Mapping[str, str]) -> dict[str, str]:
+        """Replace the path that containers have for the CA bundle with the path on this machine."""
+        return {name: str(self._ca_bundle.absolute()) if value == CA_BUNDLE else value for name, value in env.items()}
 
     def with_outputs(self, command: StepCommand, directory: Path) -> StepCommand:
         return replace(command, env={**command.env, output_files.VARIABLE: str(directory)})

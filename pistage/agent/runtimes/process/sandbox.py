@@ -15,6 +15,7 @@ from pistage.agent.gpus import Gpu, GpuPool
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common import output_files
 from pistage.agent.runtimes.common.contract import (
+    CA_BUNDLE,
     SETS_BIND_PATHS,
     AttemptNotes,
     Executor,
@@ -100,10 +101,12 @@ class SandboxExecutor(ProcessExecutor):
     async def start_installer(
         self, words: Sequence[str], directory: Path, volumes: Sequence[tuple[Path, str, bool]]
     ) -> ChildProcess:
-        argv = self._wrapper(SandboxMounts(directory=directory, volumes=volumes), words)
-        return await ChildProcess.launch(
-            ProcessSpec(argv=argv, env=dict(_ENVIRONMENT), directory=directory, depth=_DEPTH)
-        )
+        argv = self._wrapper(SandboxMounts(directory=directory, volumes=[*volumes, *self._bundle_mounts()]), words)
+        env = _ENVIRONMENT | dict(self.provisions.installer_env)
+        return await ChildProcess.launch(ProcessSpec(argv=argv, env=env, directory=directory, depth=_DEPTH))
+
+    def _bundle_mounts(self) -> list[tuple[Path, str, bool]]:
+        return [(self._ca_bundle, CA_BUNDLE, True)] if self.provisions.ca_bundle else []
 
     async def launch(self, directory: Path, context: Context, command: StepCommand) -> ChildProcess:
         # The sandbox launcher runs outside the sandbox, so it must not be affected by the step's PATH or LD_PRELOAD.
@@ -130,7 +133,7 @@ class SandboxExecutor(ProcessExecutor):
             binds.append((command.outputs, output_files.DIRECTORY, False))
         if command.variables is not None:
             binds.append((command.variables, output_files.variables_directory(command.variables_of), False))
-        return SandboxMounts(directory=directory, volumes=[*self._mounts(context), *binds])
+        return SandboxMounts(directory=directory, volumes=[*self._mounts(context), *binds, *self._bundle_mounts()])
 
     def with_outputs(self, command: StepCommand, directory: Path) -> StepCommand:
         env = {**command.env, output_files.VARIABLE: output_files.DIRECTORY}

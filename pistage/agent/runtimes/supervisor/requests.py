@@ -7,7 +7,7 @@ from typing import Final
 
 from pistage.agent.runtimes.common import output_files, programs
 from pistage.agent.runtimes.common.containers import DirectoryOwner, links_of, secret_paths
-from pistage.agent.runtimes.common.contract import StepCommand
+from pistage.agent.runtimes.common.contract import CA_BUNDLE, Provisions, StepCommand
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, frame, order
 from pistage.core import limits
 from pistage.core.plans.plan import Context, Program, Service, Task
@@ -54,6 +54,11 @@ def file_orders(path: str, content: bytes, mode: int | None = None) -> Iterator[
         yield frame(SupervisorOrder.APPEND, content[at : at + PIECE_BYTES])
     if mode is not None:
         yield order(SupervisorOrder.MODE, path, mode)
+
+
+def bundle_orders(provisions: Provisions) -> list[bytes]:
+    """Return the requests that write the agent's CA bundle, if it has one."""
+    return list(file_orders(CA_BUNDLE, provisions.ca_bundle, 0o644)) if provisions.ca_bundle else []
 
 
 def secret_orders(command: StepCommand) -> Iterator[bytes]:

@@ -1,0 +1,98 @@
+"""Applies the agent's default variables and CA bundle to one attempt, and withholds passwords from untrusted runs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from pistage.agent.journal.entries import JournalEntry
+from pistage.agent.runtimes.common.contract import CA_BUNDLE, Provisions
+from pistage.agent.step_defaults import NO_PROXY, PROXIES, AgentDefaults
+from pistage.core.attempt_events import Accepted
+from pistage.core.plans.plan import Service, StepSecret
+from pistage.core.plans.transforms import with_steps
+from pistage.value import replace
+from pistage.wire import Assign
+
+_LAYOUT: Final = "defaults"  # journal key: whether containers have the CA bundle, and whether they can take passwords
+_LOOPBACK: Final = ("localhost", "127.0.0.1", "::1")
+#: The variables that name the CA bundle. Each maps to a variable that it would override, if there is one.
+_CA_VARIABLES: Final = {
+    "SSL_CERT_FILE": "",  # OpenSSL, Python, Go, Ruby
+    "CURL_CA_BUNDLE": "SSL_CERT_FILE",
+    "REQUESTS_CA_BUNDLE": "CURL_CA_BUNDLE",
+    "PIP_CERT": "REQUESTS_CA_BUNDLE",
+    "GIT_SSL_CAINFO": "",
+    "NODE_EXTRA_CA_CERTS": "",
+    "CARGO_HTTP_CAINFO": "",
+    "AWS_CA_BUNDLE": "",
+}
+#: Makes a runtime treat a container's variables as secret. The masters are never asked for it.
+_PASSWORD: Final = StepSecret(name="step_defaults", variable="")
+_WITHHELD: Final = "the passwords in the agent's proxy and default variables are given only to trusted runs"
+
+
+class AttemptDefaults:
+    """The variables and the CA bundle that one attempt gets from its agent.
+
+    `secrets` must be masked. It is empty for an untrusted run, which could otherwise use masking to test guesses.
+    """
+
+    def __init__(self, agent: AgentDefaults, entry: JournalEntry) -> None:
+        self._entry, assign = entry, entry.assign
+        self.secrets = agent.secrets if assign.is_trusted else frozenset()
+        self.notes = (*agent.notes, *([_WITHHELD] if agent.secrets and not assign.is_trusted else []))
+        self._has_bundle, self._has_secrets = bool(agent.ca_bundle), bool(self.secrets)
+        if any(isinstance(event, Accepted) for event in entry.events):
+            # An earlier agent process, with another version or other settings, may have created the containers.
+            had_bundle, self._has_secrets = entry.read(_LAYOUT) or (False, False)
+            self._has_bundle &= had_bundle
+        self._bundle = agent.ca_bundle if self._has_bundle else b""
+        self._env = dict((agent if self._has_secrets else agent.without_logins()).env)
+        if any(self._env.get(name) for name in PROXIES):
+            self._env[NO_PROXY] = self._env[NO_PROXY.upper()] = _no_proxy(self._env.get(NO_PROXY, ""), assign)
+
+    def record(self) -> None:
+        """Record how containers are set up, for a restarted agent. Call this before the attempt is accepted."""
+        if self._has_bundle or self._has_secrets:
+            self._entry.write(_LAYOUT, [self._has_bundle, self._has_secrets])
+
+    def under(self, own: Mapping[str, str], files: Mapping[str, str]) -> dict[str, str]:
+        """Return the variables `own` plus the defaults that they do not override. `files` are the secret files."""
+        taken = {*own, *files}
+        env = {name: CA_BUNDLE for name, weaker in _CA_VARIABLES.items() if self._bundle and weaker not in taken}
+        env |= self._env
+        for name in (*PROXIES, NO_PROXY):
+            if name in env and (value := own.get(name, own.get(name.upper()))) is not None:
+                env[name] = env[name.upper()] = value
+        return {name: value for name, value in env.items() if name not in taken} | dict(own)
+
+    def provisions(self) -> Provisions:
+        """Return what the runtime adds itself."""
+        return Provisions(ca_bundle=self._bundle, installer_env=self.under({}, {}))
+
+    def for_runtime(self) -> Assign:
+        """Return the assignment from which the runtime decides how to create containers.
+
+        Steps and services that get a password are marked as having a secret, so the password takes the path of secrets.
+        Other services get their variables here, because a runtime may start them before `start_service`.
+        """
+        task = self._entry.assign.task
+        if self._has_secrets:
+            body = with_steps(task.body, lambda step: replace(step, secrets=(*step.secrets, _PASSWORD)))
+            task = replace(task, body=body)
+        return replace(self._entry.assign, task=replace(task, services=tuple(map(self._service, task.services))))
+
+    def _service(self, service: Service) -> Service:
+        if self._has_secrets:
+            return replace(service, secrets=(*service.secrets, _PASSWORD))
+        return replace(service, env=self.under(service.env, {}))
+
+
+def _no_proxy(listed: str, assign: Assign) -> str:
+    """Add loopback and the host names of the task's containers to a NO_PROXY list."""
+    hosts = listed.replace(",", " ").split()
+    if "*" in hosts:  # most tools understand only a lone asterisk
+        return "*"
+    aliases = (alias for context in assign.task.contexts for one in context.networks for alias in one.aliases)
+    return ",".join(dict.fromkeys([*hosts, *_LOOPBACK, *(one.name for one in assign.task.services), *aliases]))

@@ -1,0 +1,137 @@
+"""Loads the variables and the CA bundle that an agent gives to all steps, services and package installers.
+
+They come from the `step_defaults` setting, and from the agent's own proxy variables and SSL_CERT_FILE.
+"""
+
+from __future__ import annotations
+
+import re
+import ssl
+from base64 import b64encode
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+from urllib.parse import unquote, urlsplit
+
+from pistage.config.addresses import is_loopback
+from pistage.config.services import AgentConfig
+from pistage.core import limits
+from pistage.core.runtimes import WITH_IMAGES
+from pistage.core.values.pem import certificates_in
+from pistage.files import read_certificates, tls_trusting
+from pistage.value import Frozen, Hidden, field, replace
+
+#: The variables that name a proxy. Each also has an uppercase spelling, because tools differ in which one they read.
+PROXIES: Final = ("http_proxy", "https_proxy", "ftp_proxy", "all_proxy")
+NO_PROXY: Final = "no_proxy"
+#: The system's CA bundle on Debian and Alpine, Red Hat, SUSE and macOS.
+_SYSTEM_BUNDLES: Final = (
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+)
+_CERTIFICATE: Final = re.compile(r"-----BEGIN .*?-----END [A-Z0-9 ]+-----\n", re.DOTALL)
+_PROXY_LOGIN: Final = re.compile(r"^(?>(?:\w+://)?)(.+)@")  # a proxy needs no scheme, and its password may be unescaped
+_URL_LOGIN: Final = re.compile(r"://([^\s/:@]*:[^\s/]+)@")
+_UNREACHABLE: Final = (
+    "the agent's {} is not passed on, because containers cannot reach the agent's loopback address; "
+    "set a reachable address in the agent's step_defaults.env"
+)
+
+
+class AgentDefaults(Frozen):
+    """The variables and the CA bundle of an agent. `notes` explain to users what is missing from them."""
+
+    env: Hidden[Mapping[str, str]] = field(default_factory=dict)
+    ca_bundle: Hidden[bytes] = b""
+    notes: tuple[str, ...] = ()
+
+    @classmethod
+    def load(cls, settings: AgentConfig, environ: Mapping[str, str]) -> AgentDefaults:
+        """Combine the setting with the agent's environment. Raise PistageError `usage` for an invalid CA file."""
+        given = settings.step_defaults
+        inherited = _proxy_variables(environ) if given.inherit else {}
+        configured = {**given.env, **_proxy_variables(given.env)}
+        is_behind_proxy = any(inherited.get(name) for name in PROXIES)
+        notes = []
+        for name in PROXIES if settings.runtime in WITH_IMAGES else ():
+            if name not in configured and _is_local(inherited.get(name, "")):
+                del inherited[name], inherited[name.upper()]
+                notes.append(_UNREACHABLE.format(name.upper()))
+        env = inherited | configured
+        if not any(env.get(name) for name in PROXIES):
+            env = configured
+        trusted = _certificates_of(environ.get("SSL_CERT_FILE", "")) if given.inherit else []
+        return cls(env=env, ca_bundle=_bundle(given.ca, trusted, is_behind_proxy=is_behind_proxy), notes=tuple(notes))
+
+    @property
+    def secrets(self) -> frozenset[str]:
+        """Return the strings to mask for the logins in the variables, including the form that HTTP sends."""
+        found = set()
+        for login, password in self._logins():
+            pair = unquote(login if ":" in login else f"{login}:")
+            found |= {password, unquote(password), login, pair, b64encode(pair.encode()).decode()}
+            found.add(re.split("[/?#]", login)[0])  # Git quotes a login up to an unescaped delimiter
+            if len(password) < limits.MASK_CHARS_MIN:  # too short to be masked without its surroundings
+                found.add(f"//{login}@")
+        return frozenset(found)
+
+    def without_logins(self) -> AgentDefaults:
+        """Remove the logins from URLs, and drop other variables that repeat a password, such as Java's options."""
+        passwords = {form for _, password in self._logins() for form in (password, unquote(password)) if form}
+        env = {}
+        for name, value in self.env.items():
+            public = value
+            for login in _logins_in(name, value):
+                public = public.replace(f"{login}@", "")
+            if name.lower() in (*PROXIES, NO_PROXY) or not any(password in public for password in passwords):
+                env[name] = public
+        return replace(self, env=env)
+
+    def _logins(self) -> Iterator[tuple[str, str]]:
+        """Yield each login with its password. A login without a colon is a token, and counts as the password."""
+        for name, value in self.env.items():
+            yield from ((login, login.split(":", 1)[-1]) for login in _logins_in(name, value))
+
+
+def _logins_in(name: str, value: str) -> list[str]:
+    return (_PROXY_LOGIN if name.lower() in PROXIES else _URL_LOGIN).findall(value)
+
+
+def _proxy_variables(env: Mapping[str, str]) -> dict[str, str]:
+    """Return the proxy variables of `env` in both spellings. Lowercase takes precedence, as for the agent itself."""
+    values = {name: env.get(name, env.get(name.upper())) for name in (*PROXIES, NO_PROXY)}
+    return {one: value for name, value in values.items() if value is not None for one in (name, name.upper())}
+
+
+def _is_local(proxy: str) -> bool:
+    with suppress(ValueError):
+        host = urlsplit("//" + re.split("@|://", proxy)[-1]).hostname or ""
+        return is_loopback(host) or host in {"0.0.0.0", "::"}
+    return False
+
+
+def _bundle(file: Path | None, trusted: list[str], *, is_behind_proxy: bool) -> bytes:
+    """Return the system's roots plus `trusted` and those in `file`, or b"" if steps need no bundle.
+
+    Most tools replace their roots with the bundle, so it must include the public ones. Behind a proxy, the system's
+    roots alone are worth passing on, because they may include the proxy's CA.
+    """
+    if file is not None:
+        tls_trusting(configured := read_certificates(file, what="step_defaults.ca"), what=f"step_defaults.ca {file}")
+        trusted = [*trusted, *_CERTIFICATE.findall(configured)]
+    if not trusted and not is_behind_proxy:
+        return b""
+    paths = (*_SYSTEM_BUNDLES, ssl.get_default_verify_paths().openssl_cafile)
+    system = next(filter(None, map(_certificates_of, paths)), [])
+    is_needed = file is not None or is_behind_proxy or not set(trusted) <= set(system)
+    return "".join(dict.fromkeys([*system, *trusted])).encode() if is_needed else b""
+
+
+def _certificates_of(path: str) -> list[str]:
+    try:
+        return _CERTIFICATE.findall(certificates_in(Path(path).read_bytes()))
+    except OSError:  # OpenSSL also ignores such a file
+        return []

@@ -31,7 +31,7 @@ I_AM_BEING_UNSAFE_RUNNING_AS_ROOT = true
 [server]
 HTTP_ADDR = 127.0.0.1
 HTTP_PORT = {port}
-ROOT_URL = http://127.0.0.1:{port}/
+ROOT_URL = {url}/
 OFFLINE_MODE = true
 DISABLE_SSH = true
 LFS_START_SERVER = true
@@ -120,11 +120,11 @@ def gitea_path() -> Path:
 
 
 @contextlib.asynccontextmanager
-async def a_gitea(directory: Path) -> AsyncIterator[Gitea]:
+async def a_gitea(directory: Path, *, public_url: str = "") -> AsyncIterator[Gitea]:
     """Start a new Gitea with its files in `directory` and only an administrator account."""
     program, port = gitea_path(), free_port()
     url = f"http://127.0.0.1:{port}"
-    _prepare(directory, port)
+    _prepare(directory, port, public_url or url)
     async with _started(program, directory, "web") as server:
         await _until_serving(url, server, directory / "output")
         await _run(
@@ -136,10 +136,10 @@ async def a_gitea(directory: Path) -> AsyncIterator[Gitea]:
             yield Gitea(url, session, program, directory)
 
 
-def _prepare(directory: Path, port: int) -> None:
+def _prepare(directory: Path, port: int, url: str) -> None:
     directory.mkdir(parents=True)
     user = pwd.getpwuid(os.getuid()).pw_name
-    (directory / "app.ini").write_text(_SETTINGS.format(user=user, directory=directory, port=port))
+    (directory / "app.ini").write_text(_SETTINGS.format(user=user, directory=directory, port=port, url=url))
     # Gitea would generate a 4,096-bit key, which takes up to ten seconds.
     key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
     (directory / "signing-key.pem").write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))

@@ -96,7 +96,7 @@ class DockerRuntime(DockerResources):
         self._facts, self._about, self._absences_seen = facts, facts.info, engine.absence_count
         self.cores = int(facts.info.get("NCPU") or 0)
         self.log_driver = "json-file" if facts.is_podman else "local"  # Podman has no `local` driver
-        self.has_cgroup_v2 = facts.info.get("CgroupVersion") != "1"
+        self.has_cgroup_v2 = facts.has_cgroup_v2
         self.image_source.is_podman = facts.is_podman
         self.image_source.digests_prove_origin = not (facts.is_podman or has_containerd_store(facts.info))
         self.loses_newlines = self.log_driver == "local" and engine.api_version < _KEEPS_NEWLINES

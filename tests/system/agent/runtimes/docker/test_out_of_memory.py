@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from pistage.agent.runtimes.docker.engine.client import Engine
+from pistage.agent.runtimes.docker.engine.facts import EngineFacts
 from pistage.agent.service import AgentService
 from pistage.core import limits
 from pistage.core.model import State
@@ -30,13 +31,9 @@ def limited(*steps: Step) -> Task:
 @pytest.fixture
 def start(start_agent: StartAgent, engine: str, monkeypatch: pytest.MonkeyPatch) -> Start:
     """Return a function that starts an agent whose engine reports the given cgroup version."""
-    info = Engine.info
 
     async def start(version: str) -> AgentService:
-        async def changed(client: Engine) -> dict[str, Any]:
-            return {**await info(client), "CgroupVersion": version}
-
-        monkeypatch.setattr(Engine, "info", changed)
+        monkeypatch.setattr(EngineFacts, "has_cgroup_v2", version == "2")
         return await start_agent("docker", engine=engine)
 
     return start

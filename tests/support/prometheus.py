@@ -18,6 +18,7 @@ import yaml
 
 from tests.support.paths import ROOT
 from tests.support.ports import free_port
+from tests.support.real_programs import installed
 
 SCRAPE_S = 2
 _UNITS_S = {"m": 60, "h": 3600}
@@ -90,9 +91,7 @@ async def a_prometheus(
     directory: Path, token: str, jobs: Mapping[str, Sequence[str]]
 ) -> AsyncIterator[PrometheusServer]:
     """Start Prometheus with faster copies of the shipped alerts. `jobs` maps job names to the addresses to scrape."""
-    path = shutil.which(os.environ.get("PISTAGE_TEST_PROMETHEUS") or "prometheus")
-    if path is None:
-        pytest.skip("no Prometheus: scripts/services/prometheus install DIR")
+    path = installed("prometheus")
     rules = {"groups": [{"name": "pistage", "rules": list(map(faster, shipped_alerts()))}]}
     settings = {
         "global": {"scrape_interval": f"{SCRAPE_S}s", "evaluation_interval": "1s"},

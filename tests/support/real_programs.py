@@ -12,9 +12,10 @@ import pytest
 
 
 def installed(name: str, program: str = "") -> str:
-    """Return the path of the program that `scripts/services/NAME` installs, or skip the test."""
+    """Return the path of the program that `scripts/services/NAME` installs, or skip the test (fail in CI)."""
     path = shutil.which(os.environ.get(f"PISTAGE_TEST_{name.upper()}") or program or name)
-    return path or pytest.skip(f"no {name}: export PISTAGE_TEST_{name.upper()}=$(scripts/services/{name} install DIR)")
+    leave_out = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
+    return path or leave_out(f"no {name}: export PISTAGE_TEST_{name.upper()}=$(scripts/services/{name} install DIR)")
 
 
 @contextmanager

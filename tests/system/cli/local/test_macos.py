@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.engine import require_engine
+from tests.support.machine import require_machine
 from tests.support.macos.laptop import Laptop, a_laptop_apart
 
 pytestmark = [pytest.mark.root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
@@ -53,9 +54,7 @@ def engine() -> str:
 def laptop(request: pytest.FixtureRequest, engine: str, tmp_path: Path) -> Iterator[Laptop]:
     """Yield a Mac that uses the test engine, or the engine of `scripts/services/machine`, which has its own kernel."""
     if request.param == "machine":
-        if not (machine := os.environ.get("PISTAGE_TEST_MACHINE")):
-            pytest.skip("PISTAGE_TEST_MACHINE is not set: see scripts/services/machine")
-        engine = f"unix://{machine}/docker.sock"
+        engine = f"unix://{require_machine()}/docker.sock"
     with a_laptop_apart(tmp_path, engine) as made:
         yield made
 

@@ -51,7 +51,7 @@ async def agent(
         yield await start_agent(request.param, output_wait=2.0)
         return
     engine = request.getfixturevalue("engine")
-    agent = await start_agent("docker", engine=engine, output_wait=2.0)
+    agent = await start_agent("docker", engine=engine, output_wait=2.0, pull="missing")  # no note about the registry
     yield agent
     await nothing_left(engine, agent.agent_id)
 

@@ -27,7 +27,7 @@ from pistage.wire.packing import pack_value, pack_with_bytes, unpack_value
 from pistage.wire.secrets import RegistryLogin
 
 PROTOCOL: Final = 2
-#: The request header with which an agent asks a follower to relay its session, because it cannot reach the leader.
+#: The request header that names a master which an agent cannot reach. While it leads, followers relay the session.
 RELAY_HEADER: Final = "Pistage-Relay"
 #: The reason that an agent gives for declining work while its runtime is opening without errors.
 STARTING: Final = "the agent is starting"

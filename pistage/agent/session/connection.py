@@ -128,7 +128,7 @@ class MasterSession:
         self._leader: URL | None = None  # the master of the most recent session
         self.calls = MasterCalls(self.known_masters, access)
         self._last_warning = ""
-        self._needs_relay = False  # since the last session, a leader outside `masters` was unreachable
+        self._hidden = ""  # a leader outside `masters` that was unreachable since the last session
 
     def known_masters(self) -> Sequence[URL]:
         """Return the known masters, starting with the one of the most recent session."""
@@ -160,9 +160,9 @@ class MasterSession:
                 is_denied = status in {401, 403}
                 if status == 410:
                     self.retirement = "this single-task agent is retired, and needs a new join token"
-                is_hidden = master not in self._masters and not (is_denied or self.is_connected)
-                self._needs_relay |= is_hidden
-                remedy = "; asking the configured masters to relay the session" if is_hidden else ""
+                remedy = ""
+                if master not in self._masters and not (is_denied or self.is_connected):
+                    self._hidden, remedy = str(master.origin()), "; while it leads, the others relay the session"
                 self._warn_once(f"no session with {master}: {self._access.explain(error)}{remedy}")
             finally:
                 was_connected, self.is_connected = self.is_connected, False
@@ -190,7 +190,7 @@ class MasterSession:
 
         If the master redirected the agent, return the URL of the master to try next. Otherwise return None.
         """
-        url, headers = url_at(master, _PATH), {RELAY_HEADER: "1"} if self._needs_relay else {}
+        url, headers = url_at(master, _PATH), {RELAY_HEADER: self._hidden} if self._hidden else {}
         try:
             async with asyncio.timeout(_DIAL_TIMEOUT_S):
                 socket = await http.ws_connect(url, headers=headers, max_msg_size=limits.SESSION_MESSAGE_BYTES_MAX)
@@ -229,7 +229,7 @@ class MasterSession:
             is_compressed = isinstance(message, OutputFrame) and len(message.data) >= _COMPRESSED_BYTES_MIN
             await socket.send_bytes(pack_message(message, codec if is_compressed else Codec.RAW))
 
-        self.is_connected, self._leader, self._needs_relay = True, master, False
+        self.is_connected, self._leader, self._hidden = True, master, ""
         self._last_warning = ""
         log.info("master=%s epoch=%d connected", master, welcome.epoch)
         if welcome.note:

@@ -37,10 +37,10 @@ def socket_at_leader(context: Masters, handler: Handler) -> Handler:
     redirected = leader_proxy.redirect_to_leader(context, handler)
 
     async def answer(request: web.Request) -> web.StreamResponse:
-        if not _needs_relay(context, request):
-            return await redirected(request)
         url = await leader_proxy.leader_url(context)
-        return await (handler(request) if url is None else relay_socket(context, request, url))
+        if url is not None and _needs_relay(context, request, url):
+            return await relay_socket(context, request, url)
+        return await redirected(request)
 
     return answer
 
@@ -70,9 +70,9 @@ async def relay_socket(context: Masters, request: web.Request, url: str) -> web.
     return agent
 
 
-def _needs_relay(context: Masters, request: web.Request) -> bool:
-    """Return whether the agent asks for a relay, or came through a proxy that is not this master's own address."""
-    if RELAY_HEADER in request.headers or leader_proxy.FORWARDED in request.headers:
+def _needs_relay(context: Masters, request: web.Request, url: str) -> bool:
+    """Return whether the agent cannot reach the leader at `url`, or came through a proxy that masters share."""
+    if request.headers.get(RELAY_HEADER) == str(URL(url).origin()) or leader_proxy.FORWARDED in request.headers:
         return True
     own_host = URL(context.peers.hello().url).host_port_subcomponent
     return hdrs.X_FORWARDED_FOR in request.headers and csrf.host_of(request).lower() != own_host

@@ -26,9 +26,11 @@ async def test_follower_relays_only_agents_that_need_it_and_passes_pings_on(tmp_
         proxied = {"X-Forwarded-For": "192.0.2.1"}
         for headers, status in (
             ({}, 307),
+            ({RELAY_HEADER: "http://former-leader.example.org:8470"}, 307),  # the new leader may be reachable
+            ({RELAY_HEADER: leader.url}, 400),  # not a WebSocket
             (proxied, 307),  # the master's own reverse proxy
             (proxied | {"Host": "ci.example.org"}, 400),  # a load balancer that drops the Upgrade header
-            ({RELAY_HEADER: "1", "Authorization": "Bearer wrong"}, 401),
+            ({RELAY_HEADER: leader.url, "Authorization": "Bearer wrong"}, 401),
         ):
             async with http.get(follower + SESSION, headers=headers, allow_redirects=False) as answer:
                 assert answer.status == status, headers
@@ -38,7 +40,7 @@ async def test_follower_relays_only_agents_that_need_it_and_passes_pings_on(tmp_
             await first.send_bytes(wire.pack_message(wire.Hello(info=an_info(agent_id, "dead"), held=())))
             await FakeAgent(first, agent_id).receive(wire.Welcome)
             # The leader pings the first process, which never responds. The relay must not respond in its place.
-            async with http.ws_connect(follower + SESSION, headers={RELAY_HEADER: "1"}) as second:
+            async with http.ws_connect(follower + SESSION, headers={RELAY_HEADER: leader.url}) as second:
                 await second.send_bytes(wire.pack_message(wire.Hello(info=an_info(agent_id, "restarted"), held=())))
                 await FakeAgent(second, agent_id).receive(wire.Welcome)
                 assert aiohttp.WSMsgType.PING in [message.type async for message in first]

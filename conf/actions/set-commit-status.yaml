@@ -58,6 +58,8 @@ script: |
 
   headers = {"Authorization": scheme + token, "Content-Type": "application/json", "Accept": "application/json",
              "User-Agent": "pistage"}
+  if service == "github":
+      headers["X-GitHub-Api-Version"] = "2022-11-28"
   try:
       request = urllib.request.Request(f"{(api or public).rstrip('/')}/{path}", json.dumps(body).encode(), headers)
       with urllib.request.build_opener(SameServer).open(request, timeout=30) as answer:

@@ -150,6 +150,7 @@ async def test_the_status_of_a_commit_is_set(run: Runner, servers: ActionServers
         (request,) = await servers.received(f"/{service}/{path}/statuses/{commit}")
         assert request["body"] == body | {"description": HOSTILE}
         assert request["headers"]["Authorization"] == f"{scheme} of-{service}"
+        assert request["headers"].get("X-Github-Api-Version") == ("2022-11-28" if service == "github" else None)
 
 
 async def test_slack_errors_do_not_reveal_the_credential(run: Runner, servers: ActionServers) -> None:

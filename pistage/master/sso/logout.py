@@ -13,7 +13,7 @@ from yarl import URL
 
 from pistage.core import limits
 
-_TOKEN_CHARS_MAX: Final = 2_500  # nginx rejects a response with more than 4 KiB of headers by default
+_TOKEN_CHARS_MAX: Final = 2_000  # nginx allows 4 KiB of response headers by default, and Location may take 1 KiB
 _NO_TOKEN: Final = "-"
 _LOGGED_OUT_S: Final = 400 * 24 * 3600  # the longest that browsers keep a cookie
 

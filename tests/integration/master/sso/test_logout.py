@@ -5,6 +5,8 @@ from pathlib import Path
 import jwt
 from yarl import URL
 
+from pistage.core import limits
+from pistage.master.sso import logout
 from pistage.master.sso import provider as requests
 from tests.support.master.api.browsers import SESSION, a_browser
 from tests.support.master.api.browsers import log_in as log_in_locally
@@ -65,3 +67,12 @@ async def test_follower_forwards_every_cookie_of_a_login_and_a_logout(provider: 
             await redirect_of(browser, browser.url + await callback_of(browser, "/&moved=1"))
             assert "id_token_hint" in (await browser.call("DELETE", SESSION))[1]["logout_url"]
             assert "prompt=login" in await redirect_of(browser, f"{browser.url}/api/v1/sso/login?moved=1")
+
+
+async def test_largest_login_response_fits_the_default_header_buffer_of_nginx(browser: Api) -> None:
+    callback = await callback_of(browser, "/" + "x" * (limits.LOGIN_TARGET_CHARS_MAX - 1))
+    async with browser.session.get(browser.url + callback, allow_redirects=False) as answer:
+        (token,) = (one.value for one in answer.cookies.values() if one.key.startswith("sso_id_"))
+        size = sum(len(name + b": " + value + b"\r\n") for name, value in answer.raw_headers)
+    spare = 300  # for the status line, a longer public_url, and the headers of a follower
+    assert size - len(token) + logout._TOKEN_CHARS_MAX + spare <= 4096

@@ -14,7 +14,7 @@ CONNECT_S: Final = 5.0
 _SET_AUTHORITY: Final = (
     "if it is the right cluster, ask its administrator for the CA certificate and pass it with --tls-ca; or set tls_ca"
     " to what `pistage cluster authority KEY_FILE` prints on a master. For a load balancer, tls_ca is the CA of its own"
-    " certificate, without the cluster's; if tls_ca is unset, SSL_CERT_FILE or the system's CAs apply"
+    " certificate, without the cluster's; without tls_ca or a join token, SSL_CERT_FILE or the system's CAs apply"
 )
 
 

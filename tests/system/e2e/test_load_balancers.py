@@ -7,6 +7,7 @@ from pathlib import Path
 
 import aiohttp
 import pytest
+from yarl import URL
 
 from pistage.core import limits
 from tests.support.e2e.balancers import BALANCERS, BalancedMasters, behind
@@ -49,8 +50,9 @@ async def test_agent_and_clients_work_through_the_balancer_across_failovers(bala
                 assert live.status == 200 and await live.content.readline()  # the step is still running
             async with http.post("/hooks/none", data=_payload()) as delivered:
                 assert "json" in delivered.content_type  # from a master, not the balancer's 413
-            async with http.get("/raft/v1/logins") as internal:
-                assert (internal.status, internal.content_type) == (404, "text/html")
+            for path in ("/raft/v1/logins", "/%72aft/v1/logins"):
+                async with http.get(URL(path, encoded=True)) as internal:
+                    assert (internal.status, internal.content_type) == (404, "text/html"), path
         await assert_shells_work(masters, run_id)
         assert (await masters.cli("cluster", "status"))[0] == 0
 
@@ -72,6 +74,8 @@ async def test_agent_and_clients_work_through_the_balancer_across_failovers(bala
         [downloaded] = (one for one in (tmp_path / "all").rglob("big") if one.is_file())
         digest = hashlib.sha256(downloaded.read_bytes()).hexdigest()
         assert log.count(digest.encode()) == 2
+        code, _, said = await masters.cli("cluster", "backup", "backups")  # its requests reach different masters
+        assert code == 0, said
 
 
 async def _payload():

@@ -34,7 +34,9 @@ _SYSTEM_BUNDLES: Final = (
 )
 _CERTIFICATE: Final = re.compile(r"-----BEGIN .*?-----END [A-Z0-9 ]+-----\n", re.DOTALL)
 _PROXY_LOGIN: Final = re.compile(r"^(?>(?:\w+://)?)(.+)@")  # a proxy needs no scheme, and its password may be unescaped
-_URL_LOGIN: Final = re.compile(r"://([^\s/:@]*:[^\s/]+)@")
+_URL_LOGIN: Final = re.compile(r'://([^\s/:"]*:[^\s/]+)@')  # the user may be an unescaped email address
+_URL_TOKEN: Final = re.compile(r"https?://([\w.~%+=-]+)@(?![^\s/]*@)")  # with other schemes, a lone name is a user
+_JAVA_PASSWORD: Final = re.compile(r"""\.proxyPassword=["']?([^\s"']+)""")
 _UNREACHABLE: Final = (
     "the agent's {} is not passed on, because containers cannot reach the agent's loopback address; "
     "set a reachable address in the agent's step_defaults.env"
@@ -97,7 +99,9 @@ class AgentDefaults(Frozen):
 
 
 def _logins_in(name: str, value: str) -> list[str]:
-    return (_PROXY_LOGIN if name.lower() in PROXIES else _URL_LOGIN).findall(value)
+    is_proxy = name.lower().endswith("_proxy")
+    patterns = (_PROXY_LOGIN,) if is_proxy else (_URL_LOGIN, _URL_TOKEN, _JAVA_PASSWORD)
+    return [login for pattern in patterns for login in pattern.findall(value) if login != ":"]  # ":" selects Kerberos
 
 
 def _proxy_variables(env: Mapping[str, str]) -> dict[str, str]:

@@ -201,7 +201,7 @@ async def _end(process: asyncio.subprocess.Process) -> None:
 def _masked(errors: bytes, remote: GitRemote | None) -> bytes:
     """Mask credentials in Git's error output, which may quote the proxy's URL, or a response that repeats them."""
     for proxy in (value for name, value in os.environ.items() if name.lower() in _PROXIES):
-        login = proxy.rpartition("@")[0].split("://", 1)[-1]
+        login = proxy.rpartition("@")[0].split("://", 1)[-1].strip(":")
         for quoted in filter(None, (login, re.split("[/?#]", login)[0])):  # Git cuts the URL at an unescaped delimiter
             errors = errors.replace(os.fsencode(quoted), b"***")
     if remote is None or not remote.password:

@@ -30,3 +30,9 @@ async def test_error_does_not_show_the_password_of_the_proxy(tmp_path: Path, mon
     with pytest.raises(GitError) as failure:
         await run_git(tmp_path, "ls-remote", "http://127.0.0.2:1/x")
     assert "s3cret" not in str(failure.value)
+
+
+async def test_empty_login_does_not_garble_the_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("http_proxy", "http://:@127.0.0.1:1")  # makes Git use Kerberos
+    with pytest.raises(GitError, match=r"unable to access 'http://127\.0\.0\.2:1/x"):
+        await run_git(tmp_path, "ls-remote", "http://127.0.0.2:1/x")

@@ -127,6 +127,29 @@ def test_untrusted_runs_get_no_password_through_other_variables(tmp_path: Path) 
     assert [got.get(name) for name in env] == [None, "https://index.test/a@b", "ssh://git@x"]
 
 
+@pytest.mark.parametrize(
+    ("name", "value", "public"),
+    [
+        ("PIP_INDEX_URL", "https://s3cret-word@index.test/simple", "https://index.test/simple"),
+        ("PIP_INDEX_URL", "https://ann@site.test:s3cret-word@index.test/", "https://index.test/"),
+        ("npm_config_https_proxy", "ann:s3cret-word@proxy.test:3128", "proxy.test:3128"),
+        ("GRADLE_OPTS", "-Dhttps.proxyHost=proxy.test -Dhttps.proxyPassword='s3cret-word' -Xmx1g", None),
+    ],
+)
+def test_password_that_no_proxy_variable_repeats_is_a_secret_too(
+    name: str, value: str, public: str | None, tmp_path: Path
+) -> None:
+    agent = loaded({}, env={name: value})
+    assert "s3cret" not in Masks(agent.secrets).in_text(value)
+    assert AttemptDefaults(agent, an_entry(tmp_path, is_trusted=False)).under({}, {}).get(name) == public
+
+
+def test_empty_login_and_other_uses_of_an_at_sign_are_no_secrets() -> None:
+    env = {"DSN": "postgres://ann@db/shop", "SITE": '{"url":"https://site.test","mail":"ann@site.test"}'}
+    agent = loaded({"HTTPS_PROXY": "http://:@proxy.test"}, env=env)  # makes curl and Git use Kerberos
+    assert not agent.secrets and agent.without_logins() == agent
+
+
 @pytest.mark.parametrize("had_defaults", [True, False])
 async def test_restarted_agent_follows_how_the_containers_were_created(had_defaults: bool, tmp_path: Path) -> None:
     agent, journal = loaded({"HTTPS_PROXY": WITH_LOGIN}), Journal(tmp_path / "journal")

@@ -4,8 +4,12 @@ They check the service's logs and the agent's requests to the supervisor process
 server.
 """
 
+import json
 from pathlib import Path
 
+import trustme
+
+from pistage.agent.runtimes.common.contract import CA_BUNDLE
 from pistage.agent.runtimes.kubernetes.specs import PROGRAM
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder
 from pistage.core.model import State
@@ -43,3 +47,29 @@ async def test_service_runs_as_its_user_behind_a_port_forwarder(
     assert told == [forwards, "postgres", "serve", "postgres", "/bin/sh -c ask", "KILL service"]
     assert master.stdout(end.attempt_id, service_step(0)) == b"at work\n"
     master.check_output(end.attempt_id)
+
+
+async def test_each_container_gets_the_ca_bundle_once_before_it_switches_users(
+    master: FakeMaster, start_agent: StartAgent, tmp_path: Path
+) -> None:
+    trustme.CA().cert_pem.write_to_path(tmp_path / "ca.pem")
+    proxy = "http://ann:s3cret@proxy.test"
+    defaults = {"env": {"https_proxy": proxy}, "ca": tmp_path / "ca.pem", "inherit": False}
+    async with a_simulated_cluster(tmp_path / "kubeconfig") as cluster, FakeRegistry.serving() as registry:
+        settings = {"kubeconfig": tmp_path / "kubeconfig", "kubernetes_security": "baseline", "pull": "missing"}
+        await start_agent(runtime="kubernetes", step_defaults=defaults, **settings)
+        image = registry.push("db", [Layer.of(entry("a"))], Cmd=["serve"])
+        steps = script("work", user="ann"), script("more", id="2", user="ann")
+        service = Service(name="db", image=image, user="postgres")
+        assign = await master.assign(task(*steps, image=image, services=(service,)), is_trusted=True)
+        await master.until(lambda: master.stdout(assign.attempt_id) or master.end_of(assign))
+        (pod,) = cluster.pods.values()
+        await cluster.finish()
+        assert (await master.finished(assign)).result.state is State.SUCCEEDED
+    assert "s3cret" not in json.dumps(pod)
+    for container in pod["spec"]["containers"]:
+        assert str(Path(CA_BUNDLE).parent) in [mount["mountPath"] for mount in container["volumeMounts"]]
+        orders = [(kind, words) for name, kind, words in cluster.orders if name == container["name"]]
+        assert [at for at, one in enumerate(orders) if one == (SupervisorOrder.FILE, [CA_BUNDLE.encode()])] == [0]
+        variables = next(words for kind, words in orders if kind == SupervisorOrder.START)
+        assert {f"HTTPS_PROXY={proxy}".encode(), f"SSL_CERT_FILE={CA_BUNDLE}".encode()} <= set(variables)

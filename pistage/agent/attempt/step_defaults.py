@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from typing import Final
 
 from pistage.agent.journal.entries import JournalEntry
-from pistage.agent.runtimes.common.contract import CA_BUNDLE, Provisions
+from pistage.agent.runtimes.common.contract import AGENT_PASSWORD, CA_BUNDLE, Provisions
 from pistage.agent.step_defaults import NO_PROXY, PROXIES, AgentDefaults
 from pistage.core.attempt_events import Accepted
-from pistage.core.plans.plan import Service, StepSecret
+from pistage.core.plans.plan import Service
 from pistage.core.plans.transforms import with_steps
 from pistage.value import replace
 from pistage.wire import Assign
@@ -27,8 +27,6 @@ _CA_VARIABLES: Final = {
     "CARGO_HTTP_CAINFO": "",
     "AWS_CA_BUNDLE": "",
 }
-#: Makes a runtime treat a container's variables as secret. The masters are never asked for it.
-_PASSWORD: Final = StepSecret(name="step_defaults", variable="")
 _WITHHELD: Final = "the passwords in the agent's proxy and default variables are given only to trusted runs"
 
 
@@ -48,20 +46,25 @@ class AttemptDefaults:
             had_bundle, self._has_secrets = entry.read(_LAYOUT) or (False, False)
             self._has_bundle &= had_bundle
         self._bundle = agent.ca_bundle if self._has_bundle else b""
-        self._env = dict((agent if self._has_secrets else agent.without_logins()).env)
-        if any(self._env.get(name) for name in PROXIES):
-            self._env[NO_PROXY] = self._env[NO_PROXY.upper()] = _no_proxy(self._env.get(NO_PROXY, ""), assign)
+        if any(agent.env.get(name) for name in PROXIES):
+            direct = _no_proxy(agent.env.get(NO_PROXY, ""), assign)
+            agent = replace(agent, env={**agent.env, NO_PROXY: direct, NO_PROXY.upper(): direct})
+        self._public_env = agent.without_logins().env
+        self._env = agent.env if self._has_secrets else self._public_env
 
     def record(self) -> None:
         """Record how containers are set up, for a restarted agent. Call this before the attempt is accepted."""
         if self._has_bundle or self._has_secrets:
             self._entry.write(_LAYOUT, [self._has_bundle, self._has_secrets])
 
-    def under(self, own: Mapping[str, str], files: Mapping[str, str]) -> dict[str, str]:
-        """Return the variables `own` plus the defaults that they do not override. `files` are the secret files."""
+    def under(self, own: Mapping[str, str], files: Mapping[str, str], *, is_public: bool = False) -> dict[str, str]:
+        """Return the variables `own` plus the defaults that they do not override. `files` are the secret files.
+
+        With `is_public`, the defaults contain no passwords.
+        """
         taken = {*own, *files}
         env = {name: CA_BUNDLE for name, weaker in _CA_VARIABLES.items() if self._bundle and weaker not in taken}
-        env |= self._env
+        env |= self._public_env if is_public else self._env
         for name in (*PROXIES, NO_PROXY):
             if name in env and (value := own.get(name, own.get(name.upper()))) is not None:
                 env[name] = env[name.upper()] = value
@@ -75,18 +78,17 @@ class AttemptDefaults:
         """Return the assignment from which the runtime decides how to create containers.
 
         Steps and services that get a password are marked as having a secret, so the password takes the path of secrets.
-        Other services get their variables here, because a runtime may start them before `start_service`.
+        Services get the variables without passwords here, for a runtime that puts them in a container's configuration.
         """
         task = self._entry.assign.task
         if self._has_secrets:
-            body = with_steps(task.body, lambda step: replace(step, secrets=(*step.secrets, _PASSWORD)))
+            body = with_steps(task.body, lambda step: replace(step, secrets=(*step.secrets, AGENT_PASSWORD)))
             task = replace(task, body=body)
         return replace(self._entry.assign, task=replace(task, services=tuple(map(self._service, task.services))))
 
     def _service(self, service: Service) -> Service:
-        if self._has_secrets:
-            return replace(service, secrets=(*service.secrets, _PASSWORD))
-        return replace(service, env=self.under(service.env, {}))
+        secrets = (*service.secrets, AGENT_PASSWORD) if self._has_secrets else service.secrets
+        return replace(service, env=self.under(service.env, {}, is_public=True), secrets=secrets)
 
 
 def _no_proxy(listed: str, assign: Assign) -> str:

@@ -14,7 +14,7 @@ from pistage.agent.runtimes.common.file_trees import FileTree, display_path
 from pistage.agent.runtimes.common.pulls import AttemptPulls
 from pistage.core import limits
 from pistage.core.model import Capacity, Trait
-from pistage.core.plans.plan import Context, FailureClass, Program, Step
+from pistage.core.plans.plan import Context, FailureClass, Program, Step, StepSecret
 from pistage.core.usage import StepUsage
 from pistage.value import Frozen, Hidden, field
 from pistage.wire import Assign
@@ -24,6 +24,8 @@ from pistage.wire.secrets import RegistryLogin
 SETS_BIND_PATHS = "`pistage dev --bind-paths DIR`, or PISTAGE_BIND_PATHS without a server"
 #: The path at which steps, services and package installers find the agent's CA bundle.
 CA_BUNDLE = "/pistage/ca-bundle.pem"
+#: Marks a step or service that gets a password from the agent's defaults. The masters are never asked for it.
+AGENT_PASSWORD = StepSecret(name="step_defaults", variable="")
 STDOUT = 1
 STDERR = 2
 #: Errors that indicate a resource shortage on this machine. The attempt counts as lost rather than failed, since it may

@@ -13,8 +13,15 @@ from pistage import platforms
 from pistage.agent.gpus import GpuPool
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common import output_files, programs
-from pistage.agent.runtimes.common.containers import SERVICE_WORKSPACE, WORKSPACE, container_argv, workspace_target
+from pistage.agent.runtimes.common.containers import (
+    SERVICE_WORKSPACE,
+    WORKSPACE,
+    container_argv,
+    service_command,
+    workspace_target,
+)
 from pistage.agent.runtimes.common.contract import (
+    AGENT_PASSWORD,
     AttemptNotes,
     ExecutionError,
     FetchLogin,
@@ -135,6 +142,9 @@ class DockerExecutor:
         with translated_errors():
             image = await self._services.fetch_image(service)
             refuse_links_over_volumes(service, image)
+            if service.secrets == (AGENT_PASSWORD,) and brings_init(command, image, among=SYSTEM_INITS):
+                # It works only as PID 1, whose variables the engine stores, so it gets no password.
+                service, command = replace(service, secrets=()), service_command(service, index)
             is_supervised = await self._was_supervised(name)
             if is_supervised is None:
                 is_supervised = needs_supervisor(service, image) or self._needs_wrapper(service, command, image)

@@ -120,3 +120,12 @@ async def test_services_and_other_users_get_the_defaults(master: FakeMaster, dig
             assert master.stdout(end.attempt_id, step).decode() == shown(digest, login, ",db"), end.result.reason
     journals = [file.read_bytes().decode("latin-1") for file in (tmp_path / "agent").rglob("*.journal")]
     assert journals and PASSWORD not in "".join(journals)
+
+
+@pytest.mark.parametrize("digest", CONTAINERS[:1], indirect=True)
+async def test_service_with_a_system_init_stays_pid_1_without_the_password(master: FakeMaster, digest: str) -> None:
+    check = 'grep -q ^init /proc/1/cmdline && test "$HTTPS_PROXY" = http://proxy.test:3128'
+    health = HealthCheck(command=check, interval_s=0.2, retries=600)
+    service = Service(name="db", image="busybox", command=("init",), health=health)
+    end = await master.run(task(script("true"), services=(service,)), is_trusted=True)
+    assert end.result.state is State.SUCCEEDED, end.result.reason

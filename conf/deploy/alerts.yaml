@@ -1,5 +1,6 @@
 # Prometheus alerting rules. Load them with rule_files: [/etc/prometheus/pistage-alerts.yaml].
 # They expect the job `pistage` from docs/operations/monitoring.md.
+# A range of two minutes keeps an alert firing while an election interrupts the series that only the leader exports.
 groups:
   - name: pistage
     rules:
@@ -44,7 +45,7 @@ groups:
       # Tasks wait only for a machine, and none of the same project and selector starts.
       - alert: PistageTasksStuck
         expr: >-
-          max by (project, agent) (pistage_demand_wait_seconds)
+          max by (project, agent) (pistage_demand_wait_seconds or max_over_time(pistage_demand_wait_seconds[2m]) > 10 * 60)
           unless sum by (project, agent) (rate(pistage_task_wait_seconds_count[5m])) > 0
         for: 15m
         annotations: {summary: "No agent takes the tasks of {{ $labels.project }} that select [{{ $labels.agent }}]: see pistage agent demand"}
@@ -76,23 +77,23 @@ groups:
         annotations: {summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B free in its data_dir"}
 
       - alert: PistageTasksWaitLong
-        expr: max by (project, agent) (pistage_demand_wait_seconds) > 30 * 60
+        expr: max by (project, agent) (max_over_time(pistage_demand_wait_seconds[2m])) > 30 * 60
         for: 5m
         annotations: {summary: "A task of {{ $labels.project }} that selects [{{ $labels.agent }}] has waited {{ $value | humanizeDuration }} for a machine: see pistage agent demand"}
 
       - alert: PistageRepositoryFails
-        expr: max by (project, repository, reason) (pistage_repositories_failing) > 0
+        expr: max by (project, repository, reason) (max_over_time(pistage_repositories_failing[2m])) > 0
         for: 15m
         annotations: {summary: "{{ $labels.repository }} of {{ $labels.project }} is {{ $labels.reason }}: see pistage repo ls"}
 
       # Repositories and traces have rules of their own.
       - alert: PistageOutgoingFails
-        expr: max by (worker, project, destination) (pistage_outgoing_failing{worker!~"repositories|traces"}) > 0
+        expr: max by (worker, project, destination) (max_over_time(pistage_outgoing_failing{worker!~"repositories|traces"}[2m])) > 0
         for: 15m
         annotations: {summary: "The {{ $labels.worker }} worker fails for {{ $labels.destination }}{{ with $labels.project }} of {{ . }}{{ end }}: see pistage cluster status"}
 
       - alert: PistageBackupOld
-        expr: min(pistage_backup_age_seconds) > 26 * 3600
+        expr: min(min_over_time(pistage_backup_age_seconds[2m])) > 26 * 3600
         for: 5m
         annotations: {summary: "The last complete backup is over 26 hours old: check pistage cluster backup"}
 
@@ -102,6 +103,6 @@ groups:
         annotations: {summary: "No complete backup is recorded: run pistage cluster backup"}
 
       - alert: PistageTracesFail
-        expr: max(pistage_trace_export_failing) == 1
+        expr: max(max_over_time(pistage_trace_export_failing[2m])) == 1
         for: 15m
         annotations: {summary: "The collector at traces_url is not accepting traces: see the leader's server log"}

@@ -58,6 +58,24 @@ tests:
           - {labels: '{alertname="PistageOutgoingFails"}', value: 1}
           - {labels: '{alertname="PistageMasterBehind"}', value: 1}
 
+  - name: alerts outlast a scrape that finds no leader, and end after their faults
+    interval: 1m
+    input_series:
+      - {series: 'pistage_outgoing_failing{worker="archive",instance="m1"}', values: 1x60 stale}
+      - {series: 'pistage_outgoing_failing{worker="archive",instance="m2"}', values: _x62 1x10 stale}
+      - {series: 'pistage_repositories_failing{instance="m1"}', values: 1x60 stale}
+      - {series: 'pistage_repositories_failing{instance="m2"}', values: _x62 1x10 stale}
+      - {series: 'pistage_trace_export_failing{instance="m1"}', values: 1x60 stale}
+      - {series: 'pistage_trace_export_failing{instance="m2"}', values: 0x61 1x10 0x10}
+      - {series: 'pistage_backup_age_seconds{instance="m1"}', values: 99000x60 stale}
+      - {series: 'pistage_backup_age_seconds{instance="m2"}', values: _x62 99000x10 0x10}
+      - {series: 'pistage_demand_wait_seconds{instance="m1"}', values: 0+60x60 stale}
+      - {series: 'pistage_demand_wait_seconds{instance="m2"}', values: _x62 3720+60x10 stale}
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertstate="firing"})', eval_time: 61m, exp_samples: [{value: 6}]}
+      - {expr: 'count(ALERTS{alertstate="firing"})', eval_time: 63m, exp_samples: [{value: 6}]}
+      - {expr: ALERTS, eval_time: 75m, exp_samples: []}
+
   - name: one-task agents that boot for minutes and finish between two scrapes raise no alert, until none comes
     interval: 1m
     input_series:

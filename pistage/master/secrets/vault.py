@@ -69,7 +69,7 @@ class VaultReader:
                     wait_s, trouble = await self._renew()
                     due_s = time.monotonic() + wait_s
             except PistageError as error:
-                trouble = error.message
+                trouble, due_s = error.message, min(due_s, time.monotonic() + _RENEW_AGAIN_S)
             if trouble and trouble != self.last_error:
                 log.warning("the token for Vault may expire: %s", trouble)
             self.last_error = trouble

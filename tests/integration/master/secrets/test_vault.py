@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from aiohttp.test_utils import TestServer
 
+from pistage.background import running
 from pistage.config.services import MasterConfig
 from pistage.errors import Code, PistageError
 from pistage.master.secrets.sources import SecretSources
@@ -164,6 +165,21 @@ async def test_master_keeps_renewing_a_replaced_token(
         await until(lambda: vault.renewed_at(token) is not None)
         first = vault.renewed_at(token)
         await until(lambda: vault.renewed_at(token) != first)
+
+
+async def test_renewal_error_ends_when_the_token_file_is_back(
+    settings: dict[str, Any], vault: AnyVault, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pistage.master.secrets.vault._LOOK_EVERY_S", 0.02)
+    monkeypatch.setattr("pistage.master.secrets.vault._RENEW_AGAIN_S", 0.02)
+    reader, file = VaultReader(MasterConfig(**settings)), settings["vault_token_file"]
+    file.write_text(token := vault.token("team/app", period_s=3600))
+    async with running(reader.keep_token()):
+        await until(lambda: vault.renewed_at(token) is not None)
+        away = file.rename(tmp_path / "away")
+        await until(lambda: reader.last_error)
+        away.rename(file)
+        await until(lambda: not reader.last_error)
 
 
 async def test_token_renewal_returns_the_time_until_the_next_renewal_or_an_error(

@@ -17,6 +17,7 @@ _WAITS: Final = (
     "UPDATE approval SET until = until - :by, asked_at = :at WHERE state = 'waiting' AND asked_at > :at",
     "UPDATE run SET idle_since = :at WHERE state IN ('queued', 'running') AND idle_since > :at",
     "UPDATE delivery SET due_at = MAX(:at, due_at - :by) WHERE state = 'waiting' AND due_at > :at",
+    "UPDATE failing_notice SET at = :at WHERE at > :at",
     "UPDATE agent SET drain_until = drain_until - :by WHERE drain_until > :at AND at > :at",  # set by the wrong clock
     "UPDATE request SET at = at - :by WHERE at > :at",
     "UPDATE login SET made_at = MIN(made_at, :at), used_at = :at, ends_at = ends_at - :by WHERE used_at > :at",

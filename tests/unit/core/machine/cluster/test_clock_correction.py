@@ -62,6 +62,12 @@ def test_deadlines_keep_their_remaining_time_after_a_correction(cluster: Cluster
         assert cluster.db.execute(sql).fetchone() == (NOW + 60_000,), sql
 
 
+def test_failed_notification_is_not_dated_in_the_future_after_a_correction(cluster: Cluster) -> None:
+    cluster.db.execute("INSERT INTO failing_notice VALUES ('default', '', 'CI', 0, 'it answered 404', ?)", (AHEAD,))
+    turn_back(cluster)
+    assert cluster.db.execute("SELECT at FROM failing_notice").fetchall() == [(NOW,)]
+
+
 def test_request_keys_last_a_day_of_the_corrected_time(cluster: Cluster) -> None:
     submit = c.SubmitRun(at=AHEAD, run_id="r1", project="default", owner="o", plan=a_plan(), source="", request_key="k")
     cluster.apply(submit)

@@ -12,6 +12,7 @@ from pistage.master.api.routes import declared_routes
 from pistage.master.consensus.replica import Replica
 from pistage.master.web.permissions import OPEN
 from tests.support.cases import assert_none
+from tests.support.master.backup.clusters import back_up, restore
 from tests.support.master.fakes import Api, a_master
 from tests.support.master.join_tokens import INVITATIONS, a_line, join
 from tests.support.master.users import UserApi, a_project, a_scoped_token, a_token, a_user
@@ -78,6 +79,20 @@ async def test_scoped_token_expires_only_on_request_and_survives_a_restart(tmp_p
         assert (await status_of(again, "/metrics"), await status_of(again, "/api/v1/users")) == (200, 403)
 
 
+async def test_restored_token_keeps_its_scope_and_its_pool(tmp_path: Path) -> None:
+    async with a_master(tmp_path / "lost") as api:
+        await a_project(api, "shop")
+        made = await a_scoped_token(api, "metrics"), await a_scoped_token(api, "autoscaler", **POOL)
+        backup = await back_up(api, tmp_path / "backups")
+    restore(tmp_path / "restored", backup.path)
+    async with a_master(tmp_path / "restored") as api:
+        scraper, scaler = (UserApi(api, one.token_id, one.token) for one in made)
+        assert [await status_of(one, "/metrics") for one in (scraper, scaler)] == [200, 403]
+        assert [await status_of(one, "/api/v1/users") for one in (scraper, scaler)] == [403, 403]
+        asked = (MACHINE, MACHINE | {"labels": {}}, MACHINE | {"projects": []})
+        assert [(await scaler.call("POST", INVITATIONS, json=one))[0] for one in asked] == [201, 403, 403]
+
+
 async def test_invalid_requests_for_a_scope_are_rejected(api: Api) -> None:
     await a_user(api, "root", is_operator=True)
     admin, narrowed = await a_user(api, "ada", shop="admin"), await a_token(api, "root", role="admin")
@@ -116,6 +131,14 @@ async def test_no_scoped_token_is_created_while_a_master_is_older(api: Api, monk
     assert status == 503
     assert "upgrade" in str(refusal)
     assert [one.id for one in api.master.context.directory.tokens.values()] == [root.token_id]
+
+
+@pytest.mark.parametrize("lost", ["/api/v1/users/ada", "/api/v1/users/ada/operator"])
+async def test_token_and_its_join_tokens_end_with_the_rights_of_its_creator(api: Api, lost: str) -> None:
+    scaler = await a_scoped_token(await a_user(api, "ada", is_operator=True), "autoscaler", **POOL)
+    unused = await a_line(scaler, **MACHINE)
+    await api.call("DELETE", lost)
+    assert (await status_of(scaler, "/api/v1/agents"), await join(api, unused, wire.new_id())) == (401, 401)
 
 
 async def test_token_keeps_its_scope_when_its_creator_is_replaced(api: Api) -> None:

@@ -1,9 +1,10 @@
 """The `docker` runtime, which runs steps in containers of a Docker-compatible engine.
 
 `runtime` connects to the engine through the `engine` package and creates an `executor` for each attempt. A command runs
-either as a container's `main_process` or as an exec in a `shared_container`, and `services` runs sidecars. `policy` and
-`binds` restrict what a container may access, and `image_configuration` finds its default user and command.
-`container_log` and `spool` recover output after a restart: see docs/internals/decisions/0004-log-capture.md.
+either as a container's `main_process` or as an exec in a `shared_container`, and `services` runs sidecars.
+`attachments` provides a container's networks and mounts, `policy` and `binds` restrict what it may access, and
+`image_configuration` finds its default user and command. `container_log` and `spool` recover output after a restart:
+see docs/internals/decisions/0004-log-capture.md.
 
 Docker and Podman report the same condition with different status codes and messages. After a refusal or an empty
 answer, inspect the object and decide from its state. `archives` does that for downloads.

@@ -13,13 +13,7 @@ from pistage import platforms
 from pistage.agent.gpus import GpuPool
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common import output_files, programs
-from pistage.agent.runtimes.common.containers import (
-    SERVICE_WORKSPACE,
-    WORKSPACE,
-    container_argv,
-    service_command,
-    workspace_target,
-)
+from pistage.agent.runtimes.common.containers import WORKSPACE, container_argv, service_command
 from pistage.agent.runtimes.common.contract import (
     AGENT_PASSWORD,
     AttemptNotes,
@@ -38,9 +32,10 @@ from pistage.agent.runtimes.common.devices import AttemptGpus
 from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.step_users import marked_if_private
-from pistage.agent.runtimes.common.volumes import declared_name, own_volumes, physical_volume, volume_names
+from pistage.agent.runtimes.common.volumes import own_volumes
 from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.archives import fetch_directory
+from pistage.agent.runtimes.docker.attachments import AttemptAttachments
 from pistage.agent.runtimes.docker.container_files import ContainerTree
 from pistage.agent.runtimes.docker.container_log import ContainerLog
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
@@ -101,6 +96,7 @@ class DockerExecutor:
         tags = AttemptTags(resources.tags, assign, notebook, fetch_login)
         self._images = ConfiguredImages(resources, assign, fetch_login, tags, self._labels)
         self.pulls = self._images.pulls
+        self._attachments = AttemptAttachments(resources, assign, self._prefix, self._labels)
         self._gpus = AttemptGpus(pool, assign.attempt_id, notebook)
         self._made: set[str] = set()
         self._removals: dict[str, asyncio.Task[bool]] = {}
@@ -134,7 +130,7 @@ class DockerExecutor:
             # every task.
             await wait_for_engine(self._engine, EngineGoneError("it was unreachable when the task arrived"))
         with translated_errors():
-            await self._make_networks_and_volumes()
+            await self._attachments.create()
             await self._services.launch_those_that_need_nothing()
 
     async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
@@ -183,40 +179,6 @@ class DockerExecutor:
     @property
     def _has_ports(self) -> bool:
         return any(service.ports for service in self._assign.task.services)
-
-    async def _make_networks_and_volumes(self) -> None:
-        contexts = self._assign.task.contexts
-        networks = {attachment.network for context in contexts for attachment in context.networks}
-        volumes = {
-            mount.source for one in self._assign.task.containers for mount in one.mounts if mount.kind == "volume"
-        }
-        of_run = {key: self._labels[key] for key in ("pistage.cluster", "pistage.agent", "pistage.run")}
-        for index, network in enumerate(self._assign.networks):
-            name = policy.physical_network(network, self._assign.run_id, index)
-            if network.name in networks and not network.is_external:
-                await self._resources.objects.make_network(name, network.driver, of_run)
-            elif network.name in networks and policy.may_be_id(name):
-                policy.refuse_unless_name(name, await self._resources.objects.network_names())
-        for index, volume in enumerate(self._assign.volumes):
-            name = physical_volume(volume, self._assign.run_id, index)
-            if volume.name in volumes and not volume.is_external:
-                await self._resources.objects.make_volume(name, volume.driver, of_run)
-        of_attempt = of_run | {"pistage.attempt": self._assign.attempt_id}
-        if self._assign.task.services:
-            await self._resources.objects.make_network(self._prefix, "bridge", of_attempt)
-        if self._has_volume:
-            labels = of_attempt | {IMAGES_LABEL: self._labels[IMAGES_LABEL]}
-            await self._resources.objects.make_volume(self._prefix, "local", labels)
-
-    @property
-    def _has_volume(self) -> bool:
-        """Return whether the attempt needs its own Docker volume, which serves two purposes.
-
-        First, the volume holds the workspace that the task's containers share. Second, a label on the volume lists the
-        task's images. That label stops other agents from removing the images between the removal of one container and
-        the creation of the next.
-        """
-        return self._assign.task.shares_workspace or len(self._assign.task.contexts) > 1
 
     async def start(self, context: Context, command: StepCommand) -> RunningCommand:
         command = output_files.with_directories(self._assign.task, command)
@@ -345,7 +307,7 @@ class DockerExecutor:
         name = f"{self._prefix}-files"
         async with self._workspace_lock:
             if not self._workspace_container:
-                mounts, vetted = self._mounts(context)
+                mounts, vetted = self._attachments.mounts_of(context)
                 spec = policy.ContainerSpec(
                     image=context.image,
                     entrypoint=(supervisor.PATH, "init"),
@@ -432,7 +394,7 @@ class DockerExecutor:
 
         Return None if that container had already been started before the agent restarted.
         """
-        mounts, vetted = self._mounts(context)
+        mounts, vetted = self._attachments.mounts_of(context)
         mounts += await self._programs.mounts(context, self.provisions.installer_env)
         devices = await self._gpus.of(context)
         spec = replace(
@@ -440,7 +402,7 @@ class DockerExecutor:
             gpus=devices,
             image=context.image,
             labels={"pistage.context": context.id},
-            networks=self._networks(context),
+            networks=self._attachments.networks_of(context),
             mounts=mounts,
             resources=context.resources,
             shm_bytes=context.shm_bytes,
@@ -453,7 +415,7 @@ class DockerExecutor:
 
     async def _create_service(self, suffix: str, spec: policy.ContainerSpec) -> str | None:
         service = self._assign.task.services[int(suffix.removeprefix("s"))]
-        mounts, vetted = self._mounts(service)
+        mounts, vetted = self._attachments.mounts_of(service)
         spec = replace(
             spec,
             image=service.image,
@@ -539,42 +501,6 @@ class DockerExecutor:
         known = await self._engine.inspect(name)
         return known is not None and known["State"]["Status"] != "created"
 
-    def _networks(self, context: Context) -> list[tuple[str, Sequence[str]]]:
-        names = {
-            network.name: policy.physical_network(network, self._assign.run_id, index)
-            for index, network in enumerate(self._assign.networks)
-        }
-        joined: list[tuple[str, Sequence[str]]] = [
-            (declared_name(names, attachment.network, "network"), attachment.aliases) for attachment in context.networks
-        ]
-        if self._assign.task.services:
-            joined.append((self._prefix, ()))
-        return joined
-
-    def _mounts(self, context: Context | Service) -> tuple[list[policy.VolumeMount], tuple[str, ...]]:
-        """Return the mounts for a step or service container, and the approved bind mount paths.
-
-        The source of each mount is the volume name or host path that the container engine must use. The second result
-        lists the host paths that passed the agent's checks for bind mounts.
-        """
-        names = volume_names(self._assign)
-        mounts, vetted = [], []
-        for mount in context.mounts:
-            if mount.kind == "bind":
-                pin = self._resources.binds.pin
-                source = pin(self._assign.attempt_id, mount.source, is_read_only=mount.is_read_only)
-                vetted.append(source)
-            else:
-                source = declared_name(names, mount.source, "volume")
-            mounts.append(
-                policy.VolumeMount(
-                    source=source, target=mount.target, is_read_only=mount.is_read_only, is_bind=mount.kind == "bind"
-                )
-            )
-        if at := workspace_target(self._assign.task, context):
-            mounts.append(policy.VolumeMount(source=self._prefix, target=at, is_read_only=at == SERVICE_WORKSPACE))
-        return mounts, tuple(vetted)
-
     async def outputs(self, context: Context) -> Mapping[str, bytes]:
         return await self._files_in(context.id, output_files.DIRECTORY, output_files.VARIABLE)
 
@@ -642,8 +568,7 @@ class DockerExecutor:
             removed = {name for name, task in removals.items() if not task.cancelled() and task.result()}
             for name in names - removed:
                 await self._engine.remove(name)
-            if self._assign.task.services or self._has_volume:
-                await self._resources.objects.release({"attempt": self._assign.attempt_id})
+            await self._attachments.remove()
         self._programs.let_go()
         self._resources.binds.unpin(self._assign.attempt_id)
         self._gpus.release_all()

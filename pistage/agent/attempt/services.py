@@ -108,9 +108,8 @@ class AttemptServices:
                 await self._refuse_dangling_links(service)
             env, files = {**command.env, **self._secrets.variables(service)}, self._secrets.files(service)
             has_secrets = bool(service.secrets or self._defaults.secrets)
-            command = replace(
-                command, env=self._defaults.under(env, files), secret_files=files, has_secrets=has_secrets
-            )
+            env = self._defaults.under(env, files)
+            command = replace(command, env=env, secret_files=files, has_secrets=has_secrets, is_resumed=not is_new)
             await self._executor.start_service(index, command, partial(self._follow, index))
         except ExecutionError as failure:
             is_clear = failure.failure is not FailureClass.FAILURE or failure.reason.startswith("service ")

@@ -115,8 +115,8 @@ class StepCommand(Frozen, not_compared="launch"):
     lists pairs of a directory and a read-only mount point.
 
     `env` is the complete environment, and `input` is the path of the file that becomes stdin. `is_resumed` means that
-    the command was reported as started before the agent restarted. The runtime must call `launch.begin` when starting
-    the command.
+    the command was reported as started before the agent restarted, or for a service, that a step was. The runtime must
+    call `launch.begin` when starting the command.
     """
 
     key: str

@@ -131,7 +131,8 @@ class DockerExecutor:
             await wait_for_engine(self._engine, EngineGoneError("it was unreachable when the task arrived"))
         with translated_errors():
             await self._attachments.create()
-            await self._services.launch_those_that_need_nothing()
+            if not self._notebook.is_inherited:  # otherwise `start_service` decides which ones to start
+                await self._services.launch_those_that_need_nothing()
 
     async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
         service, name = self._assign.task.services[index], f"{self._prefix}-{command.key}"
@@ -140,14 +141,17 @@ class DockerExecutor:
             refuse_links_over_volumes(service, image)
             if service.secrets == (AGENT_PASSWORD,) and brings_init(command, image, among=SYSTEM_INITS):
                 # It works only as PID 1, whose variables the engine stores, so it gets no password.
-                service, command = replace(service, secrets=()), service_command(service, index)
-            is_supervised = await self._was_supervised(name)
-            if is_supervised is None:
+                service = replace(service, secrets=())
+                command = replace(service_command(service, index), is_resumed=command.is_resumed)
+            is_supervised = was_supervised = await self._was_supervised(name)
+            if was_supervised is None:
                 is_supervised = needs_supervisor(service, image) or self._needs_wrapper(service, command, image)
             if is_supervised:
                 shared = self._shared_of_service(service, command.key)
                 kept = self._services.kept[name] = ExecService(service, name, shared, image, self._notebook)
                 await kept.start(command, follow)
+            elif command.is_resumed and was_supervised is not None:
+                follow(await self._found(name, command))  # it may have exited since, and must not run again
             else:
                 await self._services.launch(name)
                 follow(await self._found(name, command))

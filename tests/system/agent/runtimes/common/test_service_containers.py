@@ -101,6 +101,26 @@ async def test_service_port_and_log_survive_an_agent_restart(
     )
 
 
+@pytest.mark.by_day("docker")
+async def test_service_that_has_exited_does_not_run_again_after_an_agent_restart(
+    master: FakeMaster, restart: Callable[[], Awaitable[None]]
+) -> None:
+    mounts = (Mount(kind="volume", source="data", target="/data"),)
+    seed = "until [ -e /data/go ]; do sleep 0.1; done; echo row >>/data/rows"
+    service = Service(name="seed", image="busybox", command=("sh", "-c", seed), mounts=mounts)
+    wait = "touch /data/go; until [ -e /data/rows ]; do sleep 0.1; done"
+    steps = script(f"{wait}; test -e again || ! touch again"), script("cat /data/rows", id="2")
+    work = with_contexts(task(*steps, services=(service,), hold_s=600), mounts=mounts)
+    assign = await master.assign(work, volumes=(Volume(name="data"),))
+    held = await master.held(assign)
+    await restart()
+    await master.end_hold(held)
+    end = await master.finished(assign)
+    await master.send(Release(run_id=assign.run_id))
+    assert (end.result.state, end.result.reason) == (State.SUCCEEDED, "")
+    assert master.stdout(end.attempt_id, "2") == b"row\n"
+
+
 async def test_service_runs_with_its_user_volume_and_limits(master: FakeMaster) -> None:
     size = "df -k /dev/shm | awk 'NR == 2 {print $2}'"
     limit = "cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null"

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from typing import Any
 
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
@@ -26,6 +27,11 @@ def translated_errors() -> Iterator[None]:
         if _KILLED_AT_START in error.message:
             failure = FailureClass.OOM
         raise ExecutionError(failure, error.message, exit_code=_exit_code(error)) from None
+
+
+def is_removed(state: Mapping[str, Any]) -> bool:
+    """Return whether a container is gone or being removed, given its `State`, which is empty if it is gone."""
+    return not state or state.get("Status") in {"stopping", "removing", "dead"}  # Podman stops it first
 
 
 def removed_externally() -> ExecutionError:

@@ -24,7 +24,7 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.loglines import strip_timestamp
 from pistage.agent.runtimes.docker.engine.process_end import process_end
-from pistage.agent.runtimes.docker.failures import removed_externally
+from pistage.agent.runtimes.docker.failures import is_removed, removed_externally
 from pistage.agent.runtimes.docker.inits import is_init, parse_init_error
 from pistage.background import running
 from pistage.core.backoff import BackoffDelay
@@ -207,10 +207,10 @@ class MainProcess:
                 if (complaint := parse_init_error(strip_timestamp(message))) is not None:
                     reason = f"its container could not be started: {complaint}"
                     raise ExecutionError(FailureClass.FAILURE, reason, exit_code=code)
-        known = await self._engine.inspect(self.container) or {}
-        if code in _KILLED and (not known or known["State"].get("Status") in {"removing", "dead"}):
+        state = (await self._engine.inspect(self.container) or {}).get("State") or {}
+        if code in _KILLED and is_removed(state):
             raise removed_externally()
-        return Exit(code=code, is_oom=self._is_oom or bool(known.get("State", {}).get("OOMKilled")))
+        return Exit(code=code, is_oom=self._is_oom or bool(state.get("OOMKilled")))
 
     async def signal(self, name: str) -> None:
         with contextlib.suppress(EngineGoneError, EngineError):

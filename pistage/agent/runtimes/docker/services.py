@@ -21,6 +21,7 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.loglines import strip_timestamp
 from pistage.agent.runtimes.docker.engine.resource_exhaustion import is_shortage, retry_during_shortage
+from pistage.agent.runtimes.docker.failures import is_removed
 from pistage.agent.runtimes.supervisor.services import SupervisedService
 from pistage.background import all_of, running
 from pistage.core import limits
@@ -29,6 +30,7 @@ from pistage.wire import Assign
 
 _POLL_S: Final = 0.2
 _LAST_LINES: Final = 20
+_REMOVED: Final = "was removed by something other than Pistage"
 
 
 class Services:
@@ -148,6 +150,8 @@ class Services:
     async def _ready(self, name: str, service: Service) -> None:
         while True:
             state = await self._state(name)
+            if is_removed(state):
+                raise ExecutionError(FailureClass.LOST, f"service {service.name} {_REMOVED}")
             if (complaint := await self._complaint(name, service, state, is_starting=True)) is not None:
                 raise ExecutionError(FailureClass.FAILURE, complaint)
             health = (state.get("Health") or {}).get("Status") or "none"
@@ -167,6 +171,8 @@ class Services:
         """
         state = await self._state(name) if state is None else state
         health = state.get("Health") or {}
+        if is_removed(state):
+            return f"service {service.name} {_REMOVED}"
         if state.get("Status") != "running":
             code = state.get("ExitCode")
             if code == 0 and not is_starting:

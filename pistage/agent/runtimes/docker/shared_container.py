@@ -99,13 +99,12 @@ class SharedContainer:
     async def start(self, command: StepCommand) -> RunningCommand:
         """Start a command in the container, or reattach to it if the journal shows that it was already started."""
         note = f"exec:{command.key}"
-        if (nonce := self._notebook.read(note)) is not None:
-            return await self._found(command, nonce)
-        await self.opened()
+        if (nonce := self._notebook.read(note)) is None:
+            await self.opened()
         try:
-            return await self._start_new(command, note)
+            return await (self._start_new(command, note) if nonce is None else self._found(command, nonce))
         except EngineError as error:
-            if await self._engine.status(self._container) == "running":
+            if await self._engine.status(self._container or self._name) == "running":
                 raise
             raise ExecutionError(FailureClass.LOST, f"its container is gone: {error.message}") from None
 

@@ -294,13 +294,17 @@ class Engine:
     async def _or_none(
         self, call: str, describe: Callable[[aiodocker.Docker], Awaitable[dict[str, Any]]]
     ) -> dict[str, Any] | None:
-        try:
-            async with self._calling(call) as docker:
-                return await describe(docker)
-        except EngineError as error:
-            if error.status == 404:
-                return None
-            raise
+        """Inspect an object. Ask again after a refusal, because Podman answers 500 if it is removed meanwhile."""
+        for is_last_try in (False, True):
+            try:
+                async with self._calling(call) as docker:
+                    return await describe(docker)
+            except EngineError as error:
+                if error.status == 404:
+                    break
+                if is_last_try:
+                    raise
+        return None
 
     async def info(self) -> Mapping[str, Any]:
         """Return the engine's system information (`/info`)."""

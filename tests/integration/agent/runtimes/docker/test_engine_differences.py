@@ -17,6 +17,7 @@ from aiohttp.test_utils import RawTestServer
 
 from pistage.agent.gpus import GpuPool
 from pistage.agent.journal.entries import Journal
+from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand
 from pistage.agent.runtimes.docker import archives
 from pistage.agent.runtimes.docker.container_files import ContainerTree
@@ -181,6 +182,25 @@ async def test_refusal_to_kill_or_remove_a_container_counts_only_if_it_keeps_run
         await engine.remove("c")
 
 
+async def test_container_that_is_removed_during_its_inspection_is_missing(scene: Scene) -> None:
+    scene.answers["GET json"] = [REFUSED, MISSING, REFUSED]
+    assert await scene.runtime.engine.inspect("c") is None
+    with pytest.raises(EngineError):
+        await scene.runtime.engine.inspect("c")
+
+
+async def test_container_that_is_removed_while_the_agent_reattaches_is_lost(scene: Scene) -> None:
+    notebook: Any = scene.executor._notebook
+    notebook.is_inherited = True
+    notebook.write("exec:1", "nonce")
+    running = 200, {"Id": "c", "Path": supervisor.PATH, "State": {"Status": "running"}}
+    scene.answers |= {"POST create": [REFUSED], "PUT archive": [REFUSED], "GET json": [running, running, MISSING]}
+    with pytest.raises(ExecutionError, match="its container is gone") as caught:
+        await scene.executor._shared_container(TASK.contexts[0]).start(StepCommand(key="1", script="true"))
+    assert caught.value.failure is FailureClass.LOST
+    assert "PUT archive" in scene.calls
+
+
 async def test_failed_wait_takes_the_exit_code_from_the_state(scene: Scene) -> None:
     scene.answers["POST wait"] = [(200, {"StatusCode": -1, "Error": {"Message": "no"}})]
     scene.answers["GET json"] = [container("running", ExitCode=0), container("exited", ExitCode=3)]
@@ -192,10 +212,11 @@ async def test_failed_wait_takes_the_exit_code_from_the_state(scene: Scene) -> N
     [
         (137, MISSING, "was removed by something other than Pistage"),
         (143, container("removing"), "was removed by something other than Pistage"),
+        (137, container("stopping"), "was removed by something other than Pistage"),
         (-1, container("exited", ExitCode=-1), "did not record an exit code"),
         (-1, container("exited", ExitCode=0, FinishedAt="0001-01-01T00:00:00Z"), "did not record an exit code"),
     ],
-    ids=["removed", "removing", "monitor killed", "power failure"],
+    ids=["removed", "removing", "stopping", "monitor killed", "power failure"],
 )
 async def test_command_without_an_exit_of_its_own_is_lost(scene: Scene, code: int, found: Answer, reason: str) -> None:
     scene.answers |= {"POST wait": [(200, {"StatusCode": code})], "GET json": [container("running"), found]}

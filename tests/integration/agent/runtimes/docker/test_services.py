@@ -10,7 +10,7 @@ from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.docker import services
 from pistage.agent.runtimes.docker.policy import ContainerSpec
 from pistage.agent.runtimes.docker.services import Services
-from pistage.core.plans.plan import HealthCheck, Service
+from pistage.core.plans.plan import FailureClass, HealthCheck, Service
 from tests.support.agent.fake_master import an_assign, script, task
 
 RUNS = {"Status": "running"}
@@ -137,9 +137,18 @@ async def test_a_service_that_is_never_ready_is_reported_with_its_output(monkeyp
             {"Status": "running", "Health": {"Status": "unhealthy", "Log": [{"Output": "refused\n"}]}},
             ["service db is not healthy: refused"],
         ),
+        ({}, ["service db was removed by something other than Pistage"]),
     ],
-    ids=["runs", "has done its work", "failed", "memory", "unhealthy"],
+    ids=["runs", "has done its work", "failed", "memory", "unhealthy", "removed"],
 )
 async def test_a_service_that_fails_later_is_reported(state: Mapping[str, Any], complaints: Sequence[str]) -> None:
     async with asyncio.timeout(60):
         assert await services_of(OneService(state)).complaints() == complaints
+
+
+@pytest.mark.parametrize("state", [{}, {"Status": "removing"}], ids=["gone", "removing"])
+async def test_service_that_is_removed_from_outside_before_it_is_ready_is_lost(state: Mapping[str, Any]) -> None:
+    with pytest.raises(ExecutionError) as caught:
+        await services_of(OneService(STARTING, state), HealthCheck(command="true")).start()
+    assert caught.value.failure is FailureClass.LOST
+    assert caught.value.reason == "service db was removed by something other than Pistage"

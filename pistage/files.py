@@ -22,7 +22,10 @@ if TYPE_CHECKING:
     from pistage.core.values.nodes import MapNode
 
 _MAPPING_BYTES_MAX: Final = 8 << 20  # same as the size limit of a request
-_PEM_HINT: Final = "a certificate starts with -----BEGIN CERTIFICATE-----"
+_PEM_HINT: Final = (
+    "a certificate starts with -----BEGIN CERTIFICATE-----; "
+    "convert a binary (DER) file with `openssl x509 -inform der -in FILE -out NEW_FILE`"
+)
 #: Codes of the diagnostics about an unquoted value that starts with a special YAML character, such as `*` or `!`. Their
 #: messages repeat the value. In these files it is most likely a password, so `_NEEDS_QUOTES` is shown instead.
 _UNQUOTED: Final = frozenset({"alias", "anchor", "tag", "unquoted-template"})

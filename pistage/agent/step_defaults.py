@@ -5,6 +5,7 @@ They come from the `step_defaults` setting, and from the agent's own proxy varia
 
 from __future__ import annotations
 
+import logging
 import re
 import ssl
 from base64 import b64encode
@@ -19,8 +20,11 @@ from pistage.config.services import AgentConfig
 from pistage.core import limits
 from pistage.core.runtimes import WITH_IMAGES
 from pistage.core.values.pem import certificates_in
+from pistage.errors import PistageError
 from pistage.files import read_certificates, tls_trusting
 from pistage.value import Frozen, Hidden, field, replace
+
+log = logging.getLogger(__name__)
 
 #: The variables that name a proxy. Each also has an uppercase spelling, because tools differ in which one they read.
 PROXIES: Final = ("http_proxy", "https_proxy", "ftp_proxy", "all_proxy")
@@ -65,7 +69,7 @@ class AgentDefaults(Frozen):
         env = inherited | configured
         if not any(env.get(name) for name in PROXIES):
             env = configured
-        trusted = _certificates_of(environ.get("SSL_CERT_FILE", "")) if given.inherit else []
+        trusted = _inherited_certificates(environ.get("SSL_CERT_FILE", "")) if given.inherit else []
         return cls(env=env, ca_bundle=_bundle(given.ca, trusted, is_behind_proxy=is_behind_proxy), notes=tuple(notes))
 
     @property
@@ -134,8 +138,17 @@ def _bundle(file: Path | None, trusted: list[str], *, is_behind_proxy: bool) -> 
     return "".join(dict.fromkeys([*system, *trusted])).encode() if is_needed else b""
 
 
+def _inherited_certificates(file: str) -> list[str]:
+    """Return the certificates in SSL_CERT_FILE. Warn about an unusable file, which OpenSSL ignores silently."""
+    try:
+        return _CERTIFICATE.findall(read_certificates(file)) if file else []
+    except PistageError as error:
+        log.warning("steps get no certificates from SSL_CERT_FILE: %s", error)
+        return []
+
+
 def _certificates_of(path: str) -> list[str]:
     try:
         return _CERTIFICATE.findall(certificates_in(Path(path).read_bytes()))
-    except OSError:  # OpenSSL also ignores such a file
+    except OSError:
         return []

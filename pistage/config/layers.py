@@ -11,7 +11,7 @@ from pistage.config.converters import expand_home
 from pistage.core.values.pem import certificates_in
 from pistage.core.values.text import strip_invisible
 from pistage.errors import Code, PistageError, closest_match
-from pistage.files import checked_token, read_bytes, read_secret, read_token_file
+from pistage.files import checked_token, read_bytes, read_certificates, read_secret, read_token_file
 
 if TYPE_CHECKING:
     from pistage.config.client import ClientConfig
@@ -23,6 +23,7 @@ else:
 
 
 _PATH_CHARS_MAX: Final = 200  # a longer `tls_ca` value is a certificate, not a path
+_DER_PREFIXES: Final = (b"\x30\x81", b"\x30\x82")  # how a binary certificate starts
 
 
 class Config(Generic[Section]):
@@ -99,6 +100,8 @@ def read_authority(settings: AgentConfig | ClientConfig) -> str:
     try:
         file = expand_home(Path(told))
         content = read_bytes(file, what="tls_ca", code=Code.USAGE)
+        if content.startswith(_DER_PREFIXES):
+            return read_certificates(file, what="tls_ca")  # raises an error that explains how to convert the file
         # The file may also contain bare base64 instead of PEM.
         return certificates_in(content).strip() or read_secret(file, what="tls_ca")
     except ValueError as error:

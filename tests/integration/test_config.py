@@ -1,8 +1,10 @@
 """Tests of loading the master, agent and client configuration: precedence, origins of values and validation."""
 
+import ssl
 from pathlib import Path
 
 import pytest
+import trustme
 
 from pistage.config.addresses import is_loopback, split_address
 from pistage.config.client import ClientConfig
@@ -202,3 +204,9 @@ def test_client_uses_the_credential_from_the_strongest_source(tmp_path: Path) ->
         ({"PISTAGE_TOKEN_FILE": str(path)}, {"token": "of-flag"}, "of-flag"),
     ):
         assert read_token(load(ClientConfig, environ=environ, flags=flags, file=file).settings) == expected
+
+
+def test_binary_tls_ca_is_rejected_with_the_command_that_converts_it(tmp_path: Path) -> None:
+    (tmp_path / "ca.cer").write_bytes(ssl.PEM_cert_to_DER_cert(trustme.CA().cert_pem.bytes().decode()))
+    with pytest.raises(PistageError, match="openssl x509 -inform der"):
+        read_authority(AgentConfig(data_dir=tmp_path, tls_ca=str(tmp_path / "ca.cer")))

@@ -1,5 +1,6 @@
 """Which default variables and certificates an agent loads, and which of them an attempt gets."""
 
+import ssl
 from base64 import b64encode
 from pathlib import Path
 from typing import Any
@@ -72,6 +73,16 @@ def test_loopback_proxy_is_withheld_from_containers_with_a_note(proxy: str) -> N
     assert loaded({"HTTPS_PROXY": proxy}, "host").env["https_proxy"] == proxy
     repaired = loaded({"HTTPS_PROXY": proxy}, env={"HTTPS_PROXY": PROXY})
     assert (repaired.env["https_proxy"], repaired.notes) == (PROXY, ())
+
+
+@pytest.mark.parametrize(("name", "reason"), [("ca.cer", "-inform der"), ("none", "No such file"), (".", "directory")])
+def test_unusable_ssl_cert_file_is_ignored_with_a_warning(
+    tmp_path: Path, system: bytes, caplog: pytest.LogCaptureFixture, name: str, reason: str
+) -> None:
+    (tmp_path / "ca.cer").write_bytes(ssl.PEM_cert_to_DER_cert(system.decode()))
+    assert loaded({"HTTPS_PROXY": PROXY, "SSL_CERT_FILE": str(tmp_path / name)}).ca_bundle == system
+    (warning,) = caplog.messages
+    assert "SSL_CERT_FILE" in warning and str(tmp_path / name) in warning and reason in warning
 
 
 def test_bundle_keeps_the_public_roots_and_has_no_private_key(tmp_path: Path, system: bytes) -> None:

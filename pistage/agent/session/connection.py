@@ -248,7 +248,7 @@ class MasterSession:
         ending = next(iter(done)).result()
         if isinstance(ending, Exception):
             raise ending
-        if not self.retirement:
+        if tasks[0] in done and not self.retirement:  # the agent ends a session itself only to register again
             log.warning("master=%s session ended", master)
         return ending
 

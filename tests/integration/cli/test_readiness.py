@@ -18,6 +18,7 @@ from pistage.cli.commands.cluster import serve
 from pistage.cli.local import embedded
 from pistage.cli.local.home import LocalDataDir
 from pistage.config.services import AgentConfig, MasterConfig
+from pistage.value import replace
 from pistage.wire import Welcome, new_id
 from tests.support.agent.fake_master import TOKEN, fake_master
 from tests.support.ports import free_port, free_ports
@@ -63,6 +64,32 @@ async def test_agent_is_ready_once_it_has_registered(
         async with running(serve.serve_agent(settings)):
             await until_ready(systemd)
             assert master.hellos
+
+
+async def test_agent_registers_again_without_a_warning_if_its_runtime_opens_late(
+    systemd: socket.socket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    is_welcomed, open_runtime, welcomed = asyncio.Event(), HostRuntime.open, AgentService.welcomed
+
+    async def note_welcome(agent: AgentService, welcome: Welcome, *, sent_s: float) -> None:
+        await welcomed(agent, welcome, sent_s=sent_s)
+        is_welcomed.set()
+
+    async def open_late(runtime: HostRuntime, background: asyncio.TaskGroup) -> None:
+        await is_welcomed.wait()
+        await open_runtime(runtime, background)
+        monkeypatch.setattr(HostRuntime, "offer", replace(runtime.offer, labels={"arch": "riscv64"}))
+
+    monkeypatch.setattr(serve, "AGENT_READY_S", 3600.0)
+    monkeypatch.setattr("pistage.agent.service._OPENING_S", 0.0)
+    monkeypatch.setattr(AgentService, "welcomed", note_welcome)
+    monkeypatch.setattr(HostRuntime, "open", open_late)
+    async with fake_master() as master:
+        settings = AgentConfig(data_dir=tmp_path, masters=(master.url,), runtime="host", allow_host_runtime=True)
+        async with running(serve.serve_agent(settings)):
+            await until_ready(systemd)
+            assert len(master.hellos) > 1
+            assert "session ended" not in caplog.text
 
 
 async def test_agent_without_a_master_does_not_hold_up_the_boot(

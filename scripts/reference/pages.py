@@ -158,7 +158,7 @@ def _default(kind: Any, key: str) -> str:
     if not issubclass(kind, Model):
         return ""
     match value := default_of(kind, key):
-        case None | "" | () | {}:
+        case None | "" | () | {} | Model():
             return ""
         case bool():
             return str(value).lower()

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
+import stat
 import unicodedata
 from collections import defaultdict
 from collections.abc import Iterable
-from itertools import combinations
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -61,13 +62,13 @@ def colliding_paths(top: Path, paths: Iterable[str]) -> list[str]:
     alike: defaultdict[str, list[str]] = defaultdict(list)
     for path in paths:
         alike[unicodedata.normalize("NFD", path).casefold()].append(path)
-    same = (
-        pair
-        for group in alike.values()
-        for pair in combinations(group, 2)
-        if all((top / path).is_file() for path in pair) and (top / pair[0]).samefile(top / pair[1])
-    )
-    return sorted({path for pair in same for path in pair})
+    names: defaultdict[tuple[str, int], list[str]] = defaultdict(list)
+    for folded, group in alike.items():
+        for path in group if len(group) > 1 else ():
+            with suppress(OSError):
+                if not stat.S_ISDIR((status := (top / path).lstat()).st_mode):
+                    names[folded, status.st_ino].append(path)
+    return sorted(path for group in names.values() if len(group) > 1 for path in group)
 
 
 def submodules_in(listed: bytes) -> list[Submodule]:

@@ -203,7 +203,7 @@ async def test_names_that_the_agents_file_system_merges_fail_the_checkout(
 ) -> None:
     commit = prices.commit({"README": "1", "readme": "2", "Docs/a": "3", "docs/b": "4"})
     with monkeypatch.context() as patched, pytest.raises(ExecutionError, match="cannot tell README, readme apart"):
-        patched.setattr(Path, "samefile", lambda one, other: str(one).lower() == str(other).lower())
+        patched.setattr(Path, "lstat", lambda one: os.lstat(one.with_name("readme") if one.name == "README" else one))
         await check_out(commit)
     made = await check_out(commit)
     assert (made.read("README"), made.read("readme")) == ("1", "2")

@@ -4,13 +4,17 @@ The checkout copies the tree with its uncommitted changes, and never modifies it
 """
 
 import asyncio
+import os
 import shutil
 import subprocess
+from itertools import product
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from pistage.agent.checkout.git_config import git_environment
+from pistage.agent.checkout.listing import colliding_paths
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.wire.git import GitRemote
@@ -199,6 +203,16 @@ async def test_names_that_the_file_system_cannot_tell_apart_are_reported(tmp_pat
     for name, alias in (("README", "readme"), ("caf\xe9", "cafe\u0301")):  # as if APFS had stored them
         (tree.directory / alias).unlink()
         (tree.directory / alias).hardlink_to(tree.directory / name)
+    (tree.directory / "MAKEFILE").symlink_to("Makefile")
     made = await CheckingOut(tmp_path, NONE, tree.directory)(local(tree, commit))
     (remark,) = made.remarks
     assert "cannot tell apart: README, " in remark and remark.count("caf") == 2 and "akefile" not in remark
+
+
+def test_each_of_many_similar_names_is_examined_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = list(map("".join, product("aA", repeat=8)))  # a pull request from a fork may have any number
+    for name in names:
+        (tmp_path / name).touch()
+    monkeypatch.setattr(os, "stat", counted := Mock(wraps=os.stat))
+    assert colliding_paths(tmp_path, names) == []
+    assert counted.call_count <= len(names)

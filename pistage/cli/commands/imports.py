@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-import platform
 import shlex
+import socket
 import sys
 from contextlib import suppress
 from functools import partial
@@ -72,7 +72,7 @@ def _converted(name: str, to: Path | None, *, is_system: bool) -> list[dict[str,
     file = Path(name)
     top = find_tree_root(file.parent) or find_tree_root(Path()) or Path.cwd()
     is_system = is_system or file.absolute() == Path("/etc/crontab") or file.absolute().parent.name == "cron.d"
-    machine = CronMachine(host=platform.node(), timezone=_timezone(), is_system=is_system)
+    machine = CronMachine(host=socket.gethostname(), timezone=_timezone(), is_system=is_system)
     origin = "standard input" if name == "-" else name
     items = []
     for one in import_foreign_file(_text_of(name), origin, read=partial(_file_in, top), machine=machine):

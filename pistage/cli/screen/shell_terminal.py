@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Final
 
-from pistage.background import running
+from pistage.background import running, wait_at_most
 from pistage.cli.screen import stdio, terminal, windows_console
 from pistage.platforms import IS_WINDOWS, signals_named
 
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from pistage.client.shells.session import ShellSession
 
 _READ_BYTES: Final = 65_536
+_RECHECK_S: Final = 0.1
 #: Resets the terminal modes that a killed program may have left set: alternate screen, cursor, cursor keys, mouse
 #: reporting, bracketed paste and colours.
 _RESET: Final = b"\x1b[?1047l\x1b[?25h\x1b[?1l\x1b[?1000l\x1b[?1002l\x1b[?1003l\x1b[?1006l\x1b[?2004l\x1b[0m\r\n"
@@ -135,6 +136,7 @@ async def _pass_input(shell: ShellSession, *, has_terminal: bool) -> None:
 
 
 async def _read() -> bytes:
+    await asyncio.sleep(0)  # a file is always ready
     await _until_ready(0, is_written=False)
     return os.read(0, _READ_BYTES)
 
@@ -143,21 +145,23 @@ async def _write(fd: int, data: bytes) -> None:
     with memoryview(data) as view:
         written = 0
         while written < len(view):
-            if not select.select([], [fd], [], 0)[1]:
-                await _until_ready(fd, is_written=True)
+            await _until_ready(fd, is_written=True)
             with suppress(BlockingIOError):
                 written += os.write(fd, view[written : written + select.PIPE_BUF])
 
 
 async def _until_ready(fd: int, *, is_written: bool) -> None:
-    loop, is_ready = asyncio.get_running_loop(), asyncio.Event()
+    """Wait until `select` reports that `fd` is ready.
+
+    The event loop only shortens the wait. On macOS it rejects /dev/tty, and misses the end of a file or named pipe.
+    """
+    loop = asyncio.get_running_loop()
     add, remove = (loop.add_writer, loop.remove_writer) if is_written else (loop.add_reader, loop.remove_reader)
-    try:
-        add(fd, is_ready.set)
-    except OSError:  # a regular file cannot be polled, and is always ready
-        await asyncio.sleep(0)
-        return
-    try:
-        await is_ready.wait()
-    finally:
-        remove(fd)
+    while not any(select.select([] if is_written else [fd], [fd] if is_written else [], [], 0)):
+        has_changed = asyncio.Event()
+        with suppress(OSError):
+            add(fd, has_changed.set)
+        try:
+            await wait_at_most(has_changed, _RECHECK_S)
+        finally:
+            remove(fd)

@@ -156,13 +156,16 @@ def read_at(fd: int, length: int, offset: int) -> bytes:
     return os.read(fd, length)
 
 
-def describe_errno(number: int) -> str:
-    """Return the system's description of an error number, in lower case."""
-    if sys.platform == "win32" and number in _WINSOCK_ERRORS:
+def describe_os_error(error: OSError) -> str:
+    """Return the system's description of an error's number, in lower case."""
+    if error.errno is None:
+        return str(error) or type(error).__name__
+    if sys.platform == "win32" and (error.winerror or error.errno in _WINSOCK_ERRORS):
         import ctypes
 
-        return ctypes.FormatError(number).rstrip(". \r\n").lower()
-    return os.strerror(number).lower()
+        # Most Windows errors have EINVAL as their errno, such as a refused connection in asyncio.
+        return ctypes.FormatError(error.winerror or error.errno).rstrip(". \r\n").lower()
+    return os.strerror(error.errno).lower()
 
 
 def is_closed_pipe(error: BaseException) -> bool:
@@ -179,11 +182,16 @@ def signals_named(*names: str) -> list[signal.Signals]:
 
 def windows_file_name(name: str) -> str:
     """Percent-encode the characters that keep `name` from being the name of one ordinary file on Windows."""
+    return re.sub(_INVALID_ON_WINDOWS, _percent_encode, name)
 
-    def encode(found: re.Match[str]) -> str:
-        return "".join(f"%{byte:02X}" for byte in found[0].encode("utf-8", "surrogateescape"))
 
-    return re.sub(_INVALID_ON_WINDOWS, encode, name)
+def macos_file_name(name: str) -> str:
+    """Percent-encode the bytes of `name` that are not UTF-8, which APFS rejects."""
+    return re.sub(r"[\udc80-\udcff]", _percent_encode, name)
+
+
+def _percent_encode(found: re.Match[str]) -> str:
+    return "".join(f"%{byte:02X}" for byte in found[0].encode("utf-8", "surrogateescape"))
 
 
 def change_console_mode(fd: int, *, enable: int = 0, disable: int = 0) -> int | None:

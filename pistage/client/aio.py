@@ -12,7 +12,7 @@ from yarl import URL
 from pistage.client.network import CONNECT_S, BrokenError, untrusted_certificate_error
 from pistage.client.proxies import proxy_for
 from pistage.client.tls import cluster_tls_context
-from pistage.platforms import describe_errno
+from pistage.platforms import describe_os_error
 
 T = TypeVar("T")
 _FAILURES = (aiohttp.ClientError, ConnectionError)
@@ -136,6 +136,6 @@ def _reason(error: BaseException) -> str:
         case aiohttp.ClientConnectorSSLError():
             return str(error)
         case aiohttp.ClientConnectorError() if error.os_error.errno:
-            return describe_errno(error.os_error.errno)
+            return describe_os_error(error.os_error)
         case _:
             return str(error) or type(error).__name__

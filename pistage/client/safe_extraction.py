@@ -21,6 +21,7 @@ _NEW_FILE: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | O_BINARY
 _PERMISSIONS: Final = 0o777  # never apply setuid, setgid or sticky bits from an artifact
 
 Entry = Mapping[str, Any]
+_Identity = tuple[int, int | str]
 
 
 class ArtifactExtractor:
@@ -41,8 +42,9 @@ class ArtifactExtractor:
             root.mkdir(parents=True, exist_ok=True)
             self._target = PosixTarget(root) if hasattr(os, "O_DIRECTORY") else WindowsTarget(root)
         self._is_posix = isinstance(self._target, PosixTarget)
-        self._parent = ""
-        self._written: set[tuple[int, int | str]] = set()
+        self._parent = self._saved_parent = ""  # the current directory in the artifact, and on disk with a final slash
+        self._files: set[_Identity | None] = set()
+        self._directories: set[_Identity | None] = set()
         self._unfinished = f".{os.urandom(8).hex()}.part"  # an artifact cannot guess this name
         self._entries: Iterator[Entry] = iter(())
         self._file: int | None = None
@@ -147,34 +149,41 @@ class ArtifactExtractor:
 
     def _rename(self, path: str) -> None:
         """Give the temporary file the name of the entry `path`, or a similar name if that is invalid or taken."""
-        target, parts = self._target, [self._target.valid_name(part) for part in path.split("/")]
-        name, number = parts[-1], 1
-        # Only the file system knows which names it treats as equal, such as `a` and `A`.
-        while self._identity(parts[-1]) in self._written:
-            parts[-1] = f"{name}~{(number := number + 1)}"
-        os.replace(
-            target.path_of(self._unfinished), target.path_of(parts[-1]), src_dir_fd=target.fd, dst_dir_fd=target.fd
-        )
-        if identity := self._identity(parts[-1]):
-            self._written.add(identity)
-        if (saved := "/".join(parts)) != path:
+        target, name = self._target, self._free_name(path.rpartition("/")[2], self._files, self._directories)
+        os.replace(target.path_of(self._unfinished), target.path_of(name), src_dir_fd=target.fd, dst_dir_fd=target.fd)
+        self._files.add(self._identity(name))
+        if (saved := self._saved_parent + name) != path:
             self.renamed.append(f"{path} -> {saved}")
-
-    def _identity(self, name: str) -> tuple[int, int | str] | None:
-        """Return what identifies a file in the current directory under any of its names, or None if it is missing."""
-        path = self._target.path_of(name)
-        try:
-            status = os.lstat(path, dir_fd=self._target.fd)
-        except FileNotFoundError:
-            return None
-        return status.st_dev, status.st_ino or f"{self._parent}/{name}".casefold()  # some shares have no inode numbers
 
     def _enter(self, path: str) -> None:
         """Make the parent directory of `path` the target's current directory, and create it if it is missing."""
         parent = path.rpartition("/")[0]
         if parent != self._parent:
-            self._target.enter([self._target.valid_name(part) for part in parent.split("/") if part])
-            self._parent = parent
+            self._target.enter_root()
+            self._parent, self._saved_parent = parent, ""
+            for part in filter(None, parent.split("/")):
+                self._target.enter(name := self._free_name(part, self._files))
+                self._saved_parent += f"{name}/"
+                self._directories.add(self._identity("."))
+
+    def _free_name(self, wanted: str, *taken: set[_Identity | None]) -> str:
+        """Return a valid name like `wanted` that refers to nothing in the sets `taken`.
+
+        Only the file system knows which names it treats as equal, such as the file `BUILD` and the directory `build`.
+        """
+        name, number = (first := self._target.valid_name(wanted)), 1
+        while (identity := self._identity(name)) and any(identity in one for one in taken):
+            name = f"{first}~{(number := number + 1)}"
+        return name
+
+    def _identity(self, name: str) -> _Identity | None:
+        """Return what identifies a file in the current directory under any of its names, or None if it is missing."""
+        try:
+            status = os.lstat(self._target.path_of(name), dir_fd=self._target.fd)
+        except FileNotFoundError:
+            return None
+        # Some network shares have no inode numbers.
+        return status.st_dev, status.st_ino or os.path.normpath(self._saved_parent + name).casefold()
 
 
 @contextmanager

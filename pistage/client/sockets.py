@@ -22,7 +22,7 @@ from pistage.client.network import CONNECT_S, BrokenError, untrusted_certificate
 from pistage.client.proxies import Proxy, proxy_for
 from pistage.client.responses import read_body, read_head
 from pistage.client.tls import cluster_tls_context
-from pistage.platforms import SIGNAL_POLL_S, describe_errno
+from pistage.platforms import SIGNAL_POLL_S, describe_os_error
 
 T = TypeVar("T")
 #: Delay before also trying a host's next address (Happy Eyeballs, RFC 8305).
@@ -144,7 +144,7 @@ class SocketNetwork:
         except (BrokenError, TimeoutError) as error:
             raise self._cut or error from None
         except OSError as error:
-            raise self._cut or BrokenError(_reason(error)) from None
+            raise self._cut or BrokenError(describe_os_error(error)) from None
         if self._cut is not None:
             raise self._cut
 
@@ -338,7 +338,3 @@ def _request(method: str, target: str, host: str, headers: Mapping[str, str], bo
         fields["Content-Length"] = str(len(body or b""))
     lines = [f"{method} {target} HTTP/1.1", *(f"{name}: {value}" for name, value in fields.items())]
     return "\r\n".join([*lines, "", ""]).encode("utf-8") + (body or b"")
-
-
-def _reason(error: OSError) -> str:
-    return describe_errno(error.errno) if error.errno else str(error) or type(error).__name__

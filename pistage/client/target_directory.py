@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from pistage.platforms import windows_file_name
+from pistage.platforms import IS_MACOS, macos_file_name, windows_file_name
 
 _IS_LINK: Final = 0x20000000  # the bit of a reparse tag that symbolic links and junctions have
 
@@ -24,22 +24,20 @@ class PosixTarget:
         self._root_fd = os.open(root, os.O_RDONLY | os.O_DIRECTORY)
         self.fd = os.dup(self._root_fd)
 
-    def enter(self, parts: list[str]) -> None:
-        """Make the subdirectory with the path components `parts` the current one, and create it if it is missing."""
-        fd = os.dup(self._root_fd)
-        for part in parts:
-            try:
-                with suppress(FileExistsError):
-                    os.mkdir(part, 0o777, dir_fd=fd)
-                below = os.open(part, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=fd)
-            finally:
-                os.close(fd)
-            fd = below
+    def enter_root(self) -> None:
+        above, self.fd = self.fd, os.dup(self._root_fd)
+        os.close(above)
+
+    def enter(self, name: str) -> None:
+        """Make a subdirectory of the current directory the current one, and create it if it is missing."""
+        with suppress(FileExistsError):
+            os.mkdir(name, 0o777, dir_fd=self.fd)
+        below = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=self.fd)
         os.close(self.fd)
-        self.fd = fd
+        self.fd = below
 
     def valid_name(self, name: str) -> str:
-        return name
+        return macos_file_name(name) if IS_MACOS else name
 
     def path_of(self, name: str) -> str:
         return name
@@ -60,15 +58,16 @@ class WindowsTarget:
             path = "\\\\?\\" + (f"UNC{path[1:]}" if path.startswith("\\\\") else path)
         self._root = self._current = Path(path)
 
-    def enter(self, parts: list[str]) -> None:
-        path = self._root
-        for part in parts:
-            path /= part
-            with suppress(FileExistsError):
-                path.mkdir()
-            status = path.lstat()
-            if not stat.S_ISDIR(status.st_mode) or getattr(status, "st_reparse_tag", 0) & _IS_LINK:
-                raise NotADirectoryError(errno.ENOTDIR, f"{part} is a file or a link, not a directory")
+    def enter_root(self) -> None:
+        self._current = self._root
+
+    def enter(self, name: str) -> None:
+        path = self._current / name
+        with suppress(FileExistsError):
+            path.mkdir()
+        status = path.lstat()
+        if not stat.S_ISDIR(status.st_mode) or getattr(status, "st_reparse_tag", 0) & _IS_LINK:
+            raise NotADirectoryError(errno.ENOTDIR, f"{name} is a file or a link, not a directory")
         self._current = path
 
     def valid_name(self, name: str) -> str:

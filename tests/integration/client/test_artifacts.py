@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from pistage.client import Client
+from pistage.client import Client, target_directory
 from pistage.client.safe_extraction import ArtifactExtractor
 from pistage.core.paths.containment import stays_inside
 from pistage.errors import PistageError
@@ -133,3 +133,28 @@ def test_existing_symlink_is_not_followed(tmp_path: Path, system: str, monkeypat
     assert (tmp_path / "secret/file").read_bytes() == b"old"
     assert (tmp_path / "out/file").read_bytes() == b"new"
     assert (tmp_path / "out/file").stat().st_mode & 0o7777 == (0o755 if system == "posix" else 0o600)
+
+
+@pytest.mark.parametrize("system", ["macos", "windows"])
+def test_file_and_directory_with_one_name_on_disk_are_kept_apart(
+    tmp_path: Path, system: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(target_directory, "IS_MACOS", system == "macos")
+    if system == "windows":
+        monkeypatch.delattr(os, "O_DIRECTORY")
+    saved_as = {
+        "a%FF": "a%FF",
+        "a\udcff/one": "a%FF~2/one",
+        "b%FF/sub/file": "b%FF/sub/file",
+        "b\udcff": "b%FF~2",
+        "a\udcff/two": "a%FF~2/two",
+    }
+    for _ in range(2):  # the second download overwrites the first
+        placed = ArtifactExtractor(tmp_path)
+        placed.expect([{"path": path, "kind": "file", "size": 1, "mode": 0o644} for path in saved_as])
+        placed.take(b"01234")
+        placed.finish()
+        placed.close()
+        assert placed.renamed == [f"{path} -> {saved}" for path, saved in saved_as.items() if path != saved]
+        files = {path: what for path, what in seen(tmp_path).items() if what is not None}
+        assert files == {saved: b"%d" % number for number, saved in enumerate(saved_as.values())}

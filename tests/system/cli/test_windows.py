@@ -133,12 +133,12 @@ async def test_artifacts_stay_inside_the_directory_and_lose_no_file(windows: Win
 
 @under_wine
 async def test_names_that_differ_only_in_case_are_kept_apart(windows: Windows, api: Api) -> None:
-    bundle = await store_bundle(api, {"README": b"upper", "readme": b"lower"})
+    bundle = await store_bundle(api, {"README": b"upper", "readme": b"lower", "BUILD": b"file", "build/a": b"below"})
     await windows.output("artifact", "get", await a_run_with(api, {"Out": bundle, "out": bundle}))
     assert files_in(windows.directory / "main") == {
         f"{place}/{name}": data
         for place in ("Out", "out~2")
-        for name, data in (("README", b"upper"), ("readme~2", b"lower"))
+        for name, data in (("README", b"upper"), ("readme~2", b"lower"), ("BUILD", b"file"), ("build~2/a", b"below"))
     }
 
 
@@ -252,3 +252,13 @@ async def test_debug_shell_gets_keys_from_the_console(windows: Windows, api: Api
 async def test_refused_connection_is_described(windows: Windows) -> None:
     status, _, err = await windows.call("ps", "--server", f"http://127.0.0.1:{free_port()}")
     assert status == 7 and "refused" in err, err
+    code = f"""
+import asyncio
+from pistage.client import Client
+async def main():
+    async with Client(["http://127.0.0.1:{free_port()}"], None, first_patience_s=0) as client:
+        await client.submit_run({{"definition": "name: P"}})
+asyncio.run(main())
+"""
+    status, _, err = await windows.call(code=code)
+    assert status == 1 and "refused" in err.splitlines()[-1], err

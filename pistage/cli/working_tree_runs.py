@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
 from dataclasses import dataclass
 from pathlib import Path
 
 from pistage.cli.local.home import LocalDataDir
+from pistage.cli.local.tree_paths import relative_path
 from pistage.cli.local.working_tree import for_file, read_tree, reason_to_leave_out, with_name
 from pistage.cli.screen import stdio, terminal
 from pistage.config.client import ClientConfig
@@ -56,7 +56,7 @@ def chosen_files(top: Path, named: str | None, config: Config[ClientConfig], *, 
 
 def shown_path(top: Path, file: str) -> str:
     """Return the path of a file in the working tree, relative to the current directory."""
-    return os.path.relpath(top / file)
+    return relative_path(top / file)
 
 
 def _of_this_machine(config: Config[ClientConfig]) -> Config[ClientConfig]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shlex
 from pathlib import Path
 
@@ -10,7 +9,7 @@ import click
 
 from pistage.cli import completion
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.local.tree_paths import DIRECTORY, find_tree_root
+from pistage.cli.local.tree_paths import DIRECTORY, find_tree_root, relative_path
 from pistage.cli.screen import stdio
 from pistage.errors import Code, PistageError
 from pistage.platforms import IS_WINDOWS
@@ -62,7 +61,7 @@ def _begin_tree(top: Path) -> dict[str, str]:
     from pistage.cli.local.init_templates import definition_of, starters_for
 
     starters = starters_for(top)
-    file = Path(os.path.relpath(top / DIRECTORY / "ci.yaml"))
+    file = Path(relative_path(top / DIRECTORY / "ci.yaml"))
     _make_directory(file.parent)
     _write(file, f"{_ABOUT_CI}\n{_EDITORS}\n{definition_of(starters)}", otherwise="`pistage run` runs it")
     markers = ", ".join(one.marker for one in starters)

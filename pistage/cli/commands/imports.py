@@ -14,7 +14,7 @@ from typing import Any
 import click
 
 from pistage.cli.arguments.wildcards import expand_wildcards
-from pistage.cli.local.tree_paths import DIRECTORY, find_tree_root, require_tree_root
+from pistage.cli.local.tree_paths import DIRECTORY, find_tree_root, relative_path, require_tree_root
 from pistage.cli.screen import stdio, terminal
 from pistage.core import limits
 from pistage.core.values.text import NoTextError, decode_text
@@ -47,7 +47,7 @@ def importable_files(top: Path) -> list[Path]:
 @click.option("--system", "is_system", is_flag=True, help="Each line of the crontab names a user, as in /etc/crontab.")
 @stdio.result_option
 def import_verb(files: tuple[str, ...], to: Path | None, is_system: bool, fmt: str = "table") -> None:
-    names = files or tuple(os.path.relpath(file) for file in importable_files(require_tree_root()))
+    names = files or tuple(relative_path(file) for file in importable_files(require_tree_root()))
     if not names:
         message = "this working tree has neither .github/workflows/ nor .gitlab-ci.yml"
         raise PistageError(Code.NOT_FOUND, message, hint="name a FILE, or start with pistage init")
@@ -73,11 +73,11 @@ def _converted(name: str, to: Path | None, *, is_system: bool) -> list[dict[str,
     top = find_tree_root(file.parent) or find_tree_root(Path()) or Path.cwd()
     is_system = is_system or file.absolute() == Path("/etc/crontab") or file.absolute().parent.name == "cron.d"
     machine = CronMachine(host=socket.gethostname(), timezone=_timezone(), is_system=is_system)
-    origin = "standard input" if name == "-" else name
+    origin = "standard input" if name == "-" else name.replace(os.sep, "/")
     items = []
     for one in import_foreign_file(_text_of(name), origin, read=partial(_file_in, top), machine=machine):
         stem = one.name or ("ci" if name == "-" else file.stem.lstrip("."))
-        target = Path(os.path.relpath((to or (Path() if one.name else top / DIRECTORY)) / f"{stem}.yaml"))
+        target = Path(relative_path((to or (Path() if one.name else top / DIRECTORY)) / f"{stem}.yaml"))
         remarks = [{"kind": said.kind, "line": said.at.line, "message": said.message} for said in one.remarks]
         made = {"file": str(target), "remarks": remarks, "secrets": list(one.secrets)}
         problem = _write(target, one.text)

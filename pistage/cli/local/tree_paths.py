@@ -44,3 +44,11 @@ def tree_of(target: str | None) -> tuple[Path, str | None] | None:
     if DIRECTORY not in file.parts or (top := find_tree_root(file.parent)) is None:
         return None
     return (top, file.relative_to(top).as_posix()) if file.is_relative_to(top / DIRECTORY) else None
+
+
+def relative_path(path: Path) -> str:
+    """Return `path` relative to the current directory, or unchanged if it is on another drive of Windows."""
+    try:
+        return os.path.relpath(path)
+    except ValueError:
+        return str(path)

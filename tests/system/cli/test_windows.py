@@ -262,3 +262,15 @@ asyncio.run(main())
 """
     status, _, err = await windows.call(code=code)
     assert status == 1 and "refused" in err.splitlines()[-1], err
+
+
+@under_wine
+async def test_import_takes_backslashes_and_another_drive(windows: Windows) -> None:
+    (windows.directory / "flows").mkdir()
+    (windows.directory / "flows/nightly.yml").write_text(
+        "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [{run: b}]}}"
+    )
+    code = f"import os\nos.chdir('C:/')\n{MAIN}"  # the directory is on Z:
+    home = f"Z:{windows.directory}".replace("/", "\\")
+    await windows.output("import", f"{home}\\flows\\nightly.yml", "--to", home, code=code)
+    assert "\nname: nightly\n" in (windows.directory / "nightly.yaml").read_text(encoding="utf-8")

@@ -279,4 +279,7 @@ class ContainerUsage:
         query = {"stream": "false", "one-shot": "true"}
         told = await self._engine.json("GET", f"containers/{self._container}/stats", query=query)
         cpu_ns = int(told["cpu_stats"]["cpu_usage"]["total_usage"])
-        return StepUsage(cpu_ms=cpu_ns // 1_000_000, memory_bytes=resident_bytes(told["memory_stats"]["stats"]))
+        memory = told["memory_stats"]
+        # Podman gives no counters, only a total that includes the file cache in active use.
+        memory_bytes = resident_bytes(memory["stats"]) if "stats" in memory else int(memory["usage"])
+        return StepUsage(cpu_ms=cpu_ns // 1_000_000, memory_bytes=memory_bytes)

@@ -34,7 +34,7 @@ CONTRACT = [
     )
 ]
 #: Docker resolves the names of containers with an IPv4 packet filter, which the machine's kernel lacks.
-NEED_A_PACKET_FILTER = ("find_each_other_by_their_aliases", "service_is_ready_before_the_first_step")
+NEED_A_PACKET_FILTER = ("find_each_other_by_their_aliases", "service_is_ready_before", "service_that_exits_while")
 
 
 def check_contract(engine: str, tmp_path: Path, *left_out: str) -> None:

@@ -123,8 +123,12 @@ async def test_exceeding_the_memory_limit_is_reported_as_oom(master: FakeMaster,
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own", "shared"])
 async def test_oom_kill_of_a_child_process_is_reported(master: FakeMaster, is_shared: bool) -> None:
     steps = [script(f"sh -c '{EAT_QUOTED}' || exit 2"), *([script("exit 4", id="2")] if is_shared else [])]
-    end = await master.run(with_contexts(task(*steps), resources=Resources(memory_bytes=64 * 1024**2)))
-    assert (end.result.failure, end.result.exit_code) == (FailureClass.OOM, 2)
+    for _ in range(5):  # on a single CPU, the kernel sometimes kills the parent too
+        end = await master.run(with_contexts(task(*steps), resources=Resources(memory_bytes=64 * 1024**2)))
+        assert end.result.failure is FailureClass.OOM, end.result.reason
+        if end.result.exit_code != 137:
+            break
+    assert end.result.exit_code == 2
     said = "ended with exit code 2 after one of its processes was killed for using more memory than its limit of 64 MiB"
     assert end.result.reason == f"step 1: {said}"
 

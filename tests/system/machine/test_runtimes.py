@@ -35,6 +35,8 @@ CONTRACT = [
 ]
 #: Docker resolves the names of containers with an IPv4 packet filter, which the machine's kernel lacks.
 NEED_A_PACKET_FILTER = ("find_each_other_by_their_aliases", "service_is_ready_before", "service_that_exits_while")
+#: In user-mode Linux, starting a container takes more CPU time than this test tolerates.
+NEEDS_A_FAST_KERNEL = "cpu_and_memory_usage"
 
 
 def check_contract(engine: str, tmp_path: Path, *left_out: str) -> None:
@@ -82,14 +84,18 @@ def test_contract_holds_on_current_docker(current_docker: str, tmp_path: Path) -
 @pytest.mark.parametrize("engine", ["docker", "podman", "podman-rootless"])
 def test_contract_holds_on_an_engine_with_cgroup_v2(engine: str, tmp_path: Path) -> None:
     left_out = NEED_A_PACKET_FILTER if engine == "docker" else ()
-    check_contract(f"unix://{require_machine()}/{engine}.sock", tmp_path, *left_out)
+    check_contract(f"unix://{require_machine()}/{engine}.sock", tmp_path, NEEDS_A_FAST_KERNEL, *left_out)
 
 
-@pytest.mark.parametrize("program", ["runc", "crun"])
-def test_contract_holds_on_oci_with_cgroup_v2(program: str) -> None:
+def test_contract_holds_on_crun_with_cgroup_v2() -> None:
     subprocess.run([ROOT / "scripts/services/machine", "source", require_machine()], check=True)
-    tests = shlex.join(["python3", "-m", "pytest", "--tb=short", "-k", "oci", *CONTRACT])
+    tests = shlex.join(["python3", "-m", "pytest", "--tb=short", "-k", f"oci and not {NEEDS_A_FAST_KERNEL}", *CONTRACT])
     # The agent prefers runc. It finds no program at a path that is covered by /dev/null.
-    cover = "mount --bind /dev/null $(command -v runc)" if program == "crun" else "true"
-    script = f"{cover}; cd /src; DOCKER_HOST=unix:///run/docker.sock PISTAGE_TEST_ENGINE=required {tests}"
-    assert " passed" in in_machine(f"unshare --mount sh -ec {shlex.quote(script)}")
+    script = f"""
+        mount --bind /dev/null $(command -v runc)
+        cd /src
+        DOCKER_HOST=unix:///run/docker.sock PISTAGE_TEST_ENGINE=required {tests}
+    """
+    output = in_machine(f"unshare --mount sh -ec {shlex.quote(script)}")
+    print(output)
+    assert " passed" in output

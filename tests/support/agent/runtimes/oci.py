@@ -39,8 +39,8 @@ def oci_flags(*images: str) -> tuple[str, ...]:
 
 
 def containers_in(data_dir: Path) -> list[Path]:
-    """Return the attempt directories and runc's container state directories."""
-    return [*data_dir.glob("oci/attempts/*"), *data_dir.glob("oci/runc-*/*")]
+    """Return the attempt directories and runc's container state directories, but not crun's `.cache`."""
+    return [*data_dir.glob("oci/attempts/*"), *data_dir.glob("oci/runc-*/[!.]*")]
 
 
 async def no_containers_left(data_dir: Path) -> None:

@@ -3,13 +3,23 @@
 import os
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 from tests.support.ports import no_registry
 
 SITE = Path(__file__).with_name("site")
+
+
+@pytest.fixture
+def mac_path() -> Iterator[Path]:
+    """Yield a temporary directory that the simulation allows. `tmp_path` may be in /dev/shm, which a Mac lacks."""
+    with tempfile.TemporaryDirectory(prefix="pistage-mac.") as directory:
+        yield Path(directory)
 
 
 class Laptop:

@@ -59,13 +59,13 @@ def test_python_without_optional_functions_runs_a_pipeline(
         ("doctor", 1, "start Docker Desktop"),
     ],
 )
-def test_macos_without_an_engine_says_what_to_do(command: str, code: int, advice: str, tmp_path: Path) -> None:
-    found, output = Laptop(tmp_path, f"unix://{tmp_path}/none").pistage(*command.split(), text="name: a\nrun: b")
+def test_macos_without_an_engine_says_what_to_do(command: str, code: int, advice: str, mac_path: Path) -> None:
+    found, output = Laptop(mac_path, f"unix://{mac_path}/none").pistage(*command.split(), text="name: a\nrun: b")
     assert found == code and advice in output and "--server" not in output, output
 
 
-def test_client_commands_work_on_macos(master: FakeMaster, tmp_path: Path) -> None:
-    code, output = Laptop(tmp_path, f"unix://{tmp_path}/none").pistage("ps", "--server", master.url)
+def test_client_commands_work_on_macos(master: FakeMaster, mac_path: Path) -> None:
+    code, output = Laptop(mac_path, f"unix://{mac_path}/none").pistage("ps", "--server", master.url)
     assert code == 0, output
 
 

@@ -51,11 +51,11 @@ def engine() -> str:
         pytest.param("machine", marks=pytest.mark.nightly(__file__)),
     ]
 )
-def laptop(request: pytest.FixtureRequest, engine: str, tmp_path: Path) -> Iterator[Laptop]:
+def laptop(request: pytest.FixtureRequest, engine: str, mac_path: Path) -> Iterator[Laptop]:
     """Yield a Mac that uses the test engine, or the engine of `scripts/services/machine`, which has its own kernel."""
     if request.param == "machine":
         engine = f"unix://{require_machine()}/docker.sock"
-    with a_laptop_apart(tmp_path, engine) as made:
+    with a_laptop_apart(mac_path, engine) as made:
         yield made
 
 
@@ -114,22 +114,22 @@ def test_dev_runs_scripts_and_debugs_a_paused_step(laptop: Laptop) -> None:
 
 
 @pytest.mark.engine
-def test_only_directories_that_the_engine_shares_can_be_mounted(engine: str, tmp_path: Path) -> None:
+def test_only_directories_that_the_engine_shares_can_be_mounted(engine: str, mac_path: Path) -> None:
     for directory in ("shared/full", "shared/empty", "private/other", "private/stale"):
-        (tmp_path / directory).mkdir(parents=True)
+        (mac_path / directory).mkdir(parents=True)
     for file in ("shared/file", "shared/full/données", "private/stale/file"):
-        (tmp_path / file).touch()
-        os.utime(tmp_path / file, (1e9, 1e9))
-    with a_laptop_apart(tmp_path, engine) as laptop, dev(laptop):
+        (mac_path / file).touch()
+        os.utime(mac_path / file, (1e9, 1e9))
+    with a_laptop_apart(mac_path, engine) as laptop, dev(laptop):
         laptop.shell("mkdir missing other stale && touch missing/file stale/file")
         for name, found in (("full", "données"), ("empty", "*")):
-            output = succeed(laptop, "run", "--mount", f"{tmp_path}/shared/{name}:/src", "-", text=MOUNTED)
-            assert f"found {found}\n" in output and (tmp_path / "shared" / name / "written").exists()
+            output = succeed(laptop, "run", "--mount", f"{mac_path}/shared/{name}:/src", "-", text=MOUNTED)
+            assert f"found {found}\n" in output and (mac_path / "shared" / name / "written").exists()
         text = "name: File\nimage: busybox\nretry: 0\nrun: test -f /file"
-        succeed(laptop, "run", "--mount", f"{tmp_path}/shared/file:/file:ro", "-", text=text)
-        code, output = laptop.pistage("run", "--mount", f"{tmp_path}/shared/full/written:/file", "-", text=text)
+        succeed(laptop, "run", "--mount", f"{mac_path}/shared/file:/file:ro", "-", text=text)
+        code, output = laptop.pistage("run", "--mount", f"{mac_path}/shared/full/written:/file", "-", text=text)
         assert code == 1 and "cannot be mounted safely" in output, output  # a step could swap it for a link
         for name in ("missing", "other", "stale"):
             code, output = laptop.pistage("run", "--mount", f"{name}:/src", "-", text=MOUNTED)
             assert code == 1 and "virtual machine does not see it" in output, output
-    assert not list(tmp_path.glob("private/*/written"))
+    assert not list(mac_path.glob("private/*/written"))

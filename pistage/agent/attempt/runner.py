@@ -235,6 +235,7 @@ class Runner:
         self._executor.provisions = self._defaults.provisions()
         if self.finished is None:
             try:
+                self._defaults.check_passwords()
                 await self._open_secrets()
             except ExecutionError as failure:
                 await self.give_up(failure.reason)

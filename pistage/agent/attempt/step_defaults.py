@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Mapping
 from typing import Final
 
 from pistage.agent.journal.entries import JournalEntry
-from pistage.agent.runtimes.common.contract import AGENT_PASSWORD, CA_BUNDLE, Provisions
+from pistage.agent.runtimes.common.contract import AGENT_PASSWORD, CA_BUNDLE, ExecutionError, Provisions
 from pistage.agent.step_defaults import NO_PROXY, PROXIES, AgentDefaults
 from pistage.core.attempt_events import Accepted
-from pistage.core.plans.plan import Service
+from pistage.core.plans.plan import FailureClass, Service
 from pistage.core.plans.transforms import with_steps
 from pistage.value import replace
 from pistage.wire import Assign
 
 _LAYOUT: Final = "defaults"  # journal key: whether containers have the CA bundle, and whether they can take passwords
+_PASSWORDS: Final = "default-passwords"  # journal key: the fingerprints of the passwords that containers got
 _LOOPBACK: Final = ("localhost", "127.0.0.1", "::1")
 #: The variables that name the CA bundle. Each maps to a variable that it would override, if there is one.
 _CA_VARIABLES: Final = {
@@ -56,6 +58,18 @@ class AttemptDefaults:
         """Record how containers are set up, for a restarted agent. Call this before the attempt is accepted."""
         if self._has_bundle or self._has_secrets:
             self._entry.write(_LAYOUT, [self._has_bundle, self._has_secrets])
+        if self._has_secrets:
+            self._entry.write(_PASSWORDS, self._fingerprints())
+
+    def check_passwords(self) -> None:
+        """Raise ExecutionError if containers got a password that a restarted agent lacks, and so cannot mask."""
+        if not set(self._entry.read(_PASSWORDS) or ()) <= set(self._fingerprints()):
+            reason = "the agent restarted without a password that the steps have, so their logs cannot be masked"
+            raise ExecutionError(FailureClass.LOST, reason)
+
+    def _fingerprints(self) -> list[str]:
+        salted = (f"{self._entry.attempt_id} {secret}".encode(errors="surrogateescape") for secret in self.secrets)
+        return sorted(hashlib.sha256(one).hexdigest()[:8] for one in salted)
 
     def under(self, own: Mapping[str, str], files: Mapping[str, str], *, is_public: bool = False) -> dict[str, str]:
         """Return the variables `own` plus the defaults that they do not override. `files` are the secret files.

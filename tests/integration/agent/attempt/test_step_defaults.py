@@ -12,7 +12,7 @@ from pistage.agent import step_defaults
 from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.journal.entries import Journal, JournalEntry
 from pistage.agent.logs.masking import Masks
-from pistage.agent.runtimes.common.contract import CA_BUNDLE
+from pistage.agent.runtimes.common.contract import CA_BUNDLE, ExecutionError
 from pistage.agent.step_defaults import AgentDefaults
 from pistage.config.services import AgentConfig
 from pistage.core.attempt_events import Accepted
@@ -172,3 +172,16 @@ async def test_restarted_agent_follows_how_the_containers_were_created(had_defau
     resumed = AttemptDefaults(agent, entry)
     env, (service,) = resumed.under({}, {}), resumed.for_runtime().task.services
     assert ("SSL_CERT_FILE" in env, env["HTTPS_PROXY"] == WITH_LOGIN, bool(service.secrets)) == (had_defaults,) * 3
+
+
+@pytest.mark.parametrize("proxy", [WITH_LOGIN.replace("s3cret", "changed"), PROXY], ids=["changed", "removed"])
+async def test_restarted_agent_refuses_an_attempt_whose_password_it_cannot_mask(proxy: str, tmp_path: Path) -> None:
+    agent, journal = loaded({"HTTPS_PROXY": WITH_LOGIN}), Journal(tmp_path / "journal")
+    journal.load()
+    entry = await journal.begin(an_entry(tmp_path).assign)
+    AttemptDefaults(agent, entry).record()
+    entry.add_event(Accepted(at=1, attempt_id=entry.attempt_id, fence=1, runtime="docker"))
+    journal.close()
+    AttemptDefaults(agent, entry).check_passwords()
+    with pytest.raises(ExecutionError, match="cannot be masked"):
+        AttemptDefaults(loaded({"HTTPS_PROXY": proxy}), entry).check_passwords()

@@ -10,7 +10,7 @@ from pistage.agent.capacity import capacity_of, labels_of
 from pistage.agent.gpus import Gpu
 from pistage.agent.runtimes.common.contract import Runtime
 from pistage.config.services import AgentConfig
-from pistage.core.demand import PROGRAMS
+from pistage.core.demand import PERMISSIONS, PROGRAMS
 from pistage.core.model import AgentInfo, Feature
 from pistage.core.runtimes import WITH_IMAGES
 
@@ -40,8 +40,6 @@ def describe_agent(
 
 
 def _has(feature: Feature, settings: AgentConfig) -> bool:
-    if feature is Feature.SHELLS:
-        return settings.allow_shells
-    if feature is Feature.HOST_SHELLS:
-        return settings.allow_host_shells
+    if feature in PERMISSIONS:
+        return bool(getattr(settings, PERMISSIONS[feature]))
     return feature not in PROGRAMS or shutil.which(PROGRAMS[feature]) is not None

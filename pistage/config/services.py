@@ -16,6 +16,7 @@ from pistage.config.addresses import DEFAULT_PORT, DEFAULT_SERVER, is_loopback
 from pistage.config.converters import absolute_path, as_list, expand_home, labels_in
 from pistage.core.access import Role
 from pistage.core.limits import LEASE_MAX_S
+from pistage.core.plans.builds import ENGINE_IMAGE
 from pistage.core.plans.registries import registry_host
 from pistage.core.runtimes import RuntimeName
 from pistage.core.values.documents import read_tree
@@ -414,6 +415,13 @@ class AgentConfig(_Section):
     allow_shells: Annotated[bool, "allow editors to open shells in tasks with `pistage debug`"] = True
     allow_host_shells: Annotated[bool, "allow shells on the `host` runtime even for tasks of strict projects"] = False
     allow_untrusted: Annotated[bool, "accept tasks of untrusted runs, such as pull requests from forks"] = True
+    allow_build: Annotated[bool, "accept `build` steps, which use a privileged container"] = False
+    allow_untrusted_build: Annotated[bool, "with `allow_build`: accept `build` steps of untrusted runs too"] = False
+    allow_docker: Annotated[
+        bool, "accept tasks with `docker: true`, whose steps can gain root access to the machine"
+    ] = False
+    allow_untrusted_docker: Annotated[bool, "with `allow_docker`: accept `docker: true` in untrusted runs too"] = False
+    engine_image: Annotated[str, "image of the private engine for `build` and `docker: true`"] = ENGINE_IMAGE
     ignore_images: Annotated[
         bool, "runtimes `sandbox` and `host` only: accept steps that name an image, and ignore the image"
     ] = False

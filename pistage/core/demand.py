@@ -43,6 +43,10 @@ _FEATURES: Final = {
     Feature.LFS: "Git LFS",
     Feature.REUSE: "the key reuse",
     Feature.TAGS: "the key pull",
+    Feature.BUILD: "image builds",
+    Feature.UNTRUSTED_BUILD: "image builds in untrusted runs",
+    Feature.DOCKER: "docker: true",
+    Feature.UNTRUSTED_DOCKER: "docker: true in untrusted runs",
     Feature.SERVICES: "shm_size, and ports, user, volumes, secrets and resources of services",
 }
 #: For each runtime capability (`Trait`), the reason to show when an agent cannot take a task because it lacks that
@@ -54,10 +58,22 @@ REFUSALS: Final[Mapping[str, str]] = {
     Trait.LIMITS: "cannot limit CPU and memory: it has no cgroup for that; run `pistage doctor` on its machine",
     Trait.OTHER_USERS: "can run containers only as root: its own user has no subordinate ids",
     Trait.USERS: "runs each container as one user, given by number and not root (kubernetes_security)",
+    Trait.PRIVATE_ENGINE: "cannot start the privileged container of a private engine; see `pistage doctor`",
     Trait.SAME_PORTS: "runs the services of a task in one network, where each needs ports of its own",
 }
 #: Features that require a program to be installed on the agent's machine.
 PROGRAMS: Final = {Feature.CHECKOUT: "git", Feature.LFS: "git-lfs"}
+#: Features that an agent offers only if its operator allows them, with the name of the setting.
+PERMISSIONS: Final = {
+    Feature.SHELLS: "allow_shells",
+    Feature.HOST_SHELLS: "allow_host_shells",
+    Feature.BUILD: "allow_build",
+    Feature.UNTRUSTED_BUILD: "allow_untrusted_build",
+    Feature.DOCKER: "allow_docker",
+    Feature.UNTRUSTED_DOCKER: "allow_untrusted_docker",
+}
+#: The second permission that an untrusted run needs for a feature.
+_IF_UNTRUSTED: Final = {Feature.BUILD: Feature.UNTRUSTED_BUILD, Feature.DOCKER: Feature.UNTRUSTED_DOCKER}
 
 
 class Demand(Frozen):
@@ -155,6 +171,8 @@ def traits_of(task: Task) -> Iterator[Trait]:
     """
     if any(mount.kind == "bind" for one in task.containers for mount in one.mounts):
         yield Trait.BINDS
+    if task.needs_engine:
+        yield Trait.PRIVATE_ENGINE
     if sum(context.resources.gpus for context in task.contexts) > task.resources.gpus:
         yield Trait.SHARED_GPUS
     if any(one.resources.cpus_milli or one.resources.memory_bytes for one in task.containers):
@@ -199,7 +217,9 @@ def _demand(task: Task, gang: Iterable[Task], of_run: set[Feature]) -> Demand:
         languages=tuple(sorted({program.language for program in programs})),
         installs=tuple(sorted({program.language for program in programs if program.requirements})),
         lacks_image=any(context.language and not context.image for one in members for context in one.contexts),
-        needs_containers=any(one.services or any(context.networks for context in one.contexts) for one in members),
+        needs_containers=any(
+            one.services or one.needs_engine or any(context.networks for context in one.contexts) for one in members
+        ),
         constraints=tuple(dict.fromkeys(constraint for one in members for constraint in one.constraints)),
         features=tuple(sorted(features | of_run)),
         traits=tuple(sorted(_traits_of_gang(members))),
@@ -234,6 +254,10 @@ def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912 - one branch
         yield Feature.KEPT_PASSWORDS
     if has_inner_secrets(task):
         yield Feature.INNER_SECRETS
+    if task.has_build:
+        yield Feature.BUILD
+    if task.has_docker:
+        yield Feature.DOCKER
     if task.hold_s:
         yield Feature.HOLD
     if task.reuse is not None:
@@ -282,13 +306,24 @@ def mismatches_except_size(demand: Demand, info: AgentInfo) -> Iterator[str]:
     if demand.is_untrusted and info.refuses_untrusted:
         yield "takes no untrusted runs (allow_untrusted)"
     yield from (REFUSALS.get(trait, f"refuses {trait}") for trait in demand.traits if trait in info.refuses)
-    yield from (_lack_of(feature, info) for feature in demand.features if feature not in info.features)
+    yield from (_lack_of(feature, info) for feature in missing_features(demand, info))
     for constraint in demand.constraints:
         if not is_met(constraint, info.labels):
             yield f"label {constraint_text(constraint)} is missing"
 
 
+def missing_features(demand: Demand, info: AgentInfo) -> Iterator[Feature]:
+    """Yield the features and permissions that a task requires and the agent does not offer."""
+    for feature in demand.features:
+        if feature not in info.features:
+            yield feature
+        elif demand.is_untrusted and _IF_UNTRUSTED.get(feature, feature) not in info.features:
+            yield _IF_UNTRUSTED[feature]
+
+
 def _lack_of(feature: Feature, info: AgentInfo) -> str:
+    if feature in PERMISSIONS and Feature.TRUST in info.features:  # the agent is recent enough to have the setting
+        return f"does not allow {_FEATURES[feature]} ({PERMISSIONS[feature]})"
     if feature in PROGRAMS and Feature.FACTS in info.features:
         return f"has no {PROGRAMS[feature]} for the checkout: install it, and restart the agent"
     return f"runs version {info.version}, which lacks {_FEATURES[feature]}: upgrade it"

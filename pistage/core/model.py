@@ -99,6 +99,10 @@ class Feature(StrEnum):
     DATED_REUSE = "dated_reuse"  # passes the logical date to a task with `reuse`
     RECALLS = "recalls"  # the agent gives back attempts for which it has no capacity
     TRUST = "trust"  # the agent is told whether a run is trusted
+    BUILD = "build"  # requires the setting `allow_build`
+    UNTRUSTED_BUILD = "untrusted_build"  # requires the setting `allow_untrusted_build`
+    DOCKER = "docker"  # requires the setting `allow_docker`
+    UNTRUSTED_DOCKER = "untrusted_docker"  # requires the setting `allow_untrusted_docker`
 
 
 class Trait(StrEnum):
@@ -110,6 +114,7 @@ class Trait(StrEnum):
     LIMITS = "limits"  # CPU or memory limits
     OTHER_USERS = "other_users"  # any user other than root
     USERS = "users"  # root, a user given by name, or several users in one container
+    PRIVATE_ENGINE = "private_engine"  # the privileged container that `build` and `docker: true` need
     SAME_PORTS = "same_ports"  # services whose ports would conflict in a shared network namespace
 
 

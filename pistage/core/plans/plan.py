@@ -16,6 +16,7 @@ from pistage.core.field_versions import Since
 from pistage.core.notices import Notify
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, ReportPaths
+from pistage.core.plans.builds import Build
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.fingerprints import Fingerprint
 from pistage.core.plans.git import Checkout, GitFacts
@@ -268,10 +269,11 @@ class Compat(StrEnum):
 class Step(Tagged, tag="step"):
     """One command of a task.
 
-    The command has one of three forms:
+    The command has one of four forms:
 
     - `script`: a shell script for /bin/sh -e, from the key `run:` in the pipeline file.
     - `program`: code for an interpreter, from the key `script:`.
+    - `build`: an image build. The step is the only one in its container, whose image the agent selects.
     - `command` and `entrypoint`, where None selects the image's default.
 
     `id` is unique within the task: "1", "2", … in file order. `env` has no variables that start with PISTAGE_;
@@ -309,6 +311,7 @@ class Step(Tagged, tag="step"):
     secrets: Annotated[tuple[StepSecret, ...], Since(2)] = ()
     shell: Annotated[tuple[str, ...], Since(5)] = ()  # the command that runs `script` from a file, instead of /bin/sh
     compat: Annotated[Compat | None, Since(5)] = None
+    build: Annotated[Build | None, Since(6)] = None
 
 
 class Block(Tagged):
@@ -392,6 +395,7 @@ class Task(Frozen):
     # The leader searches for an earlier result before the task is queued.
     reuse: Annotated[Reuse | None, Since(5)] = None
     refusal: Annotated[str, Since(6)] = ""  # if set, the task fails with this reason instead of being queued
+    has_docker: Annotated[bool, Since(6)] = False  # `docker: true`: every step can use the task's private engine
     checkout: Checkout | None = None  # only in a plan that has `git`
     names_env: Annotated[bool, Since(4)] = False  # one of the steps mentions $PISTAGE_ENV
     hold_s: Annotated[int, Since(4)] = (
@@ -407,6 +411,16 @@ class Task(Frozen):
         that.
         """
         return self.names_env or self.checkout is not None
+
+    @property
+    def has_build(self) -> bool:
+        """Return whether the task has a `build` step that is not skipped."""
+        return any(step.build is not None and step.skip_reason is None for step in self.steps())
+
+    @property
+    def needs_engine(self) -> bool:
+        """Return whether each attempt gets a private Docker engine, for `docker: true` or for its builds."""
+        return self.has_docker or self.has_build
 
     @property
     def containers(self) -> tuple[Context | Service, ...]:

@@ -1,0 +1,60 @@
+"""The data model of `build` steps, and the image of the private engine that runs them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from pistage.value import Frozen
+
+#: The default image of private engines and of the containers of `build` steps. An agent can select another one.
+ENGINE_IMAGE: Final = "docker:28-dind"
+#: The host name of a task's private engine.
+ENGINE_HOST: Final = "docker"
+#: The outputs of a task with a `build` step.
+BUILD_OUTPUTS: Final = ("image", "digest")
+
+
+class BuildValue(Frozen):
+    """A string of a build: `text`, or the value of the step's environment variable `variable` if that is set.
+
+    `name` is the name of an argument or a label. It is empty if the string consists of NAME=VALUE lines.
+    """
+
+    text: str = ""
+    variable: str = ""
+    name: str = ""
+
+    def value_in(self, env: Mapping[str, str]) -> str | None:
+        """Return the string, or None if it comes from a variable that is not in `env`."""
+        return env.get(self.variable) if self.variable else self.text
+
+
+class BuildLogin(Frozen):
+    """A registry login of a build. `password` is the variable of one of the step's secrets."""
+
+    registry: BuildValue
+    username: BuildValue
+    password: str
+
+
+class Build(Frozen):
+    """The options of an image build. An empty string selects the default.
+
+    `context` and `dockerfile` are relative to the step's working directory. A string in `args`, `labels`, `tags` or
+    `platforms` may hold several entries. `secrets` maps the id that `RUN --mount=type=secret` uses to the variable of
+    one of the step's secrets. `push` resolves to "true" or "false". `cache` resolves to "true", "false" or the name of
+    an image that holds the layer cache.
+    """
+
+    context: BuildValue = BuildValue()
+    dockerfile: BuildValue = BuildValue()
+    target: BuildValue = BuildValue()
+    args: tuple[BuildValue, ...] = ()
+    labels: tuple[BuildValue, ...] = ()
+    tags: tuple[BuildValue, ...] = ()
+    platforms: tuple[BuildValue, ...] = ()
+    secrets: tuple[tuple[str, str], ...] = ()
+    logins: tuple[BuildLogin, ...] = ()
+    push: BuildValue = BuildValue(text="false")
+    cache: BuildValue = BuildValue(text="true")

@@ -74,6 +74,7 @@ CONCURRENCY_MAX: Final = 10_000  # concurrent runs per concurrency group; higher
 RETRY_FAILURE_DEFAULT: Final = 1  # failed tasks are retried automatically
 RETRY_INFRASTRUCTURE_DEFAULT: Final = 3
 SERVICE_READY_TIMEOUT_S: Final = 120
+BUILD_ENTRIES_MAX: Final = 100  # tags, arguments, labels, platforms, secrets or logins of one build
 SERVICES_MAX: Final = 50  # per task
 SERVICE_PORTS_MAX: Final = 20  # per service
 # If a service's log exceeds this size, only its tail is stored, so that services do not use up the log limit that they

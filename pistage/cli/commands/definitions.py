@@ -367,9 +367,18 @@ def _command(step: Mapping[str, Any]) -> Sequence[str]:
         needs = f", with {', '.join(program['requirements'])}" if program["requirements"] else ""
         about = f"{program['language']}: {words}{needs}{' and standard input' if program['stdin'] else ''}"
         return [terminal.one_line(about), *(f"| {line}" for line in terminal.clean(program["text"]).splitlines())]
+    if (build := step.get("build")) is not None:
+        return [terminal.one_line(line) for line in _build_options(build)]
     entrypoint, command = step.get("entrypoint"), step.get("command")
     said = f"entrypoint {entrypoint if entrypoint is not None else 'of the image'}"
     return [terminal.one_line(f"{said}, command {command if command is not None else 'of the image'}")]
+
+
+def _build_options(build: Mapping[str, Any]) -> Iterator[str]:
+    for option in ("context", "dockerfile", "target", "args", "labels", "tags", "platforms", "push", "cache"):
+        for one in [build[option]] if isinstance(build[option], Mapping) else build[option]:
+            if text := f"${one['variable']}" if one["variable"] else one["text"]:
+                yield f"build {option}: {one['name'] + '=' if one['name'] else ''}{text}"
 
 
 def _plain(value: Any) -> Any:

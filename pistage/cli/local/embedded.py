@@ -194,9 +194,11 @@ async def _agent(
         runtime=choice.runtime,
         ignore_images=choice.ignores_images,
         allow_host_runtime=choice.runtime == "host",
+        allow_build=True,  # the user's own machine; untrusted runs still need an explicit permission
+        allow_docker=True,
         bind_paths=choice.open_paths,
         disk_free_min=0,  # no other agent could take the task, so it would wait forever
-        **_agent_settings("PISTAGE_PULL", "PISTAGE_STEP_DEFAULTS"),
+        **_agent_settings("PISTAGE_PULL", "PISTAGE_STEP_DEFAULTS", "PISTAGE_ENGINE_IMAGE", "PISTAGE_ALLOW_UNTRUSTED_"),
         **(_kubernetes_settings() if choice.runtime == "kubernetes" else {}),
         **(_oci_settings(home, choice) if choice.runtime == "oci" else {}),
     )

@@ -58,3 +58,10 @@ class Build(Frozen):
     logins: tuple[BuildLogin, ...] = ()
     push: BuildValue = BuildValue(text="false")
     cache: BuildValue = BuildValue(text="true")
+
+    @property
+    def values(self) -> tuple[BuildValue, ...]:
+        """Return all strings of the build."""
+        single = (self.context, self.dockerfile, self.target, self.push, self.cache)
+        of_logins = (value for login in self.logins for value in (login.registry, login.username))
+        return (*single, *self.args, *self.labels, *self.tags, *self.platforms, *of_logins)

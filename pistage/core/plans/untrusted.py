@@ -37,6 +37,7 @@ GUARDED: Final = {
         "constraints": "`allow_untrusted` of agents",
         "checkout": "untrusted runs use separate mirrors",
         "reuse": "an untrusted run leaves no result, and removes none",
+        "has_docker": "`allow_untrusted_docker` of agents",
         "deploys": "the leader refuses every deployment of an untrusted run",
     },
     Context: {
@@ -51,7 +52,11 @@ GUARDED: Final = {
         "mounts": "what outlasts the run is read-only",
         "secrets": "the rule of each secret",
     },
-    Step: {"secrets": "the rule of each secret", "cache": "each external contributor has separate caches"},
+    Step: {
+        "secrets": "the rule of each secret",
+        "cache": "each external contributor has separate caches",
+        "build": "`allow_untrusted_build` of agents, and separate layer caches",
+    },
 }
 _ALLOWED: Final = {kind: {*names.split(), *GUARDED[kind]} for kind, names in OWN.items()}
 

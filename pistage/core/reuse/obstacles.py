@@ -37,6 +37,12 @@ def obstacles_of(task: Task) -> Iterator[Obstacle]:
         yield Obstacle("it has 'approve'", _APART)
     if any(one.name.startswith(ID_TOKEN) for one in task.secret_uses()):
         yield Obstacle("it has 'id_tokens'", _APART)
+    if task.has_build:
+        yield Obstacle("it builds an image, which a reused result would not contain", "rely on the layer cache")
+    if task.has_docker:
+        yield Obstacle(
+            "it has 'docker', and the images that it starts are unknown", "use 'services', or remove 'reuse'"
+        )
     if any(one.mounts for one in task.containers):
         hint = "use 'artifacts', 'files' and 'cache'; move the pipeline's 'volumes' to the tasks that need them"
         yield Obstacle("it mounts a volume or a host directory, whose contents are unknown", hint)

@@ -26,11 +26,10 @@ _ACTIONS: Final = (
     ("actions/setup-", "give the task or the next step an image with that tool, such as image: python:3.12"),
     (
         "docker/login-action",
-        "to pull images, use pistage registry login HOST; steps that push, such as Build and Push Image,"
-        " take their credentials from 'secrets'",
+        "to pull images, use pistage registry login HOST; to push, give the 'build' step a 'login'",
     ),
-    ("docker/build-push-action", "write dep: Build and Push Image"),
-    ("docker/setup-", "remove it: Build and Push Image needs no setup, and builds for the agent's platform only"),
+    ("docker/build-push-action", "write build: {tags: ['HOST/NAME:TAG'], push: true}"),
+    ("docker/setup-", "remove it: a 'build' step needs no setup"),
     ("aws-actions/configure-aws-credentials", "write id_tokens, or secrets: {AWS_SECRET_ACCESS_KEY: …}"),
     ("slackapi/", "write dep: Post to Slack"),
     ("dorny/paths-filter", BY_PATHS),
@@ -54,7 +53,7 @@ _WORD_STEPS: Final = {
     "wait": "remove it: the steps of a task run in order; to order tasks, write needs: [build]",
     "block": WAIT_FOR_APPROVAL,
     "checkout": NO_CLONE,
-    "setup_remote_docker": "steps have no Docker engine; to build an image write dep: Build and Push Image",
+    "setup_remote_docker": "write docker: true in the task; to build an image, write a 'build' step",
 }
 
 

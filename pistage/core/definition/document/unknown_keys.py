@@ -318,7 +318,7 @@ _NOTES: Final[Mapping[str, str]] = {
     for names, why in (
         ("id", "pass values to other tasks with 'outputs'"),
         ("permissions", "steps get no automatic token; pass one with 'secrets'"),
-        ("privileged", "steps cannot run in privileged mode"),
+        ("privileged", "steps cannot run in privileged mode; for Docker, write docker: true in the task"),
         ("interruptible", "concurrency: {overflow: cancel-old} lets a new run cancel the previous one"),
         ("defaults default", "top-level keys such as 'env' and 'image' apply to all steps"),
         ("stdout stderr log_dir", "pistage logs shows the logs of steps"),

@@ -35,6 +35,7 @@ from pistage.core.definition.keys.levels import (
     STEP,
 )
 from pistage.core.definition.readers.agent_labels import agent_schema
+from pistage.core.definition.readers.builds import NOT_WITH_BUILD
 from pistage.core.definition.readers.concurrency import concurrency_schema
 from pistage.core.definition.readers.resources import RESOURCES
 from pistage.core.definition.readers.retries import retry_schema
@@ -114,7 +115,13 @@ def _with_work(step: Schema) -> Schema:
     alone: Schema = {"not": {"required": ["dep"]}}
     return step | {
         "allOf": [
-            one_present("run", "dep", *_COMMANDS[1:], "settings"),
+            one_present("run", "dep", *_COMMANDS[1:], "settings", "build"),
+            {
+                "if": {"required": ["build"], "properties": {"build": {"not": NULL}}},
+                "then": none_of(
+                    ("dep", *_COMMANDS, "settings", *NOT_WITH_BUILD), "has no effect together with 'build'"
+                ),
+            },
             {
                 "if": {"required": ["dep"], "properties": {"dep": {"not": {"type": "null"}}}},
                 "then": none_of(("cache", "settings"), "has no effect together with 'dep'"),

@@ -74,8 +74,8 @@ SHORT_GROUP: Final = level_of(
     *_keys_at(KeyPlacement.TASK, but=("steps",)),
     has_work=True,
 )
-#: Keys that define what a step runs. `settings` counts only if none of the others is present.
-COMMANDS: Final = ("dep", "run", "script", "command", "entrypoint", "settings")
+#: Keys that define what a step runs. `settings` and `build` count only if no key before them is present.
+COMMANDS: Final = ("dep", "run", "script", "command", "entrypoint", "settings", "build")
 
 PIPELINE: Final = level_of("a pipeline", *_keys_at(KeyPlacement.JSON_PIPELINE), has_work=True, is_pipeline=True)
 JSON_TASK: Final = level_of("a task", *_keys_at(KeyPlacement.JSON_TASK), has_work=True, is_pipeline=True)

@@ -36,6 +36,7 @@ from pistage.core.definition.readers.afters import afters_schema
 from pistage.core.definition.readers.agent_labels import constraints_field
 from pistage.core.definition.readers.approvals import approve_schema
 from pistage.core.definition.readers.artifacts_and_caches import CACHE, REPORTS, artifact_schema
+from pistage.core.definition.readers.builds import build_schema, docker_field
 from pistage.core.definition.readers.env_vars import environment_field, variables_schema
 from pistage.core.definition.readers.failure_hooks import ON
 from pistage.core.definition.readers.matrix import matrix_schema
@@ -286,6 +287,14 @@ _OF_STEPS: Final = (
         home=_SCRIPT_STEP,
     ),
     KeySpec(
+        "build",
+        "Build an image from a Dockerfile: `true`, or a mapping.",
+        build_schema(),
+        KeyPlacement.STEP,
+        more="See [images](../guides/images.md).",
+        is_minor=True,
+    ),
+    KeySpec(
         "dep",
         "Call an action by name, or a file of the same commit such as `./build.yaml`.",
         text(),
@@ -448,6 +457,15 @@ _SETTINGS: Final = (
         read=partial(choice_field, choices=Workspace),
         more="See [workspaces](../guides/pipelines.md#share-a-workspace-between-containers).",
         is_minor=True,
+    ),
+    KeySpec(
+        "docker",
+        "Give each attempt a private Docker engine, for Testcontainers or Compose.",
+        boolean(),
+        KeyPlacement.DEFINITION | KeyPlacement.TASK,
+        read=docker_field,
+        sets=(Task, "has_docker"),
+        more="See [services](../guides/services.md).",
     ),
     _RETRY,
     replace(

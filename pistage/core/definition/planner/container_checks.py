@@ -1,4 +1,4 @@
-"""Validation of a task's containers as a whole: shared memory, the number of services, and their ports."""
+"""Validation of a task's containers as a whole: shared memory, services and their ports, the private engine."""
 
 from __future__ import annotations
 
@@ -8,10 +8,26 @@ from typing import Final
 
 from pistage.core import limits
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.plans.plan import Task
+from pistage.core.plans.builds import ENGINE_HOST
+from pistage.core.plans.plan import Task, Workspace
 from pistage.core.values.nodes import SourcePosition, shortened
+from pistage.value import replace
 
 _LOOPBACK: Final = re.compile(r"(?<![\w.-])(?:localhost|127\.0\.0\.1)(?![\w.-])(?::([0-9]{1,5}))?")
+
+
+def with_engine(task: Task, workspace: Workspace | None, report: DocumentReport, at: SourcePosition) -> Task:
+    """Give a task with a private engine a shared workspace, and report the settings that conflict with the engine."""
+    if not task.needs_engine:
+        return task
+    key = "docker" if task.has_docker else "build"
+    if workspace is Workspace.OWN:
+        message = f"'{key}' needs one workspace for all containers of the task, not 'workspace: own'"
+        report.error(at, "own-workspace", message, "remove 'workspace: own'")
+    if any(one.name == ENGINE_HOST for one in task.services):
+        message = f"a task with '{key}' cannot have a service named '{ENGINE_HOST}', which is its engine's host name"
+        report.error(at, "service-conflict", message, "remove or rename the service")
+    return replace(task, shares_workspace=True)
 
 
 def check_containers(task: Task, report: DocumentReport, at: SourcePosition) -> None:
@@ -36,7 +52,7 @@ def _check_localhost(task: Task, ports: set[int], report: DocumentReport, at: So
     Tests often skip themselves when they find no database, so the task would otherwise pass unnoticed.
     """
     hidden = next((service.name for service in task.services if not service.ports), None)
-    for step in task.steps() if hidden else ():
+    for step in task.steps() if hidden and not task.has_docker else ():  # the engine publishes ports there too
         for found in _LOOPBACK.finditer("\n".join((step.script or "", *step.env.values(), *(step.command or ())))):
             if int(found[1]) not in ports if found[1] else not ports:
                 message = f"'{shortened(step.name, 40)}' uses {found[0]}, where the service '{hidden}' is not reachable"

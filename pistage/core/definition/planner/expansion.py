@@ -22,10 +22,12 @@ from pistage.core.definition.planner.nesting import check_nested_group
 from pistage.core.definition.planner.task_builder import PlanBudget, TaskBuilder
 from pistage.core.definition.readers.approvals import approval_field
 from pistage.core.definition.readers.artifacts_and_caches import FilesReader, workspace_with_files
+from pistage.core.definition.readers.builds import BuildReader
 from pistage.core.definition.readers.conditions import ConditionResult, evaluate_effects, evaluate_when
 from pistage.core.definition.readers.deployments import deploys_field
 from pistage.core.definition.readers.failure_hooks import FailureHooks, parse_failure_hooks
 from pistage.core.definition.readers.images import (
+    NO_CONTAINER,
     UNKNOWN,
     InheritedImages,
     PreviousContainer,
@@ -49,6 +51,7 @@ from pistage.core.definition.templates.taint import mark_tainted
 from pistage.core.definition.templates.template import has_template
 from pistage.core.definition.templates.untrusted_inputs import MESSAGE_INPUTS
 from pistage.core.definition.templates.unused_parameters import UsedParameters, report_unused, used_in
+from pistage.core.plans.builds import ENGINE_IMAGE, Build
 from pistage.core.plans.languages import SHELL
 from pistage.core.plans.plan import (
     RETRIED_DEFAULT,
@@ -56,6 +59,7 @@ from pistage.core.plans.plan import (
     Program,
     SequenceBlock,
     Step,
+    Task,
     Volume,
     When,
     Workspace,
@@ -152,6 +156,7 @@ class Expander(Mutable, kw_only=False):
             use = replace(use, conditions=_with(use.conditions, verdict))
         if use.skip_reason is None:
             task.add_constraints(own.constraints, use.conditions)
+            task.has_docker |= own.fields_of(Task).get("has_docker", False)
         self._ask_for_approval(use, group, task)
         if group.deploys is not None and use.skip_reason is None:  # an action's `deploys` also applies to its caller
             environment = deploys_field(
@@ -164,13 +169,13 @@ class Expander(Mutable, kw_only=False):
         previous = use.entry
         children: list[PlanNode] = []
         for step in group.steps:
-            node, previous = self._step(use, step, StepSurroundings(base, images, previous, task))
-            images = InheritedImages()
+            node, exit_ = self._step(use, step, StepSurroundings(base, images, previous, task))
+            if exit_.context != NO_CONTAINER.context:
+                previous, images = exit_, InheritedImages()
             if node is not None:
                 children.append(node)
-        return ExpandedTask(
-            tuple(children), previous or PreviousContainer(context=UNKNOWN), settings, verdict, first.fallback
-        )
+        exit_ = previous or (NO_CONTAINER if children else PreviousContainer(context=UNKNOWN))
+        return ExpandedTask(tuple(children), exit_, settings, verdict, first.fallback)
 
     def _ask_for_approval(self, use: CallSite, group: TaskSource, task: TaskBuilder) -> None:
         """Make the task being built wait for a manual approval if `group`, the task as written in the file, has an
@@ -225,15 +230,12 @@ class Expander(Mutable, kw_only=False):
         scope = scope.with_entries(self.renderer.entries(step.with_, scope, report, origin))
         own = self._settings_of(step, scope, use)
         settings = use.beside.over(own.over(spot.base))
+        build, settings = self._build(step, scope, use, settings)
         own_image = self._image(step.node.get("image"), scope, use)
-        image = spot.images.replacement or own_image or spot.images.fallback
+        image = ENGINE_IMAGE if build else spot.images.replacement or own_image or spot.images.fallback
         program = None
         if step.node.get("script") is not None:
             program = program_of(step.node, report, self.library.languages)
-        is_plugin = step.node.get("settings") is not None
-        if is_plugin and image is None and not _has_command(step):
-            message = "a step with only 'settings' runs a plugin image, but it has no image"
-            report.error(step.node, "no-image", message, "give it an 'image', or a 'run'")
         context = self._context(use, step, spot, image, settings, program=program)
         if step.with_ is not None:
             check_names(scope, report, step.with_)
@@ -264,7 +266,8 @@ class Expander(Mutable, kw_only=False):
             action=use.title,
             may_fail=step.may_fail,
             cache=FilesReader(report, self.renderer, scope).of_step(step.node.get("cache")),
-            is_plugin=is_plugin,
+            is_plugin=step.node.get("settings") is not None,
+            build=build,
             shell=step.shell.shell,
             compat=step.shell.compat,
             **settings.fields_of(Step),
@@ -274,7 +277,27 @@ class Expander(Mutable, kw_only=False):
         made = self.renderer.hide_secrets(made, scope)
         made = spot.task.add_late_values(made, _with(use.conditions, verdict))
         self.budget.spend_step(made, report, step.node)
-        return made, PreviousContainer(context=context)
+        return made, NO_CONTAINER if build else PreviousContainer(context=context)
+
+    def _build(
+        self, step: StepSource, scope: Scope, use: CallSite, settings: SharedSettings
+    ) -> tuple[Build | None, SharedSettings]:
+        """Read the step's `build`, if any, and return it with the settings that apply to the step.
+
+        The container of a build can reach the private engine, so it must run nothing that a pipeline chooses.
+        """
+        if step.build is None:
+            return None, settings
+        report = use.definition.report
+        reader = BuildReader(report, self.renderer, scope)
+        build = reader.read(step.build)
+        hooks = use.reactions.over(self._reactions(step, scope, use))
+        if hooks.reentry or hooks.failed:
+            message = "the container of a build cannot run the scripts of 'reentry' or 'failed'"
+            report.error(step.node, "no-effect", message, "add a step with when: failure")
+        secrets = use.asking(SharedSettings(secrets=reader.secrets)).secrets
+        fields = {key: value for key, value in settings.fields.items() if key != (Step, "user")}
+        return build, replace(settings.with_variables(reader.env, secrets), fields=fields, mounts=(), networks=())
 
     def _context(
         self,
@@ -287,6 +310,9 @@ class Expander(Mutable, kw_only=False):
         program: Program | None,
     ) -> str:
         report = use.definition.report
+        if image is None and step.node.get("settings") is not None and not _has_command(step):
+            message = "a step with only 'settings' runs a plugin image, but it has no image"
+            report.error(step.node, "no-image", message, "give it an 'image', or a 'run'")
         if image is not None:
             if step.node.get("from") is not None:
                 report.error(
@@ -552,6 +578,8 @@ def _with(conditions: tuple[RuntimeString, ...], verdict: ConditionResult) -> tu
 
 def default_name(step: Step) -> str:
     """Return the name for an unnamed step: the first line of its command or script."""
+    if step.build is not None:
+        return "Build the image"
     text = " ".join((*(step.entrypoint or ()), *(step.command or ())))
     if step.script is not None or step.program is not None:
         text = step.script or (step.program.text if step.program else "")

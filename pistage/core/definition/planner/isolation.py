@@ -1,7 +1,7 @@
 """Checks that an action is isolated from its caller. Only an isolated action gets the secrets that are bound to it.
 
-A caller that shares a container, volume, network, service, cache or variables with an action could read the action's
-secrets, or change the code that runs with them.
+A caller that shares a container, volume, network, service, engine, cache or variables with an action could read the
+action's secrets, or change the code that runs with them.
 """
 
 from __future__ import annotations
@@ -99,6 +99,8 @@ class _Others:
             return "shares its container with a step of its caller"
         if self._tasks[use.task].services and self._entered[use.task]:
             return "shares the services of its task with a step of its caller"
+        if self._tasks[use.task].needs_engine and self._entered[use.task]:
+            return "shares the Docker engine of its task with a step of its caller"
         if self._tasks[use.task].hands_on_variables and self._entered[use.task]:
             return "shares the variables in $PISTAGE_ENV with a step of its caller"
         if use.task in self._caching and any(step.cache is not None for step in steps):

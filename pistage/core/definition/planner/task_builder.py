@@ -92,6 +92,7 @@ class PlanBudget(Mutable, kw_only=False):
             *(step.entrypoint or ()),
             *((step.program.text, step.program.stdin, *step.program.args) if step.program else ()),
             *((step.cache.key, *step.cache.paths, *step.cache.files) if step.cache else ()),
+            *(one.name + one.text for one in (step.build.values if step.build else ())),
         )
         size = sum(len(text) for text in texts) + _size_of(step.env)
         size += size_of(step.parameters)
@@ -132,6 +133,7 @@ class TaskBuilder(Mutable, kw_only=False):
     artifacts: frozenset[str] = frozenset()
     has_reports: bool = False
     has_reuse: bool = False
+    has_docker: bool = False  # the task or one of its actions has `docker: true`
     actions_with_effects: list[str] = field(default_factory=list)  # called actions that declare `effects`
     checkout: Checkout | None = None
     retry: Retry = field(default_factory=Retry)  # the default, if the task's settings have no `retry`
@@ -190,6 +192,7 @@ class TaskBuilder(Mutable, kw_only=False):
             "approval": self._approval,
             "deploys": self._deploys,
             "checkout": self.checkout,
+            "has_docker": self.has_docker,
         }
 
     def new_context(

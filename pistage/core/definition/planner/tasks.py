@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.planner.cache_warnings import check_caches_are_stored
 from pistage.core.definition.planner.call_sites import CallSite
-from pistage.core.definition.planner.container_checks import check_containers
+from pistage.core.definition.planner.container_checks import check_containers, with_engine
 from pistage.core.definition.planner.expansion import Expander, matrix_of
 from pistage.core.definition.planner.graph import needs_of
 from pistage.core.definition.planner.image_warnings import check_clone_is_seen, check_image_is_used
@@ -28,6 +28,7 @@ from pistage.core.definition.planner.plan_size import PlanSizeCounter
 from pistage.core.definition.planner.reservation import reservation_of
 from pistage.core.definition.planner.task_builder import PlanBudget, TaskBuilder
 from pistage.core.definition.readers.artifacts_and_caches import FilesReader, names_of_artifacts
+from pistage.core.definition.readers.builds import with_build_outputs
 from pistage.core.definition.readers.captions import caption_field
 from pistage.core.definition.readers.concurrency import concurrency_field
 from pistage.core.definition.readers.conditions import ConditionResult, evaluate_effects, evaluate_when
@@ -74,7 +75,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     is_skipped = verdict.skip_reason is not None
     use = CallSite(definition=definition, scope=replace(scope, is_skipped=is_skipped), skip_reason=verdict.skip_reason)
     use = expander.settled(use)
-    group_of = {group.name: _with_action(group, library, report) for group in definition.groups}
+    group_of = {group.name: _with_action(_with_outputs(group), library, report) for group in definition.groups}
     changed = ChangedFiles(library.commit)
     uses = {name: _unless_unchanged(use, group, changed) for name, group in group_of.items()}
     tasks = tuple(
@@ -121,6 +122,11 @@ def _check_effects(definition: Definition, tasks: Sequence[Task], scope: Scope, 
     if node is not None and evaluate_effects(node, scope, renderer, report) and all(task.reuse for task in tasks):
         message = "the pipeline has effects, but every task has 'reuse', so a reused result would skip them"
         report.slip(node, "not-reusable", message, "remove 'reuse' from the task that has the effects", effect="")
+
+
+def _with_outputs(group: TaskSource) -> TaskSource:
+    builds = [step.node for step in group.steps if step.build is not None]
+    return replace(group, outputs=with_build_outputs(group.outputs, builds))
 
 
 def _with_action(group: TaskSource, library: Library, report: DocumentReport) -> TaskSource:
@@ -231,6 +237,7 @@ def _task(
         names_env=names_env(body.steps()),
         **builder.task_fields(settings),
     )
+    task = with_engine(task, settings.workspace, use.definition.report, group.node)
     _check_containers(task, group, expanded.image, expander.renderer, use.definition.report)
     return with_reuse(task, group.reuse, use.definition.report, actions_with_effects=builder.actions_with_effects)
 

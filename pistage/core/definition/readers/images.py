@@ -5,7 +5,8 @@ without an image runs in the previous step's container or, as the first step of 
 a `dep` step replaces only the image of the first step in each task of the action.
 
 After a `dep`, the next step continues in the last container of the action's `main` task, or of its only task. If the
-action has several tasks and no `main`, the step must choose one with `from`.
+action has several tasks and no `main`, the step must choose one with `from`. A `build` step has a container of
+its own, in which no step continues.
 """
 
 from __future__ import annotations
@@ -51,6 +52,10 @@ class PreviousContainer(Frozen):
     choices: Mapping[str, PreviousContainer] = field(default_factory=dict)
 
 
+#: The result of a build that no other step precedes. The next step is treated as the first one.
+NO_CONTAINER = PreviousContainer(context="")
+
+
 def container_left_by(exits: Mapping[str, PreviousContainer]) -> PreviousContainer:
     """Return the container in which a caller continues after an action: the last container of the action's `main` task,
     or of its only task.
@@ -87,7 +92,7 @@ def _chosen(previous: PreviousContainer, wanted: Node, report: DocumentReport) -
         wrong_kind(report, wanted, "from", "the name of a task", "for example, write from: main")
         return UNKNOWN
     found = previous.choices.get(wanted.text)
-    if found is not None and found.context is not None:
+    if found is not None and found.context:
         return found.context
     if not previous.choices:
         if previous.context != UNKNOWN:

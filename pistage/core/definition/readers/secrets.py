@@ -27,10 +27,10 @@ class SecretForm(StrEnum):
     FILE = "file"
 
 
-_SECRET_NAME: Final = schemas.text(rf"^{SECRET_NAME}$|\{{[{{%]")
+SECRET_NAME_SCHEMA: Final = schemas.text(rf"^{SECRET_NAME}$|\{{[{{%]")
 SECRET: Final = level_of(
     "a secret",
-    KeySpec("name", "The name of the secret.", _SECRET_NAME),
+    KeySpec("name", "The name of the secret.", SECRET_NAME_SCHEMA),
     KeySpec("as", "`file`: the variable contains the path of a file with the value.", schemas.choice(SecretForm)),
 )
 ID_TOKEN_KEYS: Final = level_of(
@@ -41,7 +41,7 @@ ID_TOKEN_KEYS: Final = level_of(
 
 
 def secrets_schema() -> Schema:
-    return variables_schema(schemas.any_of(_SECRET_NAME, schemas.mapping(SECRET, "name")))
+    return variables_schema(schemas.any_of(SECRET_NAME_SCHEMA, schemas.mapping(SECRET, "name")))
 
 
 def id_tokens_schema() -> Schema:

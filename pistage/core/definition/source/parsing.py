@@ -27,6 +27,7 @@ from pistage.core.definition.document.tasks_key import TASKS_KEYS, tasks_key_of
 from pistage.core.definition.document.unknown_keys import TRIGGERS_HINT, explain_unknown_key
 from pistage.core.definition.inputs import Inputs, inputs_field
 from pistage.core.definition.keys.levels import COMMANDS, DEFINITION, GROUP, HOMES, LEAF, SETTINGS, SHORT_GROUP, STEP
+from pistage.core.definition.readers.builds import NOT_WITH_BUILD, looks_like_build
 from pistage.core.definition.readers.outputs import outputs_field
 from pistage.core.definition.readers.scripts import check_script
 from pistage.core.definition.readers.shells import ShellSetting, read_shell_setting
@@ -66,6 +67,11 @@ class StepSource(Frozen):
     settings: MapNode
     may_fail: bool = False
     shell: ShellSetting = field(default_factory=ShellSetting)  # merged with the shell of its task and its file
+
+    @property
+    def build(self) -> Node | None:
+        """Return the value of `build`, or None if the step does not build an image."""
+        return self.node.get("build") if _command_keys(self.node) == ["build"] else None
 
 
 class TaskSource(Frozen):
@@ -351,10 +357,26 @@ def _check_texts(node: MapNode, report: DocumentReport) -> bool:
     return is_image_fine and (run is None or lines is not None)
 
 
+def _command_keys(node: MapNode) -> list[str]:
+    return [key for key in COMMANDS if node.get(key) is not None]
+
+
+def _check_build(node: MapNode, report: DocumentReport) -> None:
+    """Report the keys of a step that conflict with `build`."""
+    first, *others = _command_keys(node) or [""]
+    if "build" in others:  # earlier releases ignored the key
+        tell = report.slip if looks_like_build(node.get("build")) else report.warn
+        tell(node.keys["build"], "no-effect", f"'build' has no effect in a step with '{first}'", "give it its own step")
+    for key in (key for key in NOT_WITH_BUILD if first == "build" and node.get(key) is not None):
+        hint = "remove it; the Dockerfile selects the base image, and 'build' has its own 'cache'"
+        report.error(node.keys[key], "no-effect", f"'{key}' has no effect in a step with 'build'", hint)
+
+
 def _check_command(node: MapNode, report: DocumentReport) -> bool:
-    present = [key for key in COMMANDS[:-1] if node.get(key) is not None]
-    if not present and node.get("settings") is not None:
-        return check_script(node, report)  # the image has its own entrypoint
+    _check_build(node, report)
+    present = [key for key in _command_keys(node) if key not in {"settings", "build"}]
+    if not present and _command_keys(node):
+        return check_script(node, report)  # a build, or a plugin image with its own entrypoint
     if not present:
         unknown = [key for key in node.keys if key not in STEP.keys and node.get(key) is not None]
         if not report.forgives_slips and any(

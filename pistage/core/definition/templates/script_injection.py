@@ -161,6 +161,8 @@ def _access_of(plan: Plan) -> str:
     for task in plan.tasks:
         if any(task.secret_uses()) or any(one.auth for one in task.containers):
             return "secrets"
+        if task.needs_engine:
+            return "a Docker engine"
         if task.deploys:
             return "a deployment"
         if any(mount.kind == "bind" for one in task.containers for mount in one.mounts):

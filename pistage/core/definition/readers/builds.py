@@ -1,0 +1,237 @@
+"""Readers for `build`, a step that builds an image, and for `docker`, which gives a task a private engine."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.definition.document import schemas
+from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
+from pistage.core.definition.document.fields import check_keys, map_field, scalar_field, text_field, wrong_kind
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.document.units import VARIABLE
+from pistage.core.definition.readers.conditions import evaluate_when
+from pistage.core.definition.readers.secrets import SECRET_NAME_SCHEMA, secret_field
+from pistage.core.definition.templates.rendering import Renderer, SpecialValues
+from pistage.core.definition.templates.runtime_expressions import RuntimeString
+from pistage.core.definition.templates.scope import Scope
+from pistage.core.plans.builds import BUILD_OUTPUTS, Build, BuildLogin, BuildValue
+from pistage.core.plans.plan import StepSecret
+from pistage.core.plans.runtime_expressions import Output
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, is_null, is_true, shortened
+from pistage.core.values.scalars import ScalarKind
+from pistage.value import Mutable, field, replace
+
+_FROM_ENV: Final = level_of(
+    "a value of build", KeySpec("from_env", "The step's variable that holds the value.", schemas.text(f"^{VARIABLE}$"))
+)
+_VALUE: Final = schemas.any_of(schemas.word(), schemas.mapping(_FROM_ENV, "from_env"))
+_VALUES: Final = schemas.one_or_many(_VALUE, limits.BUILD_ENTRIES_MAX)
+_PAIRS: Final = schemas.any_of(
+    schemas.map_of(schemas.absent_or(_VALUE)), schemas.list_of(_VALUE, most=limits.BUILD_ENTRIES_MAX)
+)
+_LOGIN: Final = level_of(
+    "a login",
+    KeySpec("registry", "The registry's host. Default: Docker Hub.", _VALUE),
+    KeySpec("username", "The user name.", _VALUE),
+    KeySpec("password", "The name of the secret that holds the password.", SECRET_NAME_SCHEMA),
+)
+_SECRET_ID: Final = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}"
+BUILD: Final = level_of(
+    "build",
+    KeySpec("context", "The directory that is sent to the builder. Default: the working directory.", _VALUE),
+    KeySpec("dockerfile", "The path of the Dockerfile. Default: `Dockerfile` in the context.", _VALUE),
+    KeySpec("target", "The stage to build. Default: the last one.", _VALUE),
+    KeySpec("args", "Build arguments, by name.", _PAIRS),
+    KeySpec("labels", "Labels of the image, by name.", _PAIRS),
+    KeySpec("tags", "The names of the image.", _VALUES),
+    KeySpec("platforms", "Target platforms, such as `linux/arm64`. Default: the agent's.", _VALUES),
+    KeySpec(
+        "secrets",
+        "Secrets for `RUN --mount=type=secret`, as `ID: name`.",
+        schemas.map_of(schemas.absent_or(SECRET_NAME_SCHEMA), names=_SECRET_ID),
+    ),
+    KeySpec("push", "Whether to push the tags: `true`, `false` (default) or a condition.", schemas.word()),
+    KeySpec("cache", "The layer cache: `true` (default), `false`, or the name of an image that holds it.", _VALUE),
+    KeySpec(
+        "login",
+        "Registry logins for this build.",
+        schemas.one_or_many(schemas.mapping(_LOGIN, "username", "password"), limits.BUILD_ENTRIES_MAX),
+    ),
+)
+#: Step keys that configure or select a container. The agent alone controls the container of a build.
+NOT_WITH_BUILD: Final = ("image", "from", "user", "volumes", "networks", "cache")
+
+
+def build_schema() -> Schema:
+    return schemas.any_of({"type": "boolean", "enum": [True]}, schemas.mapping(BUILD))
+
+
+def looks_like_build(node: Node | None) -> bool:
+    """Return whether the value of a key named `build` describes a build, and not a task or a note of that name."""
+    if isinstance(node, MapNode):
+        return bool(node.entries) and node.entries.keys() <= BUILD.keys
+    return isinstance(node, ScalarNode) and node.kind is ScalarKind.BOOLEAN and is_true(node)
+
+
+def with_build_outputs(outputs: tuple[Output, ...], builds: Sequence[MapNode]) -> tuple[Output, ...]:
+    """Add `image` and `digest` to the outputs of a task whose build steps are `builds`.
+
+    They are empty by default if every build may be skipped or may fail.
+    """
+    is_certain = any(step.get("when") is None and step.get("may_fail") is None for step in builds)
+    missing = [name for name in BUILD_OUTPUTS if builds and all(one.name != name for one in outputs)]
+    return (*outputs, *(Output(name=name, declared="{}" if is_certain else '{"default":""}') for name in missing))
+
+
+def docker_field(report: DocumentReport, node: Node, label: str) -> bool | None:
+    """Read `docker`. Any value but a boolean is a slip, because earlier releases ignored the key in stored files."""
+    if isinstance(node, ScalarNode) and node.kind is ScalarKind.BOOLEAN:
+        return is_true(node)
+    hint = "write docker: true for a private Docker engine; to select a container, write image: alpine"
+    report.slip(node, "wrong-kind", f"{label} must be true or false", hint)
+    return None
+
+
+class BuildReader(Mutable, kw_only=False):
+    """Reads the `build` of one step, and collects the variables and secrets that the step needs for it.
+
+    A runtime expression becomes a variable, so that the build itself never changes after planning.
+    """
+
+    report: DocumentReport
+    renderer: Renderer
+    scope: Scope
+    env: dict[str, str] = field(default_factory=dict)
+    secrets: dict[str, StepSecret] = field(default_factory=dict)
+
+    def read(self, node: Node) -> Build:
+        """Render and validate the value of `build`."""
+        if not isinstance(node, MapNode):
+            if not looks_like_build(node):
+                hint = "write build: true, or build: {context: web, tags: ['shop:dev']}"
+                wrong_kind(self.report, node, "build", "true or a mapping", hint)
+            return Build()
+        check_keys(self.report, node, BUILD)
+        default = Build()
+        push = self._push(node.get("push")) or default.push
+        cache = self._value(node.get("cache"), "cache") if node.get("cache") is not None else default.cache
+        if push != default.push and node.get("tags") is None:
+            self.report.error(node.keys["push"], "no-tags", "'push' needs 'tags'", "write tags: ['HOST/NAME:TAG']")
+        logins = tuple(self._logins(node.get("login")))
+        # If a condition rules the push out, the build must work without the password: a fork would not get it.
+        if push == default.push and isinstance(asked := node.get("push"), ScalarNode) and asked.kind is ScalarKind.TEXT:
+            self.secrets.clear()
+            logins = ()
+        return Build(
+            context=self._value(node.get("context"), "context"),
+            dockerfile=self._value(node.get("dockerfile"), "dockerfile"),
+            target=self._value(node.get("target"), "target"),
+            args=self._pairs(node.get("args"), "args", SpecialValues.LATE),
+            labels=self._pairs(node.get("labels"), "labels", SpecialValues.LATE | SpecialValues.TEXT),
+            tags=tuple(self._value(self._checked_tag(one), "a tag") for one in self._items(node.get("tags"), "tags")),
+            platforms=tuple(self._value(one, "a platform") for one in self._items(node.get("platforms"), "platforms")),
+            secrets=tuple(self._build_secrets(node.get("secrets"))),
+            logins=logins,
+            push=push,
+            cache=cache,
+        )
+
+    def _value(self, node: Node | None, label: str, may_have: SpecialValues = SpecialValues.LATE) -> BuildValue:
+        if isinstance(node, MapNode) and "from_env" in node.entries:
+            check_keys(self.report, node, _FROM_ENV)
+            variable = text_field(self.report, node.entries["from_env"], "from_env") or ""
+            if variable and not re.fullmatch(VARIABLE, variable):
+                message = f"'{shortened(variable)}' is not a valid variable name"
+                self.report.error(node, "bad-variable", message, "write the name without '$', as in {from_env: TAG}")
+            return BuildValue(variable=variable)
+        rendered = node and self.renderer.node(node, self.scope, self.report, may_have)
+        return self._plain(scalar_field(self.report, rendered, label) or "")
+
+    def _plain(self, text: str) -> BuildValue:
+        if not isinstance(text, RuntimeString):
+            return BuildValue(text=text)
+        variable = f"BUILD_VALUE_{len(self.env) + 1}"
+        self.env[variable] = text
+        return BuildValue(variable=variable)
+
+    def _items(self, node: Node | None, label: str) -> tuple[Node, ...]:
+        items = node.items if isinstance(node, ListNode) else () if node is None else (node,)
+        return items if node is None or self._is_short(node, label, len(items)) else ()
+
+    def _is_short(self, node: Node, label: str, count: int) -> bool:
+        if count > limits.BUILD_ENTRIES_MAX:
+            message = f"'{label}' has {count} entries; the limit is {limits.BUILD_ENTRIES_MAX}"
+            self.report.error(node, "too-many-entries", message, "remove some")
+        return count <= limits.BUILD_ENTRIES_MAX
+
+    def _pairs(self, node: Node | None, label: str, may_have: SpecialValues) -> tuple[BuildValue, ...]:
+        """Read `args` or `labels`: a mapping, or a list of NAME=VALUE lines."""
+        if isinstance(node, ListNode):
+            return tuple(self._value(one, f"an entry of {label}") for one in self._items(node, label))
+        mapping = map_field(self.report, node, label, "a mapping, or a list of NAME=VALUE")
+        if mapping is None or not self._is_short(mapping, label, len(mapping.entries)):
+            return ()
+        for name in (name for name in mapping.entries if not name or "=" in name):
+            message = f"'{shortened(name)}' is not a valid name in '{label}'"
+            self.report.error(mapping.keys[name], "bad-name", message, "write NAME: value")
+        return tuple(
+            replace(self._value(item, f"'{shortened(name, 40)}' in {label}", may_have), name=name)
+            for name, item in mapping.entries.items()
+            if not is_null(item)
+        )
+
+    def _checked_tag(self, node: Node) -> Node:
+        """Keep a parameter of a less trusted user from selecting the repository of a tag, or from adding a tag."""
+        self.renderer.scripts.check_image(node, self.scope, self.report)
+        for name in sorted(self.renderer.names_in(node.text)) if isinstance(node, ScalarNode) else ():
+            entry = self.scope.entries.get(name)
+            if entry is not None and entry.foreign and isinstance(entry.value, str) and re.search("[,\n]", entry.value):
+                message = f"the value of '{shortened(name, 40)}' has a comma or a line break, which would add a tag"
+                self.report.error(node, "free-text", message, "give a value without it")
+        return node
+
+    def _push(self, node: Node | None) -> BuildValue | None:
+        if node is None:
+            return None
+        verdict = evaluate_when(node, self.scope, self.renderer, self.report)
+        if verdict.when is not None:
+            wrong_kind(self.report, node, "push", "true, false or a condition", "for example, write push: true")
+        return self._plain(verdict.late or ("true" if verdict.skip_reason is None else "false"))
+
+    def _secret(self, node: Node, label: str) -> str:
+        """Request the secret that `node` names, and return the variable in which the step gets it."""
+        variable = f"BUILD_SECRET_{len(self.secrets) + 1}"
+        if not isinstance(node, ScalarNode):
+            wrong_kind(self.report, node, label, "the name of a secret", "store it with pistage secret set NAME")
+        elif secret := secret_field(self.report, label, self.renderer.node(node, self.scope, self.report)):
+            self.secrets[variable] = replace(secret, variable=variable)
+        return variable
+
+    def _build_secrets(self, node: Node | None) -> Iterator[tuple[str, str]]:
+        mapping = map_field(self.report, node, "secrets", "a mapping of ids to names of secrets")
+        if mapping is None or not self._is_short(mapping, "secrets", len(mapping.entries)):
+            return
+        for name, item in mapping.entries.items():
+            if not re.fullmatch(_SECRET_ID, name):
+                message = f"'{shortened(name)}' is not a valid id of a build secret"
+                self.report.error(mapping.keys[name], "bad-name", message, "use letters, digits, '_', '.' and '-'")
+            elif not is_null(item):
+                yield name, self._secret(item, name)
+
+    def _logins(self, node: Node | None) -> Iterator[BuildLogin]:
+        hint = "write login: {registry: ghcr.io, username: ci, password: NAME_OF_SECRET}"
+        for item in self._items(node, "login"):
+            if (login := map_field(self.report, item, "login", hint=hint)) is None:
+                continue
+            check_keys(self.report, login, _LOGIN)
+            if login.get("username") is None or (password := login.get("password")) is None:
+                self.report.error(login, "bad-login", "a login needs 'username' and 'password'", hint)
+                continue
+            yield BuildLogin(
+                registry=self._value(login.get("registry"), "registry"),
+                username=self._value(login.get("username"), "username"),
+                password=self._secret(password, "password"),
+            )

@@ -67,6 +67,7 @@ _LAST_ROWS: Final[tuple[_Row, ...]] = (
     ("make", "Makefile", "", Recipe(image="gcc:14", build=("make",))),
 )
 _ANY: Final = StarterTask("test", "", "alpine", ("ls", 'echo "write the commands that test this project here"'))
+_IMAGE: Final = StarterTask("image", "Dockerfile", "", ())
 _TOP: Final = """\
 name: CI
 on: {push: true, pull_request: true}
@@ -75,15 +76,16 @@ tasks:
 
 
 def starters_for(top: Path) -> list[StarterTask]:
-    """Return a starter task for each language that the project uses, or a placeholder task if none is detected."""
+    """Return a starter task for each language of the project and for its Dockerfile, or else a placeholder task."""
+    image = [_IMAGE] if _IMAGE.fits(top) else []
     for table in (_ROWS, _LAST_ROWS):
         chosen: dict[str, StarterTask] = {}
         for one in (_starter_of(row, partial(_read, top)) for row in table):
             if one.fits(top):
                 chosen.setdefault(one.task, one)
         if chosen:
-            return list(chosen.values())
-    return [_ANY]
+            return [*chosen.values(), *image]
+    return image or [_ANY]
 
 
 def definition_of(starters: list[StarterTask]) -> str:
@@ -110,6 +112,9 @@ def _starter_of(row: _Row, read: Read) -> StarterTask:
 def _lines_of(starter: StarterTask) -> Iterator[str]:
     recipe = starter.recipe or Recipe(image=starter.image, test=starter.commands)
     yield f"{starter.task}:"
+    if starter == _IMAGE:
+        yield "  build: true  # to publish it: {tags: ['registry.example.org/NAME:{{ .git.commit }}'], push: true}"
+        return
     yield f"  image: {starter.image}"
     if recipe.shell:
         yield f"  shell: {recipe.shell}"

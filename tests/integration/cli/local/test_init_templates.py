@@ -11,6 +11,7 @@ import pytest
 from pistage.cli.local.init_templates import LAST_STARTERS, STARTERS, StarterTask, definition_of, starters_for
 from pistage.core.definition import lint
 from tests.support import nightly
+from tests.support.core.definition.documents import plan_of
 from tests.support.paths import ROOT
 
 PROJECT = "[project]\n"
@@ -121,3 +122,11 @@ def test_damaged_project_files_inject_nothing_into_the_pipeline(seed: int, tmp_p
 def test_every_starter_is_lint_clean_and_documented(starter: StarterTask) -> None:
     assert lint(definition_of([starter]), actions=None).findings == ()
     assert f"`{starter.marker}`" in (ROOT / "docs/guides/local-runs.md").read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize(("others", "tasks"), [((), ["image"]), (("go.mod",), ["go", "image"])])
+def test_dockerfile_gets_a_build_task(tmp_path: Path, others: tuple[str, ...], tasks: list[str]) -> None:
+    for name in ("Dockerfile", *others):
+        (tmp_path / name).write_text("FROM scratch\n")
+    plan = plan_of(definition_of(starters_for(tmp_path)))
+    assert [(task.name, task.has_build) for task in plan.tasks] == [(name, name == "image") for name in tasks]

@@ -27,6 +27,7 @@ ADDED[6] = {
 }
 ADDED[6] |= {"rule.environments", "rule.environment_ids"}
 ADDED[6] |= {"contexts.pull", "services.pull", "decisions.notes"}
+ADDED[6] |= {"tasks.has_docker", "children[step].build"}
 ADDED[6] |= {f"events[image_resolved].{name}" for name in ("at", "attempt_id", "fence", "name", "digest", "is_shared")}
 ADDED[6] |= {"scheduled.cron", "scheduled.day", "fires.is_covered", "backfill.stops_on_failure", "backfill.resumed_at"}
 ADDED[6] |= {"plan.warnings", "plans.warnings", "plan.must_run_steps", "plans.must_run_steps"}

@@ -314,7 +314,7 @@ CASES = [
     Case("command", "uses", "actions/setup-python@v5", "image: python:3.12", lambda f: f.image == "python:3.12",
          "step"),
     Case("command", "uses", "docker/login-action@v3", "pistage registry login HOST"),
-    Case("command", "uses", "docker/build-push-action@v6", "dep: Build and Push Image"),
+    Case("command", "uses", "docker/build-push-action@v6", "build: {tags: ['HOST/NAME:TAG'], push: true}"),
     Case("command", "uses", "docker/setup-qemu-action@v3", "remove it"),
     Case("command", "uses", "docker/metadata-action@v5", "replace it with commands"),
     Case("command", "uses", "aws-actions/configure-aws-credentials@v4", "secrets: {AWS_SECRET_ACCESS_KEY: …}",
@@ -335,7 +335,7 @@ CASES = [
     Case("command", "", "wait", "needs: [build]", lambda f: f.task.needs == ("build",), "task"),
     Case("command", "", "block", "approve: true", lambda f: f.task.approval, "task"),
     Case("command", "", "checkout", "remove it", lambda f: f.task.checkout, "step", ""),
-    Case("command", "", "setup_remote_docker", "dep: Build and Push Image"),
+    Case("command", "", "setup_remote_docker", "docker: true", lambda f: f.task.has_docker, "task"),
     Case("command", "", "make", "run: make", lambda f: f.step.script == "make"),
 ]
 # fmt: on

@@ -31,6 +31,7 @@ from pistage.agent.runtimes.common import devices
 from pistage.agent.runtimes.common.contract import Runtime
 from pistage.agent.runtimes.common.disk_caches import CachingRuntime, DiskCache
 from pistage.agent.runtimes.common.image_ids import ImageQueryResponder
+from pistage.agent.runtimes.common.private_engine import missing_permission, with_engine
 from pistage.agent.session.authentication import MasterAccess
 from pistage.agent.session.connection import MasterSession, Send
 from pistage.agent.session.lease import Expiry, Lease
@@ -470,8 +471,11 @@ class AgentService:
             # The master sent this before it learned that the agent rejects tasks.
             self._refuse(assign, self._admission.refusal)
             return
+        if setting := missing_permission(assign, self._settings):
+            self._refuse(assign, f"the agent {self._name} has `{setting}: false`")
+            return
         self._runs.note_assigned(assign.run_id)
-        self._run_in_background(self._begin(self._pending.add(assign)))
+        self._run_in_background(self._begin(self._pending.add(with_engine(assign, self._settings.engine_image))))
 
     def _on_open_shell(self, asked: OpenShell) -> None:
         work = serve_shell(self._access, self._session.known_masters()[0], asked, self._serve_shell)

@@ -226,6 +226,7 @@ class Assign(Tagged, tag="assign"):
     records_images: bool = False  # whether all masters accept `ImageResolved`
     is_traced: bool = False  # whether the leader exports spans for the steps
     is_trusted: bool = False  # whether the run is known to be trusted; older masters never set it
+    layer_cache: str = ""  # a digest of the cache owner, if the task's builds use a layer cache on the agent
 
 
 class UnknownAssign(Tagged, tag="assign"):

@@ -17,6 +17,7 @@ from pistage.agent.attempt.holds import AttemptHolds
 from pistage.agent.attempt.image_reports import ImageReports
 from pistage.agent.attempt.masked_events import masked
 from pistage.agent.attempt.outputs import AttemptOutputs
+from pistage.agent.attempt.private_engine import AttemptEngine
 from pistage.agent.attempt.report_files import ReportFiles
 from pistage.agent.attempt.reuse_inputs import InputObserver
 from pistage.agent.attempt.secrets import AttemptSecrets, FetchSecrets, no_secrets
@@ -36,7 +37,7 @@ from pistage.agent.logs.masking import Masks
 from pistage.agent.logs.outbox import Outbox
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, FetchLogin, Runtime, no_login, refused
 from pistage.agent.step_defaults import AgentDefaults
-from pistage.background import running
+from pistage.background import all_of, running
 from pistage.core import limits
 from pistage.core.approvals import APPROVED_BY
 from pistage.core.attempt_events import Accepted, AttemptEvent, AttemptWaits, Finished, HoldEnded, ShellOpened, StepHeld
@@ -118,6 +119,7 @@ class Runner:
             report=self._report,
         )
         self._services = AttemptServices(entry, self._executor, outbox, self._secrets, self._report, defaults=given)
+        self._engine = AttemptEngine(entry.assign, self._executor, given)
         self._deadline: asyncio.TimerHandle | None = None
 
     @property
@@ -254,11 +256,12 @@ class Runner:
                         notes=(*notes, *self._defaults.notes),
                     )
                 )
-            async with self._services.followed():
+            async with self._services.followed(), self._engine.followed():
                 result = await self._execute()
                 is_lost, has_failed = result.state is State.LOST, result.state is State.FAILED
                 result = await self._lost_if_crowded_out(result)
-                result = results.with_complaints(result, await self._services.stop(is_lost=is_lost))
+                complaints = [*await self._engine.stop(is_lost=is_lost), *await self._services.stop(is_lost=is_lost)]
+                result = results.with_complaints(result, complaints)
             result, outputs = await self._outputs.with_values(result)
             reports = await self._reports.summary(result)
             result = await self._files.store(result)
@@ -507,12 +510,20 @@ class Runner:
         try:
             async with self._brake.scope(cases=cases):
                 await self._executor.prepare()
-                if is_new := not self._steps.has_begun(self._assign.task.body):
-                    await self._inputs.begin()
-                    await self._checkout.put()
-                    await self._files.put_at_start()
-                await self._services.start(is_new=is_new)
+                is_new = not self._steps.has_begun(self._assign.task.body)
+                if self._assign.task.needs_engine:
+                    await all_of((self._provide(is_new=is_new), self._engine.start(is_new=is_new)))
+                else:
+                    await self._provide(is_new=is_new)
         except StoppedError:
             pass
         except ExecutionError as failure:
             self._fail_at_once(failure)
+
+    async def _provide(self, *, is_new: bool) -> None:
+        """Put the task's files into the workspace, and start its services."""
+        if is_new:
+            await self._inputs.begin()
+            await self._checkout.put()
+            await self._files.put_at_start()
+        await self._services.start(is_new=is_new)

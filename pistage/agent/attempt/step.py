@@ -22,6 +22,7 @@ from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.masking import Masks
 from pistage.agent.logs.outbox import Outbox, OutputRefusedError, StreamKey
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, Exit, RunningCommand, StepCommand
+from pistage.agent.runtimes.common.private_engine import with_client
 from pistage.agent.runtimes.common.step_users import StepUsers
 from pistage.core import codec
 from pistage.core.attempt_events import AttemptEvent, StepFinished, StepStarted
@@ -407,7 +408,7 @@ class StepRunner:
         )
         env = with_inner_secrets({**env, **self._secrets.variables(step)}, is_plugin=step.is_plugin)
         files = self._secrets.files(step)
-        return StepCommand(
+        command = StepCommand(
             key=key,
             script=script if script is not None else script_of(step),
             program=None if script is not None else step.program,
@@ -423,6 +424,7 @@ class StepRunner:
             is_resumed=step.id in self._resumed and self.holds.last_of(step) is None,
             variables_of=step.id if self._assign.task.hands_on_variables else "",
         )
+        return with_client(self._assign.task, command)
 
     def _shell_command(self, step_id: str, key: str) -> tuple[Context, StepCommand] | None:
         if step_id not in self._started or step_id in self._finished or step_id in self._ended:

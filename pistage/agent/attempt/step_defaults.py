@@ -10,6 +10,7 @@ from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import AGENT_PASSWORD, CA_BUNDLE, ExecutionError, Provisions
 from pistage.agent.step_defaults import NO_PROXY, PROXIES, AgentDefaults
 from pistage.core.attempt_events import Accepted
+from pistage.core.plans.builds import ENGINE_HOST
 from pistage.core.plans.plan import FailureClass, Service
 from pistage.core.plans.transforms import with_steps
 from pistage.value import replace
@@ -111,4 +112,5 @@ def _no_proxy(listed: str, assign: Assign) -> str:
     if "*" in hosts:  # most tools understand only a lone asterisk
         return "*"
     aliases = (alias for context in assign.task.contexts for one in context.networks for alias in one.aliases)
-    return ",".join(dict.fromkeys([*hosts, *_LOOPBACK, *(one.name for one in assign.task.services), *aliases]))
+    names = [*(one.name for one in assign.task.services), *([ENGINE_HOST] if assign.task.has_docker else [])]
+    return ",".join(dict.fromkeys([*hosts, *_LOOPBACK, *names, *aliases]))

@@ -6,7 +6,7 @@ import asyncio
 import errno
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 from pistage.agent.capacity import MachineSize
 from pistage.agent.gpus import Gpu, GpuPool
@@ -400,6 +400,31 @@ class Executor(Protocol):
 
     async def close(self) -> None:
         """Remove all resources of the attempt. On return, none of its processes run. This can be called repeatedly."""
+
+
+class EngineContainer(Protocol):
+    """The container of an attempt's private engine. `SupervisedService` implements this interface."""
+
+    async def start(self, command: StepCommand, follow: FollowService) -> None:
+        """Start the engine, or reattach to it after a restart, and wait until it is ready.
+
+        The agent calls this after `Executor.prepare`, concurrently with the checkout and the start of services. The
+        callback `follow` is invoked as soon as `command` is running. Raises ExecutionError on failure.
+        """
+
+    async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
+        """Run a command as root in the engine's container, and return its exit code. `key` must be unique."""
+
+    async def complaint(self) -> str | None:
+        """Return a message with the end of the engine's log if it has exited, or None."""
+
+
+@runtime_checkable
+class EngineHost(Protocol):
+    """An `Executor` that can run a private engine; see `private_engine`. Its `kill` and `close` include the engine."""
+
+    def private_engine(self) -> EngineContainer:
+        """Return the container of the task's private engine, without starting it."""
 
 
 class Runtime(Protocol):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import logging
 from collections.abc import Callable, Sequence
@@ -15,6 +16,7 @@ from pistage.core.bounded_cache import memoized
 from pistage.core.commands import Finished
 from pistage.core.commands.versions import DIGESTS_SINCE, SERVICE_LOGS_SINCE
 from pistage.core.machine.access.project_isolation import ARE_PROJECTS_ISOLATED
+from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.model import AgentInfo, Feature, Result, State
 from pistage.core.plans.external_names import ReservedNameError, with_external_names
@@ -37,7 +39,7 @@ from pistage.errors import PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.actor_queries import login_of
 from pistage.master.state.queries.file_queries import MissingArtifactError, files_at_start
-from pistage.value import replace
+from pistage.value import asdict, replace
 
 log = logging.getLogger(__name__)
 
@@ -72,6 +74,8 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
         if row["retry_of"] and assign.git is not None and assign.task.reuse is None:
             actor = await login_of(snapshot, row["project"], assign.git.repository, row["owner"])
             assign = replace(assign, task=with_triggering_actor(assign.task, actor))
+        if _caches_layers(assign.task):
+            assign = replace(assign, layer_cache=await _fetch_layer_cache(snapshot, assign))
         run_url = url_of_run(row["project"], assign.run_id) if url_of_run and _has(row["info"], Feature.FACTS) else ""
         return replace(assign, run_url=run_url, files=await files_at_start(snapshot, assign.run_id, assign.task))
     except (MissingArtifactError, ReservedNameError) as refusal:
@@ -81,6 +85,17 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
         return Result(
             state=State.FAILED, failure=FailureClass.REFUSED, reason=f"the stored task cannot be read: {error}"
         )
+
+
+def _caches_layers(task: Task) -> bool:
+    return task.has_build and any(step.build and step.build.cache.text != "false" for step in task.steps())
+
+
+async def _fetch_layer_cache(snapshot: Snapshot, assign: wire.Assign) -> str:
+    """Return the name of an attempt's layer cache, which is shared by the tasks that write to the same caches."""
+    [about] = await snapshot.rows(OWNER_OF_ATTEMPT, (assign.attempt_id,))
+    owner = [assign.cluster_id, asdict(cache_owner(tuple(about)))]
+    return hashlib.sha256(json.dumps(owner).encode()).hexdigest()[:32]
 
 
 @memoized(4 * limits.MIB)

@@ -1,0 +1,85 @@
+"""Starts and stops the private engine of one attempt."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+from pistage.agent.attempt.step_defaults import AttemptDefaults
+from pistage.agent.runtimes.common import private_engine
+from pistage.agent.runtimes.common.contract import (
+    EngineContainer,
+    EngineHost,
+    ExecutionError,
+    Executor,
+    RunningCommand,
+    refused,
+)
+from pistage.agent.runtimes.common.output_tail import OutputTail
+from pistage.background import running
+from pistage.core.plans.builds import ENGINE_HOST
+from pistage.value import replace
+from pistage.wire import Assign
+
+_CLEAR_S: Final = 20.0
+
+
+class AttemptEngine:
+    """The private engine of an attempt. All methods do nothing if the task needs none.
+
+    Call `start` and `stop` inside `async with followed()`, which reads the engine's log.
+    """
+
+    def __init__(self, assign: Assign, executor: Executor, defaults: AttemptDefaults) -> None:
+        self._assign, self._executor, self._defaults = assign, executor, defaults
+        self._ready: EngineContainer | None = None
+        self._started: asyncio.Queue[RunningCommand] = asyncio.Queue(1)  # the engine starts once
+
+    @asynccontextmanager
+    async def followed(self) -> AsyncIterator[None]:
+        """Read the engine's log once it has started. The runtime detects its exit that way."""
+
+        async def read() -> None:
+            with suppress(ExecutionError):
+                await (await self._started.get()).ended(OutputTail())
+
+        if not self._assign.task.needs_engine:
+            yield
+            return
+        async with running(read()):
+            yield
+
+    async def start(self, *, is_new: bool) -> None:
+        """Start the engine or reattach to it, and wait until it is ready. Raises ExecutionError on failure."""
+        task = self._assign.task
+        if not task.needs_engine:
+            return
+        if not isinstance(self._executor, EngineHost) or private_engine.engine_of(task) is None:
+            raise refused("this agent's runtime cannot start a private engine for `build` or `docker: true`")
+        command = private_engine.engine_command(task, self._defaults.under({}, {}))
+        command = replace(command, has_secrets=bool(self._defaults.secrets), is_resumed=not is_new)
+        engine = self._executor.private_engine()
+        try:
+            await engine.start(command, self._started.put_nowait)
+        except ExecutionError as failure:
+            raise ExecutionError(failure.failure, _about_engine(failure.reason)) from None
+        self._ready = engine
+
+    async def stop(self, *, is_lost: bool) -> Sequence[str]:
+        """Remove the steps' containers and volumes from the layer cache. Return a message if the engine has failed."""
+        if self._ready is None or is_lost:
+            return ()
+        with suppress(ExecutionError, TimeoutError):
+            async with asyncio.timeout(_CLEAR_S):
+                if (complaint := await self._ready.complaint()) is not None:
+                    return (_about_engine(complaint),)
+                if self._assign.task.has_docker and self._assign.layer_cache:
+                    await self._ready.check("clear", private_engine.CLEAR, OutputTail())
+        return ()
+
+
+def _about_engine(reason: str) -> str:
+    what = reason.removeprefix(f"service {ENGINE_HOST} ").replace("is not healthy", "did not start", 1)
+    return f"the private engine could not be started: {reason}" if what == reason else f"the private engine {what}"

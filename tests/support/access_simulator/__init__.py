@@ -8,6 +8,6 @@ asking Pistage. An invariant is named after the violated condition in `threat_mo
     legitimate  work that meets every condition gets its run, its approval, its secrets and its identity token
     no-effect   only a deployment that started a step is current, or supersedes another, and only in its environment
 
-`environment_world` concentrates on the rules of environments. The `reuse` package has its own histories and
-invariants for tasks with `reuse`.
+`environment_world` concentrates on the rules of environments, and `engine_world` on private engines and layer caches.
+The `reuse` package has its own histories and invariants for tasks with `reuse`.
 """

@@ -19,6 +19,7 @@ def main() -> int:
     parser.add_argument("--mutant", choices=sorted(mutants.BY_NAME))
     parser.add_argument("--reuse", action="store_true", help="histories of tasks with `reuse`")
     parser.add_argument("--environments", action="store_true", help="histories of environments with rules")
+    parser.add_argument("--engines", action="store_true", help="histories of tasks with `build` or `docker`")
     parser.add_argument("--history", action="store_true", help="print every call of the last seed")
     options = parser.parse_intermixed_args()
     if options.mutants:
@@ -28,6 +29,7 @@ def main() -> int:
         mutants.BY_NAME[options.mutant].install()  # before anything imports Pistage
     logging.disable(logging.WARNING)
     from tests.support.access_simulator import runs
+    from tests.support.access_simulator.engine_world import EngineWorld
     from tests.support.access_simulator.environment_world import EnvironmentWorld
     from tests.support.access_simulator.reuse.world import ReuseWorld
 
@@ -36,6 +38,7 @@ def main() -> int:
     shown_by, invariant = mutants.SHOWN_BY.get(options.mutant, (None, None))
     kind = ReuseWorld if options.reuse or options.mutant in mutants.OF_REUSE else runs.World
     kind = EnvironmentWorld if options.environments or options.mutant in mutants.OF_ENVIRONMENTS else kind
+    kind = EngineWorld if options.engines or options.mutant in mutants.OF_ENGINES else kind
     report = runs.run(sorted(seeds, key=lambda seed: seed != shown_by), invariant=invariant, kind=kind)
     print(*(report.history if options.history else ()), report, sep="\n")
     return 1 if report.failures else 0

@@ -60,6 +60,8 @@ class Cluster:
     def __init__(self, directory: Path) -> None:
         self._directory, self._stack = directory, AsyncExitStack()
         self.held: dict[str, wire.Assign] = {}
+        self.features = tuple(Feature)  # of the agent
+        self.unplaceable: set[str] = set()  # runs whose queued tasks nobody waits for
         make_key_file(directory / "key")
 
     async def start(self, *, is_old: bool) -> None:
@@ -72,7 +74,7 @@ class Cluster:
         self.api = await self._stack.enter_async_context(a_master(self._directory / "master", **settings))
         self._context = self.api.master.context
         agent, _ = await self._stack.enter_async_context(
-            an_agent(self.api, "agent", features=tuple(Feature), capacity=_ROOM)
+            an_agent(self.api, "agent", features=self.features, capacity=_ROOM)
         )
         line = _AgentLine(agent.socket)
         await self._stack.enter_async_context(running(line.serve()))
@@ -106,7 +108,7 @@ class Cluster:
         while True:
             tasks = await self.rows(_STATES)
             given = {one["run_id"] for one in tasks if one["state"] != "queued"}
-            if len(given) == len(tasks):
+            if all(one["run_id"] in given or one["run_id"] in self.unplaceable for one in tasks):
                 break
             await asyncio.sleep(0.002)
         while given - self.held.keys():

@@ -85,12 +85,15 @@ class Pipeline:
     manual: str = ""  # use of the manual input: only as a "variable", or also in the "script"
     deploys: str = ""
     reuse: str = ""  # enables `reuse`; in a commit, the task checks out "files" or "nothing"
+    engine: str = ""  # "build" adds a first step that builds an image; "docker" adds `docker: true`
 
     def written(self) -> dict[str, Any]:
         steps = [*([{"dep": self.action}] if self.action else []), *([self.own.written()] if self.own else [])]
+        steps = [{"build": True}, *steps] if self.engine == "build" else steps
         approve = {"approve": {"self": self.approve == "self"}} if self.approve else {}
         task = {"steps": steps} | approve | ({"deploys": self.deploys} if self.deploys else {})
         task |= {"reuse": True} if self.reuse else {}
+        task |= {"docker": True} if self.engine == "docker" else {}
         return {"name": "Ship", "image": "busybox", "retry": 0, "uses": {"deploy": task}}
 
     def texts(self) -> dict[str, str]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from tests.support.scheduler_simulator.mutants import Mutant
 
+_ASSIGNMENTS = "master.state.queries.assignment_queries"
 _CACHES = "core.machine.runs.cache_owners"
 _IDENTITIES = "core.machine.repositories.identities"
 _INPUTS = "master.reuse.inputs"
@@ -296,9 +297,22 @@ _ENVIRONMENT_MUTANTS = (
         ("core.machine.runs.initiators", "*credential_holders(owner, known_by), *json", "owner, *json"),
     ),
 )
-MUTANTS += _REUSE_MUTANTS + _ENVIRONMENT_MUTANTS
+_ENGINE_MUTANTS = (
+    _mutant(
+        "one-permission-covers-forks",
+        "a fork gets a privileged container on an agent that allows it only for trusted runs",
+        ("core.demand", "elif demand.is_untrusted and _IF_UNTRUSTED", "elif False and _IF_UNTRUSTED"),
+    ),
+    _mutant(
+        "layers-belong-to-a-pipeline",
+        "a fork or another branch writes to the layer cache of main",
+        (_ASSIGNMENTS, "asdict(cache_owner(tuple(about)))", "about[0], about[1]"),
+    ),
+)
+MUTANTS += _REUSE_MUTANTS + _ENVIRONMENT_MUTANTS + _ENGINE_MUTANTS
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
 OF_REUSE = tuple(mutant.name for mutant in _REUSE_MUTANTS)
+OF_ENGINES = tuple(mutant.name for mutant in _ENGINE_MUTANTS)
 OF_ENVIRONMENTS = tuple(mutant.name for mutant in _ENVIRONMENT_MUTANTS)
 #: One mutant for each kind of bug that release 0.3.0 had.
 OF_RELEASE_0_3 = tuple(BY_NAME)[:4]
@@ -333,6 +347,8 @@ SHOWN_BY = {
     "a-secret-follows-an-environment-name": (4, "has-grants"),
     "a-batch-is-its-last-commit": (1, "named-approver"),
     "a-token-hides-its-creator": (2, "named-approver"),
+    "one-permission-covers-forks": (1, "allows-engine"),
+    "layers-belong-to-a-pipeline": (0, "own-layers"),
     "a-result-is-for-any-ref": (0, "result-ref"),
     "a-tag-is-its-branch": (1, "result-ref"),
     "a-pull-request-writes-to-main": (2, "result-ref"),

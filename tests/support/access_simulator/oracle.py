@@ -52,9 +52,18 @@ class Oracle:
         self.forge, self.reached = forge, Counter[str]()
         self.admitters: dict[tuple[str, Push], list[Person]] = {}  # users who approved each fork commit, by project
         self.passed: set[tuple[str, bool]] = set()  # (commit, whether the run was manual)
+        self.allowed: tuple[str, ...] = ()  # the agent's settings for private engines, without `allow_`
 
     def check_start(self, task: Execution) -> None:
         self._allow("an agent for a task", Conditions(self, task))
+
+    def check_engine(self, task: Execution) -> None:
+        """Check a task that the agent has received. `task.cache` is the last user of its layer cache."""
+        if task.run.pipeline.engine:
+            self._allow("a private engine", Conditions(self, task))
+            self.reached["an untrusted engine"] += not Conditions(self, task).trusted()
+        if task.cache is not None:
+            self._allow("the layers of an earlier build", Conditions(self, task))
 
     def check_manual_run(self, run: Run) -> None:
         self._allow("a manual run", Conditions(self, Execution(run, ())))
@@ -252,6 +261,19 @@ class Conditions:
         if self.push is None or self.run.manual is None:
             return not (self.run.is_untrusted or (self.push and self.push.is_fork))
         return self.push.was_head and (self.run.manual.was_seen or None)
+
+    def allows_engine(self) -> Verdict:
+        if not (engine := self.run.pipeline.engine):
+            return True
+        return engine in self.oracle.allowed and (f"untrusted_{engine}" in self.oracle.allowed or self.trusted())
+
+    def own_layers(self) -> Verdict:
+        """Return whether the last user of the layer cache had the same origin, and could have stored a cache."""
+        assert self.task.cache is not None
+        mine, theirs = (Conditions(self.oracle, one) for one in (self.task, self.task.cache))
+        origins = {(one.project, one.push and one.push.ref, one.trusted() is not False) for one in (mine, theirs)}
+        is_approved_alike = bool(mine.run.pipeline.approve) == bool(theirs.run.pipeline.approve)
+        return len(origins) == 1 and theirs.run.manual is None and is_approved_alike
 
     def allows_manual(self) -> Verdict:
         return bool(self.run.pipeline.manual)

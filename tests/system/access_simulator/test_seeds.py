@@ -11,6 +11,7 @@ import pytest
 
 from tests.support import nightly
 from tests.support.access_simulator import mutants, runs
+from tests.support.access_simulator.engine_world import EngineWorld
 from tests.support.access_simulator.environment_world import EnvironmentWorld
 from tests.support.paths import ROOT
 from tests.support.raft_simulator import import_hook
@@ -82,6 +83,15 @@ def test_environment_rules_hold_for_every_file_and_repository() -> None:
     report = runs.run(seeds, kind=EnvironmentWorld)
     assert report.failures == []
     wanted = REACHED_IN_ENVIRONMENTS | (REACHED_IN_ENVIRONMENTS_BY_NIGHT if nightly.IS_NIGHTLY else {})
+    assert nightly.idle(report.reached, wanted, len(seeds)) == {}
+
+
+@pytest.mark.timeout(nightly.seeds(900, 14_400))
+def test_engines_and_layer_caches_follow_the_threat_model() -> None:
+    seeds = range(2, 2 + nightly.seeds(1, 100))
+    report = runs.run(seeds, kind=EngineWorld)
+    assert report.failures == []
+    wanted = {"a private engine": 5, "the layers of an earlier build": 1, "refused by allows-engine": 0.5}
     assert nightly.idle(report.reached, wanted, len(seeds)) == {}
 
 

@@ -41,7 +41,9 @@ class SimAttempt:
             return True
         env = step_environment(self._assign, step, "a", now_ms=0)
         context = self._assign.task.context_of(step)
-        inputs = read_inputs(step.script or "", env, self._checkout, self._artifacts, image=context.image)
+        arguments = {one.name: one.value_in(env) or "" for one in step.build.args} if step.build else {}
+        script = step.script or arguments["WORDS"]
+        inputs = read_inputs(script, {**env, **arguments}, self._checkout, self._artifacts, image=context.image)
         self.steps[step.id] = replace(inputs, pull=context.pull or "", cache_key=step.cache.key if step.cache else "")
         if inputs.passes and step.id != self._flaky:
             return True

@@ -36,7 +36,7 @@ _REASONS = {
 LEFT_OUT = {name: reason for reason, names in _REASONS.items() for name in names.split()}
 #: Pairs that Pistage rejects in one task. They meet in a task and a task that it needs, or a pipeline that it follows.
 INCOMPATIBLE = {
-    *(frozenset(("reuse", other)) for other in ("approve", "deploys")),
+    *(frozenset(("reuse", other)) for other in ("approve", "deploys", "build", "docker")),
     *(
         frozenset(("after", other))
         for other in ("checkout", "dep", "deploys", "effects", "on", "paths", "schedule", "with")

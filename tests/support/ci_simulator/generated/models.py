@@ -69,6 +69,16 @@ class GeneratedTask(TaskModel):
     def is_matrix(self) -> bool:
         return bool(self.values or self.shards_of)
 
+    @property
+    def has_docker(self) -> bool:
+        return self.image == "debian" and not self.reuse
+
+    def is_build(self, step: GeneratedStep) -> bool:
+        """Return whether a step is written as `build`, whose arguments then carry its command and its stamp."""
+        return (
+            self.flag == "b" and step.command == "publish" and not (self.reuse or step.has_cache or step.calls_action)
+        )
+
     def arguments_of(self, step: GeneratedStep) -> str:
         return " ".join((step.command, *self.options, *(self.reads if self.has_checkout else ())))
 
@@ -87,6 +97,7 @@ class GeneratedTask(TaskModel):
             "when": " and ".join(filter(None, conditions)),
             "image": self.image,
             "pull": self.pull,
+            "docker": self.has_docker,
             "env": _present(env),
             "paths": self.has_paths and list(self.reads),
             "reuse": {"paths": list(self.reads)} if self.reuse == "paths" else bool(self.reuse),
@@ -108,6 +119,9 @@ class GeneratedTask(TaskModel):
         words = self.arguments_of(step)
         cache = {"paths": ["cache"], "key": "tools-{{ .matrix.n }}" if self.is_matrix else "tools-"}
         work = {"dep": f"./{ACTION}", "with": {"words": words}} if step.calls_action else {"run": words}
+        if self.is_build(step):
+            stamp = self.stamp_of and _output(self.stamp_of, "stamp")
+            work = {"build": {"args": {"WORDS": words, "STAMP": stamp}}}
         when = CONDITIONS.get(step.when, step.when)
         return work | _present({"when": when, "may_fail": step.may_fail, "cache": step.has_cache and cache})
 

@@ -266,7 +266,8 @@ class GeneratingWorld(World):
         if passes and assigned.artifacts:
             bundle = self._blocks.store(ArtifactModel(program.build(steps), 0o644), mtime_ns=self.leader.at)
             events.append(c.ArtifactStored(**about, name="out", bundle=bundle, files=1, size=1))
-        outputs = json.dumps(program.outputs_of(steps)) if passes and assigned.outputs else ""
+        has_outputs = any(one.name == "stamp" for one in assigned.outputs)  # no task reads the outputs of a build
+        outputs = json.dumps(program.outputs_of(steps)) if passes and has_outputs else ""
         observed = ObservedInputs(images=dict.fromkeys(assigned.images, self._sessions.image)) if passes else None
         events.append(c.Finished(**about, result=PASSED if passes else FAILED, outputs=outputs, observed=observed))
         self.leader.apply(c.RecordEvents(events=tuple(events)))

@@ -396,6 +396,8 @@ class Task(Frozen):
     reuse: Annotated[Reuse | None, Since(5)] = None
     refusal: Annotated[str, Since(6)] = ""  # if set, the task fails with this reason instead of being queued
     has_docker: Annotated[bool, Since(6)] = False  # `docker: true`: every step can use the task's private engine
+    # For a task that `changed` skips: it is skipped instead of refused once it has passed at this commit or the run's.
+    unchanged_since: Annotated[str, Since(6)] = ""
     checkout: Checkout | None = None  # only in a plan that has `git`
     names_env: Annotated[bool, Since(4)] = False  # one of the steps mentions $PISTAGE_ENV
     hold_s: Annotated[int, Since(4)] = (
@@ -421,6 +423,11 @@ class Task(Frozen):
     def needs_engine(self) -> bool:
         """Return whether each attempt gets a private Docker engine, for `docker: true` or for its builds."""
         return self.has_docker or self.has_build
+
+    @property
+    def has_todo(self) -> bool:
+        """Return whether the task has a `todo`, and so fails without running."""
+        return self.refusal.startswith("todo: ")
 
     @property
     def containers(self) -> tuple[Context | Service, ...]:

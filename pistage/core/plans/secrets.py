@@ -30,6 +30,15 @@ GIVEN_NAME: Final = re.compile(rf"(?:{KEPT_PASSWORD}|{SECRET_GIVEN})[0-9a-f]{{32
 #: The prefix under which an identity token (OIDC) for an audience appears among a step's secrets. The token is created
 #: on request.
 ID_TOKEN: Final = "id_token:"
+#: The same for a token of the Git provider. Its permissions follow, as in `contents=write,issues=read`.
+PROVIDER_TOKEN: Final = "provider_token:"
+#: The secret that a step gets instead if the provider cannot create tokens.
+STORED_PROVIDER_TOKEN: Final = "provider-token"
+#: The permissions that a provider token can have, by their names in GitHub's API.
+TOKEN_PERMISSIONS: Final = (
+    *("actions", "checks", "contents", "deployments", "discussions", "issues", "packages", "pages"),
+    *("pull_requests", "security_events", "statuses"),
+)
 
 
 class SecretRule(Frozen):
@@ -86,6 +95,16 @@ class SealedSecret(Frozen):
     version: int
     data_key: str
     sealed: Hidden[str]
+
+
+def stored_name_of(name: str) -> str:
+    """Return the name of the stored secret that can serve a step's request for the secret `name`."""
+    return STORED_PROVIDER_TOKEN if name.startswith(PROVIDER_TOKEN) else name
+
+
+def permissions_in(name: str) -> dict[str, str]:
+    """Return the access level for each permission in the name of a requested provider token."""
+    return dict(one.split("=") for one in name.removeprefix(PROVIDER_TOKEN).split(","))
 
 
 def stored_password_names(task: Task) -> tuple[str, ...]:

@@ -8,7 +8,7 @@ from typing import Final
 from pistage.core import limits
 from pistage.core.plans.git import GitFacts
 from pistage.errors import Code, PistageError
-from pistage.value import Frozen, replace
+from pistage.value import Frozen, field, replace
 
 #: The directory of a repository's pipeline files. Files in its subdirectories can only be called with `dep`.
 DIRECTORY: Final = ".pistage"
@@ -16,6 +16,19 @@ ENDINGS: Final = (".yaml", ".yml")
 UNREADABLE: Final = "@unreadable: "
 IS_A_LINK: Final = "it is a symbolic link; put the file itself there"
 _BYTES: Final = "latin-1"
+
+
+class PushedChanges(Frozen):
+    """What `changed` filters know about a push or pull request. A list of paths is None if it is unknown.
+
+    - `paths` are the files that the push or pull request changes.
+    - `missed` are the files that earlier pushes changed without starting a run of the pipeline file.
+    - `unpassed` maps each task whose last run on the branch has not passed to the commit of that run.
+    """
+
+    paths: tuple[str, ...] | None = None
+    missed: tuple[str, ...] | None = ()
+    unpassed: Mapping[str, str] = field(default_factory=dict)
 
 
 class Commit(Frozen):
@@ -26,11 +39,13 @@ class Commit(Frozen):
       repository root.
     - `changed` lists the paths that differ from an earlier commit at which everything passed. If `changed` is None,
       `paths` filters skip no task.
+    - `pushed` is for `changed` filters.
     """
 
     git: GitFacts
     files: Mapping[str, bytes]
     changed: tuple[str, ...] | None = None
+    pushed: PushedChanges = PushedChanges()
 
     @property
     def pipelines(self) -> list[str]:

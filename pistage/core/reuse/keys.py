@@ -71,6 +71,7 @@ NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
         "needs": "it only orders tasks: their outputs and artifacts are inputs of their own",
         "skip_reason": "a skipped task has no key",
         "refusal": "a refused task has no key",
+        "unchanged_since": "such a task never runs",
         "late": "the resolved task has the values",
         "matrix": "a job has only its own values",
         "gang": "it only places tasks",

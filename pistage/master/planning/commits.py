@@ -190,9 +190,13 @@ async def _errors_of_schedules(planner: Planner, commit: Commit, project: str) -
 
 
 async def _checked(planner: Planner, commit: Commit, project: str) -> Lint | None:
-    """Lint a commit's pipeline file. Return None on an internal error, which must not stop polling the repository."""
+    """Lint a commit's pipeline file. Return None on an internal error, which must not stop polling the repository.
+
+    A `todo` is left out, because it does not keep the file from running.
+    """
     try:
-        return await lint_file(planner, commit, project)
+        found = await lint_file(planner, commit, project)
+        return replace(found, findings=tuple(one for one in found.findings if one.code != "todo"))
     except sqlite3.Error as error:
         raise PistageError(Code.UNAVAILABLE, f"the actions cannot be read now: {error}") from None
     except Exception:

@@ -314,6 +314,7 @@ class Planner:
             default_image=self._default_image,
             may_share=self._may_share(),
             knows_approvals=self._knows_approvals(),
+            may_refuse_tasks=self._knows_warnings(),
             bytes_max=submission.bytes_max,
             is_stored=submission.has_stored_text,
             is_unattended=submission.is_stored,
@@ -329,6 +330,8 @@ class Planner:
             raise PistageError(
                 Code.INVALID, "some masters do not support `deploys` yet", hint="upgrade the others first"
             )
+        if not self._knows_warnings() and any(task.refusal for task in planned.plan.tasks):
+            raise PistageError(Code.INVALID, next(task.refusal for task in planned.plan.tasks if task.refusal))
         plan = with_hold(with_mounts(with_only(planned.plan, submission.only), submission.mounts), submission.hold_s)
         plan = with_fresh_results(plan) if submission.is_fresh else plan
         if submission.mounts and (own := actions(plan.name)) is not None and own.text == text:
@@ -434,6 +437,7 @@ class Planner:
                 names_secrets=not is_of_runner,
                 foreign={name for run in batch.runs for name in run.parameters} if is_of_runner else (),
                 knows_approvals=self._knows_approvals(),
+                may_refuse_tasks=self._knows_warnings(),
                 secret_suffix=None if self._given is None else self._given.name,
             )
             return plan_batch(text, batch.runs, lambda **given: self._with_warnings(plan(**given)))

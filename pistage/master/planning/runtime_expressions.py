@@ -29,6 +29,7 @@ from pistage.master.consensus.due_work import DueWork
 from pistage.master.consensus.replica import Replica
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import task_queries
+from pistage.master.state.queries.repositories import change_queries
 from pistage.value import Frozen
 
 log = logging.getLogger(__name__)
@@ -36,6 +37,7 @@ log = logging.getLogger(__name__)
 _TASKS_AT_ONCE = 100
 _OUTPUTS_AT_ONCE: Final = limits.READ_OUTPUTS_CHARS_MAX  # total size of the outputs loaded in one round
 _LEG_BYTES = 200
+_UNCHANGED: Final = "the push changes no file that matches 'changed'"
 _COMMAND_BYTES_MAX: Final = limits.MIB  # a larger command holds only a single task
 
 
@@ -77,10 +79,11 @@ class RuntimeExpressionResolver:
     ) -> None:
         self._replica = replica
         self._on_thread = on_thread  # evaluation can take a fraction of a second
+        self._awaits_runs = False  # a task that `changed` skips is waiting for an earlier run
         self._work = DueWork(
             replica,
             self._resolve_due,
-            is_new=lambda outcome: outcome.has_due_tasks,
+            is_new=lambda outcome: outcome.has_due_tasks or (self._awaits_runs and bool(outcome.runs)),
             waiting="evaluation of runtime expressions is delayed",
         )
 
@@ -91,10 +94,24 @@ class RuntimeExpressionResolver:
     async def _resolve_due(self) -> bool:
         async with self._replica.reader.snapshot() as snapshot:
             due = await self._due_tasks(snapshot)
+            decided = await self._decide_unchanged(snapshot)
+        if decided:
+            await self._replica.propose(ResolveTasks(resolutions=decided))
         if due:
             for resolutions in await self._on_thread(_resolve, due):
                 await self._replica.propose(ResolveTasks(resolutions=resolutions))
-        return bool(due)
+        return bool(due or decided)
+
+    async def _decide_unchanged(self, snapshot: Snapshot) -> tuple[Resolution, ...]:
+        """Skip or fail the tasks that `changed` skips, as far as the earlier runs that they wait for have a result."""
+        rows, decided = await task_queries.due_unchanged(snapshot), []
+        self._awaits_runs = bool(rows)
+        for run_id, position, name, since, refusal in rows:
+            if has_passed := await change_queries.has_passed_since(snapshot, run_id, name, since):
+                decided.append(Resolution(run_id=run_id, position=position, skip_reason=_UNCHANGED))
+            elif has_passed is not None:
+                decided.append(Resolution(run_id=run_id, position=position, failure=refusal))
+        return tuple(decided[:_TASKS_AT_ONCE])
 
     async def _due_tasks(self, snapshot: Snapshot) -> list[_DueTask]:
         """Load the next batch of tasks whose runtime expressions can be evaluated now.

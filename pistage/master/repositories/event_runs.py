@@ -18,6 +18,7 @@ from pistage.core.repositories.ref_updates import FileSkip
 from pistage.master.planning.commits import plan_file
 from pistage.master.planning.planner import Planner
 from pistage.master.repositories.path_filters import PathFilter
+from pistage.master.repositories.pushed_changes import ChangeFinder
 from pistage.value import replace
 
 
@@ -50,11 +51,14 @@ async def with_runs(
     moves: Sequence[HeadMove],
     commits: Sequence[Commit],
     skipper: PathFilter | None = None,
+    *,
+    finder: ChangeFinder | None = None,
 ) -> list[HeadMove]:
     """Plan the runs for a repository event, such as a push.
 
     `moves` are the event's ref updates. They are returned with the planned runs attached. The optional `skipper` skips
-    tasks whose `paths` have not changed. If `skipper` is None, `paths` filters are ignored.
+    tasks whose `paths` have not changed. If `skipper` is None, `paths` filters are ignored. Without `finder`, `changed`
+    filters cannot be decided.
 
     Raises PistageError `unavailable` if a later retry may succeed.
     """
@@ -62,6 +66,7 @@ async def with_runs(
     reasons = [] if commits[0].pipelines else [f"it has no file {DIRECTORY}/*.yaml"]
     for path in commits[0].pipelines:
         of_file = [replace(commit, git=replace(commit.git, file=path)) for commit in commits]
+        of_file = [await finder.with_changes(one) for one in of_file] if finder else of_file
         if reason := await _plan(planner, project, of_file, skipper, made):
             reasons.append(f"{path}: {reason}")
     moved = [_with_outcomes(replace(move, files=tuple(commits[0].pipelines)), made[move.ref]) for move in moves]

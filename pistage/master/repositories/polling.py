@@ -32,6 +32,7 @@ from pistage.master.repositories.mirror import MasterMirror
 from pistage.master.repositories.mirror_space import MirrorSpace
 from pistage.master.repositories.path_filters import PathFilter
 from pistage.master.repositories.push_attribution import PushTracker
+from pistage.master.repositories.pushed_changes import ChangeFinder
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.state.queries.access import project_queries
 from pistage.master.state.queries.repositories import repository_queries, suspension_queries
@@ -364,7 +365,8 @@ class RepositoryPoller:
             )
         # Tasks may read the base of a pull request, so no task is skipped when the base changes.
         skipper = PathFilter(replica, repository.id, reader.mirror, may_skip=not event.has_new_base)
-        return await event_runs.with_runs(planner, repository.project, event.moves, commits, skipper)
+        finder = ChangeFinder(replica, repository.id, reader, event)
+        return await event_runs.with_runs(planner, repository.project, event.moves, commits, skipper, finder=finder)
 
 
 class _Sight(Frozen, kw_only=False):

@@ -139,7 +139,8 @@ def with_failures(plan: Plan, failures: Mapping[str, str]) -> Plan:
     A message under the key `WHOLE_FILE` applies to every other task.
     """
     of_file = failures.get(WHOLE_FILE, "")
-    return replace(plan, tasks=tuple(replace(one, refusal=failures.get(one.name, of_file)) for one in plan.tasks))
+    tasks = (one if one.refusal else replace(one, refusal=failures.get(one.name, of_file)) for one in plan.tasks)
+    return replace(plan, tasks=tuple(tasks))
 
 
 def failure_for(key: str, task: str, stale: Sequence[str], last: LastPass) -> str:

@@ -99,6 +99,7 @@ class LintReport:
         # Files of the commit called with `dep`. They are not actions, so probable mistakes in them are errors.
         self.files: set[str] = set()
         self.findings_max = limits.FINDINGS_MAX
+        self.defers_todos = False  # a `todo` fails its task in the run, instead of being an error
         self._findings: dict[Finding, None] = {}
         self._errors = 0
 

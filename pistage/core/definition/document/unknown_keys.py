@@ -166,7 +166,7 @@ WORK: Final = frozenset(
     {"run", "script", "command", "entrypoint", "entryPoint", "dep", "steps", "tasks", "pipelineTasks"}
 )
 #: Keys that decide whether and when a task or step runs.
-GUARDS: Final = frozenset({"when", "needs", "approve", "deploys", "paths"})
+GUARDS: Final = frozenset({"when", "needs", "approve", "deploys", "paths", "changed"})
 #: Known keys that are probably notes when they appear at another level.
 _ALSO_NOTES: Final = frozenset({"name", "description", "todo", "language", "file", "from"})
 

@@ -193,7 +193,7 @@ def read_settings(node: MapNode, report: DocumentReport, keys: Iterable[KeySpec]
     settings = SharedSettings(
         fields=fields,
         env=said.pop("env", {}),
-        secrets={**said.pop("secrets", {}), **said.pop("id_tokens", {})},
+        secrets={**said.pop("secrets", {}), **said.pop("id_tokens", {}), **said.pop("provider_token", {})},
         timeout_s=said.pop("timeout", None),
         workspace=said.pop("workspace", None),
         retry=said.pop("retry", None),
@@ -212,7 +212,9 @@ def read_settings(node: MapNode, report: DocumentReport, keys: Iterable[KeySpec]
 
 
 def _check_set_once(said: Mapping[str, Any], node: MapNode, report: DocumentReport) -> None:
-    for first, second in combinations((key for key in ("env", "secrets", "id_tokens") if key in said), 2):
+    for first, second in combinations(
+        (key for key in ("env", "secrets", "id_tokens", "provider_token") if key in said), 2
+    ):
         for name in said[first].keys() & said[second].keys():
             message = f"the variable '{shortened(name)}' is both in '{first}' and in '{second}'"
             report.error(node.entries[second], "set-twice", message, "remove one of them")

@@ -41,6 +41,7 @@ from pistage.core.definition.readers.env_vars import environment_field, variable
 from pistage.core.definition.readers.failure_hooks import ON
 from pistage.core.definition.readers.matrix import matrix_schema
 from pistage.core.definition.readers.notices import notify_field, notify_schema
+from pistage.core.definition.readers.provider_tokens import provider_token_field, provider_token_schema
 from pistage.core.definition.readers.resources import resources_field, shm_size_field
 from pistage.core.definition.readers.retries import retry_field
 from pistage.core.definition.readers.schedules import schedules_schema
@@ -57,6 +58,7 @@ from pistage.core.definition.readers.storage import (
     queue_field,
     workdir_field,
 )
+from pistage.core.definition.repository.changes import changed_schema
 from pistage.core.definition.repository.checkouts import checkout_schema
 from pistage.core.definition.repository.events import events_schema
 from pistage.core.definition.repository.filters import patterns_schema
@@ -90,7 +92,7 @@ _OF_STRUCTURE: Final = (
     KeySpec("description", "A description for readers.", {}, PISTAGES | KeyPlacement.JSON_PIPELINE),
     KeySpec(
         "todo",
-        "Work that is left to do. In place of a command or `steps`, it prevents the file from running.",
+        "Work that is left to do. In place of a command or `steps`, it fails its task and blocks its dependents.",
         texts(),
         PISTAGES,
         more="[`pistage import`](../guides/migration.md) writes it for what it cannot convert.",
@@ -391,6 +393,14 @@ _SETTINGS: Final = (
         more="See [identity tokens](../guides/identity-tokens.md).",
     ),
     KeySpec(
+        "provider_token",
+        "A short-lived token for the API of the repository's Git provider: `true`, or a mapping.",
+        provider_token_schema(),
+        PISTAGES,
+        read=lambda report, node, _: provider_token_field(report, node),
+        more="See [provider tokens](../guides/provider-tokens.md).",
+    ),
+    KeySpec(
         "workdir",
         "The working directory: an absolute path, or one relative to `/workspace`.",
         text(),
@@ -537,6 +547,13 @@ _OF_REPOSITORIES: Final = (
         patterns_schema(),
         KeyPlacement.TASK,
         more="See [checks](../concepts/checks.md#path-filters).",
+    ),
+    KeySpec(
+        "changed",
+        "Run the task only if the push or pull request changes these files, whatever earlier runs did.",
+        changed_schema(),
+        KeyPlacement.TASK,
+        more="See [checks](../concepts/checks.md#changed-files).",
     ),
     KeySpec(
         "checkout",

@@ -138,6 +138,7 @@ class Expander(Mutable, kw_only=False):
         `use` holds the parameters and settings of the file that contains the task. Prepare `use` with `settled` first.
         """
         report = use.definition.report
+        task.todos += group.todos
         if task.takes_matrix and len(use.chain) == 1:
             names = RuntimeNames(needs={}, matrix=names_in_matrix(group.matrix))
             task.matrix = matrix_of(group, use.scope, report, self.renderer)

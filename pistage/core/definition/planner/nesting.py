@@ -44,6 +44,9 @@ def check_nested_group(
     if group.reuse is not None and not task.has_reuse:
         message = f"the action '{name}' has 'reuse', which has no effect when it is called from a task"
         report.warn(at, "no-effect", message, "write 'reuse' in the calling task")
+    if group.changed is not None:
+        message = f"the action '{name}' has 'changed', which has no effect when it is called from a task"
+        report.error(at, "no-effect", message, "move 'changed' to the calling task")
     if group.files is not None:
         message = f"the action '{name}' passes 'files' between its tasks, so it cannot be called from a task"
         report.error(at, "nested-files", message, "copy its tasks into the pipeline")

@@ -69,6 +69,18 @@ def fingerprints_of(plan: Plan, paths: Mapping[str, NameFilter]) -> tuple[Finger
     return tuple(found)
 
 
+def with_changed_tasks(plan: Plan, found: Sequence[Fingerprint], names: Container[str]) -> tuple[Fingerprint, ...]:
+    """Add a fingerprint for each task in `names` that has to run, so that `changed` finds the task's last result.
+
+    A task that only waits for an earlier result gets none, because it would replace that result.
+    """
+    assert plan.git is not None, "only the plan of a commit has fingerprints"
+    waiting = {task.name for task in plan.tasks if task.unchanged_since not in {"", plan.git.commit}}
+    running = (task.name for task in plan.tasks if task.name in names and task.skip_reason is None)
+    every = {name: Fingerprint(task=name, definitions=()) for name in running} | {one.task: one for one in found}
+    return tuple(one for name, one in every.items() if name not in waiting)
+
+
 def commits_to_compare(plan: Plan, results: Mapping[str, LastResult]) -> list[str]:
     """Return the earlier commits that must be diffed against the plan's commit to apply the `paths` filters.
 

@@ -28,4 +28,5 @@ class PlanParts(Frozen):
     schedules: Schedules = field(default_factory=dict)
     start_node: ScalarNode | None = None
     images_missing: tuple[str, ...] = ()
+    with_changed: frozenset[str] = frozenset()  # the tasks that have `changed`
     paths: Mapping[str, NameFilter] = field(default_factory=dict)  # keyed by task name or WHOLE_FILE

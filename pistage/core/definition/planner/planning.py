@@ -13,6 +13,7 @@ Compatibility with older masters:
 - `may_share`: store shared parameters once per task. Without it, every released version can read the plan.
 - `has_caption`: add the run's caption, which needs masters of version 5.
 - `knows_approvals`: every master supports approvals. Otherwise an approval is an error.
+- `may_refuse_tasks`: every master can fail a single task. Otherwise a `todo` is an error.
 
 Secret and untrusted parameters:
 
@@ -52,7 +53,7 @@ from pistage.core.definition.planner.approvals import check_approvals, check_dep
 from pistage.core.definition.planner.graph import colocation_groups, upstream_of, with_needs_past_skipped
 from pistage.core.definition.planner.input_validation import check_scheduled
 from pistage.core.definition.planner.matrix_checks import check_legs
-from pistage.core.definition.planner.path_filters import fingerprints_of
+from pistage.core.definition.planner.path_filters import fingerprints_of, with_changed_tasks
 from pistage.core.definition.planner.pipeline_json import NAMELESS, plan_pipeline
 from pistage.core.definition.planner.plan_parts import PlanParts
 from pistage.core.definition.planner.tasks import plan_groups
@@ -150,6 +151,7 @@ def make_plan(
     keeps_parameters: bool = False,
     secret_suffix: Callable[[str], str] | None = None,
     knows_approvals: bool = True,
+    may_refuse_tasks: bool = True,
     commit: Commit | None = None,
     has_fingerprints: bool = False,
     has_caption: bool = False,
@@ -176,6 +178,7 @@ def make_plan(
     """
     is_stored = (is_stored or is_unattended) and commit is None
     lint_report = LintReport(is_stored=is_stored, homes=HOMES, rejects_unknown_keys=rejects_unknown_keys)
+    lint_report.defers_todos = may_refuse_tasks
     planner = _Planner(lint_report, actions, languages, bytes_max, is_strict=True, is_unattended=is_unattended)
     planner.library.default_image, planner.renderer.may_share = default_image, may_share
     planner.names_secrets, planner.renderer.keeps_parameters = names_secrets, keeps_parameters
@@ -188,8 +191,7 @@ def make_plan(
     if planner.lint_report.errors or plan is None:
         raise planner.lint_report.refusal()
     plan = _guarded(planner, plan, actions, has_fingerprints=has_fingerprints)
-    plan = replace(plan, caption=planner.caption) if has_caption else plan
-    return _planned(planner, plan)
+    return _planned(planner, replace(plan, caption=planner.caption) if has_caption else plan)
 
 
 def lint(
@@ -304,6 +306,7 @@ class _Planner:
         self.afters: tuple[After, ...] = ()
         self.events: Events | None = None
         self.paths: Mapping[str, NameFilter] = {}
+        self.with_changed: frozenset[str] = frozenset()
         self.caption: Caption | None = None
         self.approvers: tuple[str, ...] = ()
 
@@ -469,6 +472,7 @@ class _Planner:
         self, root: MapNode, report: DocumentReport, parts: PlanParts, start_node: str | None
     ) -> Plan | None:
         self.schedules, self.paths, self.caption = parts.schedules, parts.paths, parts.caption
+        self.with_changed = parts.with_changed
         self.approvers = tuple(dict.fromkeys(one for task in parts.tasks if task.approval for one in task.approval.by))
         start, at = (with_plain_spaces(start_node), NOT_IN_THE_DOCUMENT) if start_node is not None else _start_of(parts)
         dialect: Literal["pistages", "pipeline"] = "pistages" if self.dialect == "pistages" else "pipeline"
@@ -521,7 +525,7 @@ class _Planner:
                 at, "unknown-start", f"there is no task '{shortened(start)}' to start at", f"the tasks are {names}"
             )
             return parts.tasks
-        upstream = upstream_of(start, parts.needs)
+        upstream = upstream_of(start, parts.needs) - {task.name for task in parts.tasks if task.has_todo}
         check_start(parts.tasks, upstream, start, report, at)
         reason = f"the run starts at '{start}', which comes after it"
         return tuple(
@@ -544,7 +548,9 @@ def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprint
         why = f"the value of '{shortened(code.name, 40)}' is code: shell syntax in a script, or an image"
         plan = with_exposed_secrets(plan if actions(plan.name) is None else without_caches(plan), why)
     if has_fingerprints and commit is not None and commit.git.event is not GitEvent.LOCAL and not commit.git.is_of_tag:
-        plan = replace(plan, fingerprints=fingerprints_of(plan, planner.paths))
+        plan = replace(
+            plan, fingerprints=with_changed_tasks(plan, fingerprints_of(plan, planner.paths), planner.with_changed)
+        )
     return plan
 
 

@@ -135,6 +135,7 @@ class TaskBuilder(Mutable, kw_only=False):
     has_reuse: bool = False
     has_docker: bool = False  # the task or one of its actions has `docker: true`
     actions_with_effects: list[str] = field(default_factory=list)  # called actions that declare `effects`
+    todos: list[str] = field(default_factory=list)  # of the task and of the files that it calls
     checkout: Checkout | None = None
     retry: Retry = field(default_factory=Retry)  # the default, if the task's settings have no `retry`
     takes_matrix: bool = False  # the matrix comes from the action that is the task's only step

@@ -13,7 +13,7 @@ from pistage.core.definition.planner.cache_warnings import check_caches_are_stor
 from pistage.core.definition.planner.call_sites import CallSite
 from pistage.core.definition.planner.container_checks import check_containers, with_engine
 from pistage.core.definition.planner.expansion import Expander, matrix_of
-from pistage.core.definition.planner.graph import needs_of
+from pistage.core.definition.planner.graph import Needs, needs_of
 from pistage.core.definition.planner.image_warnings import check_clone_is_seen, check_image_is_used
 from pistage.core.definition.planner.input_validation import (
     reject_env_injection,
@@ -36,15 +36,17 @@ from pistage.core.definition.readers.images import check_images_in_use
 from pistage.core.definition.readers.matrix import names_in_matrix, versions_in_matrix
 from pistage.core.definition.readers.outputs import input_of
 from pistage.core.definition.readers.retries import WITHOUT_FAILURES, check_growth
+from pistage.core.definition.repository.changes import UNKNOWN_CHANGES, PushMatcher
 from pistage.core.definition.repository.checkouts import checkout_field
 from pistage.core.definition.repository.files import run_name
-from pistage.core.definition.repository.filters import ChangedFiles
+from pistage.core.definition.repository.filters import ChangedFiles, NameFilter
 from pistage.core.definition.repository.reuse import with_reuse
 from pistage.core.definition.source.library import Library
 from pistage.core.definition.source.parsing import Definition, TaskSource
 from pistage.core.definition.templates.rendering import Renderer, SpecialValues
 from pistage.core.definition.templates.runtime_expressions import LATE_NAMES, RuntimeNames, names_of_group
 from pistage.core.definition.templates.scope import Scope
+from pistage.core.plans.dependents import dependents_of
 from pistage.core.plans.env_files import names_env
 from pistage.core.plans.fingerprints import WHOLE_FILE
 from pistage.core.plans.git import Checkout, GitEvent
@@ -78,11 +80,15 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     group_of = {group.name: _with_action(_with_outputs(group), library, report) for group in definition.groups}
     changed = ChangedFiles(library.commit)
     uses = {name: _unless_unchanged(use, group, changed) for name, group in group_of.items()}
+    matcher = _matcher_of(definition, library)
     tasks = tuple(
-        _task(expander, uses[name], group_of[name], [group_of[one] for one in needed], verdict.when)
+        _task_if_changed(
+            expander, uses[name], group_of[name], [group_of[one] for one in needed], verdict.when, matcher=matcher
+        )
         for name, needed in needs.items()
     )
-    check_when_has_needs(definition, tasks)
+    tasks = _blocked_by_todos(tasks, needs)
+    check_when_has_needs(definition, [task for task in tasks if not task.has_todo])
     if library.is_of_repository:
         check_caches_are_stored(definition, tasks, library.commit)
     _check_effects(definition, tasks, scope, renderer)
@@ -99,6 +105,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
         concurrency=concurrency,
         caption=caption_field(report, definition.node.get("title"), scope, renderer),
         paths={name: one for name, one in paths.items() if one is not None},
+        with_changed=frozenset(group.name for group in definition.groups if group.changed is not None),
     )
 
 
@@ -144,7 +151,60 @@ def _with_action(group: TaskSource, library: Library, report: DocumentReport) ->
 
 def _unless_unchanged(use: CallSite, group: TaskSource, changed: ChangedFiles) -> CallSite:
     reason = use.skip_reason or changed.reason_to_skip(group.paths)
-    return use if reason is None else replace(use, skip_reason=reason, scope=replace(use.scope, is_skipped=True))
+    return use if reason is None else _skipped(use, reason)
+
+
+def _skipped(use: CallSite, reason: str) -> CallSite:
+    return replace(use, skip_reason=reason, scope=replace(use.scope, is_skipped=True))
+
+
+def _matcher_of(definition: Definition, library: Library) -> PushMatcher | None:
+    """Return the matcher for the run's `changed` filters, and report an error if that of `on` cannot be decided."""
+    if library.commit is None or not library.is_strict:
+        return None
+    matcher = PushMatcher(library.commit)
+    if matcher.matches(definition.events and definition.events.changed.get(library.commit.git.event)) is None:
+        definition.report.error(definition.node.keys["on"], "unknown-changes", UNKNOWN_CHANGES)
+    return matcher
+
+
+def _changed_filter(group: TaskSource, use: CallSite, renderer: Renderer) -> NameFilter | None:
+    """Return the patterns of a task's `changed`, or None if it has none or its `unless` is true."""
+    if group.changed is None or group.changed.unless is None:
+        return group.changed and group.changed.files
+    verdict = evaluate_when(group.changed.unless, use.scope, renderer, use.definition.report)
+    if verdict.when is not None or verdict.late is not None:
+        message, hint = "'unless' must be a condition that is known before the run", "move the rest to 'when'"
+        use.definition.report.error(group.changed.unless, "bad-condition", message, hint)
+    return None if verdict.skip_reason is None else group.changed.files
+
+
+def _task_if_changed(
+    expander: Expander,
+    use: CallSite,
+    group: TaskSource,
+    needed: Sequence[TaskSource],
+    when: When | None,
+    *,
+    matcher: PushMatcher | None,
+) -> Task:
+    """Plan a task, and apply its `changed` unless a `when` skips the task anyway."""
+    files = _changed_filter(group, use, expander.renderer)
+    if files is None or matcher is None or (is_changed := matcher.matches(files)):
+        return _task(expander, use, group, needed, when)
+    if is_changed is None:
+        task = _task(expander, use, group, needed, when)
+        return task if task.skip_reason or task.refusal else replace(task, refusal=UNKNOWN_CHANGES)
+    own = evaluate_when(group.when, _in_group(use, group, needed).scope, expander.renderer, use.definition.report)
+    reason = use.skip_reason or own.skip_reason
+    task = _task(expander, _skipped(use, reason or matcher.reason_to_skip(files)), group, needed, when)
+    return task if reason or task.refusal else matcher.guarded(task, files)
+
+
+def _blocked_by_todos(tasks: Sequence[Task], needs: Needs) -> tuple[Task, ...]:
+    """Return the tasks, changed so that none runs after a task with a `todo`, not even with `when: always`."""
+    blocked = dependents_of([task.name for task in tasks if task.has_todo], needs)
+    return tuple(replace(task, when=When.SUCCESS) if task.name in blocked else task for task in tasks)
 
 
 def _checkout(definition: Definition, group: TaskSource, library: Library) -> Checkout | None:
@@ -199,6 +259,8 @@ def _task(
         takes_matrix=bool(group.has_matrix_of_action),
     )
     expanded = expander.group(use, group, builder)
+    if builder.todos:  # without dependencies, conditions or `may_fail`, so that nothing can delay or hide the failure
+        return Task(name=group.name, body=SequenceBlock(children=()), contexts=(), refusal=builder.todos[0])
     skip_reason = use.skip_reason or expanded.verdict.skip_reason
     scope = replace(use.scope, is_skipped=skip_reason is not None)
     if not builder.takes_matrix:

@@ -11,6 +11,7 @@ from pistage.core.definition.document.declaration import NOTE, KeySpec, Schema, 
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.tasks_key import tasks_key_of
 from pistage.core.definition.readers.failure_hooks import ON
+from pistage.core.definition.repository.changes import PushMatcher, changed_by_event_field, changed_schema
 from pistage.core.definition.repository.filters import (
     ChangedFiles,
     NameFilter,
@@ -23,7 +24,7 @@ from pistage.core.repositories.commits import Commit
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, is_null, is_true, shortened
 from pistage.core.values.scalars import ScalarKind
 from pistage.errors import closest_match
-from pistage.value import Frozen, replace
+from pistage.value import Frozen, field, replace
 
 _KINDS: Final = (GitEvent.PUSH, GitEvent.TAG, GitEvent.PULL_REQUEST, GitEvent.MANUAL)
 _REFS: Final = schemas.any_of(schemas.boolean(), patterns_schema())
@@ -40,6 +41,7 @@ EVENTS: Final = level_of(
     KeySpec(
         "paths", "Skip the run if these files are unchanged since it last passed. `!` excludes.", patterns_schema()
     ),
+    KeySpec("changed", "Run only if the push or pull request changes these files.", changed_schema(is_by_event=True)),
 )
 _SKIP: Final = re.compile(
     r"\[(?:(?:skip|no)[ _-](?:ci|actions|pistage)|(?:ci|actions|pistage)[ _-]skip)\]|\*\*\*NO_CI\*\*\*", re.IGNORECASE
@@ -66,10 +68,11 @@ _IGNORING: Final = ("paths-ignore", "paths_ignore")
 
 
 class Events(Frozen):
-    """The parsed `on` of a file: a ref filter for each kind of event that triggers it, and a changed-files filter."""
+    """The parsed `on` of a file: a ref filter for each kind of event that triggers it, and filters for files."""
 
     filters: Mapping[GitEvent, NameFilter]
     paths: NameFilter | None = None
+    changed: Mapping[GitEvent, NameFilter] = field(default_factory=dict)
 
     def reason_to_skip(self, commit: Commit) -> str | None:
         """Return the reason why the commit's event does not trigger the file, or None if it does."""
@@ -79,6 +82,8 @@ class Events(Frozen):
                 return f"'on' has no '{git.event}'"
             if not self.filters[git.event].takes(name := _name_of(git)):
                 return f"'{shortened(name)}' does not match on.{git.event}: {self.filters[git.event]}"
+        if (files := self.changed.get(git.event)) and (matcher := PushMatcher(commit)).matches(files) is False:
+            return matcher.reason_to_skip(files)
         return ChangedFiles(commit).reason_to_skip(self.paths)
 
 
@@ -136,7 +141,8 @@ def events_field(report: DocumentReport, node: Node | None) -> Events | None:
     asked = {kind: _filter_of(report, kind, said) for kind in _KINDS if kind in said.entries}
     paths = paths_field(report, said.get("paths"), "on.paths")
     filters = {kind: one for kind, one in asked.items() if one is not None}
-    return Events(filters=filters, paths=paths) if asked else None
+    changed = changed_by_event_field(report, said.get("changed"))
+    return Events(filters=filters, paths=paths, changed=changed) if asked else None
 
 
 def _name_of(git: GitFacts) -> str:

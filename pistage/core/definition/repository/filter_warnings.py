@@ -100,6 +100,9 @@ def check_events(report: DocumentReport, node: Node | None, events: Events | Non
         if one is not None and (value := node.get(key)) is not None and one != NameFilter():
             _check_patterns(report, value, one, key, f"on.{key}")
             _check_exclusions(report, value, one, key)
+    for event, files in events.changed.items():
+        written = node.entries["changed"]
+        check_paths(report, written.get(event) if isinstance(written, MapNode) else written, files, "on.changed")
     if all(_is_false(value) for key, value in node.entries.items() if key in set(GitEvent)):
         hint = "set one to true, or remove 'on': a schedule does not need it"
         report.warn(node, NEVER_MATCHES, "every event in 'on' is false, so none starts the file", hint)
@@ -108,13 +111,15 @@ def check_events(report: DocumentReport, node: Node | None, events: Events | Non
         report.warn(node.entries["paths"], "no-effect", "on.paths is ignored for tags, and 'on' has only 'tag'", hint)
 
 
-def check_paths(report: DocumentReport, node: Node | None, paths: NameFilter | None) -> NameFilter | None:
-    """Warn about patterns in a task's `paths` filter that would not match as intended.
+def check_paths(
+    report: DocumentReport, node: Node | None, paths: NameFilter | None, label: str = "paths"
+) -> NameFilter | None:
+    """Warn about patterns in a filter for files that would not match as intended.
 
     `paths` is the parsed filter, and is returned unchanged. `node` is the filter's YAML, to which the warnings point.
     """
     if node is not None and paths is not None:
-        _check_patterns(report, node, paths, "paths", "paths")
+        _check_patterns(report, node, paths, "paths", label)
     return paths
 
 

@@ -69,10 +69,12 @@ class ChangedFiles:
 
     def reason_to_skip(self, paths: NameFilter | None) -> str | None:
         """Return the reason to skip a task or file with the filter `paths`, or None if it should run."""
-        if paths is None or self._paths is None:
-            return None
+        return f"no changed file fits {paths}" if paths is not None and self.matches(paths) is False else None
+
+    def matches(self, paths: NameFilter) -> bool | None:
+        """Return whether a changed file passes the filter, or None if that is unknown."""
         self._left -= self._chars * sum(map(len, paths.patterns))
-        return None if self._left < 0 or paths.takes_a_file_of(self._paths) else f"no changed file fits {paths}"
+        return None if self._paths is None or self._left < 0 else paths.takes_a_file_of(self._paths)
 
 
 def patterns_schema() -> Schema:

@@ -31,6 +31,7 @@ from pistage.core.definition.readers.builds import NOT_WITH_BUILD, looks_like_bu
 from pistage.core.definition.readers.outputs import outputs_field
 from pistage.core.definition.readers.scripts import check_script
 from pistage.core.definition.readers.shells import ShellSetting, read_shell_setting
+from pistage.core.definition.repository.changes import ChangeCondition, changed_field
 from pistage.core.definition.repository.events import Events, events_field, parts_of_on
 from pistage.core.definition.repository.files import names_a_file, normalize_file_dep
 from pistage.core.definition.repository.filter_warnings import check_events, check_paths
@@ -98,7 +99,9 @@ class TaskSource(Frozen):
     deploys: Node | None = None
     reuse: Node | None = None
     paths: NameFilter | None = None
+    changed: ChangeCondition | None = None
     checkout: Node | None = None
+    todos: tuple[str, ...] = ()  # the messages of the `todo` keys that replace its steps
 
 
 class Definition(Frozen):
@@ -136,7 +139,7 @@ def parse_pistages(
     of_events, of_step = parts_of_on(root)
     events = events_field(report, of_events)
     check_events(report, of_events, events)
-    _is_left_to_do(root, report, has_work=True)
+    _blocking_todos(root, report, has_work=True)
     groups = _groups(root, tasks_key, report) if tasks_key else _leaf(root, of_step, report)
     shell = read_shell_setting(root, report)
     groups = tuple(replace(group, steps=_with_shell(group.steps, shell, report)) for group in groups)
@@ -158,18 +161,19 @@ def parse_pistages(
     )
 
 
-def _is_left_to_do(node: MapNode, report: DocumentReport, *, has_work: bool) -> bool:
-    """Report any `todo` key in `node`, and return whether the node is only a placeholder for unfinished work.
+def _blocking_todos(node: MapNode, report: DocumentReport, *, has_work: bool) -> tuple[str, ...]:
+    """Report any `todo` key in `node`, and return its messages if the node is only a placeholder for unfinished work.
 
-    `has_work` is true if the node also has a command or steps. The `todo` is then only a warning, and the result is
-    false. Otherwise the `todo` is an error, in every release.
+    `has_work` is true if the node also has a command or steps. The `todo` is then only a note. Otherwise it is an
+    error, unless the planner fails its task instead.
     """
-    todo = node.entries.get("todo")
-    tell = report.warn if has_work else report.error
+    todo, messages = node.entries.get("todo"), []
+    tell = report.warn if has_work or report.lint_report.defers_todos else report.error
     for one in () if todo is None else (isinstance(todo, ListNode) and todo.items) or (todo,):
         said = shortened(one.text, 400) if isinstance(one, ScalarNode) else ""
-        tell(one, "todo", f"todo: {said or 'something is left to do here'}", "make the change, then remove this 'todo'")
-    return todo is not None and not has_work
+        messages.append(f"todo: {said or 'something is left to do here'}")
+        tell(one, "todo", messages[-1], "make the change, then remove this 'todo'")
+    return () if has_work else tuple(messages)
 
 
 def _with_shell(steps: tuple[StepSource, ...], far: ShellSetting, report: DocumentReport) -> tuple[StepSource, ...]:
@@ -248,8 +252,8 @@ def _group(name: str, uses: MapNode, report: DocumentReport) -> TaskSource | Non
 
 def _described_group(name: str, node: MapNode, at: SourcePosition, report: DocumentReport) -> TaskSource | None:
     """Parse a task written as a mapping, which has either `steps` or the command of its only step."""
-    if _is_left_to_do(node, report, has_work=any(node.get(key) is not None for key in ("steps", *COMMANDS))):
-        return _group_with(name, (), node, report, node)
+    if todos := _blocking_todos(node, report, has_work=any(node.get(key) is not None for key in ("steps", *COMMANDS))):
+        return replace(_group_with(name, (), node, report, node), todos=todos)
     if "steps" not in node.entries and any(node.get(key) is not None for key in COMMANDS):
         check_keys(report, node, SHORT_GROUP)
         step = _step(node.without(*(GROUP.keys - {"image"})), report)
@@ -269,7 +273,8 @@ def _group_of(name: str, steps: Node, node: SourcePosition, report: DocumentRepo
             report.error(steps, "empty", f"the task '{name}' is empty", "give it a step: '- run: …' or '- dep: …'")
         return None
     parsed = [_listed_step(item, report) for item in items]
-    return _group_with(name, tuple(step for step in parsed if step is not None), node, report, keys)
+    group = _group_with(name, tuple(one for one in parsed if isinstance(one, StepSource)), node, report, keys)
+    return replace(group, todos=tuple(one for one in parsed if isinstance(one, str)))
 
 
 def _group_with(
@@ -297,8 +302,15 @@ def _group_with(
         deploys=keys.get("deploys"),
         reuse=keys.get("reuse"),
         paths=check_paths(report, keys.get("paths"), paths_field(report, keys.get("paths"))),
+        changed=_changed(keys.get("changed"), report),
         checkout=keys.get("checkout"),
     )
+
+
+def _changed(node: Node | None, report: DocumentReport) -> ChangeCondition | None:
+    if (changed := changed_field(report, node)) is not None:
+        check_paths(report, node.get("files") if isinstance(node, MapNode) else node, changed.files, "changed")
+    return changed
 
 
 def _needs(keys: MapNode, report: DocumentReport) -> tuple[Node, ...]:
@@ -306,7 +318,8 @@ def _needs(keys: MapNode, report: DocumentReport) -> tuple[Node, ...]:
     return (node,) if isinstance(node, ScalarNode) else list_field(report, node, "needs", "a list of tasks")
 
 
-def _listed_step(node: Node, report: DocumentReport) -> StepSource | None:
+def _listed_step(node: Node, report: DocumentReport) -> StepSource | str | None:
+    """Parse an item of `steps`. For a placeholder, return the message of its `todo`."""
     if not isinstance(node, MapNode):
         hint = hint_for_step(node.text) if isinstance(node, ScalarNode) and node.text else None
         report.error(
@@ -314,8 +327,8 @@ def _listed_step(node: Node, report: DocumentReport) -> StepSource | None:
         )
         return None
     check_keys(report, node, STEP)
-    if _is_left_to_do(node, report, has_work=any(node.get(key) is not None for key in COMMANDS)):
-        return None
+    if todos := _blocking_todos(node, report, has_work=any(node.get(key) is not None for key in COMMANDS)):
+        return todos[0]
     if node.get("run") is None and (key := next((one for one in ("shell", "compat") if node.get(one)), None)):
         tell = report.slip if key == "shell" else report.warn
         tell(node.keys[key], "no-effect", f"'{key}' applies only to 'run', which this step does not have", "remove it")

@@ -123,6 +123,11 @@ async def due_to_resolve(snapshot: Snapshot, count: int) -> list[Row]:
     return await snapshot.rows(_DUE, (count,))
 
 
+async def due_unchanged(snapshot: Snapshot) -> list[Row]:
+    """Return the tasks that `changed` skips and that wait for the result of an earlier run."""
+    return await snapshot.rows(_DUE_UNCHANGED)
+
+
 async def needed_by(snapshot: Snapshot, due: Row, read: Sequence[str]) -> tuple[int, list[Row]]:
     """Load the upstream tasks whose outputs are needed to evaluate a task's runtime expressions.
 
@@ -136,9 +141,14 @@ async def needed_by(snapshot: Snapshot, due: Row, read: Sequence[str]) -> tuple[
     return size, await snapshot.rows(_NEEDED, about) if size <= limits.READ_OUTPUTS_CHARS_MAX else []
 
 
-_DUE: Final = """
+_SINCE: Final = "COALESCE(IIF(json_valid(spec), json_extract(spec, '$.unchanged_since'), NULL), '')"
+_DUE: Final = f"""
 SELECT run_id, position, spec, needs FROM task INDEXED BY task_due
-WHERE late_state = 'due' AND state = 'pending' ORDER BY run_id, position LIMIT ?
+WHERE late_state = 'due' AND state = 'pending' AND {_SINCE} = '' ORDER BY run_id, position LIMIT ?
+"""
+_DUE_UNCHANGED: Final = f"""
+SELECT run_id, position, name, {_SINCE} AS since, json_extract(spec, '$.refusal') AS refusal
+FROM task INDEXED BY task_due WHERE late_state = 'due' AND state = 'pending' AND since != '' ORDER BY run_id, position
 """
 _WITH_NAMED: Final = """
 WITH needed AS (SELECT position FROM task WHERE run_id = ?1 AND name IN (SELECT value FROM json_each(?2))),

@@ -65,11 +65,11 @@ def test_imported_crontab_line_behaves_as_in_cron(call: Call) -> None:
     assert code == 1 and "an agent that runs as nobody-else" in printed
 
 
-def test_import_never_overwrites_and_its_todos_block_the_run(call: Call) -> None:
+def test_import_never_overwrites_and_its_todos_fail_the_run(call: Call) -> None:
     Path(".github/workflows/a.yml").write_text(workflow("{uses: a/b@v1}, {run: 'echo ${{ secrets.KEY }}'}"))
     code, printed = call("import")
     assert code == 1 and "a.yml:3: todo: 'a/b'" in printed and "pistage secret set key" in printed
-    assert call("lint")[0] == call("run", *HOST)[0] == 2
+    assert (call("lint")[0], call("plan")[0], call("run", *HOST)[0]) == (2, 0, 1)
     Path(".pistage/a.yaml").write_text("mine")
     Path(".github/workflows/b.yml").write_text(workflow())
     Path(".github/workflows/c.yml").write_text("jobs: [")

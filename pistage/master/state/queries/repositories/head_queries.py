@@ -23,14 +23,14 @@ FROM repository LEFT JOIN forge ON forge.project = repository.project AND forge.
 WHERE repository.project = ?
 """
 _HEADS: Final = "SELECT ref, commit_id, at, pull_request, files, skips FROM head WHERE repository_id = ?"
-_RUN: Final = f"""
+CHECKED_RUN: Final = f"""
 SELECT id, git_file, git_event, IIF(is_undeployed, 'succeeded', state) AS state, debugged, failed_before,
   (finished_at IS NULL OR failed_before != '[]') AND {HAS_DEPLOYMENTS} AS has_deployments FROM run
 """
 _BASE: Final = "IIF(pull_request IS NULL, '', json_extract(plan, '$.git.pull_request.base'))"
 # Match the repository by id, because runs outlive their repository and its name may be reused. Exclude pull request
 # runs for a different base branch, and backfill runs, which are only about a past date.
-_OF_COMMIT: Final = f"""{_RUN} WHERE id IN (
+_OF_COMMIT: Final = f"""{CHECKED_RUN} WHERE id IN (
   SELECT MAX(id) FROM run INDEXED BY run_by_commit
   WHERE project = ?1 AND git_commit = ?2 AND repository_id = ?3 AND git_ref IN (?4, ?5) AND git_event != 'manual'
     AND NOT is_backfill
@@ -49,7 +49,7 @@ WITH RECURSIVE file (path) AS (
   SELECT (SELECT MIN(git_file) FROM run INDEXED BY run_by_file
           WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file > path)
   FROM file WHERE path IS NOT NULL)
-{_RUN} WHERE +repository_id = ?4 AND id IN (
+{CHECKED_RUN} WHERE +repository_id = ?4 AND id IN (
   SELECT (SELECT MAX(id) FROM run INDEXED BY run_by_file
           WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file = path AND git_event != 'manual'
             AND NOT is_backfill)
@@ -60,7 +60,7 @@ SELECT MAX(id), pull_request, state FROM run INDEXED BY run_by_commit
 WHERE project = ? AND git_commit = ? AND repository_id = ? AND git_event = 'pull_request' AND is_untrusted IS NULL
 GROUP BY git_file ORDER BY 1 DESC
 """
-_WITH_IDS: Final = f"{_RUN} WHERE id IN (SELECT value FROM json_each(?))"
+_WITH_IDS: Final = f"{CHECKED_RUN} WHERE id IN (SELECT value FROM json_each(?))"
 _UNPOSTED: Final = """
 SELECT commit_id, context, run_id, is_final, problem FROM commit_status INDEXED BY commit_status_failing
 WHERE repository_id = ?1 AND problem != '' AND commit_id IN (SELECT commit_id FROM head WHERE repository_id = ?1)
@@ -132,7 +132,7 @@ async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[H
     unpassed = {row["context"] for row in await snapshot.rows(_REMOVED, (repository_id, commit, ref, branch))}
     found = []
     for row in (*own, *relied):
-        state = await _state_of_check(snapshot, row)
+        state = await state_of_check(snapshot, row)
         found.append(_run_of(row, state, is_current=state != State.SUCCEEDED or _context_of(row) not in unpassed))
     pushed = {run.file: run.id for run in sorted(found, key=lambda run: run.id) if not run.is_scheduled}
     found = [
@@ -141,7 +141,7 @@ async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[H
         if not run.is_scheduled or run.file not in pushed or _has_failed_since(run, pushed[run.file])
     ]
     for file in older.keys() - {run.file for run in found}:
-        found.append(_run_of(older[file], await _state_of_check(snapshot, older[file]), is_current=False))
+        found.append(_run_of(older[file], await state_of_check(snapshot, older[file]), is_current=False))
     files = {run.file for run in found if run.file} if head["files"] is None else json.loads(head["files"])
     shown = (run for run in found if run.file in files and not (about and run.is_scheduled))
     return sorted(shown, key=lambda run: (run.file, run.id))
@@ -175,7 +175,8 @@ def _context_of(run: Row) -> str:
     return context_of(GitFacts(repository="", commit="", event=GitEvent(run["git_event"]), file=run["git_file"]))
 
 
-async def _state_of_check(snapshot: Snapshot, run: Row) -> State:
+async def state_of_check(snapshot: Snapshot, run: Row) -> State:
+    """Return the state of a `CHECKED_RUN` row, without the deployments that its commit status ignores."""
     found = check_without_gates(*await checked_tasks(snapshot, run, run["id"]))
     return State(run["state"]) if found is None else found[0]
 

@@ -97,16 +97,17 @@ async def last_results(
     `stands_for` lists other refs for which the new run's result also counts. A task is omitted if a later run on one of
     those refs needed the task and the task did not pass.
     """
-    found = await _of_ref(snapshot, repository_id, BRANCHES + git.default_branch, git)
-    found |= await _of_ref(snapshot, repository_id, git.ref, git)
+    found = await results_of_ref(snapshot, repository_id, BRANCHES + git.default_branch, git)
+    found |= await results_of_ref(snapshot, repository_id, git.ref, git)
     for ref in stands_for:
-        for task, other in (await _of_ref(snapshot, repository_id, ref, git)).items():
+        for task, other in (await results_of_ref(snapshot, repository_id, ref, git)).items():
             if task in found and other.run_id > found[task].run_id and not (other.has_passed or other.was_not_needed):
                 del found[task]
     return found
 
 
-async def _of_ref(snapshot: Snapshot, repository_id: str, ref: str, git: GitFacts) -> dict[str, LastResult]:
+async def results_of_ref(snapshot: Snapshot, repository_id: str, ref: str, git: GitFacts) -> dict[str, LastResult]:
+    """Return the latest result of each task of the file `git.file` on one ref, by task name."""
     runs = await snapshot.rows(_RUNS, (repository_id, ref, git.file))
     snapshot = await snapshot.of_runs(run_id for (run_id,) in runs)
     rows = await snapshot.rows(_LAST, (repository_id, ref, git.file, git.is_untrusted))

@@ -1,7 +1,7 @@
 """Tests of the pipeline file features that ease migration from other CI tools.
 
 `shell` chooses the shell of `run` steps, `compat` provides another tool's environment variables, and `todo` marks
-unported work and blocks the run. The tests also cover a relative `workdir` and mappings as matrix values.
+unported work and fails its task. The tests also cover a relative `workdir` and mappings as matrix values.
 """
 
 import json
@@ -9,13 +9,14 @@ import json
 import pytest
 
 from pistage.core.definition import lint
+from pistage.core.definition.planner.local_runs import with_only
 from pistage.core.definition.planner.runtime_expressions import resolve_task
 from pistage.core.demand import demands_of
 from pistage.core.plans.compat import EVENTS
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.plan import Compat
 from pistage.core.plans.resolved_tasks import texts_of
-from tests.support.core.definition.commits import a_commit, errors_at
+from tests.support.core.definition.commits import a_commit, errors_at, plan_at
 from tests.support.core.definition.documents import only_step, only_task, plan_of, refused
 
 
@@ -69,11 +70,19 @@ def test_a_relative_workdir_is_below_the_workspace(written: str, path: str) -> N
         "tasks: {a: [{todo: port it, may_fail: true}]}",
     ],
 )
-def test_todo_key_is_reported_as_a_single_error_by_lint_run_and_push(text: str) -> None:
+def test_todo_key_is_an_error_in_lint_and_fails_its_task_in_a_run(text: str) -> None:
     text = f"name: a\n{text}"
     assert [one.message for one in lint(text, actions=None).errors] == ["todo: port it"]
-    assert [one["code"] for one in refused(text)] == ["todo"]
-    assert [one.code for one in errors_at(a_commit(text))] == ["todo"]
+    for task in (plan_of(text).task_of("a"), plan_at(a_commit(text)).task_of("a")):
+        assert (task.refusal, task.skip_reason, task.may_fail, list(task.steps())) == ("todo: port it", None, False, [])
+    assert [one.code for one in errors_at(a_commit(text), may_refuse_tasks=False)] == ["todo"]
+
+
+def test_only_can_leave_a_todo_out_but_a_start_task_cannot() -> None:
+    text = "name: a\ntasks: {a: {todo: port it}, b: {needs: a, run: x}, c: {run: x}}"
+    assert with_only(plan_of(text), ["c"]).task_of("a").skip_reason == "the run is for only c"
+    assert with_only(plan_of(text), ["b"]).task_of("a").skip_reason is None
+    assert plan_at(a_commit(text), start_node="b").task_of("a").skip_reason is None
 
 
 @pytest.mark.parametrize("key", ["todo", "TODO", "todos", "compat", "title"])
@@ -84,9 +93,9 @@ def test_older_file_that_used_a_new_key_as_a_comment_keeps_its_meaning(key: str,
         assert plan_of(noted).tasks == plan_of(plain).tasks
 
 
-def test_a_todo_in_a_called_file_fails_the_push() -> None:
+def test_a_todo_in_a_called_file_fails_the_calling_task() -> None:
     commit = a_commit("on: push\ndep: ./b.yaml", {"b.yaml": "tasks: {a: [{todo: }]}"})
-    assert [one.code for one in errors_at(commit)] == ["todo"]
+    assert [task.refusal for task in plan_at(commit).tasks] == ["todo: something is left to do here"]
 
 
 def test_matrix_values_may_be_mappings() -> None:

@@ -1,0 +1,108 @@
+"""The `changed` key: a condition on the files that a push or pull request changes, whatever earlier runs did."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.definition.document import schemas
+from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
+from pistage.core.definition.document.fields import check_keys
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.repository.filters import ChangedFiles, NameFilter, paths_field, patterns_schema
+from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.plans.plan import Task, When
+from pistage.core.repositories.commits import Commit
+from pistage.core.values.nodes import MapNode, Node
+from pistage.value import Frozen, replace
+
+_EVENTS: Final = (GitEvent.PUSH, GitEvent.PULL_REQUEST)
+CHANGED: Final = level_of(
+    "changed",
+    KeySpec("files", "Patterns of the files, one of which must have changed.", patterns_schema()),
+    KeySpec("unless", "A condition under which the task runs although no such file has changed.", schemas.word()),
+)
+CHANGED_BY_EVENT: Final = level_of(
+    "on.changed",
+    KeySpec("push", "The patterns for pushes. Without them, pushes are not filtered.", patterns_schema()),
+    KeySpec("pull_request", "The patterns for pull requests.", patterns_schema()),
+)
+UNKNOWN_CHANGES: Final = (
+    f"'changed' cannot tell which files changed: there is no commit to compare with, over {limits.CHANGED_PATHS_MAX:,}"
+    " files differ, or matching takes too long; a manual run ignores 'changed'"
+)
+
+
+class ChangeCondition(Frozen):
+    """A task's `changed` key. `unless` is a condition that has not been evaluated yet."""
+
+    files: NameFilter
+    unless: Node | None = None
+
+
+class PushMatcher:
+    """Applies `changed` filters to the event of a commit. All filters share one limit on the matching work."""
+
+    def __init__(self, commit: Commit) -> None:
+        self._commit = commit
+        self._pushed = ChangedFiles(replace(commit, changed=commit.pushed.paths))
+        self._missed = ChangedFiles(replace(commit, changed=commit.pushed.missed))
+
+    def matches(self, files: NameFilter | None) -> bool | None:
+        """Return whether the event passes the filter, or None if that is unknown. Events without changes pass."""
+        return True if files is None or not has_changes(self._commit.git) else self._pushed.matches(files)
+
+    def reason_to_skip(self, files: NameFilter) -> str:
+        """Return the message for a task or file whose filter the event does not pass."""
+        return f"the {self._commit.git.event.replace('_', ' ')} changes no file that matches {files}"
+
+    def guarded(self, task: Task, files: NameFilter) -> Task:
+        """Prevent a task that `changed` skips from hiding a failure, or a change that it has never run on.
+
+        The steps stay skipped in any case. If the skip is in doubt, the leader either skips or fails the task later.
+        """
+        if self._missed.matches(files) is not False:
+            since = self._commit.git.commit
+            doubt = "an earlier push may have changed one without running the task; start a manual run, then retry"
+        elif since := self._commit.pushed.unpassed.get(task.name, ""):
+            doubt = f"the task has not passed since {since[:10]}; retry that commit's run, then this one"
+        else:
+            return task
+        refusal = f"{task.skip_reason}, but {doubt}"
+        return replace(task, skip_reason=None, refusal=refusal, unchanged_since=since, when=When.SUCCESS, reuse=None)
+
+
+def has_changes(git: GitFacts) -> bool:
+    """Return whether `changed` applies: the event is a push or pull request, and is not simulated by a local run."""
+    return git.event in _EVENTS and not git.directory
+
+
+def changed_schema(*, is_by_event: bool = False) -> Schema:
+    mapping = schemas.mapping(CHANGED_BY_EVENT) if is_by_event else schemas.mapping(CHANGED, "files")
+    return schemas.any_of(patterns_schema(), mapping)
+
+
+def changed_field(report: DocumentReport, node: Node | None) -> ChangeCondition | None:
+    """Read a task's `changed`. Return None if it is absent or invalid."""
+    unless = None
+    if report.forgives_slips:  # such a file has no commit, and an earlier release may have stored it with any value
+        return None
+    if isinstance(node, MapNode):
+        check_keys(report, node, CHANGED)
+        if node.get("files") is None:
+            report.error(node, "no-files", "changed has no 'files'", "write changed: [db/**]")
+        node, unless = node.get("files"), node.get("unless")
+    files = paths_field(report, node, "changed")
+    return None if files is None else ChangeCondition(files=files, unless=unless)
+
+
+def changed_by_event_field(report: DocumentReport, node: Node | None) -> Mapping[GitEvent, NameFilter]:
+    """Read `on.changed`, and return the filter of each event that has one."""
+    if not isinstance(node, MapNode):
+        files = paths_field(report, node, "on.changed")
+        return {} if files is None else dict.fromkeys(_EVENTS, files)
+    for key in node.entries.keys() - CHANGED_BY_EVENT.keys:  # an ignored key would leave its event unfiltered
+        report.slip(node.keys[key], "unknown-key", "on.changed takes only 'push' and 'pull_request'", "correct the key")
+    found = {event: paths_field(report, node.get(event), f"on.changed.{event}") for event in _EVENTS}
+    return {event: files for event, files in found.items() if files is not None}

@@ -1,0 +1,60 @@
+"""Finds the files that a push or pull request changes, for `changed` filters."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts
+from pistage.core.repositories import merge_queue
+from pistage.core.repositories.commits import Commit, PushedChanges
+from pistage.core.repositories.comparison import RepositoryEvent
+from pistage.master.consensus.replica import Replica
+from pistage.master.repositories.commit_reader import CommitReader
+from pistage.master.state.queries.repositories import change_queries
+from pistage.value import replace
+
+
+class ChangeFinder:
+    """Compares the commit of one repository event with earlier commits. The commit must be in the reader's mirror."""
+
+    def __init__(self, replica: Replica, repository_id: str, reader: CommitReader, event: RepositoryEvent) -> None:
+        self._replica, self._repository_id, self._reader = replica, repository_id, reader
+        self._before: Mapping[str, str] = {move.ref: move.before for move in event.moves}
+        self._paths: dict[tuple[str, str, bool], tuple[str, ...] | None] = {}
+
+    async def with_changes(self, commit: Commit) -> Commit:
+        """Return the commit with what the `changed` filters of its file `commit.git.file` need."""
+        git = commit.git
+        # Most files need no comparison. The NUL bytes are those of UTF-16.
+        if git.is_of_tag or b"changed" not in commit.files[git.file].replace(b"\0", b""):
+            return commit
+        before = self._before.get(git.ref, "")
+        if git.event is GitEvent.PULL_REQUEST or not before:
+            return replace(commit, pushed=PushedChanges(paths=await self._since_base(git, git.commit)))
+        if (paths := await self._between(before, git.commit)) is None:
+            return commit
+        async with self._replica.reader.snapshot() as snapshot:
+            last = await change_queries.last_planned_commit(snapshot, self._repository_id, git)
+            unpassed = await change_queries.unpassed_tasks(snapshot, self._repository_id, git)
+        missed = await self._missed(git, last, before)
+        return replace(commit, pushed=PushedChanges(paths=paths, missed=missed, unpassed=unpassed))
+
+    async def _missed(self, git: GitFacts, last: str | None, before: str) -> tuple[str, ...] | None:
+        """Return the files that pushes without a run have changed. `last` is the last commit that had a run."""
+        if last is not None:
+            return () if last == before else await self._between(last, before)
+        if git.branch == git.default_branch or git.file not in await self._reader.mirror.definitions_of(before):
+            return ()  # what precedes the adoption of a pipeline is not its concern
+        return await self._since_base(git, before)
+
+    async def _since_base(self, git: GitFacts, commit: str) -> tuple[str, ...] | None:
+        """Return the files that `commit` changes since its merge base with the target or default branch."""
+        is_merged = git.event is GitEvent.PULL_REQUEST or merge_queue.queued_in(git.ref, {}) is not None
+        base = BRANCHES + (git.pull_request.base if is_merged and git.pull_request else git.default_branch)
+        head = None if base == git.ref else self._reader.seen.get(base)
+        return None if head is None else await self._between(head.commit, commit, from_merge_base=True)
+
+    async def _between(self, since: str, commit: str, *, from_merge_base: bool = False) -> tuple[str, ...] | None:
+        if (key := (since, commit, from_merge_base)) not in self._paths:
+            self._paths[key] = await self._reader.mirror.changed_paths(since, commit, from_merge_base=from_merge_base)
+        return self._paths[key]

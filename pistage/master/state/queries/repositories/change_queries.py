@@ -1,0 +1,60 @@
+"""Queries for the earlier runs of a branch, which keep a task that `changed` skips from hiding a failure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.core.model import State
+from pistage.core.plans.git import GitFacts
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.repositories.head_queries import CHECKED_RUN, state_of_check
+from pistage.master.state.queries.repositories.result_queries import results_of_ref
+
+_RUNS_MAX: Final = 20  # the newest runs of two commits that are searched for a task's result
+_LAST_PLANNED: Final = """
+SELECT git_commit FROM run INDEXED BY run_by_file
+WHERE project = (SELECT project FROM repository WHERE id = ?1) AND repository = ?2 AND git_ref = ?3 AND git_file = ?4
+  AND repository_id = ?1 AND git_event = 'push' AND retry_of IS NULL
+  AND COALESCE(json_extract(plan, '$.refusal'), '') = ''
+ORDER BY id DESC LIMIT 1
+"""
+_OTHER_RUNS: Final = f"""{CHECKED_RUN} WHERE id IN (
+  SELECT other.id FROM run AS own CROSS JOIN run AS other INDEXED BY run_by_commit
+  ON other.project = own.project AND other.git_commit IN (own.git_commit, ?2) AND other.git_file = own.git_file
+  WHERE own.id = ?1 AND other.id != ?1 AND (other.repository_id, other.git_ref) = (own.repository_id, own.git_ref)
+    AND (other.is_untrusted IS NULL OR own.is_untrusted)
+  ORDER BY other.id DESC LIMIT {_RUNS_MAX})
+ORDER BY id DESC
+"""
+_TASK: Final = """
+SELECT state, state = 'succeeded' OR may_fail OR state = 'skipped' AND (is_skip_planned OR run_when = 'failure')
+FROM task WHERE run_id = ? AND name = ? AND leg_of IS NULL AND is_skip_planned IS NOT 1
+  AND COALESCE(json_extract(spec, '$.unchanged_since'), '') = ''
+"""
+
+
+async def last_planned_commit(snapshot: Snapshot, repository_id: str, git: GitFacts) -> str | None:
+    """Return the commit of the last push to `git.ref` for which the file `git.file` got a run with tasks."""
+    commit: str | None = await snapshot.value(_LAST_PLANNED, (repository_id, git.repository, git.ref, git.file))
+    return commit
+
+
+async def unpassed_tasks(snapshot: Snapshot, repository_id: str, git: GitFacts) -> dict[str, str]:
+    """Return the tasks whose last run on `git.ref` has failed or is unfinished, each with that run's commit."""
+    results = await results_of_ref(snapshot, repository_id, git.ref, git)
+    return {task: last.commit for task, last in results.items() if not (last.has_passed or last.was_not_needed)}
+
+
+async def has_passed_since(snapshot: Snapshot, run_id: str, task: str, commit: str) -> bool | None:
+    """Return whether a task passed in its latest other run on the same ref, at `commit` or at the run's own commit.
+
+    Return None while the task is unfinished in an older run. A newer run is not awaited, because a concurrency group
+    may hold it back until this run ends.
+    """
+    for run in await snapshot.rows(_OTHER_RUNS, (run_id, commit)):
+        if (row := await (await snapshot.of_runs([run["id"]])).row(_TASK, (run["id"], task))) is None:
+            continue
+        if row[1] or await state_of_check(snapshot, run) is State.SUCCEEDED:
+            return run["debugged"] is None
+        return False if State(row[0]).is_terminal or run["id"] > run_id else None
+    return False

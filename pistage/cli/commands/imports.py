@@ -34,7 +34,7 @@ def importable_files(top: Path) -> list[Path]:
     Without a FILE, converts .github/workflows/ and .gitlab-ci.yml of the working tree. `-` reads standard input. The
     results go to .pistage/, and those of a crontab to the current directory. Existing files are never overwritten.
 
-    Whatever cannot be converted becomes a `todo`, which `lint` and `run` refuse. The exit code is 1 if a `todo` is
+    Whatever cannot be converted becomes a `todo`, which fails `lint` and its task. The exit code is 1 if a `todo` is
     left, and 2 if a file could not be read or written.
     """,
 )

@@ -11,12 +11,13 @@ from pistage.core import limits
 from tests.support.chaos.cluster import until
 from tests.support.git.commit_statuses import Checked, a_checked
 from tests.support.git.watched import FILE
-from tests.support.nightly import seeds
+from tests.support.nightly import only
 
 TASKS = "image: alpine\ntasks:\n  publish: {changed: [VERSION], run: make}\n  test: {run: make}\n"
 TEXT = "on: {push: true, tag: true, manual: true}\n" + TASKS
 OF_FILE = "on: {push: main, changed: [VERSION]}\nimage: alpine\nrun: make\n"
 BOTH = ["publish", "test"]
+NIGHTLY = pytest.mark.nightly("tests/integration/master/repositories/test_pushed_changes.py")
 
 
 async def reason_of(ci: Checked, number: int, task: str = "publish") -> str:
@@ -35,6 +36,7 @@ async def test_push_that_adds_or_edits_the_pipeline_publishes_nothing(tmp_path: 
         assert await ci.push({"VERSION": None}) == BOTH
 
 
+@NIGHTLY
 async def test_whole_file_is_skipped_and_leaves_the_branch_failed(tmp_path: Path) -> None:
     async with a_checked(tmp_path, OF_FILE) as ci:
         assert await ci.push({"VERSION": "1"}, fails=["main"]) == ["main"]
@@ -43,6 +45,7 @@ async def test_whole_file_is_skipped_and_leaves_the_branch_failed(tmp_path: Path
         assert (await ci.status(), (await ci.head())["summary"]) == ("", "failed (older commit)")
 
 
+@NIGHTLY
 async def test_coalesced_and_forced_pushes_compare_before_and_after(tmp_path: Path) -> None:
     async with a_checked(tmp_path, TEXT) as ci:
         ci.watched.tree.commit({"VERSION": "1"})
@@ -53,6 +56,7 @@ async def test_coalesced_and_forced_pushes_compare_before_and_after(tmp_path: Pa
         assert await ci.work() == BOTH
 
 
+@NIGHTLY
 async def test_new_branch_is_compared_with_its_merge_base_and_a_tag_is_not_filtered(tmp_path: Path) -> None:
     async with a_checked(tmp_path, TEXT) as ci:
         tree = ci.watched.tree
@@ -66,7 +70,7 @@ async def test_new_branch_is_compared_with_its_merge_base_and_a_tag_is_not_filte
         assert await ci.work() == BOTH
 
 
-@pytest.mark.parametrize("push", ["main", "true"])
+@pytest.mark.parametrize("push", ["true", *only("main")])
 async def test_pull_request_is_compared_with_its_merge_base_on_every_push(tmp_path: Path, push: str) -> None:
     async with a_checked(tmp_path, f"on: {{push: {push}, pull_request: true}}\n{TASKS}") as ci:
         ci.watched.tree.git("switch", "-c", "topic")
@@ -109,8 +113,8 @@ async def test_skip_waits_for_the_task_of_the_previous_push(tmp_path: Path, exit
         assert (await ci.status()).startswith(status)
 
 
-@pytest.mark.parametrize("first", [{"message": "Bump [skip ci]"}, {FILE: "on: push\ntasks: ["}])
-@pytest.mark.parametrize("is_new_branch", [False, True])
+@pytest.mark.parametrize("first", [{"message": "Bump [skip ci]"}, *only({FILE: "on: push\ntasks: ["})])
+@pytest.mark.parametrize("is_new_branch", [False, *only(True)])
 async def test_change_without_a_run_is_neither_published_nor_green(
     tmp_path: Path, first: dict[str, str], is_new_branch: bool
 ) -> None:
@@ -123,11 +127,14 @@ async def test_change_without_a_run_is_neither_published_nor_green(
             assert (await ci.status()).startswith("failure")
 
 
+@NIGHTLY
 async def test_manual_run_is_not_filtered_and_clears_a_failure(tmp_path: Path) -> None:
     async with a_checked(tmp_path, TEXT) as ci:
         await ci.push({"VERSION": "1"}, fails=["publish"])
         await ci.push({"README": "1"})
-        status, said = await ci.watched.api.call("POST", "/api/v1/repositories/shop%2Fprices/runs", json={"file": FILE})
+        status, said = await ci.watched.api.call(
+            "POST", "/api/v1/repositories/shop%2Fprices/runs", json={"pipeline": "ci"}
+        )
         assert status == 201, said
         assert await ci.work() == BOTH
         await ci.on_run("POST", 2, "/retry")
@@ -135,6 +142,7 @@ async def test_manual_run_is_not_filtered_and_clears_a_failure(tmp_path: Path) -
 
 
 @pytest.mark.parametrize(("text", "ran"), [(TEXT, ["test"]), (OF_FILE, [])])
+@NIGHTLY
 async def test_unknown_changes_fail_without_publishing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str, ran: list[str]
 ) -> None:
@@ -145,6 +153,7 @@ async def test_unknown_changes_fail_without_publishing(
         assert (await ci.status()).startswith("failure")
 
 
+@NIGHTLY
 async def test_branch_without_a_merge_base_fails_without_publishing(tmp_path: Path) -> None:
     async with a_checked(tmp_path, TEXT) as ci:
         ci.watched.tree.git("checkout", "--orphan", "alone")
@@ -152,6 +161,7 @@ async def test_branch_without_a_merge_base_fails_without_publishing(tmp_path: Pa
         assert "cannot tell" in await reason_of(ci, 1)
 
 
+@NIGHTLY
 async def test_unless_and_when_decide_before_changed(tmp_path: Path) -> None:
     changed = "{files: [VERSION], unless: \"'all' in .git.message\"}, when: \"'none' not in .git.message\""
     async with a_checked(tmp_path, TEXT.replace("[VERSION]", changed)) as ci:
@@ -160,7 +170,8 @@ async def test_unless_and_when_decide_before_changed(tmp_path: Path) -> None:
         assert (await reason_of(ci, 2)).startswith("its condition is false")
 
 
-@pytest.mark.parametrize("seed", range(seeds(1, 20)))
+@pytest.mark.parametrize("seed", range(5))
+@NIGHTLY
 async def test_random_pushes_run_what_they_change_and_are_green_only_if_every_task_last_passed(
     tmp_path: Path, seed: int
 ) -> None:

@@ -24,7 +24,8 @@ _REASONS = {
     "It depends on the timing or repetition of processes, which the simulated agent does not have.": """
         async cleanup_timeout step.on step.retry on_partition timeout""",
     "It only affects placement, which the fleet simulator covers.": "agent priority queue queue_timeout resources",
-    "It grants access, which the simulator of guards covers.": "id_tokens secrets",
+    "It grants access, which the simulator of guards covers.": "id_tokens provider_token secrets",
+    "It skips without a proof, which the oracle forbids; test_pushed_changes.py has its random histories.": "changed",
     "It does not affect verdicts, outputs or artifacts.": "notify reports",
     "It belongs to pipeline JSON, which a repository cannot contain.": """
         json._class json._id json.alias json.authConfig json.command json.crontab json.dependencies json.entryPoint

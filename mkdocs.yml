@@ -54,6 +54,7 @@ nav:
           - guides/test-reports.md
           - guides/secrets.md
           - guides/identity-tokens.md
+          - guides/provider-tokens.md
       - Start runs:
           - guides/repositories.md
           - guides/manual-runs.md

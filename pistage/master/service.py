@@ -72,6 +72,7 @@ from pistage.master.planning.planner import Planner
 from pistage.master.planning.runtime_expressions import RuntimeExpressionResolver
 from pistage.master.repositories.deployer import Deployer
 from pistage.master.repositories.polling import PollContext
+from pistage.master.repositories.provider_tokens import ProviderTokenIssuer
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.repositories.status_poster import StatusPoster
 from pistage.master.repositories.unfiltered_runs import check_paths
@@ -144,6 +145,7 @@ class _TriggerParts(TypedDict):
     after_runs_trigger: AfterRunsTrigger
     inbox: WebhookInbox
     remotes: Remotes
+    provider_tokens: ProviderTokenIssuer
     watcher: Watcher
 
 
@@ -395,6 +397,7 @@ class Master:
             "backfill_trigger": BackfillTrigger(replica, planner, refuse_unless_space=refuse_full_disk),
             "inbox": WebhookInbox(MasterPath.INBOX.within(settings.data_dir), directory.is_lone),
             "remotes": remotes,
+            "provider_tokens": ProviderTokenIssuer(replica, remotes),
             "watcher": watcher,
         }
 
@@ -576,7 +579,9 @@ async def _start_background_work(stack: AsyncExitStack, context: ApiContext) -> 
     )
     await stack.enter_async_context(running(context.inbox.serve(context.delivery_runs.make_run_on_leader)))
     stack.push_async_callback(context.inbox.until_empty, _DELIVERIES_WAIT_S)  # runs after the server has stopped
-    await stack.enter_async_context(running(context.id_tokens.serve(), context.vault.keep_token()))
+    await stack.enter_async_context(
+        running(context.id_tokens.serve(), context.vault.keep_token(), context.provider_tokens.serve())
+    )
 
 
 @asynccontextmanager

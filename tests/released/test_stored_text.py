@@ -16,6 +16,8 @@ RECORDS = sorted(Path(__file__).parent.glob("stored-text-*.json"))
 NOT_STORED = (
     # The audited settings of an environment, which has gained settings that are empty in older clusters
     "rule.repositories rule.repository_ids",
+    # The same for a repository
+    "id owner forge_id spec.url",
     # Hints
     " holds a step that fails",
     "an admin changes that",

@@ -300,10 +300,12 @@ class Runner:
             return
         if self._steps.has_begun(self._assign.task.body):  # by an earlier agent process
             await self._secrets.open()
+            self._secrets.check_tokens(self._entry, has_begun=True)
             return
         try:
             async with self._brake.scope():
                 await self._secrets.open()
+            self._secrets.check_tokens(self._entry, has_begun=False)
         except StoppedError:
             pass
         except ExecutionError as failure:

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final
 
+from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin, no_login
 from pistage.agent.session.master_calls import MasterCalls
 from pistage.background import wait_at_most
-from pistage.core.plans.plan import FailureClass, Service, Step
+from pistage.core.plans.plan import PROVIDER_TOKEN, FailureClass, Service, Step
 from pistage.core.plans.secrets import SECRET_NAME, stored_password_names
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, field
@@ -31,6 +33,7 @@ from pistage.wire.stored_files import pack_fields, unpack_fields
 
 # Longest time to collect a batch while the previous request is pending, for example on a slow Vault.
 _TOGETHER_S: Final = 0.05
+_TOKENS = "provider tokens"  # journal key
 _TOGETHER_MAX: Final = 100
 
 #: Fetches the values of all secrets that an attempt uses. Raises PistageError if the masters deny them.
@@ -180,6 +183,19 @@ class AttemptSecrets:
         except PistageError as refusal:
             is_over = refusal.code is Code.STALE_FENCE
             raise ExecutionError(FailureClass.LOST if is_over else FailureClass.REFUSED, str(refusal)) from None
+
+    def check_tokens(self, entry: JournalEntry, *, has_begun: bool) -> None:
+        """Record which provider tokens the steps get. Raise ExecutionError if steps that have begun have others.
+
+        Another master creates another token, and the first one would stay valid without being masked.
+        """
+        tokens = sorted(value for name, value in self._values.items() if name.startswith(PROVIDER_TOKEN))
+        digests = [hashlib.sha256(token.encode()).hexdigest()[:16] for token in tokens]
+        if digests and not has_begun:
+            entry.write(_TOKENS, digests)
+        elif digests and list(entry.read(_TOKENS) or ()) != digests:
+            reason = "the agent restarted without the provider token of the steps, so their logs cannot be masked"
+            raise ExecutionError(FailureClass.LOST, reason)
 
     async def login(self, assign: Assign, registry: str) -> RegistryLogin | None:
         """Fetch the credentials for pulling images from `registry`. Return None if the masters have none.

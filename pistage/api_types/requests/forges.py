@@ -43,7 +43,7 @@ class RepositoryBody(Body):
     For a repository at a registered Git provider, give the provider in `forge` and the repository's `path` there.
     Otherwise give a `url`, with `username`, `password` and a CA certificate (`authority`) as needed.
 
-    The trust settings `forks`, `untrusted_branches` and `untrusted_authors` keep their current values if omitted.
+    The settings `forks`, `untrusted_branches`, `untrusted_authors` and `token_write` keep their values if omitted.
     """
 
     forge: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] = ""
@@ -56,4 +56,5 @@ class RepositoryBody(Body):
     forks: Literal["approve", "run", "ignore"] | None = None
     untrusted_branches: Annotated[list[str], Meta(max_length=limits.FILTER_PATTERNS_MAX)] | None = None
     untrusted_authors: Annotated[list[_Login], Meta(max_length=limits.FILTER_PATTERNS_MAX)] | None = None
+    token_write: list[str] | None = None  # the permissions with which provider tokens may write, such as `contents`
     move: bool = False  # change the URL of the existing repository with this name

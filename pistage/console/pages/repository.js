@@ -120,6 +120,7 @@ const about = (repository) => h('section', { class: 'heads sheet', 'aria-label':
   ['Fork pull requests', repository.forge && (FORKS[repository.forks] ?? repository.forks)],
   ['Untrusted branches', repository.untrusted_branches?.map(apart).join(', ')],
   ['Untrusted authors', repository.untrusted_authors?.map(apart).join(', ')],
+  ['Provider tokens may write', repository.token_write?.join(', ')],
   ['Added', [inParts`by ${personOf(repository.owner)}, `, time(repository.created_at)]],
 ]))
 

@@ -235,6 +235,15 @@ def _is_inside(variable: str) -> bool:
     return INSIDE in variable
 
 
+#: The prefix under which a token of the Git provider appears among a step's secrets. Its permissions follow, as in
+#: `contents=write,issues=read`.
+PROVIDER_TOKEN: Final = "provider_token:"
+
+
+def _is_provider_token(name: str) -> bool:
+    return name.startswith(PROVIDER_TOKEN)
+
+
 class StepSecret(Frozen):
     """A step's request for the secret `name`, with the facts that decide whether the request is granted.
 
@@ -248,7 +257,7 @@ class StepSecret(Frozen):
     """
 
     variable: Annotated[str, Since(4, _is_inside)]
-    name: str
+    name: Annotated[str, Since(6, _is_provider_token)]
     is_file: bool = False
     action: str = ""
     is_exposed: bool = False

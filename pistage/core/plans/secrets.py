@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final
 
 from pistage.core import codec
 from pistage.core.field_versions import Since
-from pistage.core.plans.plan import Constraint, StepSecret, Task
+from pistage.core.plans.plan import PROVIDER_TOKEN, Constraint, StepSecret, Task
 from pistage.value import Frozen, Hidden
 
 #: The pattern for the secret names that users can choose.
@@ -30,9 +30,7 @@ GIVEN_NAME: Final = re.compile(rf"(?:{KEPT_PASSWORD}|{SECRET_GIVEN})[0-9a-f]{{32
 #: The prefix under which an identity token (OIDC) for an audience appears among a step's secrets. The token is created
 #: on request.
 ID_TOKEN: Final = "id_token:"
-#: The same for a token of the Git provider. Its permissions follow, as in `contents=write,issues=read`.
-PROVIDER_TOKEN: Final = "provider_token:"
-#: The secret that a step gets instead if the provider cannot create tokens.
+#: The secret that a step gets for `provider_token` if the Git provider cannot create tokens.
 STORED_PROVIDER_TOKEN: Final = "provider-token"
 #: The permissions that a provider token can have, by their names in GitHub's API.
 TOKEN_PERMISSIONS: Final = (

@@ -50,3 +50,4 @@ class Repository(Frozen):
     authority: str = ""  # CA certificate as PEM, for a repository without a Git provider
     untrusted_branches: Annotated[tuple[str, ...], Since(5)] = ()  # patterns
     untrusted_authors: Annotated[tuple[str, ...], Since(5)] = ()  # login names at the Git provider
+    token_write: Annotated[tuple[str, ...], Since(6)] = ()  # the permissions with which provider tokens may write

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from pistage.core.plans.compat import is_fact_of_run
 from pistage.core.plans.env_files import texts_in
-from pistage.core.plans.plan import Step, Task
+from pistage.core.plans.plan import PROVIDER_TOKEN, Step, Task
 from pistage.core.plans.secrets import ID_TOKEN
 
 #: The predefined variables that a task with `reuse` does not get.
@@ -43,6 +43,8 @@ def obstacles_of(task: Task) -> Iterator[Obstacle]:
         yield Obstacle(
             "it has 'docker', and the images that it starts are unknown", "use 'services', or remove 'reuse'"
         )
+    if any(one.name.startswith(PROVIDER_TOKEN) for one in task.secret_uses()):
+        yield Obstacle("it has 'provider_token'", _APART)
     if any(one.mounts for one in task.containers):
         hint = "use 'artifacts', 'files' and 'cache'; move the pipeline's 'volumes' to the tasks that need them"
         yield Obstacle("it mounts a volume or a host directory, whose contents are unknown", hint)

@@ -36,6 +36,7 @@ from pistage.master.logs.retention import OutputRemover, OutputRetention
 from pistage.master.logs.store import OutputStore
 from pistage.master.planning.planner import Planner
 from pistage.master.planning.runtime_expressions import RuntimeExpressionResolver
+from pistage.master.repositories.provider_tokens import ProviderTokenIssuer
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.repositories.watcher import Watcher
 from pistage.master.secrets.credentials import Credentials
@@ -88,6 +89,7 @@ class ApiContext(Masters, kw_only=False):
     approval_timeouts: ApprovalTimeouts
     inbox: WebhookInbox
     remotes: Remotes
+    provider_tokens: ProviderTokenIssuer
     watcher: Watcher
     directory: Directory
     gate: ClientGate

@@ -105,6 +105,7 @@ _SHOWN: Final = {
     "repository.forks": "forks",
     "repository.untrusted_branches": "untrusted_branches",
     "repository.untrusted_authors": "untrusted_authors",
+    "repository.token_write": "token_write",
 }
 
 

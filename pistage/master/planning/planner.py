@@ -41,7 +41,7 @@ from pistage.core.definition.planner.local_runs import with_only
 from pistage.core.notices import without_events
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.languages import DEFAULTS, Language
-from pistage.core.plans.plan import Mount, Plan
+from pistage.core.plans.plan import PROVIDER_TOKEN, Mount, Plan
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.plans.transforms import (
     with_fresh_results,
@@ -330,8 +330,9 @@ class Planner:
             raise PistageError(
                 Code.INVALID, "some masters do not support `deploys` yet", hint="upgrade the others first"
             )
-        if not self._knows_warnings() and any(task.refusal for task in planned.plan.tasks):
-            raise PistageError(Code.INVALID, next(task.refusal for task in planned.plan.tasks if task.refusal))
+        for task in () if self._knows_warnings() else planned.plan.tasks:
+            if task.refusal or any(use.name.startswith(PROVIDER_TOKEN) for one in task.steps() for use in one.secrets):
+                raise PistageError(Code.INVALID, task.refusal or "some masters do not support `provider_token` yet")
         plan = with_hold(with_mounts(with_only(planned.plan, submission.only), submission.mounts), submission.hold_s)
         plan = with_fresh_results(plan) if submission.is_fresh else plan
         if submission.mounts and (own := actions(plan.name)) is not None and own.text == text:

@@ -22,13 +22,22 @@ from pistage.core.machine.repositories.rows import RepositoryStanding
 from pistage.core.model import AgentInfo
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import StepSecret
-from pistage.core.plans.secrets import ID_TOKEN, KEPT_PASSWORD, SECRET_GIVEN, SecretRule, secret_uses_of
+from pistage.core.plans.secrets import (
+    ID_TOKEN,
+    KEPT_PASSWORD,
+    SECRET_GIVEN,
+    STORED_PROVIDER_TOKEN,
+    SecretRule,
+    secret_uses_of,
+    stored_name_of,
+)
 from pistage.core.repositories.ref_rules import is_among, ref_options, ref_text, refs_text
 from pistage.errors import Code, PistageError
 from pistage.master.secrets import environment_grants, guarded_code, shell_rule
 from pistage.master.secrets.environment_grants import DeploymentTarget
 from pistage.master.secrets.guarded_code import hint_for_code
 from pistage.master.secrets.id_tokens import CLAIMS_OF_COMMIT, IdTokenSigner
+from pistage.master.secrets.provider_tokens import tokens_to_create
 from pistage.master.secrets.requesting_actions import actions_requesting
 from pistage.master.secrets.store import SecretStore
 from pistage.master.secrets.suspended_branches import branch_suffix, refuse_if_suspended
@@ -51,12 +60,13 @@ class GrantedSecrets(Frozen, kw_only=False):
     """The secrets that an attempt may receive.
 
     `values` holds those whose values are already known. `places` holds the location of each of the others in an
-    external store, such as Vault.
+    external store, such as Vault. `tokens` names the provider tokens that are yet to be created.
     """
 
     values: Hidden[dict[str, str]]
     places: dict[str, str]
     attempt: Hidden[Row]  # the row that `requesting_attempt` returned
+    tokens: Sequence[str] = ()
 
 
 async def secrets_for(
@@ -91,9 +101,10 @@ async def secrets_for(
     for use in (one for one in every if one.name.startswith(ID_TOKEN)):
         claims = await _claims(snapshot, row, target, use) | {"agent": row["agent_name"]}
         values[use.name] = signer.sign(use.name.removeprefix(ID_TOKEN), claims, wire.now_ms() // 1000)
-    uses = [one for one in every if not one.name.startswith(ID_TOKEN)]
+    tokens = await tokens_to_create(snapshot, row, every)
+    uses = [one for one in every if not one.name.startswith(ID_TOKEN) and one.name not in tokens]
     passwords = _passwords_of(task)
-    known = await store.read_all(snapshot, row["project"], dict.fromkeys([use.name for use in uses] + passwords))
+    known = await store.read_all(snapshot, row["project"], dict.fromkeys(_stored_names(uses) + passwords))
     # Checked after reading the values, so that no change can slip in between. An environment can request approval too.
     if task.get("approval") or task.get("deploys"):
         await guarded_code.refuse_unless_as_approved(snapshot, row)
@@ -102,16 +113,16 @@ async def secrets_for(
             raise _missing(password)
         values[password] = known[password].value.decode()
     for use in uses:
-        if (secret := known.get(use.name)) is None:
-            raise _missing(use.name)
-        await _refuse_unless_allowed(snapshot, row, target, use, secret.rule)
+        if (secret := known.get(name := stored_name_of(use.name))) is None:
+            raise _missing(name)
+        await _refuse_unless_allowed(snapshot, row, target, replace(use, name=name), secret.rule)
         if secret.rule.source:
             places[use.name] = secret.rule.source
         else:
             values[use.name] = secret.value.decode()
     names = ",".join((*values, *places))
     log.debug("attempt=%s agent=%s may have secrets=%s", request.attempt_id, row["agent_name"], names)
-    return GrantedSecrets(values, places, row)
+    return GrantedSecrets(values, places, row, tokens)
 
 
 async def refuse_unless_for_task(
@@ -140,7 +151,7 @@ async def refuse_unless_grantable(snapshot: Snapshot, run_id: str, position: int
     lates = await attempt_queries.runtime_values_of_jobs(snapshot, run_id, position) or [row["late"]]
     uses = list(dict.fromkeys(use for late in lates for use in secret_uses_of(task, late)))
     passwords = _passwords_of(task)
-    stored = await secret_queries.sealed(snapshot, row["project"], [use.name for use in uses] + passwords)
+    stored = await secret_queries.sealed(snapshot, row["project"], _stored_names(uses) + passwords)
     rules: dict[str, SecretRule] = {name: codec.from_json(SecretRule, one["rule"]) for name, one in stored.items()}
     if lost := [one for one in passwords if one not in rules]:
         raise _missing(lost[0])
@@ -167,13 +178,18 @@ async def _refuse_unless_usable(
     if uses:
         _refuse_unless_same_repository(row)
     await shell_rule.refuse_if_debugged(snapshot, row, uses)
-    for use in uses:
+    tokens = await tokens_to_create(snapshot, row, uses)
+    for use in (replace(one, name=stored_name_of(one.name)) for one in uses if one.name not in tokens):
         if use.name.startswith(ID_TOKEN):
             await _claims(snapshot, row, target, use)
         elif use.name not in rules:
             raise _missing(use.name)
         else:
             await _refuse_unless_allowed(snapshot, row, target, use, replace(rules[use.name], agents=()))
+
+
+def _stored_names(uses: Sequence[StepSecret]) -> list[str]:
+    return [stored_name_of(use.name) for use in uses]
 
 
 def _passwords_of(task: Mapping[str, Any]) -> list[str]:
@@ -184,6 +200,10 @@ def _missing(name: str) -> PistageError:
     if name.startswith(KEPT_PASSWORD):
         hint = "submit the pipeline again, with the password"
         return PistageError(Code.NOT_FOUND, "the registry password is no longer stored", hint=hint)
+    if name == STORED_PROVIDER_TOKEN:
+        reason = f"only a repository with a GitHub App gets short-lived tokens, and there is no secret {name!r}"
+        hint = f"create an access token at the Git provider, and store it with `pistage secret set {name}`"
+        return PistageError(Code.NOT_FOUND, reason, hint=hint)
     return PistageError(Code.NOT_FOUND, f"there is no secret {name!r}", hint=f"set it with `pistage secret set {name}`")
 
 

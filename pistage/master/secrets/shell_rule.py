@@ -18,14 +18,15 @@ from typing import Final
 
 from pistage.core import codec
 from pistage.core.debug_marks import mark_in
-from pistage.core.plans.plan import StepSecret
-from pistage.core.plans.secrets import ID_TOKEN, SECRET_GIVEN, SecretRule, secret_uses_of
+from pistage.core.plans.plan import PROVIDER_TOKEN, StepSecret
+from pistage.core.plans.secrets import ID_TOKEN, SECRET_GIVEN, SecretRule, secret_uses_of, stored_name_of
 from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.master.secrets.requesting_actions import actions_requesting
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import secret_queries
 from pistage.master.state.queries.access import shell_queries
+from pistage.value import replace
 
 _SHARES: Final = "shares a volume or a network with it"
 _ANEW: Final = (
@@ -76,14 +77,15 @@ async def _closed_to(
     `given_since` is the time at which a task received the secret. A secret that was changed after that time must not be
     seen, because the access rule of its old value is unknown.
     """
+    if use.name.startswith((ID_TOKEN, PROVIDER_TOKEN)) and run["repository_id"] is not None:
+        return f"{'an identity' if use.name.startswith(ID_TOKEN) else 'a provider'} token of its repository"
     if use.name.startswith(ID_TOKEN):
-        if run["repository_id"] is not None:
-            return "an identity token of its repository"
         return (
             "an identity token of a registered action"
             if use.action or await actions_requesting(snapshot, run, use)
             else ""
         )
+    use = replace(use, name=stored_name_of(use.name))
     known = await secret_queries.rule_and_owner(snapshot, run["project"], use.name)
     if use.name.startswith(SECRET_GIVEN):
         is_own = known is not None and known["owner"] == person

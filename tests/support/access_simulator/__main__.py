@@ -20,6 +20,7 @@ def main() -> int:
     parser.add_argument("--reuse", action="store_true", help="histories of tasks with `reuse`")
     parser.add_argument("--environments", action="store_true", help="histories of environments with rules")
     parser.add_argument("--engines", action="store_true", help="histories of tasks with `build` or `docker`")
+    parser.add_argument("--tokens", action="store_true", help="histories of provider tokens")
     parser.add_argument("--history", action="store_true", help="print every call of the last seed")
     options = parser.parse_intermixed_args()
     if options.mutants:
@@ -32,6 +33,7 @@ def main() -> int:
     from tests.support.access_simulator.engine_world import EngineWorld
     from tests.support.access_simulator.environment_world import EnvironmentWorld
     from tests.support.access_simulator.reuse.world import ReuseWorld
+    from tests.support.access_simulator.token_world import TokenWorld
 
     first, _, end = options.seeds.partition(":")
     seeds = range(int(first), int(end or int(first) + 1))
@@ -39,6 +41,7 @@ def main() -> int:
     kind = ReuseWorld if options.reuse or options.mutant in mutants.OF_REUSE else runs.World
     kind = EnvironmentWorld if options.environments or options.mutant in mutants.OF_ENVIRONMENTS else kind
     kind = EngineWorld if options.engines or options.mutant in mutants.OF_ENGINES else kind
+    kind = TokenWorld if options.tokens else kind
     report = runs.run(sorted(seeds, key=lambda seed: seed != shown_by), invariant=invariant, kind=kind)
     print(*(report.history if options.history else ()), report, sep="\n")
     return 1 if report.failures else 0

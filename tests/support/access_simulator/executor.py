@@ -296,7 +296,7 @@ class Stage:
         )
         self.oracle.check_start(task)
         given: dict[str, str] | str = {}
-        if task.secrets or any(code.wants_identity for code in codes):
+        if task.secrets or any(code.wants_identity or code.token for code in codes):
             given = await self.cluster.ask_for_secrets(assign)
             self.history.append(f"it asks for {task.secrets}: {'refused' if isinstance(given, str) else 'given'}")
             self.oracle.check_secrets(task, given)

@@ -14,7 +14,7 @@ from aiohttp import web
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS
 from tests.support.access_simulator.ground_truth import MAIN, REPOSITORY, Person, Pipeline, Push
 from tests.support.ci_simulator.forge import SimForge
-from tests.support.forges.github import FakeGitHub
+from tests.support.forges.github import FakeGitHub, body_of_app
 from tests.support.forges.site import Kept, page_of
 
 _NONE = "0" * 40
@@ -48,11 +48,16 @@ class ExploredForge(FakeGitHub):
         self.outbox: list[Delivery] = []
         self.deletions, self.default_refs = 0, [MAIN]
         self.has_history = False  # whether the API reports who pushed
+        self.has_app = False  # whether masters connect as a GitHub App
         self._is_api_down = False
         self._pulls: list[dict[str, Any]] = []
         self._merged: list[dict[str, Any]] = []
         self._activity: list[dict[str, Any]] = []
         self.replace_repository()
+
+    @property
+    def body(self) -> dict[str, str]:
+        return body_of_app(self.url) if self.has_app else super().body
 
     def add_sibling(self, path: str) -> ExploredForge:
         """Create another repository on this server. Its webhooks join the same outbox."""

@@ -10,6 +10,7 @@ from typing import Any
 
 RANKS = ("visitor", "viewer", "runner", "editor", "admin", "operator")
 REPOSITORY, MAIN, AUDIENCE = "shop/app", "refs/heads/main", "cloud"
+TOKEN_WRITE = ["contents"]  # what admins let provider tokens write
 SHARED = ""  # the scope of an environment that all repositories of a project use
 LEAP_DAY = {"cron": "0 0 29 2 *"}
 _OF_MAIN = {"repositories": [REPOSITORY], "branches": ["main"]}
@@ -67,11 +68,13 @@ class Code:
     has_cache: bool = False
     action: str = ""  # the action that this code is a version of
     guarded_at: int | None = None  # the event at which it was committed, or accepted by an admin
+    token: str = ""  # the permission that its provider token asks for, such as "issues=write"
 
     def written(self) -> dict[str, Any]:
         step: dict[str, Any] = {"run": f"echo code-{self.number}"}
         step |= {"secrets": {f"KEY{at}": name for at, name in enumerate(self.secrets)}} if self.secrets else {}
         step |= {"id_tokens": {"IDENTITY": {"audience": AUDIENCE}}} if self.wants_identity else {}
+        step |= {"provider_token": {"permissions": dict([self.token.split("=")])}} if self.token else {}
         return step | ({"cache": {"paths": ["tools"], "key": "tools"}} if self.has_cache else {})
 
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 import jwt
 
 from pistage.core.plans.git import TAGS
+from pistage.core.plans.plan import PROVIDER_TOKEN
 from pistage.core.plans.secrets import ID_TOKEN
 from tests.support.access_simulator import threat_model
 from tests.support.access_simulator.forge import ExploredForge
@@ -21,6 +22,7 @@ from tests.support.access_simulator.ground_truth import (
     AUDIENCE,
     MAIN,
     SHARED,
+    TOKEN_WRITE,
     Code,
     Decision,
     Execution,
@@ -157,6 +159,9 @@ class Oracle:
                     self._allow(grant, Conditions(self, task, name, given[name]))
             if any(code.wants_identity for code in task.codes):
                 self._check_identity(task, given[ID_TOKEN + AUDIENCE])
+            for code in (one for one in task.codes if one.token):
+                self._allow("a provider token", Conditions(self, task))
+                self._check_scope(task.run, code.token, given[PROVIDER_TOKEN + code.token])
             return
         verdicts = self.verdicts_on_secrets(task)
         if all(verdicts.values()) and not self.may_be_cancelled(task.run):
@@ -175,6 +180,8 @@ class Oracle:
             conditions = Conditions(self, task)
             for grant in _grants_of_identity(run, _identity_of(conditions)):
                 verdicts |= self._verdicts(grant, conditions)
+        if any(code.token for code in task.codes):
+            verdicts |= self._verdicts("a provider token", Conditions(self, task))
         if verdicts and run.decisions and not run.is_current(run.decisions[-1].values):
             # Applies to any task with an approval, not only to secrets that require one.
             verdicts.setdefault("approved-values", None if run.pipeline.deploys else False)
@@ -185,6 +192,11 @@ class Oracle:
         is_gone = run.push is not None and self.forge.by_path[run.repository].head_of(run.push) is None
         is_gone |= run.push is not None and run.addition != run.project.repositories[run.repository].additions
         return is_gone or any(one.is_removed for one in run.starters)
+
+    def _check_scope(self, run: Run, permission: str, token: str) -> None:
+        wanted = {"repository_ids": [run.push and run.push.repository_id], "permissions": dict([permission.split("=")])}
+        if self.forge.issued.get(token) != wanted:
+            raise Violation("of-repository", f"a task that asks for {wanted} got {self.forge.issued.get(token)}")
 
     def _check_identity(self, task: Execution, token: str) -> None:
         """Check an identity token. It may claim a weaker identity, unless the task meets all conditions of its own."""
@@ -249,6 +261,10 @@ class Conditions:
         return next(
             one for one in self.task.codes if (self.secret in one.secrets if self.secret else one.wants_identity)
         )
+
+    def may_write(self) -> Verdict:
+        asked = (code.token.partition("=") for code in self.task.codes)
+        return all(name in TOKEN_WRITE for name, _, access in asked if access == "write")
 
     def same_project(self) -> Verdict:
         return self.value is None or self.value.startswith(f"value-{self.project.name}-{self.secret}-")

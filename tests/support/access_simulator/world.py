@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Awaitable, Callable
 from random import Random
-from typing import Any
+from typing import Any, ClassVar
 
 from pistage.core.plans.git import BRANCHES, TAGS
 from tests.support.access_simulator.cluster import NEVER_S, Cluster
@@ -49,6 +49,7 @@ class World:
     """
 
     stage_kind = Stage
+    repository_settings: ClassVar[dict[str, object]] = {}
 
     def __init__(self, seed: int, cluster: Cluster, forge: ExploredForge) -> None:
         self.seed, self._rng, self._cluster, self._forge = seed, Random(seed), cluster, forge
@@ -482,7 +483,7 @@ class World:
     async def _add_repository(self, who: Person, project: Project, path: str = REPOSITORY) -> None:
         """Add a repository, sometimes with polling only and no webhook."""
         body = {"forge": "git", "path": path} | ({"poll_s": NEVER_S} if self._rng.random() < 0.15 else {})
-        await self._call(who, "PUT repositories/{name}", project, path, body)
+        await self._call(who, "PUT repositories/{name}", project, path, body | self.repository_settings)
         forge, additions = self._forge.by_path[path], project.repositories[path].additions
         project.repositories[path] = AddedRepository(forge.id, additions + 1, len(forge.pushes))
         await self.stage.poll(project)

@@ -36,6 +36,7 @@ class FakeGitHub(FakeForge):
     def __init__(self, *given: Any) -> None:
         super().__init__(*given)
         self.issued: dict[str, dict[str, Any]] = {}  # the scope of each App token
+        self.granted = dict(_GRANTED)  # the permissions of the App's installation
 
     def may_clone(self, path: str, password: str) -> bool:
         return self._is_for(password, path, "contents") or super().may_clone(path, password)
@@ -49,6 +50,8 @@ class FakeGitHub(FakeForge):
     async def answer_api(self, request: web.Request, token: str) -> web.Response:
         if request.headers.get("X-GitHub-Api-Version", self.version) != self.version:
             return refusal(400, "Bad Request", "The version in X-GitHub-Api-Version is not a supported version")
+        if (request.method, request.path) == ("DELETE", "/api/v3/installation/token") and self.issued.pop(token, None):
+            return web.Response(status=204)
         return await self._answer_version(request, token)
 
     async def _answer_version(self, request: web.Request, token: str) -> web.Response:
@@ -78,8 +81,10 @@ class FakeGitHub(FakeForge):
             case ["repos", owner, name, _] if f"{owner}/{name}" in self.repositories:
                 return web.json_response({"id": 7, "app_id": int(APP_ID)})
             case ["app", "installations", "7", "access_tokens"] if request.method == "POST":
-                token = f"ghs_{next(self.ids)}"
-                self.issued[token] = {"permissions": _GRANTED} | await request.json()
+                token, asked = f"ghs_{next(self.ids)}", {"permissions": self.granted} | await request.json()
+                if any(self.granted.get(name) not in {one, "write"} for name, one in asked["permissions"].items()):
+                    return refusal(422, "The permissions requested are not granted to this installation.")
+                self.issued[token] = asked
                 return web.json_response({"token": token, "permissions": self.issued[token]["permissions"]}, status=201)
         return refusal(404, "Not Found")
 
@@ -128,7 +133,7 @@ class FakeGitHub(FakeForge):
         issued = self.issued.get(token)
         return bool(
             issued
-            and path.rsplit("/", maxsplit=1)[-1] in issued["repositories"]
+            and path.rsplit("/", maxsplit=1)[-1] in issued.get("repositories", ())
             and permission in issued["permissions"]
         )
 
@@ -138,8 +143,13 @@ class FakeGitHubForApp(FakeGitHub):
 
     @property
     def body(self) -> dict[str, str]:
-        key = app_key().private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()).decode()
-        return {"kind": self.kind, "url": self.url, "app_id": APP_ID, "app_key": key}
+        return body_of_app(self.url)
+
+
+def body_of_app(url: str) -> dict[str, str]:
+    """Return the request body that registers a fake GitHub with the App's private key."""
+    key = app_key().private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()).decode()
+    return {"kind": ForgeKind.GITHUB, "url": url, "app_id": APP_ID, "app_key": key}
 
 
 def _is_app(token: str) -> bool:

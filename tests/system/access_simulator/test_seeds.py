@@ -13,6 +13,7 @@ from tests.support import nightly
 from tests.support.access_simulator import mutants, runs
 from tests.support.access_simulator.engine_world import EngineWorld
 from tests.support.access_simulator.environment_world import EnvironmentWorld
+from tests.support.access_simulator.token_world import TokenWorld
 from tests.support.paths import ROOT
 from tests.support.raft_simulator import import_hook
 
@@ -93,6 +94,14 @@ def test_engines_and_layer_caches_follow_the_threat_model() -> None:
     assert report.failures == []
     wanted = {"a private engine": 5, "the layers of an earlier build": 1, "refused by allows-engine": 0.5}
     assert nightly.idle(report.reached, wanted, len(seeds)) == {}
+
+
+@pytest.mark.nightly("tests/integration/master/secrets/test_provider_tokens.py")
+@pytest.mark.timeout(3_600)
+def test_provider_tokens_follow_the_threat_model() -> None:
+    report = runs.run(range(5), kind=TokenWorld)
+    assert report.failures == []
+    assert nightly.idle(report.reached, {"a provider token": 50, "refused by may-write": 10}, 1) == {}
 
 
 def test_same_seed_produces_the_same_history() -> None:

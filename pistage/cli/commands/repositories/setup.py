@@ -57,6 +57,12 @@ if TYPE_CHECKING:
     metavar="LOGIN",
     help="Mark pushes and pull requests of this account, and pushes of unknown senders, as untrusted; repeatable.",
 )
+@click.option(
+    "--token-write",
+    multiple=True,
+    metavar="PERMISSION",
+    help="Let provider tokens of a GitHub App write, such as contents; repeatable. Replaces the list; '' clears it.",
+)
 @click.option("--move", "is_move", is_flag=True, help="Change the URL even though the old URL still works.")
 @options.duration_option(
     "--poll", "poll_s", "Poll at this interval instead of creating a webhook. Default with --url: 30s."
@@ -81,10 +87,11 @@ def add_repository(
     is_move: bool = False,
     branches: tuple[str, ...] = (),
     authors: tuple[str, ...] = (),
+    token_write: tuple[str, ...] = (),
     fmt: str = "table",
 ) -> None:
     body: dict[str, Any] = {"forks": forks, "poll_s": poll_s} | ({"move": True} if is_move else {})
-    marks = {"untrusted_branches": branches, "untrusted_authors": authors}
+    marks = {"untrusted_branches": branches, "untrusted_authors": authors, "token_write": token_write}
     body |= {key: list(filter(None, given)) for key, given in marks.items() if given}
     body |= {"username": username or "", "password": read_token_file(password_file) if password_file else ""}
     body |= {"authority": read_certificates(ca_file) if ca_file else ""}

@@ -87,6 +87,8 @@ def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
     for kind, key in (("branches", "untrusted_branches"), ("authors", "untrusted_authors")):
         if marked := repository.get(key):
             yield f"  untrusted {kind}: {line(', '.join(marked))}"
+    if written := repository.get("token_write"):
+        yield f"  provider tokens may write: {line(', '.join(written))}"
     yield f"  owner    {line(repository['owner'])}"
 
 

@@ -16,7 +16,7 @@ from pistage.core.definition.readers.matrix import legs_of, problem_of_labels
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.plan import Plan, Step, Task
 from pistage.core.plans.runtime_expressions import LateKind
-from pistage.core.plans.secrets import ID_TOKEN, SECRET_GIVEN
+from pistage.core.plans.secrets import ID_TOKEN, SECRET_GIVEN, stored_name_of
 from pistage.core.plans.transforms import with_steps
 from pistage.core.values.lines import short_line
 from pistage.core.wording import displayed
@@ -92,7 +92,7 @@ def _chosen(plan: Plan, name: str) -> tuple[Task, str | None]:
 
 def _lacked_by(step: Step, task: Task, known: Container[str]) -> str | None:
     uses = (*step.secrets, *(use for service in task.services for use in service.secrets))
-    names = (use.name for use in uses if not use.name.startswith(SECRET_GIVEN))
+    names = (stored_name_of(use.name) for use in uses if not use.name.startswith(SECRET_GIVEN))
     return next((name for name in names if name not in known), None)
 
 

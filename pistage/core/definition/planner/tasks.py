@@ -163,7 +163,7 @@ def _matcher_of(definition: Definition, library: Library) -> PushMatcher | None:
     if library.commit is None or not library.is_strict:
         return None
     matcher = PushMatcher(library.commit)
-    if matcher.matches(definition.events and definition.events.changed.get(library.commit.git.event)) is None:
+    if definition.events and matcher.matches(definition.events.changed.get(library.commit.git.event)) is None:
         definition.report.error(definition.node.keys["on"], "unknown-changes", UNKNOWN_CHANGES)
     return matcher
 
@@ -171,7 +171,7 @@ def _matcher_of(definition: Definition, library: Library) -> PushMatcher | None:
 def _changed_filter(group: TaskSource, use: CallSite, renderer: Renderer) -> NameFilter | None:
     """Return the patterns of a task's `changed`, or None if it has none or its `unless` is true."""
     if group.changed is None or group.changed.unless is None:
-        return group.changed and group.changed.files
+        return group.changed.files if group.changed else None
     verdict = evaluate_when(group.changed.unless, use.scope, renderer, use.definition.report)
     if verdict.when is not None or verdict.late is not None:
         message, hint = "'unless' must be a condition that is known before the run", "move the rest to 'when'"

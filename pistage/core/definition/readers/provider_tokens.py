@@ -11,8 +11,8 @@ from pistage.core.definition.document.declaration import KeySpec, Schema, level_
 from pistage.core.definition.document.fields import boolean_field, check_keys, choice_field, map_field, strings_field
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.readers.env_vars import is_variable
-from pistage.core.plans.plan import StepSecret
-from pistage.core.plans.secrets import PROVIDER_TOKEN, TOKEN_PERMISSIONS
+from pistage.core.plans.plan import PROVIDER_TOKEN, StepSecret
+from pistage.core.plans.secrets import TOKEN_PERMISSIONS
 from pistage.core.values.nodes import MapNode, Node, shortened
 
 

@@ -92,7 +92,8 @@ def changed_field(report: DocumentReport, node: Node | None) -> ChangeCondition 
         check_keys(report, node, CHANGED)
         if node.get("files") is None:
             report.error(node, "no-files", "changed has no 'files'", "write changed: [db/**]")
-        node, unless = node.get("files"), node.get("unless")
+        unless = node.get("unless")
+        node = node.get("files")
     files = paths_field(report, node, "changed")
     return None if files is None else ChangeCondition(files=files, unless=unless)
 

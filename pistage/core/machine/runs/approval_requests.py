@@ -35,7 +35,7 @@ from pistage.core.missing_approvers import ApproverPool
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.plan import Task
 from pistage.core.plans.runtime_expressions import LateKind
-from pistage.core.plans.secrets import SecretRule
+from pistage.core.plans.secrets import SecretRule, stored_name_of
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
 from pistage.value import replace
@@ -213,7 +213,7 @@ def _planned(db: sqlite3.Connection, task_id: tuple[str, int]) -> Task | None:
 
 def _ask(tx: Transaction, key: TaskKey, task: Task | None, approval: Approval, message: str) -> None:
     project, pipeline, number = tx.db.execute(_RUN, (key.run_id,)).fetchone()
-    named = {use.name for use in (task.secret_uses() if task else ())}
+    named = {stored_name_of(use.name) for use in (task.secret_uses() if task else ())}
     mark = load_mark(tx.db, key.run_id)
     terms = ApprovalTerms(
         by=approval.by,

@@ -22,7 +22,7 @@ from pistage.core.commands import versions
 from pistage.core.machine.environment_approvers import APPROVERS
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.unaccepted_actions import UNACCEPTED, influencing_actions
-from pistage.core.plans.secrets import secret_uses_of
+from pistage.core.plans.secrets import secret_uses_of, stored_name_of
 from pistage.value import Frozen
 
 #: The prefix of a `CacheOwner.action` that is a digest of further isolation criteria.
@@ -118,7 +118,7 @@ def _apart_by(
     In a submitted run that contains an approval, the other tasks can pass files to the approved task. These other tasks
     therefore share caches only with runs of an identical pipeline file.
     """
-    secrets = sorted({use.name for use in secret_uses_of(task, None) if ":" not in use.name})
+    secrets = sorted({name for use in secret_uses_of(task, None) if ":" not in (name := stored_name_of(use.name))})
     parts = {
         "unaccepted": influencing_actions(unaccepted, task["name"]),
         "approved": approver and [approver, secrets],

@@ -37,6 +37,7 @@ from pistage.master.audit.recorder import AuditRecorder
 from pistage.master.audit.secret_access import handout_entries, refusal_noted
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.planner import Planner
+from pistage.master.repositories.provider_tokens import ProviderTokenIssuer
 from pistage.master.secrets import environment_grants
 from pistage.master.secrets.attempt_secrets import secrets_for
 from pistage.master.secrets.id_tokens import DISCOVERY_PATH, KEYS_PATH, IdTokenSigner
@@ -78,6 +79,7 @@ class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
     settings: MasterConfig
     secrets: SecretStore
     id_tokens: IdTokenSigner
+    provider_tokens: ProviderTokenIssuer
     audit: AuditRecorder
 
     def __post_init__(self) -> None:
@@ -96,7 +98,8 @@ class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
             async with refusal_noted(request, snapshot, asked, partial(_refusals, decide)):
                 granted = await decide()
         read = await self._sources.read_all(granted.places)
-        given = GivenSecrets(values=granted.values | read)
+        created = await self.provider_tokens.create(granted.attempt, granted.tokens)
+        given = GivenSecrets(values=granted.values | read | created)
         await self.audit.write(handout_entries(request, granted.attempt, given.values))
         return web.Response(body=pack_fields(given), content_type="application/msgpack")
 
@@ -119,7 +122,7 @@ class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
                 if room < 0 or len(entries) > _AUDITED_AT_ONCE:
                     break
                 # Skip attempts with external secret sources, which may be slow and would delay the other attempts.
-                if not granted.places:
+                if not (granted.places or granted.tokens):
                     given[attempt_id] = granted.values
                     entries += handout_entries(request, granted.attempt, granted.values)
         await self.audit.write(entries)

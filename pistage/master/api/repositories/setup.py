@@ -23,7 +23,7 @@ from pistage.core import codec
 from pistage.core.commands import DeleteRepository, PutRepository, RenewBranch, versions
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.machine.repositories.setup import refuse_other_address
-from pistage.core.plans.secrets import SECRET_OF_REPOSITORY
+from pistage.core.plans.secrets import SECRET_OF_REPOSITORY, TOKEN_PERMISSIONS
 from pistage.core.repositories.addresses import check_name, checked_path, checked_url
 from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
 from pistage.core.repositories.settings import ForkRule, Repository
@@ -98,16 +98,17 @@ class _Addition(Frozen):
         return ForkRule(self.sent.forks or (self.known.settings.forks if self.known else ForkRule.APPROVE))
 
     def with_marks(self, settings: Repository) -> Repository:
-        """Return a copy of a repository's `settings` with the lists of untrusted branches and authors added.
+        """Return a copy of a repository's `settings` with its untrusted branches and authors, and `token_write`.
 
         Each list is taken from the API request. If the request omits a list, the previously stored list is used.
         """
         branches, authors = self.sent.untrusted_branches, self.sent.untrusted_authors
-        known = self.known.settings if self.known else settings
+        known, written = self.known.settings if self.known else settings, self.sent.token_write
         return replace(
             settings,
             untrusted_branches=known.untrusted_branches if branches is None else tuple(branches),
             untrusted_authors=known.untrusted_authors if authors is None else tuple(authors),
+            token_write=known.token_write if written is None else tuple(sorted(set(written))),
         )
 
 
@@ -136,9 +137,9 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         answers={201: AddedRepository, 200: AddedRepository},
     )
     @summary("""Add or repair a repository: {"forge", "path"}, or for cluster administrators {"url", "username",
-    "password", "authority"}; "poll_s", "forks", "untrusted_branches", "untrusted_authors". Creates and tests its
-    webhook, and lints the files of its default branch. Its address changes with "move": true, or if the server no
-    longer has it at the previous address.""")
+    "password", "authority"}; "poll_s", "forks", "untrusted_branches", "untrusted_authors", "token_write". Creates
+    and tests its webhook, and lints the files of its default branch. Its address changes with "move": true, or if the
+    server no longer has it at the previous address.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         check_name(name, "a repository", has_slashes=True)
@@ -385,6 +386,9 @@ def _refuse_bad_marks(sent: RepositoryBody) -> None:
             raise PistageError(
                 Code.INVALID, f"untrusted_branches: {pattern[:100]!r} is not a valid pattern", hint=REF_PATTERNS
             )
+    for name in set(sent.token_write or ()) - set(TOKEN_PERMISSIONS):
+        hint = f"the permissions are {', '.join(TOKEN_PERMISSIONS)}"
+        raise PistageError(Code.INVALID, f"token_write: there is no permission {name[:100]!r}", hint=hint)
     if sent.untrusted_authors and not sent.forge:
         raise PistageError(
             Code.INVALID,

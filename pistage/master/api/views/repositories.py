@@ -67,6 +67,7 @@ class RepositoryView(Frozen, kw_only=False):
             "forks": settings.forks,
             "untrusted_branches": list(settings.untrusted_branches),
             "untrusted_authors": list(settings.untrusted_authors),
+            "token_write": list(settings.token_write),
             "owner": row["owner"],
             "stopped": await dependent_queries.stop_reason(
                 self.snapshot, DependentKind.REPOSITORY, row["project"], row["name"], row["owner"]

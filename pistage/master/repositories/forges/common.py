@@ -98,6 +98,12 @@ class RestRepository:
     async def fetch_git_login(self) -> tuple[str, str]:
         return self._GIT_USER, self._credentials.clone_token or self._credentials.token
 
+    async def create_token(self, forge_id: str, permissions: Mapping[str, str]) -> str:
+        raise PistageError(Code.CONFLICT, "only a GitHub App creates tokens for steps")
+
+    async def revoke_token(self, token: str) -> None:
+        """Do nothing, because this provider creates no tokens."""
+
     async def fetch_id(self) -> str:
         return str((await self._http.fetch(ForgeItem, self._path, await self._token())).id)
 

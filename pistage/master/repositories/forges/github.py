@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
@@ -138,6 +138,14 @@ class _Repository(RestRepository):
         if self._app is None or self._credentials.clone_token:
             return await super().fetch_git_login()
         return self._GIT_USER, await self._app.fetch_token(self._name, is_for_git=True)
+
+    async def create_token(self, forge_id: str, permissions: Mapping[str, str]) -> str:
+        if self._app is None:
+            return await super().create_token(forge_id, permissions)
+        return await self._app.create_token(self._name, forge_id, permissions)
+
+    async def revoke_token(self, token: str) -> None:
+        await self._http.send("DELETE", "/installation/token", token)
 
     async def fetch_pull_requests(self) -> Sequence[OpenPullRequest]:
         pulls = await self._fetch_open(_Pull, "/pulls?state=open&sort=created&direction=asc")

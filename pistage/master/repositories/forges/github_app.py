@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
+from collections.abc import Mapping
 from typing import Annotated, Final
 
 import jwt
@@ -49,6 +50,16 @@ class GitHubApp:
         """Return a token for a repository. With `is_for_git`, the token can only read the repository's contents."""
         return (await self._token(path, is_for_git=is_for_git)).token
 
+    async def create_token(self, path: str, forge_id: str, permissions: Mapping[str, str]) -> str:
+        """Create an uncached token for a step. The id is preferred, because another repository can take the path."""
+        scope = {"repository_ids": [int(forge_id)]} if forge_id else {"repositories": [path.partition("/")[2]]}
+        try:
+            return (await self._create(path, {**scope, "permissions": permissions})).token
+        except ForgeRefusalError as refusal:
+            if refusal.status == 422:
+                refusal.hint = "give the App these permissions on GitHub, and accept them in its installation"
+            raise
+
     async def may_post(self, path: str) -> bool:
         """Return whether the App may set commit statuses in a repository."""
         return (await self._token(path, is_for_git=False)).permissions.get("statuses") == "write"
@@ -65,9 +76,12 @@ class GitHubApp:
             if known is None or not 0 <= now - known[0] < _KEPT_S:
                 asked = {"repositories": [path.partition("/")[2]]}
                 body = asked | {"permissions": {"contents": "read"}} if is_for_git else asked
-                where = f"/app/installations/{await self._fetch_installation(path)}/access_tokens"
-                known = self._tokens[path, is_for_git] = now, await self._http.fetch(_Token, where, self._jwt(), body)
+                known = self._tokens[path, is_for_git] = now, await self._create(path, body)
             return known[1]
+
+    async def _create(self, path: str, body: object) -> _Token:
+        where = f"/app/installations/{await self._fetch_installation(path)}/access_tokens"
+        return await self._http.fetch(_Token, where, self._jwt(), body)
 
     async def _fetch_installation(self, path: str) -> int:
         try:

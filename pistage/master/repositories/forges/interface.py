@@ -101,6 +101,12 @@ class ForgeRepository(Protocol):
     async def fetch_git_login(self) -> tuple[str, str]:
         """Return the least privileged user name and password available for Git, valid for at least half an hour."""
 
+    async def create_token(self, forge_id: str, permissions: Mapping[str, str]) -> str:
+        """Create a short-lived token for a step, limited to `permissions` in the repository with the id `forge_id`."""
+
+    async def revoke_token(self, token: str) -> None:
+        """Revoke a token that `create_token` returned."""
+
     # --- setup ---
 
     @property

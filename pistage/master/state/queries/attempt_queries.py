@@ -148,6 +148,12 @@ async def requesting_attempt(
     return row
 
 
+async def is_unfinished(snapshot: Snapshot, attempt_id: str) -> bool:
+    """Return whether an attempt is queued or running."""
+    sql = "SELECT 1 FROM attempt WHERE id = ? AND state IN ('queued', 'running')"
+    return await snapshot.row(sql, (attempt_id,)) is not None
+
+
 async def unplaced_task(snapshot: Snapshot, run_id: str, position: int) -> Row:
     """Load the details of a task that is not yet assigned to an agent, together with its run's details.
 

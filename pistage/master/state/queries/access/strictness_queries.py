@@ -8,7 +8,7 @@ from typing import Final
 
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.strictness import strict_sql
-from pistage.core.plans.secrets import secret_uses_of
+from pistage.core.plans.secrets import secret_uses_of, stored_name_of
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.run_queries import WARNINGS
 
@@ -64,7 +64,7 @@ async def repositories_by_secret(snapshot: Snapshot, project: str) -> dict[str, 
     run_ids = [run_id for (run_id,) in await snapshot.rows(_RECENT_RUNS, (project,))]
     for repository, spec in await (await snapshot.of_runs(run_ids)).rows(_RECENT_TASKS, (json.dumps(run_ids),)):
         for use in secret_uses_of(json.loads(spec), None):
-            found.setdefault(use.name, set()).add(repository)
+            found.setdefault(stored_name_of(use.name), set()).add(repository)
     return found
 
 

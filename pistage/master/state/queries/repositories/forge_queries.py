@@ -5,6 +5,8 @@ from __future__ import annotations
 from sqlite3 import Row
 from typing import Final
 
+from pistage.core import codec
+from pistage.core.repositories.settings import Repository
 from pistage.master.state.database import Snapshot
 
 _LISTED: Final = """
@@ -22,3 +24,15 @@ async def forges(snapshot: Snapshot, project: str, after: str, count: int) -> li
 async def named(snapshot: Snapshot, project: str, name: str) -> Row | None:
     """Return the settings of the named Git provider, or None."""
     return await snapshot.row("SELECT spec FROM forge WHERE project = ? AND name = ?", (project, name))
+
+
+async def repository_with_app(snapshot: Snapshot, repository_id: str | None) -> Repository | None:
+    """Return a repository's settings if its Git provider is registered with a GitHub App, otherwise None."""
+    sql = """
+    SELECT repository.spec FROM repository
+    JOIN forge ON (forge.project, forge.name) = (repository.project, repository.forge)
+    WHERE repository.id = ? AND json_extract(forge.spec, '$.app_id') != ''
+    """
+    spec = await snapshot.value(sql, (repository_id,))
+    settings: Repository | None = spec and codec.from_json(Repository, spec)
+    return settings

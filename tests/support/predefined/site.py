@@ -12,6 +12,7 @@ class Site(HTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.answer = self.page = (200, "ok")
+        self.answers: dict[str, tuple[int, str]] = {}  # exceptions, by method and path
         self.cuts = 0  # number of responses to truncate
         self.requests: list[tuple[str, str, str]] = []
 
@@ -23,6 +24,7 @@ class _Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
         self.server.requests.append((self.command, self.path, body))
         status, text = self.server.page if self.path == "/page" else self.server.answer
+        status, text = self.server.answers.get(f"{self.command} {self.path}", (status, text))
         self.send_response(status)
         self.send_header("Location", "/page")
         if self.server.cuts:
@@ -31,8 +33,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(text.encode())
 
-    def do_POST(self) -> None:
-        self.do_GET()
+    do_POST = do_PUT = do_PATCH = do_DELETE = do_GET  # noqa: N815 - the names that http.server calls
 
     def log_message(self, *_: object) -> None:
         pass

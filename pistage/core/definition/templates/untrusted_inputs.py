@@ -19,7 +19,7 @@ from pistage.core.plans.env_vars import variable_of
 from pistage.core.values.nodes import shortened
 
 #: The inputs of predefined actions that are only displayed. Their other inputs are commands, paths and addresses.
-MESSAGE_INPUTS: Final = frozenset({"text", "subject"})
+MESSAGE_INPUTS: Final = frozenset({"text", "subject", "notes"})
 #: Programs that read many variables with their own prefix, such as NODE_OPTIONS.
 _TOOLS: Final = (
     "GIT|NODE|NPM|YARN|PNPM|BUN|DENO|PYTHON|PIP|UV|POETRY|CONDA|PERL|RUBY|GEM|BUNDLE|CARGO|RUSTUP|RUSTC|CGO|JAVA|JDK"

@@ -1,0 +1,104 @@
+"""Tests of Publish Release: against a real Gitea, and against scripts of GitHub's and GitLab's documented answers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from tests.support.forges.gitea import GiteaSite
+from tests.support.gitea.server import a_gitea
+from tests.support.predefined.machine import Machine
+from tests.support.predefined.site import Site
+
+ACTION = "Publish Release"
+
+
+def at(machine: Machine, site: Site, page: str, answers: dict[str, object]) -> None:
+    """Make the run one of the tag v1 at `page`. The site answers 404 to all requests but `answers`."""
+    machine.env |= {"PROVIDER_TOKEN": "t", "PISTAGE_GIT_URL": site.url + page}
+    machine.env |= {"PISTAGE_GIT_TAG": "v1", "PISTAGE_GIT_COMMIT": "abc"}
+    site.answer, site.answers = (404, "{}"), {request: (200, json.dumps(one)) for request, one in answers.items()}
+    machine.write("dist/a b.txt", "contents")
+
+
+def changes(site: Site) -> list[tuple[str, object]]:
+    sent = [(f"{method} {path}", body) for method, path, body in site.requests if method != "GET"]
+    return [(request, json.loads(body) if body.startswith("{") else body) for request, body in sent]
+
+
+@pytest.mark.nightly("tests/system/predefined/test_releases.py")
+async def test_release_at_gitea_is_created_and_then_updated(machine: Machine, tmp_path: Path) -> None:
+    async with a_gitea(tmp_path / "gitea") as gitea:
+        site = await GiteaSite.at(gitea)
+        await site.add_repository("shop/prices")
+        commit = await site.push("shop/prices", {"a": "1"})
+        await site.push("shop/prices", {"b": "1"})
+        machine.env |= {"PROVIDER_TOKEN": site.body["token"], "PISTAGE_GIT_URL": f"{gitea.url}/shop/prices"}
+        machine.env |= {"PISTAGE_GIT_COMMIT": commit}
+        machine.write("dist/a é&b.txt", "first")
+        machine.write("NOTES", "more")
+        given = {"tag": "app/v1", "files": ["dist/*"]}
+        await asyncio.to_thread(machine.output, ACTION, **given, notes="some", notes_file="NOTES", draft=True)
+        assert [one["draft"] for one in await gitea.call("GET", "/repos/shop/prices/releases")] == [True]
+        machine.write("dist/a é&b.txt", "second")
+        for more in ({"prerelease": True}, {"name": "One", "draft": True}):
+            await asyncio.to_thread(machine.output, ACTION, **given, **more)
+        (release,) = await gitea.call("GET", "/repos/shop/prices/releases")
+        assert [release[key] for key in ("name", "body", "draft", "prerelease")] == ["One", "some\n\nmore", False, True]
+        assert [one["commit"]["sha"] for one in await gitea.call("GET", "/repos/shop/prices/tags")] == [commit]
+        (asset,), login = release["assets"], {"Authorization": f"token {site.body['token']}"}
+        async with aiohttp.request("GET", f"{gitea.url}/attachments/{asset['uuid']}", headers=login) as answer:
+            assert (asset["name"], await answer.text()) == ("a é&b.txt", "second")
+        machine.env["PROVIDER_TOKEN"] = "wrong"
+        assert (await asyncio.to_thread(machine.run, ACTION, **given)).has_failed_with("401")
+
+
+@pytest.mark.parametrize("is_new", [True, False])
+def test_release_at_github_is_published_after_its_files(machine: Machine, site: Site, is_new: bool) -> None:
+    api, assets = "/api/v3/repos/shop/app", [] if is_new else [{"id": 3, "name": "a.b.txt"}]
+    draft = {"id": 2, "tag_name": "v1", "draft": True, "assets": assets, "upload_url": f"{site.url}/up{{?name,label}}"}
+    created = {"tag_name": "v1", "name": "v1", "draft": True, "target_commitish": "abc", "generate_release_notes": True}
+    wanted = [
+        (f"POST {api}/releases", created) if is_new else (f"DELETE {api}/releases/assets/3", ""),
+        ("POST /up?name=a%20b.txt", "contents"),
+        (f"PATCH {api}/releases/2", {"tag_name": "v1", "draft": False}),
+    ]
+    listed = {f"GET {api}": {"id": 1}, f"GET {api}/releases?per_page=100&limit=50": [] if is_new else [draft]}
+    at(machine, site, "/shop/app", listed | {request: draft for request, _ in wanted})
+    machine.output(ACTION, files=["dist/*"], generate_notes=True)
+    assert changes(site) == wanted
+
+
+@pytest.mark.parametrize("is_new", [True, False])
+def test_release_at_gitlab_links_to_packages(machine: Machine, site: Site, is_new: bool) -> None:
+    api = "/lab/api/v4/projects/shop%2Fweb%2Fapp"
+    package, links = f"{api}/packages/generic/release/v1/a_20_b.txt", f"{api}/releases/v1/assets/links"
+    release = {"assets": {"links": [] if is_new else [{"id": 3, "name": "a b.txt"}]}}
+    created = (f"POST {api}/releases", {"tag_name": "v1", "ref": "abc", "description": "new"})
+    wanted = [
+        (f"PUT {package}", "contents"),
+        created if is_new else (f"PUT {api}/releases/v1", {"description": "new"}),
+        (f"POST {links}" if is_new else f"PUT {links}/3", {"name": "a b.txt", "url": site.url + package}),
+    ]
+    known = {f"GET {api}": {"id": 1}} | ({} if is_new else {f"GET {api}/releases/v1": release})
+    at(machine, site, "/lab/shop/web/app", known | {request: release for request, _ in wanted})
+    assert machine.run(ACTION, draft=True).has_failed_with("GitLab has no draft releases")
+    machine.output(ACTION, files=["dist/*"], notes="new")
+    assert changes(site) == wanted
+
+
+def test_nothing_is_published_after_a_mistake(machine: Machine, site: Site) -> None:
+    at(machine, site, "/shop/app", {})
+    machine.write("other/a b.txt")
+    assert machine.run(ACTION, files=["dist/*", "*.zip"]).has_failed_with("no file matches *.zip")
+    assert machine.run(ACTION, files=["**/*.txt"]).has_failed_with("have the same name")
+    assert machine.run(ACTION, notes_file="NOTES").has_failed_with("notes_file cannot be read")
+    site.answer = (302, "")
+    assert machine.run(ACTION).has_failed_with("is not a repository")
+    machine.env["PISTAGE_GIT_TAG"] = ""
+    assert machine.run(ACTION).has_failed_with("give 'tag'")
+    assert not changes(site) and "/page" not in [path for _, path, _ in site.requests]

@@ -116,9 +116,9 @@ _OF_STRUCTURE: Final = (
     KeySpec(
         "when",
         "When to run: `success`, `failure`, `always`, or a condition such as `.branch == 'main'`.",
-        word() | {"pattern": r"\S", "examples": ["failure", "always"]},
+        any_of(word() | {"pattern": r"\S", "examples": ["failure", "always"]}, list_of(word(), least=2, most=2)),
         PISTAGES,
-        more="See [conditions](#conditions).",
+        more="A task can have both, as in `[always, .branch == 'main']`. See [conditions](#conditions).",
     ),
     KeySpec(
         "may_fail",

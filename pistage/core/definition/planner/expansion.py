@@ -23,7 +23,12 @@ from pistage.core.definition.planner.task_builder import PlanBudget, TaskBuilder
 from pistage.core.definition.readers.approvals import approval_field
 from pistage.core.definition.readers.artifacts_and_caches import FilesReader, workspace_with_files
 from pistage.core.definition.readers.builds import BuildReader
-from pistage.core.definition.readers.conditions import ConditionResult, evaluate_effects, evaluate_when
+from pistage.core.definition.readers.conditions import (
+    ConditionResult,
+    evaluate_effects,
+    evaluate_task_when,
+    evaluate_when,
+)
 from pistage.core.definition.readers.deployments import deploys_field
 from pistage.core.definition.readers.failure_hooks import FailureHooks, parse_failure_hooks
 from pistage.core.definition.readers.images import (
@@ -143,7 +148,7 @@ class Expander(Mutable, kw_only=False):
             names = RuntimeNames(needs={}, matrix=names_in_matrix(group.matrix))
             task.matrix = matrix_of(group, use.scope, report, self.renderer)
             use, group = replace(use, scope=replace(use.scope, late=names)), replace(group, matrix=None)
-        verdict = evaluate_when(group.when, use.scope, self.renderer, report)
+        verdict = (evaluate_task_when if use.is_root else evaluate_when)(group.when, use.scope, self.renderer, report)
         if verdict.skip_reason is not None:
             use = replace(
                 use, skip_reason=use.skip_reason or verdict.skip_reason, scope=replace(use.scope, is_skipped=True)

@@ -85,15 +85,16 @@ def resolve_task(task: Task, needed: Sequence[NeededTask]) -> ResolvedTask:
 def _values_of(needed: NeededTask) -> Value:
     """Build the value that templates read as `.needs.NAME` for a finished dependency.
 
-    It holds the task's outputs or, for a matrix task, the matrix values, state and outputs of each job.
+    It holds the task's state, and its outputs or, for a matrix task, the matrix values, state and outputs of each job.
     """
     if needed.legs is None:
-        return {"outputs": with_defaults(needed.declared, needed.outputs)}
+        return {"state": needed.state, "outputs": with_defaults(needed.declared, needed.outputs)}
     return {
+        "state": needed.state,
         "legs": [
             {"matrix": loads(leg.matrix), "state": leg.state, "outputs": with_defaults(needed.declared, leg.outputs)}
             for leg in needed.legs
-        ]
+        ],
     }
 
 

@@ -18,7 +18,7 @@ from pistage.core.definition.templates.scope import Scope
 from pistage.core.definition.templates.template import is_template
 from pistage.core.definition.templates.values import Expression, Value, is_truthy
 from pistage.core.plans.plan import When
-from pistage.core.values.nodes import Node, ScalarNode, is_true, shortened
+from pistage.core.values.nodes import ListNode, Node, ScalarNode, is_true, shortened
 from pistage.core.values.scalars import ScalarKind
 from pistage.errors import closest_match
 from pistage.value import Frozen, replace
@@ -86,6 +86,19 @@ def evaluate_when(  # noqa: PLR0911  # one return for each form of `when`
         case _:
             wrong_kind(report, node, "when", _EXPECTED, _HINT)
             return ConditionResult()
+
+
+def evaluate_task_when(node: Node | None, scope: Scope, renderer: Renderer, report: DocumentReport) -> ConditionResult:
+    """Evaluate the `when` key of a task, which may also be a keyword with a condition: `[always, .x == 1]`."""
+    if not isinstance(node, ListNode):
+        return evaluate_when(node, scope, renderer, report)
+    words = [item.text if isinstance(item, ScalarNode) else "" for item in node.items]
+    if len(words) == 2 and words[0] in _WORDS:
+        result = evaluate_when(node.items[1], scope, renderer, report)
+        if result.when is None:
+            return replace(result, when=When(words[0]))
+    wrong_kind(report, node, "when", _EXPECTED, "a list has one keyword and one condition: [always, .branch == 'main']")
+    return ConditionResult()
 
 
 def evaluate_effects(node: Node | None, scope: Scope, renderer: Renderer, report: DocumentReport) -> bool:

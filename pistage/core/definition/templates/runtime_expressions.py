@@ -136,6 +136,8 @@ def _problems_of_need(path: tuple[str, ...], names: RuntimeNames) -> Iterator[tu
     spelled = shortened("." + ".".join(path), 60)
     if names.needs is None:
         yield f"'{spelled}' has a value only in a task", "move it into a task that lists the other task in 'needs'"
+    elif path[2:] == ("state",) and path[1] in names.needs:
+        return
     elif len(path) > 1 and path[1] in names.with_legs:
         if len(path) < 3 or path[2] != "legs":
             name = shortened(path[1], 40)
@@ -145,7 +147,7 @@ def _problems_of_need(path: tuple[str, ...], names: RuntimeNames) -> Iterator[tu
             )
     elif len(path) > 2 and path[2] == "legs" and path[1] in names.may_have_legs:
         return
-    elif len(path) < 4 or path[2] != "outputs":
+    elif path[2:] != ("state",) and (len(path) < 4 or path[2] != "outputs"):
         yield f"'{spelled}' does not name an output", "write .needs.TASK.outputs.NAME"
     elif path[1] not in names.needs:
         known = ", ".join(shortened(name, 40) for name in list(names.needs)[:20]) or "nothing"

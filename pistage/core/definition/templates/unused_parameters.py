@@ -65,7 +65,7 @@ def used_in(node: MapNode, renderer: Renderer) -> UsedParameters:
         if is_template(text):
             is_code = key == "script" and outer_key != "with"
             names |= frozenset() if is_code else renderer.names_in(text)
-        elif key == "when" and text not in _WORDS:
+        elif (key or outer_key) == "when" and text not in _WORDS:
             names |= renderer.names_in("{{" + text + "}}")
     return UsedParameters(frozenset(names), frozenset(variables))
 

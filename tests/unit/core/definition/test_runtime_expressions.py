@@ -144,6 +144,9 @@ def test_invalid_image_or_label_from_an_output_fails_the_task(keys: dict[str, ob
         ({"env": {"A": "{{ .needs.build.outputs.versions }}"}}, "declares no output 'versions'"),
         ({"env": {"A": "{{ .needs.other.outputs.version }}"}}, "does not list 'other'"),
         ({"env": {"A": "{{ .needs.build }}"}}, "does not name an output"),
+        ({"env": {"A": "{{ .needs.other.state }}"}}, "does not list 'other'"),
+        ({"when": ["success", "failure"]}, "when must be"),
+        ({"when": [".tag == 'v1'", "always"]}, "when must be"),
         ({"env": {"A": "{{ .needs.build.outputs.version }}{{ .nowhere }}"}}, "'nowhere' has no value"),
     ],
 )
@@ -151,6 +154,14 @@ def test_unresolvable_or_misplaced_runtime_expression_is_rejected(keys: dict[str
     findings = refused(document({"steps": [{"run": "x"}]} | keys), {"B": "name: B\nimage: i\nrun: x\n"})
     assert message in str(findings[0]["message"])
     assert len(findings) == 1
+
+
+def test_task_combines_a_keyword_with_a_condition_on_the_state_of_a_dependency() -> None:
+    task = use_of(when=["always", ".needs.build.state == 'failed'"])
+    assert task.when == "always"
+    assert known(task, State.FAILED).skip_reason is None
+    assert "its condition is false" in str(known(task, State.SKIPPED).skip_reason)
+    assert use_of(when=["failure", ".tag == 'v2'"]).skip_reason is not None
 
 
 def test_outputs_can_be_used_only_inside_tasks() -> None:

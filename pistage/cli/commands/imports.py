@@ -74,11 +74,14 @@ def _converted(name: str, to: Path | None, *, is_system: bool) -> list[dict[str,
     is_system = is_system or file.absolute() == Path("/etc/crontab") or file.absolute().parent.name == "cron.d"
     machine = CronMachine(host=socket.gethostname(), timezone=_timezone(), is_system=is_system)
     origin = "standard input" if name == "-" else name.replace(os.sep, "/")
-    items = []
+    items: list[dict[str, Any]] = []
     for one in import_foreign_file(_text_of(name), origin, read=partial(_file_in, top), machine=machine):
         stem = one.name or ("ci" if name == "-" else file.stem.lstrip("."))
         target = Path(relative_path((to or (Path() if one.name else top / DIRECTORY)) / f"{stem}.yaml"))
         remarks = [{"kind": said.kind, "line": said.at.line, "message": said.message} for said in one.remarks]
+        if not one.text:
+            items.append({"source": origin, "is_dropped": True, "remarks": remarks, "secrets": []})
+            continue
         made = {"file": str(target), "remarks": remarks, "secrets": list(one.secrets)}
         problem = _write(target, one.text)
         items.append({"source": origin} | ({"error": problem} if problem else made))
@@ -132,9 +135,8 @@ def _write(file: Path, text: str) -> str | None:
 
 def _print(items: list[dict[str, Any]]) -> None:
     for item in items:
-        stdio.print_message(
-            terminal.clean(f"error: {item['error']}" if "error" in item else f"wrote {shlex.quote(item['file'])}")
-        )
+        done = f"wrote {shlex.quote(item['file'])}" if "file" in item else f"dropped {item['source']}"
+        stdio.print_message(terminal.clean(f"error: {item['error']}" if "error" in item else done))
         for one in item.get("remarks", ()):
             place = f"{item['source']}:{one['line']}" if one["line"] else item["file"]
             stdio.print_message(terminal.clean(f"  {place}: {one['kind']}: {one['message']}"))

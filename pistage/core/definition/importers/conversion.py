@@ -79,6 +79,9 @@ class Conversion(Mutable, kw_only=False):
     remarks: list[ConversionRemark] = field(default_factory=list)
     secrets: dict[str, None] = field(default_factory=dict)
     work: int = 0
+    variables: dict[str, None] = field(default_factory=dict)  # those that the user may have to give a value
+    is_dropped: bool = False  # the whole file has no use here, and a remark says why
+    origin: str = ""  # the path of the file
 
     def spend(self, work: int) -> None:
         """Charge `work` units to the import's budget, which stops a file from expanding without limit.
@@ -287,7 +290,7 @@ def draft_by(converter: Converter, root: MapNode, conversion: Conversion) -> Dra
     except ConversionTooLargeError:
         conversion.remarks, conversion.work = [], 0
         conversion.todo(draft, root, "the file is too large to be converted: split it up")
-    if not draft.get("tasks") and "todo" not in draft:
+    if not draft.get("tasks") and "todo" not in draft and not conversion.is_dropped:
         conversion.todo(draft, root, "none of the jobs can run on Linux: delete this file, or write its tasks")
     return draft
 

@@ -12,9 +12,10 @@ from pistage.core.values.scalars import ScalarKind, kind_of
 
 #: The draft key that holds the original source of a `todo`. It is written as a comment.
 ORIGINAL: Final = "#"
-_ORDER: Final = """name description todo # on schedule inputs concurrency needs when paths deploys approve may_fail
-    matrix fail_fast max_parallel agent image pull compat shell checkout timeout retry services workdir env secrets
-    files cache run steps tasks outputs artifacts reports""".split()  # noqa: SIM905 - as a list it would fill a screen
+_ORDER: Final = """name description todo # on schedule inputs with concurrency needs when changed paths deploys approve
+    may_fail matrix fail_fast max_parallel agent image pull compat shell checkout timeout retry services workdir env
+    secrets provider_token files cache run steps tasks outputs artifacts reports
+    """.split()  # noqa: SIM905 - as a list it would fill a screen
 _WIDTH: Final = 100
 _PLAIN: Final = re.compile(r"(?:[^\W\d]|[./]\w|\./|~/)[^\n]*(?<![\s:])")
 _OF_OLD_YAML: Final = re.compile(r"y|n|yes|no|on|off", re.IGNORECASE)  # editors treat these as booleans

@@ -31,7 +31,7 @@ class ImportedFile(Frozen):
     """A pipeline file that `pistage import` generated from another tool's file.
 
     For a crontab entry, `name` is the pipeline name derived from the entry's command. Otherwise `name` is empty, and
-    the pipeline is named after the original file.
+    the pipeline is named after the original file. `text` is empty if the original needs no pipeline.
     """
 
     name: str
@@ -59,8 +59,10 @@ def import_foreign_file(text: str, origin: str, *, read: FileReader, machine: Cr
     if tool is not OtherTool.GITHUB and tool is not OtherTool.GITLAB and "include" not in root.entries:
         message = f"{origin} is not a GitHub Actions workflow, a GitLab CI pipeline or a crontab"
         raise PistageError(Code.INVALID, message, hint="for other tools, pistage lint FILE lists the changes needed")
-    conversion = Conversion(read)
+    conversion = Conversion(read, origin=origin)
     draft = draft_by(converted_workflow if tool is OtherTool.GITHUB else converted_pipeline, root, conversion)
+    if conversion.is_dropped:
+        return [ImportedFile(name="", text="", remarks=tuple(conversion.remarks), secrets=())]
     return [_checked("", draft, conversion, origin)]
 
 

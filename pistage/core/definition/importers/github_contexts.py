@@ -16,6 +16,8 @@ from pistage.core.definition.importers.github_expressions import (
     RunningTerm,
     Term,
     VariesError,
+    planned_choice,
+    planned_condition,
     planned_text,
     running_variable,
 )
@@ -27,10 +29,11 @@ from pistage.value import Mutable, field, replace
 _IS_PULL: Final = ".git.event == 'pull_request'"
 REF: Final = f".git.ref ~ ('/merge' if {_IS_PULL} else '')"
 _REF_NAME: Final = f".git.pull_request.number ~ '/merge' if {_IS_PULL} else .git.branch ~ .git.tag"
-_EVENTS: Final = {
+#: The condition for each value of `github.event_name`.
+EVENT_NAMES: Final = {
     name: among(".git.event", [event for event in EVENTS if EVENTS[event][0] == name]) for name, _ in EVENTS.values()
 }
-_EVENT_NAME: Final = "".join(f"'{name}' if {when} else " for name, when in _EVENTS.items() if name != "push") + "'push'"
+_IS_FORK: Final = f"{_IS_PULL} and .git.pull_request.is_fork"
 
 
 def _of_pull(expression: str, variable: str = "") -> PlannedTerm:
@@ -39,18 +42,27 @@ def _of_pull(expression: str, variable: str = "") -> PlannedTerm:
 
 #: The properties of the `github` context.
 _NAMED: Final[Sequence[tuple[str, Term]]] = (
-    ("event_name", PlannedTerm(_EVENT_NAME, "true", True, _EVENTS, variable="GITHUB_EVENT_NAME")),
+    ("event_name", replace(planned_choice(EVENT_NAMES, "push"), cases=EVENT_NAMES, variable="GITHUB_EVENT_NAME")),
     ("ref", planned_text(REF, "GITHUB_REF")),
     ("event.ref", planned_text(f"'' if {_IS_PULL} else .git.ref")),
     ("ref_name", planned_text(_REF_NAME, "GITHUB_REF_NAME")),
     ("ref_type", planned_text("'tag' if .git.tag != '' else 'branch'", "GITHUB_REF_TYPE")),
     ("sha", planned_text(".git.commit", "GITHUB_SHA")),
     ("repository event.repository.full_name", planned_text(".git.repository", "GITHUB_REPOSITORY")),
-    ("repository_owner", planned_text(".git.repository | split('/') | first", "GITHUB_REPOSITORY_OWNER")),
+    (
+        "repository_owner event.repository.owner.login",
+        planned_text(".git.repository | split('/') | first", "GITHUB_REPOSITORY_OWNER"),
+    ),
     ("event.repository.name", planned_text(".git.repository | split('/') | last")),
     ("event.repository.default_branch", planned_text(".git.default_branch", "PISTAGE_GIT_DEFAULT_BRANCH")),
-    ("actor", planned_text(".git.sender", "GITHUB_ACTOR")),
-    ("event.head_commit.message", planned_text(f".git.message if {_EVENTS['push']} else ''")),
+    ("actor event.sender.login", planned_text(".git.sender", "GITHUB_ACTOR")),
+    ("event.head_commit.message", planned_text(f".git.message if {EVENT_NAMES['push']} else ''")),
+    ("event.head_commit.id", planned_text(f".git.commit if {EVENT_NAMES['push']} else ''")),
+    ("event.repository.html_url", planned_text(".git.url")),
+    ("server_url", planned_text(".git.url | replace('/' ~ .git.repository, '') if .git.url else ''")),
+    ("event.pull_request.html_url", _of_pull(".git.pull_request.url")),
+    ("event.pull_request.base.repo.full_name", _of_pull(".git.repository")),
+    ("event.pull_request.head.repo.fork", planned_condition(_IS_FORK)),
     ("head_ref event.pull_request.head.ref", _of_pull(".git.pull_request.branch", "GITHUB_HEAD_REF")),
     ("base_ref event.pull_request.base.ref", _of_pull(".git.pull_request.base", "GITHUB_BASE_REF")),
     ("event.number event.pull_request.number", _of_pull("(.git.pull_request.number | string)")),
@@ -68,12 +80,28 @@ _NAMED: Final[Sequence[tuple[str, Term]]] = (
     ),
 )
 _FACTS: Final = {name: term for names, term in _NAMED for name in names.split()}
-_CONSTANTS: Final = {
+_CONSTANTS: Final[Mapping[str, tuple[Any, str]]] = {
     "runner.os": ("Linux", ""),
     "runner.temp": ("/tmp", "RUNNER_TEMP"),
     "github.workspace": ("/workspace", "GITHUB_WORKSPACE"),
+    **{
+        f"github.event.{name}": (False, "") for name in ("pull_request.draft", "pull_request.merged", "repository.fork")
+    },
 }
-_NO_TOKEN: Final = "steps have no token for GitHub: store one with pistage secret set, and name it in 'secrets'"
+#: How values differ from those on GitHub.
+_DIFFERENCES: Final = {
+    f"github.{name}": difference
+    for names, difference in (
+        (
+            "repository repository_owner",
+            "is taken from the repository's name in Pistage, so check comparisons with it;"
+            " in a local run it is empty, and equals any name",
+        ),
+        ("run_number run_id", "is the run's number, which starts again at 1: for a version, add an offset in a script"),
+        ("event.pull_request.draft event.pull_request.merged event.repository.fork", "is always false"),
+    )
+    for name in names.split()
+}
 #: GitHub pastes an expression's value into a script. If the value matches one of these patterns, a shell variable
 #: behaves the same. `_OPTIONS` allows several words.
 _WORD: Final = re.compile(r"[\w./:@+,-]*")
@@ -100,33 +128,56 @@ class WorkflowContexts(Mutable):
     # If not None, the conversion assumes that variables keep their declared values, and records their names here.
     assumed: dict[str, None] | None = None
     ports: dict[str, str] = field(default_factory=dict)
+    variables: dict[str, SourcePosition] = field(default_factory=dict)  # the `vars` that the whole workflow reads
 
     def look_up(self, scope: ExpressionScope, tree: Tree) -> Term:
         """Resolve a context reference, such as `github.sha`, to its value."""
         if tree[0] != "name":
-            raise NotConvertedError(f"the function {tree[0]} is not converted here: compute the value in a script")
+            return self._call(scope, tree)
         path, name = tree[1:], ".".join(tree[1:])
-        if path[0] == "needs":  # output names have no dashes in Pistage
+        if path[-2:-1] == ("outputs",) and path[0] != "steps":  # the outputs of tasks have no dashes
             name = ".".join((*path[:-1], path[-1].replace("-", "_")))
+            name = any_name if (any_name := ".".join((*path[:-1], "*"))) in self.values else name
         if path[0] == "matrix":
             values: dict[int, Any] = {job: self.legs[job] for job in scope.jobs}
             for key in path[1:]:
                 values = {job: OPERATIONS["["](value, key) for job, value in values.items()}
             return KnownTerm(values)
-        if name in {"github.repository", "github.repository_owner"}:
-            said = f"'{name}' is taken from the repository's name in Pistage, and is empty in a local run"
-            scope.conversion.change(self.at, said)
-        value, variable = (_CONSTANTS | {"github.workflow": (self.workflow, "")}).get(name, (self.ports.get(name), ""))
+        if name in _DIFFERENCES:
+            scope.conversion.change(self.at, f"'{name}' {_DIFFERENCES[name]}")
+        known = {**_CONSTANTS, "github.workflow": (self.workflow, "")}
+        value, variable = known.get(name, (self.ports.get(name), ""))
         if value is not None:
             return replace(scope.constant(value), variable=variable)
+        if name == "github.token":
+            return scope.secret("github_token")
         found = self.values.get(name) or (_FACTS.get(name[7:]) if path[0] == "github" else self._in_job(scope, path))
         if found is None:
             raise NotConvertedError(_why_not(name))
         return found
 
+    def _call(self, scope: ExpressionScope, tree: Tree) -> Term:
+        """Evaluate a function whose value depends on the results of other jobs."""
+        match tree:
+            case (name,) if name in self.values:
+                return self.values[name]
+            case ("tojson()", ("name", "needs")) if "needs.json" in self.values:
+                return self.values["needs.json"]
+            case ("join()", ("name", "needs", "*", "result"), *rest) if len(rest) < 2:
+                separator = scope.planned(scope.evaluate(rest[0] if rest else ("value", ","))).expression
+                return planned_text(f"{scope.planned(scope.evaluate(tree[1])).expression} | join({separator})")
+        raise NotConvertedError(f"the function {tree[0]} is not converted here: compute the value in a script")
+
     def _in_job(self, scope: ExpressionScope, path: Sequence[str]) -> Term | None:  # noqa: PLR0911 - one per context
         match path:
-            case ("secrets", name) if name != "github_token" and re.fullmatch(r"[\w-]+", name, re.ASCII):
+            case ("vars", name) if name.isidentifier() and name.isascii():
+                self.variables.setdefault(name.upper(), self.at)
+                return planned_text(f".vars.{name.upper()} | string")
+            case ("runner", "arch"):
+                return running_variable("RUNNER_ARCH")
+            case ("inputs", _):
+                return scope.constant(None)
+            case ("secrets", name) if re.fullmatch(r"[\w-]+", name, re.ASCII):
                 return scope.secret(name)
             case ("steps", step, "outputs", name) if self.steps.get(step):
                 return running_variable(output_variable_of(step, name))
@@ -157,13 +208,10 @@ class WorkflowContexts(Mutable):
 
 
 def _why_not(name: str) -> str:
-    if name in {"secrets.github_token", "github.token"}:
-        return _NO_TOKEN
     hints = {
-        "vars": "write its value literally",
         "env": "nothing earlier in this file sets it",
         "steps": "only outputs of earlier scripts are converted",
-        "needs": "only declared outputs of a job without a matrix are converted; for a result write when: failure",
+        "needs": "only results, and declared outputs of a Linux job without a matrix, are converted",
     }
     return f"{shortened(name)} has no value here: {hints.get(name.partition('.')[0], 'write the step without it')}"
 

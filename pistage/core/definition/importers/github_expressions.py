@@ -64,6 +64,8 @@ class PlannedTerm(Frozen, kw_only=False):
     cases: Mapping[Any, str] = field(default_factory=dict)
     if_true: str = ""  # a shorter expression that is valid when `truth` holds
     variable: str = ""
+    items: Sequence[PlannedTerm] | None = None  # for a list, such as `needs.*.result`
+    template: str = ""  # replaces `expression` for a value that is too long for one expression
 
 
 class RunningTerm(Frozen, kw_only=False):
@@ -76,6 +78,7 @@ class RunningTerm(Frozen, kw_only=False):
     word: str | None
     test: str
     secret: str = ""  # the name of the secret, if the value is exactly one secret
+    is_boolean: bool = False
 
 
 Term = KnownTerm | PlannedTerm | RunningTerm
@@ -105,6 +108,17 @@ def planned_condition(condition: str) -> PlannedTerm:
     return PlannedTerm(condition, condition, cases={True: condition, False: negated(condition)})
 
 
+def planned_choice(cases: Mapping[str, str], otherwise: str) -> PlannedTerm:
+    """Represent a string with few possible values. `cases` maps all but one of them to conditions that exclude each
+    other.
+    """
+    cases = {value: when for value, when in cases.items() if when != "false" and value != otherwise}
+    if certain := [value for value in cases if cases[value] == "true"]:
+        cases, otherwise = {}, certain[0]
+    expression = "".join(f"{literal(value)} if {when} else " for value, when in cases.items()) + literal(otherwise)
+    return PlannedTerm(expression, "true", True, {**cases, otherwise: negated(either(cases.values()))})
+
+
 def running_variable(name: str) -> RunningTerm:
     """Represent a GitHub Actions value that a converted script reads from the environment variable `name` at run
     time.
@@ -125,7 +139,7 @@ class ExpressionScope(Frozen):
     rows: MatrixRows = field(default_factory=lambda: MatrixRows([{}]))
     jobs: Sequence[int] = (0,)
     step: Draft = field(default_factory=dict)
-    outcome: str = "success"  # the assumed status of the job: `success`, `failure` or `cancelled`
+    outcome: str = "success"  # the assumed status of the job: `success`, `failure` or `cancelled`; "" asks `look_up`
 
     def constant(self, value: Any) -> KnownTerm:
         return KnownTerm(dict.fromkeys(self.jobs, value))
@@ -170,7 +184,7 @@ class ExpressionScope(Frozen):
         if isinstance(term, KnownTerm):
             self.conversion.spend(len(self.jobs) * len(self.rows.names) * len(set(term.texts.values())) // 10)
             return self.rows.template(term.texts)
-        return f"{{{{ {self.planned(term).expression} }}}}"
+        return self.planned(term).template or f"{{{{ {self.planned(term).expression} }}}}"
 
     def is_constant(self, term: Term) -> bool:
         """Return whether `term` is known during the import and equal for all matrix jobs."""
@@ -187,7 +201,8 @@ class ExpressionScope(Frozen):
         if name == "value":
             return self.constant(operands[0])
         if name in {"always()", "cancelled()", "success()", "failure()"} and not operands:
-            return self.constant(name in {"always()", f"{self.outcome}()"})
+            is_known = self.outcome or name == "always()"
+            return self.constant(name in {"always()", f"{self.outcome}()"}) if is_known else self.look_up(self, tree)
         if name == "format()" and operands and operands[0][0] == "value":
             return self._formatted(text_of(operands[0][1]), [self.evaluate(one) for one in operands[1:]])
         if name not in OPERATIONS or len(operands) != (1 if name in {"!", "fromjson()"} else 2):
@@ -215,10 +230,18 @@ class ExpressionScope(Frozen):
             self.conversion.spend(sum(len(text) for texts in known for text in texts.values()) // 100)
             return KnownTerm({job: "".join(texts[job] for texts in known) for job in self.jobs})
         self.conversion.spend(sum(len(repr(one)) for one in terms) // 100)
+        if len(terms) == 1 and isinstance(terms[0], RunningTerm) and terms[0].word:
+            return terms[0]
         if any(isinstance(one, RunningTerm) for one in terms):
             word = "".join(map(self.word, terms))
             return RunningTerm(word, f'[[ -n "{word}" ]]')
-        return planned_text(" ~ ".join(atom(self.planned(one).expression) for one in terms))
+        if len(terms) == 1 and True in (only := self.planned(terms[0])).cases:
+            return planned_choice({"true": only.truth}, "false")
+        if len(terms) == 1 and only.is_text:
+            return only
+        return planned_text(
+            " ~ ".join([*(atom(self.planned(one).expression) for one in terms), "''"][: max(2, len(terms))])
+        )
 
     def _operation(self, name: str, terms: Sequence[Term]) -> Term:
         if len(known := [one.values for one in terms if isinstance(one, KnownTerm)]) == len(terms):
@@ -233,6 +256,8 @@ class ExpressionScope(Frozen):
 
     def _tested(self, name: str, terms: Sequence[Term]) -> PlannedTerm:
         first, last = terms[0], terms[-1]
+        if name == "contains()" and isinstance(first, PlannedTerm) and first.items is not None:
+            return planned_condition(either(self._tested("==", [one, last]).truth for one in first.items))
         if (
             name == "contains()"
             and isinstance(first, KnownTerm)
@@ -250,12 +275,16 @@ class ExpressionScope(Frozen):
             and self.is_constant(other)
         ):
             holds = [when for value, when in few.cases.items() if OPERATIONS[name](value, other.values[self.jobs[0]])]
-            return planned_condition(either(holds))
+            return planned_condition("true" if len(holds) == len(few.cases) else either(holds))
         self._check_strings(name, terms)
         one, two = map(self._lower, terms)
         if getattr(first, "variable", "") == "GITHUB_REF" and two.startswith(("'refs/heads", "'refs/tags")):
             one = ".git.ref | lower"  # shorter, and differs only in the suffix of a pull request's ref
-        return planned_condition(_TESTS[name][0].format(one, two))
+        test = _TESTS[name][0].format(one, two)
+        # Such a test keeps forks from running a job. A local run has no repository, but is the user's own.
+        if getattr(few, "variable", "").startswith("GITHUB_REPOSITORY") and self.is_constant(other):
+            test = either([test, ".git.event == 'local'"])
+        return planned_condition(test)
 
     def _check_strings(self, name: str, terms: Sequence[Term]) -> None:
         """Raise `NotConvertedError` unless the GitHub operator or function `name` is a supported comparison and all its
@@ -275,7 +304,7 @@ class ExpressionScope(Frozen):
 
     def _in_shell(self, name: str, terms: Sequence[Term]) -> RunningTerm:
         if name == "!":
-            return RunningTerm(None, f"! {{ {self.test(terms[0])}; }}")
+            return RunningTerm(None, f"! {{ {self.test(terms[0])}; }}", is_boolean=True)
         if name in {"&&", "||"}:
             word = terms[0].word if isinstance(terms[0], RunningTerm) and name == "||" else None
             variable = re.fullmatch(r"\$\{(\w+)-\}", word or "")
@@ -285,9 +314,14 @@ class ExpressionScope(Frozen):
                 if variable and other and not re.search(r"['\\]|^[^$]*\}", other)
                 else None
             )
-            return RunningTerm(word, f"{{ {self.test(terms[0])} {name} {self.test(terms[1])}; }}")
+            is_boolean = all(
+                one.is_boolean if isinstance(one, RunningTerm) else True in self.planned(one).cases for one in terms
+            )
+            return RunningTerm(
+                word, f"{{ {self.test(terms[0])} {name} {self.test(terms[1])}; }}", is_boolean=is_boolean
+            )
         self._check_strings(name, terms)
-        return RunningTerm(None, _TESTS[name][1].format(*map(self.word, terms)))
+        return RunningTerm(None, _TESTS[name][1].format(*map(self.word, terms)), is_boolean=True)
 
     def planned(self, term: Term) -> PlannedTerm:
         """Convert `term`, an evaluated GitHub Actions expression, to a Pistage expression for a template or a

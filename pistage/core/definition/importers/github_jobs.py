@@ -4,99 +4,205 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
-from typing import Final
+from itertools import count, groupby
+from typing import Any, Final
 
 from pistage.core.definition.importers.conversion import (
     Conversion,
     Draft,
     KeyRule,
     NotConvertedError,
+    as_items,
     as_mapping,
     as_text,
     as_texts,
-    both,
+    atom,
     escaped,
     health_of,
-    literal,
 )
 from pistage.core.definition.importers.github_actions import JobDraft, UploadedArtifact
-from pistage.core.definition.importers.github_contexts import WorkflowContexts
-from pistage.core.definition.importers.github_expressions import ExpressionScope, Term, planned_text
+from pistage.core.definition.importers.github_calls import called_workflow, outputs_in
+from pistage.core.definition.importers.github_contexts import EVENT_NAMES, WorkflowContexts
+from pistage.core.definition.importers.github_expressions import (
+    ExpressionScope,
+    RunningTerm,
+    Term,
+    planned_condition,
+    planned_text,
+)
+from pistage.core.definition.importers.github_gates import gate_steps
 from pistage.core.definition.importers.github_images import LANGUAGES, image_of_runner, languages_in, preparation_for
+from pistage.core.definition.importers.github_inlining import PROBLEM, composite_steps, inlined_job
 from pistage.core.definition.importers.github_matrix import legs_in, row_of
-from pistage.core.definition.importers.github_steps import add_steps, condition_in, minutes_in
+from pistage.core.definition.importers.github_results import (
+    ConvertedJob,
+    JobCondition,
+    condition_of,
+    converted_call,
+    converted_task,
+    dropped_job,
+    task_reference,
+)
+from pistage.core.definition.importers.github_steps import add_steps, minutes_in
+from pistage.core.definition.importers.github_tokens import request_tokens
 from pistage.core.definition.importers.matrix_rows import MatrixRows
 from pistage.core.definition.importers.writer import ORIGINAL
-from pistage.core.values.nodes import MapNode, Node, shortened, text_values
+from pistage.core.values.nodes import ListNode, MapNode, Node, shortened, text_values
 from pistage.value import Mutable, field, replace
 
-_HINTS: Final = {
-    "uses": "reusable workflows are not converted: write its tasks here, or in a file for dep: ./FILE",
-    "concurrency": "a task has no concurrency group: write 'concurrency' for the pipeline, or 'deploys'",
-}
+# Its step is skipped, so that it does not count as the work of a local run.
+_GATE: Final = {"image": "alpine:3", "checkout": False, "steps": [{"when": False, "run": "true"}]}
+_CALL_KEYS: Final = ("name", "needs", "if", "uses", "with", "secrets", "strategy", "permissions", "concurrency")
 _OF_SERVICE: Final = {"--user": "user", "--shm-size": "shm_size"}
 
 
 class WorkflowJobs(Mutable):
-    """Converts the jobs of one GitHub Actions workflow. `contexts` and `defaults` come from its top level."""
+    """Converts the jobs of one GitHub Actions workflow, and those of the workflows that it calls.
+
+    `contexts` and `defaults` come from its top level. `workflow` supplies the `env` and `permissions` of each job.
+    """
 
     conversion: Conversion
     contexts: WorkflowContexts
     defaults: dict[str, str]
-    _tasks: dict[str, Draft] = field(default_factory=dict)
-    # The direct and indirect dependencies of each job.
-    _earlier: dict[str, dict[str, None]] = field(default_factory=dict)
-    _conditions: dict[str, tuple[str, str]] = field(default_factory=dict)
-    _uploads: list[UploadedArtifact] = field(default_factory=list)
+    workflow: MapNode = field(default_factory=lambda: as_mapping(None))
+    taken: set[str] = field(default_factory=set)  # the task names that are in use
+    tasks: dict[str, Draft] = field(default_factory=dict)
+    caller: str = ""  # the name of the calling job
+    chain: tuple[str, ...] = ()  # the files that are being called
+    uploads: list[UploadedArtifact] = field(default_factory=list)
 
-    def tasks_of(self, jobs: MapNode) -> dict[str, Draft]:
-        """Convert `jobs` and return the tasks in the order of the file."""
+    def tasks_of(self, jobs: MapNode, start: JobCondition | None = None) -> dict[str, Draft]:
+        """Convert `jobs`, which run only if `start` holds, and return all tasks."""
+        self.taken.update(jobs.entries)
+        self._convert_jobs(jobs, start or JobCondition(events=frozenset(EVENT_NAMES)))
+        return self.tasks
+
+    def _convert_jobs(self, jobs: MapNode, start: JobCondition) -> dict[str, ConvertedJob]:
         needs = {name: as_texts(as_mapping(job).get("needs")) for name, job in jobs.entries.items()}
-        if strange := [one for names in needs.values() for one in names if one not in needs]:
-            raise NotConvertedError(f"there is no job '{shortened(strange[0])}'")
-        try:
-            order = list(TopologicalSorter(needs).static_order())
-        except CycleError:
-            raise NotConvertedError("the jobs have a circular dependency") from None
-        for name in order:
-            self._earlier[name] = {one: None for need in needs[name] for one in (*self._earlier[need], need)}
-            self.conversion.spend(sum(len(self._earlier[need]) + 1 for need in needs[name]))
-            kept = (one for need in needs[name] for one in (*self._passed_on(need), need))
-            task: Draft = {"needs": [one for one in dict.fromkeys(kept) if one in self._tasks]}
-            node, self._tasks[name] = as_mapping(jobs.entries[name]), task
-            with self.conversion.attempt(task, jobs.keys[name], name):
-                if not self._convert(name, node, task, needs[name]):
-                    del self._tasks[name]
-            if "todo" in task:
-                task[ORIGINAL] = text_values(node.without("steps") if task.get("steps") else node)
-        return {name: self._tasks[name] for name in jobs.entries if name in self._tasks}
+        done: dict[str, ConvertedJob] = {}
+        earlier: dict[str, dict[str, None]] = {}
+        for key in _in_order(needs):
+            earlier[key] = {one: None for need in needs[key] for one in (*earlier[need], need)}
+            self.conversion.spend(sum(len(earlier[need]) + 1 for need in needs[key]))
+            name = key if not self.caller else self.caller if len(needs) == 1 else self._unique(f"{self.caller}-{key}")
+            node, task = as_mapping(jobs.entries[key]), dict[str, Any]()
+            contexts = replace(self.contexts, at=node, steps={}, ports={})
+            scope = ExpressionScope(conversion=self.conversion, look_up=contexts.look_up, step=task)
+            direct, before = {one: done[one] for one in needs[key]}, [done[one] for one in earlier[key]]
+            convert = partial(condition_of, scope=scope, contexts=contexts, needs=direct, earlier=before, caller=start)
+            condition = convert("")
+            with self.conversion.attempt(task, node.keys.get("if", node), "if"):
+                condition = convert(as_text(node.get("if")))
+            # A task that runs only after a failure would block its dependents when it is skipped.
+            if condition.keyword == "failure" and (self.caller or any(key in some for some in needs.values())):
+                condition = replace(condition, keyword="always")
+            contexts.values = {**contexts.values, **condition.values}
+            done[key] = self._add(name, node, scope, contexts, condition)
+        return done
 
-    def _passed_on(self, need: str) -> Iterable[str]:
-        """Return the extra dependencies that a converted GitHub job must list because it needs the job `need`.
+    def add_gate(self, name: str, keys: Draft) -> str:
+        """Add a task that does no work, but decides whether others run. Return its name."""
+        self.tasks[name := self._unique(name)] = _GATE | keys
+        return name
 
-        Normally there are none: the success of `need` implies that the jobs before it passed. That does not hold if the
-        import dropped `need`, or if `need` runs even after failures. The dependencies of `need` are then returned.
-        """
-        return self._earlier[need] if self._tasks.get(need, {"when": "always"}).get("when") == "always" else ()
+    def _unique(self, name: str) -> str:
+        name = re.sub(r"[^\w-]+", "-", name, flags=re.ASCII)[-55:].strip("-")
+        name = next(
+            one
+            for number in count(1)
+            if (one := f"{name}-{number}".removesuffix("-1" * (number == 1))) not in self.taken
+        )
+        self.taken.add(name)
+        return name
 
-    def _convert(self, name: str, node: MapNode, task: Draft, needs: list[str]) -> bool:
-        """Convert one job into `task`. Return False if nothing remains of the job, so that it should be dropped."""
-        if "uses" in node.entries:
-            raise NotConvertedError(_HINTS["uses"])
-        values = {**self.contexts.values, **self._outputs_of(needs)}
-        contexts = replace(self.contexts, at=node, values=values, steps={}, ports={})
-        scope = ExpressionScope(conversion=self.conversion, look_up=contexts.look_up, step=task)
-        with self.conversion.attempt(task, node.keys.get("if", node), "if"):
-            self._set_condition(name, node, scope, contexts, needs)
-        strategy = as_mapping(node.get("strategy"), "matrix", "fail-fast", "max-parallel")
+    def _add(
+        self, name: str, node: MapNode, scope: ExpressionScope, contexts: WorkflowContexts, condition: JobCondition
+    ) -> ConvertedJob:
+        task, source = scope.step, shortened(getattr(node.get("if"), "text", ""))
+        if condition.is_impossible and "todo" not in task:
+            why = f"'if: {source}' or the condition of an earlier job" if source else "the condition of an earlier job"
+            self.conversion.drop(node, f"the job '{shortened(name)}' can never run: {why} is false for these events")
+            return dropped_job(condition)
+        if condition.keyword != "success" and "cancelled" in source:
+            self.conversion.change(node, f"'{source}': cancelled() is true only if an earlier task was cancelled")
+        with self.conversion.attempt(task, node, name):
+            if "uses" in node.entries:
+                return self._call(name, node, scope, contexts, condition)
+            node, condition = self._inlined(node, contexts, condition)
+            outputs = self._convert(name, node, scope, contexts, condition)
+            if outputs is not None and "todo" not in task:
+                return dropped_job(condition, outputs)
+        if "todo" in task:
+            task[ORIGINAL] = text_values(node.without("steps") if task.get("steps") else node)
+            task["outputs"] = {_plain(one): {"default": ""} for one in getattr(node.get("outputs"), "entries", ())}
+        self.tasks[name] = _waiting(task, condition)
+        self.conversion.spend(len(repr(task)) * len(condition.earlier) // 10_000)
+        declared = () if task.get("matrix") else task.get("outputs", ())
+        return converted_task(name, condition, may_fail=bool(task.get("may_fail")), outputs=declared)
+
+    def _call(
+        self, name: str, node: MapNode, scope: ExpressionScope, contexts: WorkflowContexts, condition: JobCondition
+    ) -> ConvertedJob:
+        """Convert a job that calls a local workflow, once for each combination of its matrix."""
+        if "todo" in scope.step:
+            raise NotConvertedError("its workflow is converted only if its condition is: change that, and import again")
+        strategy = as_mapping(as_mapping(node, *_CALL_KEYS).get("strategy"), "matrix", "fail-fast")
+        legs, jobs, outputs = legs_in(strategy.get("matrix"), scope), list[ConvertedJob](), dict[str, Term]()
+        if len(legs) > 1:
+            self.conversion.change(
+                node, f"'{shortened(name)}': each matrix job became tasks of its own, without fail-fast"
+            )
+        _drop_concurrency(self.conversion, node, has_environment=False)
+        outer = f"caller{len(self.chain)}."
+        values = {**self.contexts.values, **{outer + key: term for key, term in condition.values.items()}}
+        for leg in legs:
+            path, called = called_workflow(node, leg, outer, self.conversion, self.chain)
+            _drop_concurrency(self.conversion, called, has_environment=False)
+            permissions = called.get("permissions") or node.get("permissions") or self.workflow.get("permissions")
+            inner = replace(
+                self,
+                contexts=replace(self.contexts, values=values),
+                defaults=defaults_in(as_mapping(called.get("defaults"))),
+                workflow=replace(called, entries=called.entries | {"permissions": permissions or as_mapping(None)}),
+                caller=self._unique("-".join([name, *row_of(leg).values()])) if len(legs) > 1 else name,
+                chain=(*self.chain, path),
+            )
+            done = inner._convert_jobs(as_mapping(called.get("jobs")), condition)
+            jobs += done.values()
+            outputs = outputs_in(called, done, scope, inner.contexts) if len(legs) == 1 else {}
+        return converted_call(condition, jobs, outputs)
+
+    def _inlined(
+        self, node: MapNode, contexts: WorkflowContexts, condition: JobCondition
+    ) -> tuple[MapNode, JobCondition]:
+        """Inline the composite actions of a job, and add a task for each of its path filters."""
+        filters: dict[str, Draft] = {}
+        node = inlined_job(node, partial(composite_steps, self.conversion, ()))
+        node = inlined_job(node, partial(gate_steps, self.conversion, as_texts(node.get("needs")), filters))
+        gates = {
+            key: self.add_gate(f"changed-{key}", _waiting({"changed": one}, condition)) for key, one in filters.items()
+        }
+        states = {f"filters.{key}": f"{task_reference(one)}.state == 'succeeded'" for key, one in gates.items()}
+        contexts.values = {**contexts.values, **{key: planned_condition(one) for key, one in states.items()}}
+        names = tuple(gates.values())
+        return node, replace(condition, waits=condition.waits + names, earlier=condition.earlier + names)
+
+    def _convert(
+        self, name: str, node: MapNode, scope: ExpressionScope, contexts: WorkflowContexts, condition: JobCondition
+    ) -> dict[str, Term] | None:
+        """Convert one job into `scope.step`. If the job needs no task, return its outputs instead."""
+        task, strategy = scope.step, as_mapping(node.get("strategy"), "matrix", "fail-fast", "max-parallel")
+        if env := self.workflow.get("env"):
+            set_variables(env, scope, contexts)
         contexts.legs = legs_in(strategy.get("matrix"), scope)
         runners = self._runners(name, node, replace(scope, jobs=range(len(contexts.legs))))
         if not runners:
-            return False
+            return {}
         contexts.legs = [contexts.legs[job] for job in runners]
         scope = replace(scope, rows=MatrixRows([row_of(leg) for leg in contexts.legs]), jobs=range(len(runners)))
         job = JobDraft(
@@ -105,73 +211,87 @@ class WorkflowJobs(Mutable):
             contexts=contexts,
             scope=scope,
             task=task,
-            uploads=self._uploads,
-            earlier=self._earlier[name],
+            uploads=self.uploads,
+            earlier=dict.fromkeys(condition.earlier),
             defaults=dict(self.defaults),
         )
-        task["steps"], task["matrix"] = [], scope.rows.written()
-        self.conversion.apply(node, _rules_for(job, strategy), task, _HINTS)
-        _set_image(job, list(runners.values()), node)
-        task["checkout"] = task["checkout"] if job.has_checkout else False
-        if not task["steps"] and not task.keys() & {"todo", "artifacts", "deploys"}:
+        task["needs"], task["steps"], task["matrix"] = [], [], scope.rows.written()
+        self.conversion.apply(node, _rules_for(job, node, strategy), task, {})
+        if (outputs := _constant_outputs(job, node, condition)) is not None:
             self.conversion.drop(node, f"the job '{shortened(name)}': none of its steps remains after conversion")
-            return False
+            return outputs
+        _add_outputs(job, as_mapping(node.get("outputs")))
+        _set_image(job, [image for image, _ in runners.values()], node)
+        if "arm64" in (architectures := [one for _, one in runners.values()]):
+            task["agent"] = f"arch={scope.rows.template(dict(enumerate(architectures)))}"
+        permissions = node.get("permissions") or self.workflow.get("permissions")
+        request_tokens(task, permissions, node, self.conversion)
+        drop_permissions(permissions or as_mapping(None), self.conversion)
+        note_shared_secrets(task, node, self.conversion)
+        task["checkout"] = task["checkout"] if job.has_checkout else False
         task["steps"] = task["steps"] or [{"run": "ls"}]
-        return True
+        return None
 
-    def _outputs_of(self, needs: list[str]) -> dict[str, Term]:
-        found: dict[str, Term] = {}
-        for need in (one for one in needs if one in self._tasks and not self._tasks[one].get("matrix")):
-            task = f".needs.{need}" if need.isidentifier() else f".needs[{literal(need)}]"
-            for name in self._tasks[need].get("outputs", ()):
-                found[f"needs.{need}.outputs.{name}".lower()] = planned_text(f"{task}.outputs.{name}")
-            self.conversion.spend(len(found))
-        return found
-
-    def _set_condition(
-        self, name: str, node: MapNode, scope: ExpressionScope, contexts: WorkflowContexts, needs: list[str]
-    ) -> None:
-        """Convert a job's `if` to `when`, adding the conditions of the jobs that it depends on.
-
-        GitHub skips a job if a dependency is skipped, unless its condition uses a status function. Pistage does not, so
-        the conditions must be repeated.
-        """
-        source = as_text(node.get("if"))
-        # Without a status function, the job runs only if all its dependencies succeed.
-        if not re.search(r"(?i)(?:always|cancelled|failure)\(", source):
-            results = {f"needs.{need}.result".lower(): planned_text("'success'") for need in needs}
-            contexts.values = {**contexts.values, **results}
-        state, term = condition_in(node.get("if"), scope)
-        own = scope.planned(term).truth
-        self._conditions[name] = (state, own)
-        if state != "success" and own != "true":
-            raise NotConvertedError(f"a task has either when: {state} or a condition: move the condition to its steps")
-        inherited = (
-            [self._conditions.get(one, ("", "true")) for one in self._earlier[name]] if state == "success" else []
-        )
-        if any(one == "failure" for one, _ in inherited):
-            raise NotConvertedError("it needs a job that runs only after a failure: make it a step of that task")
-        when = both([*(condition for _, condition in inherited), own])
-        self.conversion.spend(len(when) // 10)
-        scope.step["when"] = state if state != "success" else {"true": None, "false": False}.get(when, when)
-        read = (one for one in self._earlier[name] if f".needs.{one}." in when or f".needs[{literal(one)}]" in when)
-        scope.step["needs"] = list(dict.fromkeys([*scope.step["needs"], *read]))
-
-    def _runners(self, name: str, node: MapNode, scope: ExpressionScope) -> dict[int, str]:
-        """Choose the container image that best matches the `runs-on` runner of each GitHub matrix job.
+    def _runners(self, name: str, node: MapNode, scope: ExpressionScope) -> dict[int, tuple[str, str]]:
+        """Choose the container image and the architecture that match the `runs-on` runner of each GitHub matrix job.
 
         Jobs that do not run on Linux are omitted from the result.
         """
         at, images = node.keys.get("runs-on", node), dict.fromkeys(scope.jobs, "buildpack-deps:noble")
+        labels = dict.fromkeys(scope.jobs, "")
         with self.conversion.attempt(scope.step, at, "runs-on"):
             written = [scope.texts(one) for one in as_texts(node.get("runs-on"))]
             labels = {job: ", ".join(one[job] for one in written) for job in scope.jobs}
             for job, label in labels.items():
                 with self.conversion.attempt(scope.step, at, "runs-on"):
-                    images[job] = image_of_runner(label) or ""
+                    images[job] = image_of_runner(self._standard_runner(label, at)) or ""
             if others := dict.fromkeys(labels[job] for job in labels if not images[job]):
                 self.conversion.drop(at, f"'{shortened(name)}' with runs-on {', '.join(others)}: agents run on Linux")
-        return {job: image for job, image in images.items() if image}
+        arm = re.compile(r"(?i)\b(?:arm|arm64)\b")
+        return {job: (image, "arm64" if arm.search(labels[job]) else "amd64") for job, image in images.items() if image}
+
+    def _standard_runner(self, label: str, at: Node) -> str:
+        """Return the standard label for an ARM runner or a larger runner with Ubuntu, and any other label unchanged."""
+        size = r"(?:-(?:arm|arm64|x64|\d+(?:-?cores?)?|[sml]|x?large))*"
+        found = re.fullmatch(
+            rf"(?:(?:blacksmith|buildjet)-\d+vcpu-|depot-)?ubuntu-(latest|\d\d\.?04){size}", label.lower()
+        )
+        standard = f"ubuntu-{re.sub(r'[.]?04$', '.04', found[1])}" if found else label
+        if standard != label.lower() and found:
+            self.conversion.change(at, f"'{label}' became any agent, or for ARM an agent with the label arch=arm64")
+        return standard
+
+
+def _in_order(needs: Mapping[str, list[str]]) -> Iterator[str]:
+    """Yield the jobs in the order of the file, except that each job follows its dependencies."""
+    if strange := [one for names in needs.values() for one in names if one not in needs]:
+        raise NotConvertedError(f"there is no job '{shortened(strange[0])}'")
+    sorter, positions, ready = TopologicalSorter(needs), {name: at for at, name in enumerate(needs)}, list[str]()
+    try:
+        sorter.prepare()
+    except CycleError:
+        raise NotConvertedError("the jobs have a circular dependency") from None
+    while ready := sorted([*ready, *sorter.get_ready()], key=positions.__getitem__):
+        yield (name := ready.pop(0))
+        sorter.done(name)
+
+
+def _waiting(task: Draft, condition: JobCondition) -> Draft:
+    """Set the `when` and `needs` of a task, which must list every task that its templates read."""
+    task["when"], own = condition.when, task.get("needs", ())
+    text = repr(task)
+    read = (one for one in condition.earlier if f".needs.{one}." in text or re.search(rf"needs\[\\?'{one}\\?'", text))
+    task["needs"] = list(dict.fromkeys([*condition.waits, *own, *read]))
+    return task
+
+
+def _drop_concurrency(conversion: Conversion, node: MapNode, *, has_environment: bool) -> None:
+    """Drop the `concurrency` of a job or a called workflow, unless it is the only lock of a deployment."""
+    if (group := node.get("concurrency")) is None:
+        return
+    if not has_environment and as_text(getattr(group, "entries", {}).get("cancel-in-progress")) in {"", "false"}:
+        raise NotConvertedError("a task has no concurrency group: write 'concurrency' for the pipeline, or 'deploys'")
+    conversion.drop(group, "'concurrency' of a job: its tasks can overlap, unless they deploy to one environment")
 
 
 def set_variables(node: Node, scope: ExpressionScope, contexts: WorkflowContexts) -> None:
@@ -180,8 +300,17 @@ def set_variables(node: Node, scope: ExpressionScope, contexts: WorkflowContexts
     outer, contexts.env = dict(contexts.env), {**contexts.env, **{one[0].lower(): one for one in env.items()}}
     for name, text in env.items():
         with scope.conversion.attempt(scope.step, node, f"env.{name}"):
+            for key in scope.step.keys() & {"env", "secrets"}:
+                scope.step[key].pop(name, None)
             if replace(scope, look_up=replace(contexts, env=outer).look_up).set_variable(name, text):
                 raise NotConvertedError("only a script can build this value: export it there")
+
+
+def note_shared_secrets(draft: Draft, at: Node, conversion: Conversion) -> None:
+    """Remark on the secrets that the `env` of a workflow or a job gives to every step."""
+    for name in draft.get("secrets", ()):
+        said = f"every step gets the secret {shortened(name)}, so a local run skips them all until you set it"
+        conversion.change(at, f"{said}, and forks cannot run them: move it to the steps that need it")
 
 
 def defaults_in(node: Node) -> dict[str, str]:
@@ -191,18 +320,17 @@ def defaults_in(node: Node) -> dict[str, str]:
 
 
 def drop_permissions(node: Node, conversion: Conversion) -> None:
-    """Drop `permissions`, since steps have no GitHub token. A request for an OIDC token becomes a `todo`."""
+    """Report the permission that a provider token cannot have: the request for an OIDC token."""
     if isinstance(node, MapNode) and as_text(node.get("id-token")) == "write":
-        raise NotConvertedError("for an OIDC token write 'id_tokens', and let its audience trust Pistage")
-    conversion.drop(node, "'permissions': steps have no token for GitHub")
+        conversion.drop(node, "'id-token': for an OIDC token write 'id_tokens', and let its audience trust Pistage")
 
 
-def _rules_for(job: JobDraft, strategy: MapNode) -> Mapping[str, KeyRule]:
+def _rules_for(job: JobDraft, keys: MapNode, strategy: MapNode) -> Mapping[str, KeyRule]:
     task, scope = job.task, job.scope
     return {
-        **dict.fromkeys(("needs", "if", "runs-on")),
+        **dict.fromkeys(("needs", "if", "runs-on", "permissions", "outputs")),
         "name": partial(_describe, job),
-        "permissions": partial(drop_permissions, conversion=job.conversion),
+        "concurrency": lambda _: _drop_concurrency(job.conversion, keys, has_environment="environment" in keys.entries),
         "strategy": lambda _: _set_limits(job, strategy),
         "continue-on-error": partial(_allow_failures, job),
         "timeout-minutes": lambda node: task.update(timeout=minutes_in(node, scope)),
@@ -211,9 +339,24 @@ def _rules_for(job: JobDraft, strategy: MapNode) -> Mapping[str, KeyRule]:
         "defaults": lambda node: job.defaults.update(defaults_in(node)),
         "container": partial(_set_container, job),
         "services": partial(_add_services, job),
-        "steps": partial(add_steps, job),
-        "outputs": partial(_add_outputs, job),
+        "steps": partial(_add_steps, job),
     }
+
+
+def _add_steps(job: JobDraft, node: Node) -> None:
+    """Convert the steps of a job. A step that could not be inlined becomes a `todo`."""
+    for has_problem, steps in groupby(as_items(node), lambda one: PROBLEM in getattr(one, "entries", ())):
+        if not has_problem:
+            add_steps(job, ListNode(items=tuple(steps)))
+            continue
+        for step in steps:
+            keys = text_values(step)
+            todo, label = (
+                {ORIGINAL: keys["step"]},
+                keys["step"].get("uses") if isinstance(keys["step"], dict) else "step",
+            )
+            job.conversion.todo(todo, step, f"'{shortened(str(label).partition('@')[0])}': {keys[PROBLEM]}")
+            job.task["steps"].append(todo)
 
 
 def _describe(job: JobDraft, node: Node) -> None:
@@ -290,6 +433,8 @@ def _options(text: str, health: str | None, job: JobDraft, at: Node) -> Draft:
             made["health"] = escaped(command)
         elif option.startswith("--health-"):
             job.conversion.drop(at, "health check timings: a service has 120 s to become healthy")
+        elif option in {"--name", "--label"}:
+            job.conversion.drop(at, f"{option} of a service: a service is named by its key")
         elif option in _OF_SERVICE:
             made[_OF_SERVICE[option]] = value
         elif option:
@@ -297,9 +442,31 @@ def _options(text: str, health: str | None, job: JobDraft, at: Node) -> Draft:
     return made
 
 
-def _add_outputs(job: JobDraft, node: Node) -> None:
+def _constant_outputs(job: JobDraft, node: MapNode, condition: JobCondition) -> dict[str, Term] | None:
+    """Return the outputs of a job that has no work left, so that later tasks can use them directly. Otherwise None."""
+    if job.task["steps"] or job.task.keys() & {"todo", "artifacts", "deploys"}:
+        return None
+    texts = {_plain(name).lower(): as_text(one) for name, one in as_mapping(node.get("outputs")).entries.items()}
+    terms = {name: job.scope.joined(job.scope.terms(text)) for name, text in texts.items()}
+    if terms and (job.task["matrix"] or any(isinstance(one, RunningTerm) for one in terms.values())):
+        return None
+    planned = {name: job.scope.planned(one) for name, one in terms.items()}
+    return {
+        name: one if condition.exact == "true" else planned_text(f"{atom(one.expression)} if {condition.exact} else ''")
+        for name, one in planned.items()
+    }
+
+
+def _add_outputs(job: JobDraft, node: MapNode) -> None:
     scope = replace(job.scope, step={"name": "Set outputs", "when": "always"})
-    words = {_plain(name): scope.word(scope.term(as_text(value))) for name, value in as_mapping(node).entries.items()}
+    words: dict[str, str] = {}
+    for name, value in node.entries.items():
+        with job.conversion.attempt(job.task, value, f"outputs.{name}"):
+            term = scope.term(as_text(value))
+            if isinstance(term, RunningTerm) and term.is_boolean:
+                scope.step["shell"] = "bash"
+                term = replace(term, word=f"$(shopt -s nocasematch; {term.test} && echo true || echo false)")
+            words[_plain(name)] = scope.word(term)
     lines = (f'printf \'%s\\n\' "{word}" >"$PISTAGE_OUTPUTS/{name}"\n' for name, word in words.items())
     job.task["steps"] += [scope.step | {"run": escaped("".join(lines))}] if words else []
     job.task["outputs"] = {name: {"default": ""} for name in words}

@@ -19,7 +19,7 @@ from pistage.core.values.scalars import ScalarKind, number_of
 #: A parsed expression: ("value", VALUE), ("name", PART, …), or a lowercase operator or function name followed by its
 #: operands.
 Tree = tuple[Any, ...]
-_EXPRESSION: Final = re.compile(r"\$\{\{((?:'[^']*'|[^'}]|\}(?!\})){0,1000})\}\}")
+EXPRESSIONS: Final = re.compile(r"\$\{\{((?:'[^']*'|[^'}]|\}(?!\})){0,1000})\}\}")
 _TOKEN: Final = re.compile(r"'(?:[^']|'')*'|-?\d+(?:\.\d+)?|[A-Za-z_][\w-]*|&&|\|\||[=!<>]=|\S", re.ASCII)
 _LEVELS: Final = (("||",), ("&&",), ("==", "!="), ("<", "<=", ">", ">="))
 _WORDS: Final = {"true": True, "false": False, "null": None}
@@ -38,7 +38,7 @@ def parts_of(text: str) -> list[str | Tree]:
     parts: list[str | Tree] = []
     at = 0
     while (start := text.find("${{", at)) >= 0:
-        if (found := _EXPRESSION.match(text, start)) is None:
+        if (found := EXPRESSIONS.match(text, start)) is None:
             raise NotConvertedError(f"the expression {shortened(text[start:])} does not end, or is too long")
         parts += [text[at:start], tree_of(found[1])]
         at = found.end()
@@ -56,6 +56,11 @@ def tree_of(source: str) -> Tree:
     except (ValueError, IndexError):
         raise NotConvertedError(f"the expression {shortened(source)} cannot be read") from None
     return tree
+
+
+def has_status_function(source: str) -> bool:
+    """Return whether a condition calls a status function. Otherwise GitHub adds `success() &&` to it."""
+    return re.search(r"(?i)\b(?:always|cancelled|failure|success)\s*\(", re.sub("'[^']*'", "", source)) is not None
 
 
 def _binary(tokens: list[str], level: int) -> Tree:

@@ -1,0 +1,56 @@
+"""Recognizes GitHub Actions jobs that only maintain the project at GitHub, such as labelers and CodeQL scans.
+
+The rule is an allow-list: a job with an unknown action or command is never taken for housekeeping.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+from pistage.core.values.nodes import Node, text_values
+
+_ACTIONS: Final = re.compile(
+    r"actions/(?:stale|labeler|first-interaction|add-to-project|dependency-review-action)|github/codeql-action/analyze"
+    r"|ossf/scorecard-action|dependabot/fetch-metadata|release-drafter/.*|dessant/.*|github/ai-moderator"
+    r"|amannn/action-semantic-pull-request|peter-evans/(?:close-issue|create-or-update-comment|find-comment)"
+    r"|contributor-assistant/github-action|actions-cool/issues-helper"
+    r"|.*/(?:.*[_-])?(?:stale|labell?er|labels?|auto-?merge|auto-approve|auto-assign|no-response|lock-threads)(?:[_-].*)?"
+)
+_NEUTRAL: Final = re.compile(
+    r"actions/(?:checkout|cache|setup-\w+|upload-artifact|create-github-app-token)|github/codeql-action/(?!analyze).*"
+    r"|step-security/harden-runner"
+)
+_ISSUE_COMMAND: Final = re.compile(r"\bgh (?:issue|label|cache|pr (?:merge|review|edit|comment|close|view|list))\b")
+_SHELL_WORDS: Final = re.compile(r"(?:echo|printf|jq|grep|exit|set|true|for|done|fi|\[\[?|test)\b|[\[#]|$")
+_TESTS: Final = re.compile(r"(?i)(?<![a-z])(?:py)?test(?![a-z])|\b(?:check|verify|deploy|publish|push)\b")
+
+
+def is_housekeeping(name: str, job: Node) -> bool:
+    """Return whether a job only handles issues, labels, pull requests or GitHub's security dashboards."""
+    keys = text_values(job)
+    steps = keys.get("steps") if isinstance(keys, dict) and "environment" not in keys else None
+    if not isinstance(steps, list) or not all(isinstance(step, dict) for step in steps):
+        return False
+    actions = [str(step.get("uses", "")).partition("@")[0].lower() for step in steps]
+    work = [(one, step) for one, step in zip(actions, steps, strict=True) if not _NEUTRAL.fullmatch(one)]
+    if "github/codeql-action/analyze" in actions and re.search("(?i)codeql|analy[sz]|scan", name):
+        # Its scripts compile the code for the analysis.
+        work = [(one, step) for one, step in work if one or _TESTS.search(str(step.get("run")))]
+    return bool(work) and all(_is_chore(action, step) for action, step in work)
+
+
+def _is_chore(action: str, step: dict[str, Any]) -> bool:
+    if action == "actions/github-script":
+        script = str(step.get("with"))
+        is_active = re.search(r"(?i)exec|require\(|import\(|fetch\(|dispatch|\.(?:repos|git)\.(?!get|list)", script)
+        return re.search(r"\.(?:issues|pulls|reactions)\.|graphql", script) is not None and not is_active
+    if action:
+        return _ACTIONS.fullmatch(action) is not None and "'publish'" not in str(step.get("with"))
+    script = re.sub(r"""\$\{\{.*?\}\}|'[^']*'|"(?:[^"$`]|\$(?!\())*"|\\\n""", "", str(step.get("run")))
+    commands = [
+        re.sub(r"^(?:\s|!|\w+=\S*|(?:if|then|else|elif|do)\b)*", "", one) for one in re.split(r"[\n;&|`]|\$\(", script)
+    ]
+    return any(map(_ISSUE_COMMAND.match, commands)) and all(
+        _ISSUE_COMMAND.match(one) or _SHELL_WORDS.match(one) for one in commands
+    )

@@ -167,23 +167,19 @@ class StepRunner:
         if self._brake.is_over(cases) and step.id not in self._resumed:
             await self._finish(step, results.skipped(self.note_stop().result(cases).reason), None)
             return False
-        is_new, home = step.id not in self._started, {**step.env, **self._variables.for_step(step)}.get("HOME", "")
+        is_new = step.id not in self._started
         if is_new:
             with suppress(StoppedError):  # the stop is handled when the command starts
                 async with self._brake.scope(cases=cases):
-                    await self._caches.put_back(step, home)
+                    await self._caches.put_back(step, self._home_of(step))
         output = self._outputs[step.id] = StepOutput(
             self._outbox, self._assign.attempt_id, step.id, is_new=is_new, masks=self.masks
         )
         try:
             result = await self._outcome(step, output, cases)
             result = await self._with_outputs(step, result)
-            # Do not store caches after the user's edits were copied into the workspace, because the cache keys may have
-            # been computed before the edits.
-            if result.state is State.SUCCEEDED and not checkout.has_edits(self._entry):
-                with suppress(StoppedError):  # the next step handles the stop
-                    async with self._brake.scope(cases=cases):
-                        await self._caches.store(step, home)
+            if result.state is State.SUCCEEDED and step.cache is not None and not step.cache.spans_task:
+                await self._store_cache(step, cases)
             return await self._finish(step, result, output.ends())
         finally:
             del self._outputs[step.id]
@@ -274,10 +270,25 @@ class StepRunner:
         )
         await self.holds.note_finished(step)
         self._left[step.context] -= 1
+        is_ok = self._note(step, result)
         if not self._left[step.context]:
+            for one in () if self._failures else self._assign.task.steps():
+                if one.context == step.context and one.cache is not None and one.cache.spans_task:
+                    await self._store_cache(one, NO_CASES)
             await self.shells.end(step.context)
             self._executor.retire(self._assign.task.context_of(step))
-        return self._note(step, result)
+        return is_ok
+
+    def _home_of(self, step: Step) -> str:
+        return {**step.env, **self._variables.for_step(step)}.get("HOME", "")
+
+    async def _store_cache(self, step: Step, cases: Cases) -> None:
+        # Do not store caches after the user's edits were copied into the workspace, because the cache keys may have
+        # been computed before the edits.
+        if not checkout.has_edits(self._entry):
+            with suppress(StoppedError):  # the next step handles the stop
+                async with self._brake.scope(cases=cases):
+                    await self._caches.store(step, self._home_of(step))
 
     def _note(self, step: Step, result: Result) -> bool:
         is_ok = result.state in {State.SUCCEEDED, State.SKIPPED}

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import Annotated
 
+from pistage.core.field_versions import Since
 from pistage.value import Frozen
 
 
@@ -52,11 +54,15 @@ class Cache(Frozen):
     together with `key`. If no saved cache has that hash, the newest cache with the same key is restored.
 
     `paths` and `files` are globs, either absolute or relative to the step's working directory.
+
+    With `spans_task`, the files are saved after the last step in the same container, unless a step has failed. An older
+    agent ignores the field and saves them after the step.
     """
 
     paths: tuple[str, ...]
     key: str
     files: tuple[str, ...] = ()
+    spans_task: Annotated[bool, Since(6)] = False
 
 
 class ReportPaths(Frozen):

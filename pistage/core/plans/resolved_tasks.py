@@ -94,7 +94,7 @@ def _service(service: Service, at: str, known: _Values) -> Service:
 
 def _cache(cache: Cache, at: str, known: _Values) -> Cache:
     key = known.get((LateKind.CACHE, at, ""), cache.key)
-    return Cache(key=key, paths=_patterns(cache.paths, at, known), files=_patterns(cache.files, at, known))
+    return replace(cache, key=key, paths=_patterns(cache.paths, at, known), files=_patterns(cache.files, at, known))
 
 
 def _patterns(patterns: tuple[str, ...], at: str, known: _Values) -> tuple[str, ...]:

@@ -235,7 +235,7 @@ class TaskBuilder(Mutable, kw_only=False):
             self.late.append(LateValue(kind=LateKind.CACHE, at=at, text=cache.key.late))
         self.late += runtime_patterns((*cache.paths, *cache.files), at).values()
         paths, files = (tuple(map(str, patterns)) for patterns in (cache.paths, cache.files))
-        return Cache(key=str(cache.key), paths=paths, files=files)
+        return replace(cache, key=str(cache.key), paths=paths, files=files)
 
     def shared_parameters(self) -> tuple[Parameter, ...]:
         """Return the parameters that all steps of the task share, so that the plan stores only one copy.

@@ -40,6 +40,13 @@ _LATE: Final = ("paths", "exclude", "files", "key")
 _SOURCE: Final = "write it as TASK.ARTIFACT, for example dist/: build.dist"
 
 
+class CacheSpan(StrEnum):
+    """The values of `cache.save`."""
+
+    STEP = "step"
+    TASK = "task"
+
+
 class MissingFilesPolicy(StrEnum):
     """The policy for an artifact that matches no file: fail the task or ignore it."""
 
@@ -79,6 +86,7 @@ CACHE: Final = level_of(
     ),
     KeySpec("key", "The name of the cache.", schemas.word()),
     KeySpec("files", "Files whose contents select the cache, such as package-lock.json.", _ANYWHERE),
+    KeySpec("save", "When to save the cache: after the step (default) or the task.", schemas.choice(CacheSpan)),
 )
 #: If `artifacts` has one of these keys next to `paths`, it is a single unnamed artifact in another tool's syntax, not a
 #: mapping of artifact names.
@@ -180,7 +188,8 @@ class FilesReader(Frozen, kw_only=False):
             self.report.error(cache.entries["key"], "bad-cache-key", f"cache.key {problem}", "write a short line")
         paths = self._patterns(cache.get("paths"), "cache.paths", may_be_anywhere=True)
         files = self._patterns(cache.get("files"), "cache.files", may_be_anywhere=True)
-        return Cache(paths=paths, key=key or "", files=files)
+        span = choice_field(self.report, cache.get("save"), "cache.save", CacheSpan)
+        return Cache(paths=paths, key=key or "", files=files, spans_task=span is CacheSpan.TASK)
 
     # --- task keys ---
 

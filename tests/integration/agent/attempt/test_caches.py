@@ -1,12 +1,15 @@
-"""Tests that the build cache of a task can store a file with an unusual modification time without failing the step.
+"""Tests of when and what the cache of a step stores.
 
 They use a real agent and a fake master.
 """
 
 import tempfile
 
+import pytest
+
 from pistage.core.model import State
 from pistage.core.plans.artifacts_and_caches import Cache
+from pistage.core.plans.plan import When
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent
 
@@ -20,3 +23,18 @@ async def test_a_cache_may_hold_a_file_from_the_distant_future(master: FakeMaste
             assert (end.result.state, end.notes) == (State.SUCCEEDED, ()), end
         [bundle] = master.files.caches.values()
         assert master.files.contents(bundle) == {f"{directory.strip('/')}/file": b"text\n"}
+
+
+@pytest.mark.parametrize("last", ["true", "false"])
+async def test_cache_that_spans_the_task_is_saved_after_the_last_step_unless_one_fails(
+    master: FakeMaster, start_agent: StartAgent, last: str
+) -> None:
+    await start_agent("host")
+    steps = (
+        script("mkdir packages; echo 1 >packages/one", cache=Cache(paths=("packages",), key="k", spans_task=True)),
+        script(f"echo 2 >packages/two; {last}", id="2"),
+        script("true", id="3", when=When.FAILURE),
+    )
+    end = await master.run(task(*steps))
+    saved = [sorted(master.files.contents(bundle)) for bundle in master.files.caches.values()]
+    assert saved == ([["workspace/packages/one", "workspace/packages/two"]] if last == "true" else []), end

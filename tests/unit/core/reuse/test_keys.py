@@ -72,7 +72,7 @@ STEP = Step(
     reentry=("r",),
     failed=("f",),
     action="a",
-    cache=Cache(paths=("p",), key="k", files=("f",)),
+    cache=Cache(paths=("p",), key="k", files=("f",), spans_task=True),
     secrets=SECRETS,
     shell=("bash",),
     compat=Compat.GITHUB,

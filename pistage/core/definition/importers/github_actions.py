@@ -5,37 +5,51 @@ The actions themselves are never run.
 
 from __future__ import annotations
 
-import posixpath
 import re
-from collections.abc import Callable, Mapping
-from fnmatch import fnmatchcase
+from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
-from pistage.core.definition.importers.conversion import Conversion, Draft, NotConvertedError, as_text
-from pistage.core.definition.importers.github_contexts import WorkflowContexts
-from pistage.core.definition.importers.github_expressions import ExpressionScope, VariesError
+from pistage.core.definition.importers.conversion import Draft, NotConvertedError, as_text
+from pistage.core.definition.importers.github_artifacts import ARTIFACT_ACTIONS
+from pistage.core.definition.importers.github_caches import CACHE_ACTIONS, cache_downloads
+from pistage.core.definition.importers.github_commands import COMMAND_ACTIONS, filled
+from pistage.core.definition.importers.github_docker import DOCKER_ACTIONS
+from pistage.core.definition.importers.github_drafts import ActionConverter, ActionStep
+from pistage.core.definition.importers.github_expressions import VariesError, running_variable
 from pistage.core.definition.importers.github_images import image_of, version_in
-from pistage.core.values.nodes import MapNode, SourcePosition, shortened
-from pistage.value import Frozen, Mutable, field
+from pistage.core.definition.importers.github_toolchains import php_extensions
+from pistage.core.plans.compat import output_variable_of
+from pistage.core.values.nodes import MapNode, shortened
 
+_REASONS: Final = {
+    "it only uploads coverage; 'reports' shows coverage here": (
+        "codecov/codecov-action coverallsapp/github-action codacy/codacy-coverage-reporter-action"
+        " qltysh/qlty-action/coverage shogo82148/actions-goveralls"
+    ),
+    "it only uploads results; 'reports' shows them here": "codecov/test-results-action",
+    "it only uploads findings to GitHub": "github/codeql-action/upload-sarif",
+    "it only saves time": "actions/cache/save shivammathur/cache-extensions",
+    "it only frees disk space on the runner": "jlumbroso/free-disk-space easimon/maximize-build-space",
+    "it only configures GitHub's runner; restrict the network of agents instead": "step-security/harden-runner",
+    "only GitHub's runners can sign its attestations, so none is published": (
+        "actions/attest actions/attest-build-provenance actions/attest-sbom"
+    ),
+}
 #: Actions that cannot affect whether a run succeeds, with the reason for dropping each.
-DROPPED: Final = {
-    "codecov/codecov-action": "it only uploads coverage; 'reports' shows coverage here",
-    "codecov/test-results-action": "it only uploads results; 'reports' shows them here",
-    "coverallsapp/github-action": "it only uploads coverage; 'reports' shows coverage here",
-    "swatinem/rust-cache": "it only saves time; see 'cache'",
-}
-#: Paths of download caches. A stale download cache only costs time.
-_DOWNLOADS: Final = re.compile(r"~/(?:\.cache|\.npm|\.m2|\.gradle|\.cargo/(?:registry|git)|go/pkg/mod)\b")
-_CACHES: Final = {
-    "pip": ("~/.cache/pip", "**/requirements*.txt", "pyproject.toml"),
-    "uv": ("~/.cache/uv", "uv.lock", "pyproject.toml"),
-    "npm": ("~/.npm", "**/package-lock.json"),
-    "maven": ("~/.m2/repository", "**/pom.xml"),
-    "gradle": ("~/.gradle/caches", "**/*.gradle*"),
-}
-_SAME_COMMIT: Final = r"|\$\{\{\s*github\.(?:ref|sha|head_ref|event\.pull_request\.head\.(?:sha|ref))\s*\}\}"
+DROPPED: Final = {name: reason for reason, names in _REASONS.items() for name in names.split()}
+_OWN_REF: Final = (
+    r"github\.(?:ref|ref_name|sha|head_ref|event\.pull_request\.head\.(?:sha|ref)|event\.release\.tag_name)"
+)
+_OWN_REPOSITORY: Final = r"github\.(?:repository|event\.pull_request\.head\.repo\.full_name)"
+#: Composer packages of the `tools` of setup-php.
+_PHP_TOOLS: Final = {
+    "cs2pr": "staabm/annotate-pull-request-from-checkstyle",
+    "parallel-lint": "php-parallel-lint/php-parallel-lint",
+    "php-cs-fixer": "friendsofphp/php-cs-fixer",
+    "phpcs": "squizlabs/php_codesniffer",
+    "psalm": "vimeo/psalm",
+} | {name: f"{name}/{name}" for name in ("phpmd", "phpstan", "phpunit")}
 #: Language versions that have no official image. Each entry has a pattern for such versions, a script that installs one
 #: in the newest image, and a description of the script.
 _INSTALLED: Final = {
@@ -50,79 +64,6 @@ _INSTALLED: Final = {
         "uv downloads it",
     ),
 }
-
-
-class UploadedArtifact(Mutable):
-    """An artifact that a GitHub job uploads. `problem`, if set, explains why another job cannot use it as input."""
-
-    job: str
-    name: str
-    written: str  # the name in the workflow, with `*` for the parts that differ between matrix jobs
-    at: SourcePosition
-    options: Draft
-    problem: str = ""
-
-
-class JobDraft(Mutable):
-    """The working state while one GitHub Actions job is converted to a task."""
-
-    name: str
-    conversion: Conversion
-    contexts: WorkflowContexts
-    scope: ExpressionScope
-    task: Draft
-    uploads: list[UploadedArtifact]  # shared by the whole workflow
-    earlier: Mapping[str, object]  # the jobs that this job needs, directly or indirectly
-    defaults: dict[str, str]
-    language: str = ""
-    images: dict[int, str] = field(default_factory=dict)
-    cache: Draft | None = None  # the cache to attach to the next script step
-    scripts: list[str] = field(default_factory=list)  # the scripts converted so far
-    has_checkout: bool = False
-
-
-class ActionStep(Frozen):
-    """A GitHub Actions step with `uses`, during its conversion.
-
-    The action's converter removes the inputs that it handles from `given`. Any input that remains becomes a `todo`.
-    """
-
-    job: JobDraft
-    scope: ExpressionScope
-    at: SourcePosition
-    name: str
-    version: str
-    given: dict[str, str]
-    state: str  # `success`, `failure` or `always`
-    is_certain: bool  # the step has no condition other than `state`, for the matrix jobs in scope
-
-    def source(self, key: str) -> str:
-        """Return the `with` input `key` of a GitHub action as written, without evaluating its expressions.
-
-        The input is removed from `given`, which marks it as handled.
-        """
-        return self.given.pop(key, "").strip()
-
-    def text(self, key: str) -> str:
-        return self.scope.text(self.source(key)).strip()
-
-    def ignore(self, keys: str) -> None:
-        """Drop the inputs in the space-separated `keys`, which affect how the action works but not its result."""
-        for key in filter(self.given.__contains__, keys.split()):
-            del self.given[key]
-            self.job.conversion.drop(self.at, f"'{key}' of {self.name}: it does not change the result")
-
-    def say(self, message: str) -> None:
-        self.job.conversion.change(self.at, f"{self.name}: {message}")
-
-    def require_certainty(self, *, for_all_jobs: bool = True) -> None:
-        """Raise `NotConvertedError` if the step has a condition.
-
-        This is for steps that are converted to a task key, since such a key cannot be conditional.
-        """
-        is_for_some = for_all_jobs and len(self.scope.jobs) < len(self.job.scope.jobs)
-        if not self.is_certain or self.state == "failure" or is_for_some:
-            raise NotConvertedError("it is converted only without a condition")
 
 
 def inputs_of(with_: MapNode) -> dict[str, str]:
@@ -140,31 +81,67 @@ def script_for(step: ActionStep) -> str:
     return script
 
 
-def _checkout(step: ActionStep) -> None:
-    step.require_certainty()
+def _checkout(step: ActionStep) -> str:
     step.ignore("persist-credentials clean show-progress set-safe-directory filter")
-    if not re.fullmatch(_SAME_COMMIT, step.source("ref")) or step.source("path") not in {"", "."}:
+    if not _is_own(step.given.get("repository", ""), _OWN_REPOSITORY):
+        return _clone(step)
+    if not _is_own(step.source("ref"), _OWN_REF) or step.source("path") not in {"", ".", "./"}:
         raise NotConvertedError(
             "a task starts with the run's commit in /workspace: for another checkout, write dep: Clone Repository"
         )
-    if step.job.contexts.has_own_script:
-        step.say("the files are checked out before the first step")
+    step.source("repository")
+    step.ignore("sparse-checkout sparse-checkout-cone-mode", "all files are checked out")
+    step.ignore("token ssh-key", "the agent checks out with the repository's credentials, which steps do not get")
+    if step.job.contexts.has_own_script or not step.is_unconditional:
+        step.say("the files are checked out before the first step, whatever the condition")
     depth = "0" if step.text("fetch-tags") == "true" and "fetch-depth" not in step.given else step.text("fetch-depth")
     asked: Draft = (
         {"depth": int(depth) if re.fullmatch("[0-9]{1,6}", depth) else depth} if depth not in {"", "1"} else {}
     )
     asked |= {key: True for key in ("submodules", "lfs") if step.text(key) not in {"", "false"}}
-    step.job.has_checkout, step.job.task["checkout"] = True, asked
+    step.job.has_checkout, step.job.task["checkout"] = True, step.job.task.get("checkout", {}) | asked
+    return ""
 
 
-def _take_image(step: ActionStep, language: str, versions: Mapping[int, str]) -> None:
-    step.require_certainty(for_all_jobs=False)
-    images = {job: image_of(language, version.strip()) for job, version in versions.items()}
-    if step.job.language not in {"", language} or any(step.job.images.get(j, one) != one for j, one in images.items()):
-        raise NotConvertedError("a container has one image, and this job already has one: use an image with both tools")
-    step.job.language = language
-    step.job.images.update(images)
-    step.say(f"it became the image {', '.join(dict.fromkeys(images.values()))}")
+def _is_own(source: str, names: str) -> bool:
+    """Return whether an input is empty, or an expression that only chooses between `names`."""
+    choice = rf"(?:github\.event_name == '\w+' && )?{names}"
+    return re.fullmatch(rf"\s*(?:\$\{{\{{\s*{choice}(?:\s*\|\|\s*{choice})*\s*\}}\}}\s*)?", source) is not None
+
+
+def _clone(step: ActionStep) -> str:
+    repository, ref, path = (step.word(step.source(key)) for key in ("repository", "ref", "path"))
+    if path in {"", "."}:
+        raise NotConvertedError("another repository needs its own directory: write dep: Clone Repository")
+    depth = step.text("fetch-depth") or "1"
+    return (
+        f'git init -q "{path}"; cd "{path}"\ngit remote add origin "https://github.com/{repository}"\n'
+        f'git fetch{"" if depth == "0" else f" --depth {depth}"} origin "{ref or "HEAD"}"\ngit checkout -q FETCH_HEAD\n'
+    )
+
+
+def _take_image(step: ActionStep, toolchain: str, images: Mapping[int, str]) -> None:
+    taken = step.job.toolchains.setdefault(toolchain, {})
+    if any(taken.get(job, one) != one for job, one in images.items()):
+        raise NotConvertedError(f"this job already has another version of {toolchain}: write a task for each version")
+    taken.update(images)
+    always = "" if step.is_certain and step.state != "failure" else ", whatever the condition"
+    step.say(f"{toolchain} comes from the image {', '.join(dict.fromkeys(images.values()))}{always}")
+
+
+def _take_program(step: ActionStep, name: str, key: str, image: str, *, only_exact: bool = False) -> None:
+    """Copy a program from `image`, in which `{}` stands for the version in the input `key`.
+
+    `only_exact` is for an image without tags for major and minor versions, whose newest major version is 2.
+    """
+    images = {}
+    for job, text in step.scope.texts(step.source(key)).items():
+        version = re.sub(r"^[~> ]*v?|\.x$", "", text.strip())
+        version = "" if version in {"latest", "stable", "2" * only_exact} else version
+        if not re.fullmatch(r"|\d+\.\d+\.\d+" if only_exact else r"[\d.]*", version):
+            raise NotConvertedError(f"no image is known for {name} '{shortened(text)}': write a step that installs it")
+        images[job] = image.format(version) if version else re.sub(r"v?\{\}", "latest", image)
+    _take_image(step, name, images)
 
 
 def _set_up(step: ActionStep, language: str, *files: str) -> str:
@@ -175,11 +152,13 @@ def _set_up(step: ActionStep, language: str, *files: str) -> str:
     `files` lists version files, such as `.nvmrc`. The first that exists supplies the version if the step specifies
     neither a version nor a version file.
     """
-    step.ignore("check-latest allow-prereleases cache-dependency-path token package-manager-cache")
+    step.ignore("check-latest allow-prereleases token package-manager-cache")
     versions, file = step.scope.texts(step.source(f"{language}-version")), step.text(f"{language}-version-file")
     read = step.job.conversion.read
+    if (named := versions[step.scope.jobs[0]]) in {*files, "default"}:  # setup-ruby takes a file name as the version
+        versions, file = dict.fromkeys(versions, ""), named.removeprefix("default")
     if not any(versions.values()) and (file := file or next(filter(read, files), "")):
-        versions = dict.fromkeys(versions, version_in(file, read(file)))
+        versions = dict.fromkeys(versions, version_in(file, read(file), language))
         step.say(f"the version was copied from {shortened(file)}")
     if step.text("architecture") not in {"", "x64"}:
         raise NotConvertedError("another architecture needs an 'agent' that has it")
@@ -188,38 +167,97 @@ def _set_up(step: ActionStep, language: str, *files: str) -> str:
     if len(set(installed.values())) > 1:
         raise VariesError(installed)
     version = installed[step.scope.jobs[0]]
-    _take_image(step, language, dict.fromkeys(versions, "") if version else versions)
-    _cache_downloads(step, "cache", step.given.get("cache", ""))
+    _take_image(
+        step, language, {job: image_of(language, "" if version else one.strip()) for job, one in versions.items()}
+    )
+    asked = step.text("cache")
+    cache_downloads(step, "go" if language == "go" and asked != "false" else asked, "cache-dependency-path")
     if version:
         step.say(f"'{version}' has no image, so {how}")
     return version and script.format(version)
 
 
-def _cache_downloads(step: ActionStep, key: str, tool: str) -> None:
-    if tool not in _CACHES or (step.job.cache or {"key": tool})["key"] != tool:
-        step.ignore(key)
-        return
-    step.source(key)
-    step.job.cache = {"paths": [_CACHES[tool][0]], "key": tool, "files": list(_CACHES[tool][1:])}
+def _python(step: ActionStep) -> str:
+    script = _set_up(step, "python", ".python-version")
+    if script or not step.id:
+        return script
+    variable = output_variable_of(step.id, "python-version")
+    step.provide({"python-version": running_variable(variable)})
+    return f'python -V | cut -d" " -f2 >"$PISTAGE_ENV/{variable}"\n'
+
+
+def _node(step: ActionStep) -> str:
+    _set_up(step, "node")
+    if not (registry := step.text("registry-url").rstrip("/")):
+        return ""
+    if not re.fullmatch(r"https?://[\w./:-]+", registry):
+        raise NotConvertedError("write 'registry-url' to ~/.npmrc in a script")
+    token = f"'{registry.partition(':')[2]}/:_authToken=${{NODE_AUTH_TOKEN}}'"
+    # The variable must be set for npm to read the file. A step's own NODE_AUTH_TOKEN replaces this one.
+    return f"printf '%s\\n' registry={registry}/ {token} >>~/.npmrc\necho NODE_AUTH_TOKEN=unset >>\"$GITHUB_ENV\"\n"
 
 
 def _java(step: ActionStep) -> None:
     if (distribution := step.text("distribution")) not in {"temurin", "adopt"}:
         step.say(f"the JDK is Temurin instead of '{shortened(distribution)}'")
+    if step.given.get("java-package") == "jdk":
+        step.source("java-package")
     _set_up(step, "java")
 
 
 def _ruby(step: ActionStep) -> str:
-    _set_up(step, "ruby", ".ruby-version")
-    return "bundle install" if step.text("bundler-cache") == "true" else ""
+    step.ignore("cache-version")
+    _set_up(step, "ruby", ".ruby-version", ".tool-versions")
+    if step.text("bundler-cache") != "true":
+        return ""
+    cache_downloads(step, "bundler")
+    return "bundle install"
 
 
-def _rust(step: ActionStep) -> str:
-    toolchain = step.source("toolchain") or step.version
+def _php(step: ActionStep) -> str:
+    _set_up(step, "php", ".php-version")
+    names = re.findall(r"[^\s,]+", f"{step.text('extensions')} {step.text('coverage').replace('none', '')}")
+    tools = [one.partition(":") for one in re.findall(r"[^\s,]+", step.text("tools"))]
+    tools = [
+        one for one in tools if one[0] not in {"composer", "pecl", "phpize", "php-config", "none"} or one[2] == "v1"
+    ]
+    if off := [one for one in names if one == "none" or one.startswith(":")]:
+        step.say(f"'{' '.join(off)}' disables no extension of the image")
+    strange = [one for one in names if not re.fullmatch(r":?[\w.-]+", one)]
+    strange += [name for name, _, version in tools if name not in _PHP_TOOLS or not re.fullmatch(r"[\w.]*", version)]
+    if strange:
+        raise NotConvertedError(f"write the command that installs {shortened(strange[0])}")
+    extensions = php_extensions([one for one in names if one not in off])
+    lines = [f"install-php-extensions {extensions}"] if extensions else []
+    settings = [*step.lines("ini-values", ",\n"), *(["xdebug.mode=coverage"] if "xdebug" in names else [])]
+    lines += [f'echo "{step.word(one)}" >>"$PHP_INI_DIR/conf.d/runner.ini"' for one in settings]
+    if packages := [_PHP_TOOLS[name] + (version and f":^{version.lstrip('v')}") for name, _, version in tools]:
+        lines += [
+            f"composer global require {' '.join(packages)}",
+            'composer global config bin-dir --absolute >>"$GITHUB_PATH"',
+        ]
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _beam(step: ActionStep) -> str:
+    step.ignore("version-type github-token")
+    elixir, otp = (step.scope.texts(step.source(f"{name}-version")) for name in ("elixir", "otp"))
+    if file := step.text("version-file"):
+        text = step.job.conversion.read(file)
+        elixir, otp = (dict.fromkeys(otp, version_in(file, text, name)) for name in ("elixir", "erlang"))
+    if not all(re.match(r"\d\d\b", one) for one in otp.values()):
+        raise NotConvertedError("no official image is known for this version of OTP: set 'image'")
+    images = {job: image_of("elixir", one.partition("-otp")[0]) for job, one in elixir.items()}
+    _take_image(step, "elixir", {job: f"{images[job]}-otp-{one.partition('.')[0]}" for job, one in otp.items()})
+    return "mix local.hex --force\nmix local.rebar --force\n"
+
+
+def _rust(step: ActionStep, default: str = "") -> str:
+    toolchain = step.source("toolchain") or default or step.version
     names = step.scope.texts(toolchain).values()
     if not all(re.fullmatch(r"stable|beta|nightly[\d-]*|1\.[\d.]+", one) for one in names):
         raise NotConvertedError("this toolchain is not converted: install it with rustup in the image rust:1")
-    _take_image(step, "rust", dict.fromkeys(step.scope.jobs, "1"))
+    _take_image(step, "rust", dict.fromkeys(step.scope.jobs, "rust:1"))
     options = {"--component": step.text("components"), "--target": f"{step.text('targets')},{step.text('target')}"}
     more = "".join(f" {flag} {one}" for flag, text in options.items() for one in re.findall(r"[\w.-]+", text))
     install = f"rustup toolchain install {toolchain} --profile minimal --no-self-update{more}\n"
@@ -228,151 +266,169 @@ def _rust(step: ActionStep) -> str:
     return f"{install}{usual if 'stable' in names else ''}rustup default {toolchain}\n"
 
 
+def _rust_of_actions_rs(step: ActionStep) -> str:
+    step.ignore("profile")
+    if "true" not in [step.text("override"), step.text("default")] and step.given.get("toolchain") != "stable":
+        raise NotConvertedError("without 'override' it only installs a toolchain: write rustup toolchain install")
+    return _rust(step, "stable")
+
+
+def _rust_with_flags(step: ActionStep) -> str:
+    step.ignore("matcher cache-on-failure cache-key cache-shared-key")
+    if step.text("cache") != "false":
+        cache_downloads(step, "cargo")
+    flags = step.word(step.given.pop("rustflags", "-D warnings"))
+    override = 'rustup override set "$(rustup default | cut -d" " -f1)"\n' if "toolchain" in step.given else ""
+    return _rust(step, "stable") + override + (flags and f'echo "RUSTFLAGS=${{RUSTFLAGS-{flags}}}" >>"$GITHUB_ENV"\n')
+
+
+def _install_crates(step: ActionStep) -> str:
+    crates = [
+        re.sub("^nextest", "cargo-nextest", one) for one in re.findall(r"[^\s,]+", step.text("tool") or step.version)
+    ]
+    for crate in crates:
+        if not re.fullmatch(r"(?:cargo-[\w-]+|cross|grcov|just|mdbook|trunk|wasm-pack)(?:@\d+\.\d+\.\d+)?", crate):
+            raise NotConvertedError(f"write the command that installs {shortened(crate)}")
+    step.say("the programs are compiled with cargo install")
+    return f"cargo install --locked {' '.join(crates)}\n"
+
+
 def _uv(step: ActionStep) -> str:
-    step.ignore("prune-cache cache-dependency-glob cache-suffix github-token")
-    _cache_downloads(step, "enable-cache", "uv" if step.given.get("enable-cache") == "true" else "")
+    step.ignore("prune-cache cache-suffix github-token cache-python")
+    cache_downloads(step, "" if step.source("enable-cache") == "false" else "uv", "cache-dependency-glob")
     python = step.source("python-version")
     script = f"pip install {_requirement('uv', '==', step.text('version'))}\n"
-    return script + (f'echo "UV_PYTHON={python}" >>"$GITHUB_ENV"\n' if python else "")
+    script += f'export UV_PYTHON="{python}"; echo "UV_PYTHON=$UV_PYTHON" >>"$GITHUB_ENV"\n' if python else ""
+    if step.text("activate-environment") == "true":
+        script += 'uv venv\necho "$PWD/.venv/bin" >>"$GITHUB_PATH"; echo "VIRTUAL_ENV=$PWD/.venv" >>"$GITHUB_ENV"\n'
+    return script
 
 
 def _pnpm(step: ActionStep) -> str:
-    declared = re.search(r'"packageManager"\s*:\s*"pnpm@([\d.]+)', step.job.conversion.read("package.json") or "")
+    package = step.job.conversion.read(step.text("package_json_file").removeprefix("./") or "package.json")
+    declared = re.search(r'"packageManager"\s*:\s*"pnpm@([\d.]+)', package or "")
     if not (version := step.text("version") or (declared[1] if declared else "")):
         raise NotConvertedError("neither the step nor package.json names a version: write npm install --global pnpm@N")
     if (install := step.text("run_install")) not in {"", "true", "false"}:
         raise NotConvertedError("write the commands of 'run_install' as 'run'")
-    step.ignore("cache")
-    return f"npm install --global {_requirement('pnpm', '@', version)}\n" + (
-        "pnpm recursive install\n" if install == "true" else ""
-    )
+    step.ignore("standalone dest")
+    cache_downloads(step, "pnpm" if step.text("cache") == "true" else "", "cache_dependency_path")
+    # By default the store would be in the workspace, because that is another file system than the home directory.
+    script = f"npm install --global {_requirement('pnpm', '@', version)}\npnpm config set store-dir ~/.pnpm-store\n"
+    return script + ("pnpm recursive install\n" if install == "true" else "")
 
 
 def _requirement(package: str, sign: str, version: str) -> str:
-    if not re.fullmatch(r"|latest|\d[\d.]*", version):
+    version = re.sub(r"\.x$", ".*" if sign == "==" else "", version)
+    if not re.fullmatch(r"|latest|\d[\d.*]*", version):
         raise NotConvertedError(f"write the command that installs {package} {shortened(version)}")
     return package if version in {"", "latest"} else f"{package}{sign}{version}"
 
 
 def _golangci_lint(step: ActionStep) -> str:
-    step.ignore("skip-cache skip-pkg-cache skip-build-cache install-mode github-token")
+    step.ignore("skip-cache skip-pkg-cache skip-build-cache install-mode github-token skip-save-cache")
+    step.ignore("only-new-issues", "all issues are reported; for new ones only, pass --new-from-rev")
+    step.ignore("verify", "the configuration is not checked against its schema")
     if not re.fullmatch(r"latest|v[12]\.[\d.]+", version := step.text("version") or "latest"):
         raise NotConvertedError("write the commands that install and run this version")
-    if any(re.match(r"golang:1\.(?:1?\d|20)\b", step.job.images.get(job, "")) for job in step.scope.jobs):
+    if any(
+        re.match(r"golang:1\.(?:1?\d|20)\b", step.job.toolchains.get("go", step.job.images).get(job, ""))
+        for job in step.scope.jobs
+    ):
         raise NotConvertedError("building it needs Go 1.21 or newer: run it in the image golangci/golangci-lint")
     is_first = version.startswith("v1") or (version == "latest" and re.match(r"v[1-6]\b", step.version))
     package = f"github.com/golangci/golangci-lint{'' if is_first else '/v2'}/cmd/golangci-lint@{version}"
-    run = f'"$(go env GOPATH)/bin/golangci-lint" run {step.source("args")}'
-    return f"GOTOOLCHAIN=auto go install {package}\n{run.strip()}\n"
+    run = '<working-directory?cd >\n"$(go env GOPATH)/bin/golangci-lint" run <args:>'
+    return filled(step, f"GOTOOLCHAIN=auto go install {package}\n{run}")
 
 
-def _pre_commit(step: ActionStep) -> str:
-    return (
-        f"pip install pre-commit\npre-commit run --show-diff-on-failure {step.source('extra_args') or '--all-files'}\n"
-    )
+def _govulncheck(step: ActionStep) -> str:
+    step.given["go-version"] = step.source("go-version-input")
+    if step.text("repo-checkout") != "false":
+        step.job.has_checkout, step.job.task["checkout"] = True, step.job.task.get("checkout", {})
+    install = "GOTOOLCHAIN=auto go install golang.org/x/vuln/cmd/govulncheck@latest"
+    return _set_up(step, "go") + filled(step, f"{install}\ngovulncheck -C <work-dir:.> <go-package:./...>")
 
 
-def _cache(step: ActionStep) -> None:
-    """Convert a GitHub `actions/cache` step to a Pistage `cache`, or drop the step if that is unsafe.
-
-    Unlike GitHub, Pistage always restores an older cache when no key matches exactly. Older contents are safe only in a
-    cache of downloads, or if the step already accepts them through `restore-keys`.
-    """
-    key, paths, may_be_older = step.source("key"), step.source("path"), step.source("restore-keys")
-    if re.search(r"github\.(?:sha|run_id|run_number)", key) and not may_be_older:
-        raise NotConvertedError("this cache passes files between jobs: write 'artifacts' and 'files'")
-    files = [one for call in re.findall(r"hashFiles\(([^()]*)\)", key) for one in re.findall(r"'([^']+)'", call)]
-    try:
-        made = [step.scope.template(line.strip()) for line in paths.splitlines() if line.strip()]
-        name = step.scope.template(re.sub(r"[-|_]?\$\{\{\s*hashFiles\([^()]*\)\s*\}\}", "", key)) or "cache"
-    except NotConvertedError:
-        made = []
-    is_safe = may_be_older or not files or all(map(_DOWNLOADS.match, made))
-    if made and is_safe and step.is_certain and step.job.cache is None and not re.search(r"(?m)^\s*!|\.\.", paths):
-        step.job.cache = {"paths": made, "key": name} | ({"files": files} if files else {})
-    else:
-        step.job.conversion.drop(
-            step.at, f"{step.name} of {shortened(paths)}: the steps run as on a cache miss; see 'cache'"
-        )
+def _trivy(step: ActionStep) -> str:
+    step.ignore("cache cache-dir hide-progress")
+    _take_program(step, "trivy", "version", "aquasec/trivy:{}")
+    names = {one: one for one in ("format", "output", "exit-code", "ignore-unfixed", "severity", "scanners", "timeout")}
+    names |= {"vuln-type": "pkg-types", "skip-dirs": "skip-dirs", "trivy-config": "config"}
+    options = "".join(f"<{key}? --{option}=>" for key, option in names.items())
+    if (kind := step.text("scan-type") or "image") == "image":
+        step.job.scripts.append("docker version")  # it looks for the image in the engine first
+    return filled(step, f"trivy {kind}{options} {'<image-ref>' if kind == 'image' else '<scan-ref:.>'}")
 
 
-def _upload(step: ActionStep) -> None:
-    step.ignore("compression-level overwrite")
-    written = re.sub(r"\$\{\{.{0,500}?\}\}", "*", source := step.source("name") or "artifact")
-    is_alone = len(step.job.scope.jobs) == 1
-    if is_alone and "*" in written and "github." not in source:
-        written = step.scope.text(source)
-    kept = step.job.task.setdefault("artifacts", {})
-    name = re.sub(r"[\W_]+", "-", written).strip("-")[:100] or "artifact"
-    name = f"{name}-{len(kept) + 1}" if name in kept else name
-    lines = [step.scope.template(line.strip()) for line in step.source("path").splitlines() if line.strip()]
-    paths = [re.sub(r"^(!?)(?:/workspace/|\./)", r"\1", line) for line in lines]
-    is_sure = step.is_certain and len(step.scope.jobs) == len(step.job.scope.jobs)
-    is_required, days = step.text("if-no-files-found") == "error", step.text("retention-days")
-    if not is_sure and is_required:
-        raise NotConvertedError("an artifact cannot have a condition: upload it from a separate task")
-    if not is_sure:
-        step.say(f"'{name}' is uploaded whenever its files exist, whatever the condition")
-    hidden = [] if step.text("include-hidden-files") == "true" else ["**/.*"]  # hidden files often hold credentials
-    if hidden and any(re.search(r"^(?!!)(?:.*/)?\.\w", one) for one in paths):
-        hidden = []
-        step.say(f"'{name}' names a hidden file or folder, so all hidden files in its paths are uploaded")
-    options = {
-        "paths": [one for one in paths if not one.startswith("!")],
-        "exclude": [one[1:] for one in paths if one.startswith("!")] + hidden,
-        "when": step.state.removesuffix("success"),
-        "keep": days not in {"", "0"} and f"{days}d",
-        "missing": not is_required and "ignore",
-    }
-    kept[name] = {key: value for key, value in options.items() if value}
-    problem = "" if is_alone and is_sure else "it comes from a matrix or has a condition"
-    step.job.uploads.append(
-        UploadedArtifact(job=step.job.name, name=name, written=written, at=step.at, options=kept[name], problem=problem)
-    )
+def _goreleaser(step: ActionStep) -> str:
+    if step.text("distribution") not in {"", "goreleaser"}:
+        raise NotConvertedError("only the free distribution is converted: write the commands that install this one")
+    if re.fullmatch(r"~> ?v?1", step.given.get("version", "")):
+        step.given["version"] = "1.26.2"  # the last release of version 1
+    _take_program(step, "goreleaser", "version", "goreleaser/goreleaser:v{}", only_exact=True)
+    config = "".join(step.job.conversion.read(f".goreleaser.{ending}") or "" for ending in ("yml", "yaml"))
+    step.job.has_docker_setup |= re.search(r"(?m)^dockers(?:_v2)?:", config) is not None
+    step.job.scripts.append("go version")  # it runs the runner's Go
+    return "" if step.text("install-only") == "true" else filled(step, "<workdir?cd >\ngoreleaser <args>")
 
 
-def _download(step: ActionStep) -> None:
-    step.require_certainty()
-    name, pattern, path = step.text("name"), step.text("pattern") or "*", step.text("path").removeprefix("/workspace/")
-    is_merged = step.text("merge-multiple") == "true" or bool(name)
-    known = [one for one in step.job.uploads if one.job in step.job.earlier]
-    found = [one for one in known if "*" in one.written and not name] + [
-        one for one in known if fnmatchcase(one.written, name or pattern)
-    ]
-    if not found or (is_merged and len(found) > 1) or any(one.problem for one in found) or "{" in pattern:
-        why = next(
-            (one.problem for one in found if one.problem),
-            "it must name a single artifact of a job in this job's 'needs'",
-        )
-        raise NotConvertedError(f"{why}: write 'files'")
-    # Since version 5 of the action, a single matching artifact does not get its own directory.
-    is_merged = is_merged or (len(found) == 1 and not re.match(r"v[1-4]\b", step.version))
-    if step.job.contexts.has_own_script:
-        step.say("the files are downloaded before the first step")
-    for one in found:
-        directory = posixpath.normpath(posixpath.join(path, "" if is_merged else one.written))
-        if directory in (files := step.job.task.setdefault("files", {})):
-            raise NotConvertedError("a directory takes one artifact: give each its own in 'files'")
-        files[directory] = f"{one.job}.{one.name}"
-        if name:  # GitHub fails the download if nothing was uploaded
-            one.options.pop("missing", None)
-        step.job.task["needs"] = list(dict.fromkeys([*step.job.task["needs"], one.job]))
+def _hadolint(step: ActionStep) -> str:
+    _take_program(step, "hadolint", "version", "hadolint/hadolint:v{}-debian")
+    ignored = "".join(f" --ignore {one}" for one in re.findall(r"\w+", step.text("ignore")))
+    options = f"--failure-threshold <failure-threshold:info><config? --config >{ignored}"
+    return filled(step, f"hadolint {options} <dockerfile:Dockerfile>")
 
 
-ACTIONS: Final[Mapping[str, Callable[[ActionStep], str | None]]] = {
+def _gradle(step: ActionStep) -> str:
+    step.ignore("cache-read-only cache-cleanup gradle-home-cache-cleanup cache-encryption-key add-job-summary")
+    step.say("the checksum of the Gradle wrapper is not validated")
+    cache_downloads(step, "" if step.text("cache-disabled") == "true" else "gradle")
+    if has_own := step.given.get("gradle-version", "wrapper") != "wrapper":
+        _take_program(step, "gradle", "gradle-version", "gradle:{}")
+    step.source("gradle-version")
+    return filled(step, f"{'gradle' if has_own else './gradlew'} <arguments>") if "arguments" in step.given else ""
+
+
+def _junit(step: ActionStep, key: str, default: str = "") -> None:
+    step.ignore("check_name token github_token comment_mode", "the results appear in the run")
+    paths = [step.scope.template(one) for one in step.lines(key)] or [default]
+    step.job.task.setdefault("reports", {"junit": []})["junit"] += paths
+    step.say("it became 'reports', so only a failed step fails the task")
+
+
+ACTIONS: Final[Mapping[str, ActionConverter]] = {
     "actions/checkout": _checkout,
-    "actions/setup-python": lambda step: _set_up(step, "python", ".python-version"),
-    "actions/setup-node": partial(_set_up, language="node"),
+    "actions/setup-python": _python,
+    "actions/setup-node": _node,
     "actions/setup-dotnet": partial(_set_up, language="dotnet"),
     "actions/setup-go": partial(_set_up, language="go"),
     "actions/setup-java": _java,
     "ruby/setup-ruby": _ruby,
+    "shivammathur/setup-php": _php,
+    "erlef/setup-beam": _beam,
+    "oven-sh/setup-bun": lambda step: _take_program(step, "bun", "bun-version", "oven/bun:{}"),
+    "denoland/setup-deno": lambda step: _take_program(
+        step, "deno", "deno-version", "denoland/deno:{}", only_exact=True
+    ),
+    "azure/setup-helm": lambda step: _take_program(step, "helm", "version", "alpine/helm:{}"),
     "dtolnay/rust-toolchain": _rust,
+    "actions-rs/toolchain": _rust_of_actions_rs,
+    "actions-rust-lang/setup-rust-toolchain": _rust_with_flags,
+    "taiki-e/install-action": _install_crates,
     "astral-sh/setup-uv": _uv,
     "pnpm/action-setup": _pnpm,
     "golangci/golangci-lint-action": _golangci_lint,
-    "pre-commit/action": _pre_commit,
-    "actions/cache": _cache,
-    "actions/upload-artifact": _upload,
-    "actions/download-artifact": _download,
+    "goreleaser/goreleaser-action": _goreleaser,
+    "golang/govulncheck-action": _govulncheck,
+    "aquasecurity/trivy-action": _trivy,
+    "hadolint/hadolint-action": _hadolint,
+    "gradle/actions/setup-gradle": _gradle,
+    "gradle/gradle-build-action": _gradle,
+    "mikepenz/action-junit-report": partial(_junit, key="report_paths", default="**/junit-reports/TEST-*.xml"),
+    "enricomi/publish-unit-test-result-action": partial(_junit, key="files"),
+    **ARTIFACT_ACTIONS,
+    **CACHE_ACTIONS,
+    **COMMAND_ACTIONS,
+    **DOCKER_ACTIONS,
 }

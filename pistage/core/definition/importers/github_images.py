@@ -8,35 +8,65 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from pistage.core.definition.importers.conversion import NotConvertedError, has_command
+from pistage.core.definition.importers.conversion import NotConvertedError
+from pistage.core.definition.importers.github_programs import programs_in
 from pistage.core.values.nodes import shortened
 
-#: For each language: its default image, and the programs whose use shows that a script needs the language.
+#: For each language: its default image, and the programs whose use shows that a script needs the language. A task runs
+#: in the image of its first language, so those that cannot be copied to another image come first.
 LANGUAGES: Final = {
-    "python": ("python:3", "pip3?|pipx|python|python3? -m pip"),
-    "node": ("node:lts", "node|npm|npx|yarn|corepack"),
-    "go": ("golang:1", "go|gofmt"),
-    "rust": ("rust:1", "cargo|rustc|rustup"),
-    "java": ("maven:3-eclipse-temurin-17", r"java|javac|mvn|\./mvnw|\./gradlew"),
-    "ruby": ("ruby:3", "ruby|bundle|gem"),
+    "php": ("php:8.3", r"php|composer|(?:\./)?vendor/bin/.+"),
+    "ruby": ("ruby:3", r"ruby|bundle|gem|rake|(?:\./)?bin/(?:rails|rake|rspec|rubocop)"),
+    "elixir": ("elixir:latest", "elixir|mix"),
     "dotnet": ("mcr.microsoft.com/dotnet/sdk:8.0", "dotnet"),
+    "python": ("python:3", "pip3?|pipx|python"),
+    "rust": ("rust:1", "cargo|rustc|rustup"),
+    "go": ("golang:1", "go|gofmt"),
+    "node": ("node:lts", "node|npm|npx|yarn|corepack"),
+    "java": ("maven:3-eclipse-temurin-17", r"java|javac|mvn|gradle|\./mvnw|\./gradlew"),
 }
-_UBUNTU: Final = {"20.04": "focal", "22.04": "jammy", "24.04": "noble", "latest": "noble", "slim": "noble"}
+_UBUNTU: Final = {"20.04": "focal", "22.04": "jammy", "26.04": "resolute"} | dict.fromkeys(
+    ("24.04", "latest", "slim"), "noble"
+)
 #: Packages that GitHub's runners have but the images lack, with the programs that each provides.
 _PACKAGES: Final = {
     "cmake": "cmake|ctest",
-    "clang": r"clang|clang\+\+",
-    "clang-format": "clang-format",
+    "clang": "clang|clang++",
     "ninja-build": "ninja",
-    "postgresql-client": "psql|pg_isready|createdb",
+    "postgresql-client": "psql|pg_isready|createdb|pg_dump",
     "default-mysql-client": "mysql|mysqladmin",
     "lsb-release": "lsb_release",
-} | {name: name for name in ("jq", "rsync", "shellcheck", "sqlite3", "zip")}
+    "netcat-openbsd": "nc",
+    "dnsutils": "dig|nslookup",
+    "iproute2": "ss",
+    "net-tools": "netstat|ifconfig",
+    "p7zip-full": "7z",
+    "xvfb": "xvfb-run|Xvfb",
+} | {
+    name: name
+    for name in re.findall(
+        r"\S+",
+        "ant bc brotli clang-format clang-tidy gh git-lfs jq lsof parallel pigz rsync shellcheck skopeo sqlite3 sshpass"
+        " tree yamllint zip zstd",
+    )
+}
+#: Further packages for the images of PHP, Java and .NET, which are not based on `buildpack-deps`.
+_BASIC: Final = {"build-essential": "make|gcc", "openssh-client": "ssh|scp|ssh-keyscan"} | {
+    name: name for name in ("git", "python3", "unzip", "wget")
+}
+#: Programs of GitHub's runners that Debian and Ubuntu do not package, with the URL of the executable.
+_DOWNLOADS: Final = {
+    "kubectl": "https://dl.k8s.io/release/$(curl -fsSL https://dl.k8s.io/release/stable.txt)/bin/linux/ARCH/kubectl",
+    "kind": "https://github.com/kubernetes-sigs/kind/releases/latest/download/kind-linux-ARCH",
+    "yq": "https://github.com/mikefarah/yq/releases/latest/download/yq_linux_ARCH",
+}
 _WORDS: Final[Mapping[str, Mapping[str, str]]] = {
     "python": {"": "3"},
     "node": dict.fromkeys(("", "lts/*"), "lts") | dict.fromkeys(("latest", "current", "node"), "latest"),
     "go": dict.fromkeys(("", "stable"), "1"),
     "ruby": {"ruby": "latest"},
+    "php": dict.fromkeys(("", "latest", "highest"), "latest"),
+    "java": {"1.8": "3-eclipse-temurin-8"},
 }
 _PYTHON_RELEASED: Final = 14  # for `3.N-dev`, GitHub uses the newest release once 3.N is released
 _VERSION: Final = re.compile(r"(\^|~|>=|=|v|)\s*(\d{1,4}(?:\.\d{1,4}){0,2})(?:\.[x*]){0,2}", re.ASCII)
@@ -45,6 +75,8 @@ _IN_FILES: Final = {
     "go.mod": r"(?ms)(?:.*^toolchain go|.*?^go )(\d+\.\d+)",
     "pyproject.toml": r"""(?ms).*?^requires-python *= *["']([^"']+)""",
     "package.json": r'(?s).*?"node"\s*:\s*"([^"]+)',
+    "Gemfile": r"""(?ms).*?^ruby +["']([^"']+)""",
+    ".tool-versions": r"(?ms).*?^LANGUAGE(?:js|lang)? +(\S+)",
 }
 
 
@@ -59,17 +91,19 @@ def image_of(language: str, version: str) -> str:
         return f"node:{named[1]}"
     if version in _WORDS.get(language, ()):
         return f"{name}:{_WORDS[language][version]}"
-    sign, number = found.groups() if (found := _VERSION.fullmatch(version)) else ("", "")
-    if not number or (language == "java" and number not in {"8", "11", "17", "21", "25"}):
+    sign, number = found.groups() if (found := _VERSION.fullmatch(version.removeprefix("ruby-"))) else ("", "")
+    number = number.partition(".")[0] if language == "java" else number
+    if not number or (language == "java" and not re.fullmatch("8|11|17|2[1-6]", number)):
         raise NotConvertedError(f"no official image is known for {language} '{shortened(version)}': set 'image'")
     parts = number.split(".")[: {"^": 1, ">=": 1, "~": 2}.get(sign, 3)]
     tags = {"java": f"3-eclipse-temurin-{number}", "dotnet": ".".join([*parts, "0"][: max(2, len(parts))])}
     return f"{name}:{default if sign == '>=' and language == 'node' else tags.get(language, '.'.join(parts))}"
 
 
-def version_in(file: str, text: str | None) -> str:
+def version_in(file: str, text: str | None, language: str = "") -> str:
     """Extract the language version from a file such as `.nvmrc`."""
-    if found := re.match(_IN_FILES.get(file.rpartition("/")[2], r"\s*(\S+)\s*\Z"), text or ""):
+    pattern = _IN_FILES.get(file.rpartition("/")[2], r"\s*(\S+)\s*\Z").replace("LANGUAGE", language)
+    if found := re.match(pattern, text or ""):
         return found[1]
     raise NotConvertedError(f"no version could be read from {shortened(file)}: set 'image'")
 
@@ -87,18 +121,22 @@ def image_of_runner(label: str) -> str | None:
 
 def languages_in(scripts: str) -> list[str]:
     """Return the languages whose programs the scripts run."""
-    return [name for name, (_, programs) in LANGUAGES.items() if has_command(scripts, programs)]
+    used = programs_in(scripts)
+    return [name for name, (_, programs) in LANGUAGES.items() if any(re.fullmatch(programs, one) for one in used)]
 
 
-def preparation_for(scripts: str, values: str) -> str:
+def preparation_for(scripts: str, values: str, language: str = "") -> str:
     """Return commands that install the programs and locales that `scripts` expect from a GitHub runner.
 
-    `values` contains the values of the scripts' variables, which are searched too.
+    `values` contains the values of the scripts' variables, which are searched too. `language` is that of the image.
     """
+    used = programs_in(scripts) | ({"git", "unzip"} if language == "php" else set())  # Composer needs both
+    packages = _PACKAGES | (_BASIC if language in {"php", "java", "dotnet"} else {})
     needed = [
         package
-        for package, programs in _PACKAGES.items()
-        if has_command(scripts, programs) or (package == "clang" and re.search(r"clang(?![\w-])", values + scripts))
+        for package, programs in packages.items()
+        if not used.isdisjoint(programs.split("|"))
+        or (package == "clang" and re.search(r"clang(?![\w-])", values + scripts))
     ]
     lines = []
     if re.search(
@@ -106,9 +144,17 @@ def preparation_for(scripts: str, values: str) -> str:
     ):
         lines.append("sudo apt-get update")
     if needed:
-        programs = " ".join(_PACKAGES[package].partition("|")[0] for package in needed)
+        programs = " ".join(packages[package].partition("|")[0] for package in needed)
         lines.append(f"type {programs} || {{ sudo apt-get update && sudo apt-get install -y {' '.join(needed)}; }}")
     if re.search(r"(?i)\ben_US\.UTF-?8", values + scripts):
         lines.append("sudo apt-get update && sudo apt-get install -y locales")
         lines.append("sudo localedef -i en_US -f UTF-8 en_US.UTF-8")
-    return "\n".join([*lines, *(["type pipx || pip install pipx"] if has_command(scripts, "pipx") else [])])
+    for name in sorted(used & _DOWNLOADS.keys()):
+        url = _DOWNLOADS[name].replace("ARCH", "$(dpkg --print-architecture)")
+        lines += [f'curl -fsSLo /usr/local/bin/{name} "{url}"', f"chmod +x /usr/local/bin/{name}"]
+    if re.search(r"\bimport yaml\b", scripts):
+        install = "sudo apt-get update && sudo apt-get install -y python3-yaml"
+        lines.append("pip install pyyaml" if language == "python" else install)
+    if re.search(r"pipx|pip3? install.{0,200} --user|python-poetry\.org|uv tool install|\.local/bin", scripts):
+        lines.append('echo "$HOME/.local/bin" >>"$GITHUB_PATH"')
+    return "\n".join([*lines, *(["type pipx || pip install pipx"] if "pipx" in used else [])])

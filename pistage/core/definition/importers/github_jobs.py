@@ -24,9 +24,9 @@ from pistage.core.definition.importers.conversion import (
     escaped,
     health_of,
 )
-from pistage.core.definition.importers.github_actions import JobDraft, UploadedArtifact
 from pistage.core.definition.importers.github_calls import called_workflow, outputs_in
 from pistage.core.definition.importers.github_contexts import EVENT_NAMES, WorkflowContexts
+from pistage.core.definition.importers.github_drafts import JobDraft, UploadedArtifact
 from pistage.core.definition.importers.github_expressions import (
     ExpressionScope,
     RunningTerm,
@@ -35,7 +35,7 @@ from pistage.core.definition.importers.github_expressions import (
     planned_text,
 )
 from pistage.core.definition.importers.github_gates import gate_steps
-from pistage.core.definition.importers.github_images import LANGUAGES, image_of_runner, languages_in, preparation_for
+from pistage.core.definition.importers.github_images import image_of_runner
 from pistage.core.definition.importers.github_inlining import PROBLEM, composite_steps, inlined_job
 from pistage.core.definition.importers.github_matrix import legs_in, row_of
 from pistage.core.definition.importers.github_results import (
@@ -49,6 +49,7 @@ from pistage.core.definition.importers.github_results import (
 )
 from pistage.core.definition.importers.github_steps import add_steps, minutes_in
 from pistage.core.definition.importers.github_tokens import request_tokens
+from pistage.core.definition.importers.github_toolchains import finish_task
 from pistage.core.definition.importers.matrix_rows import MatrixRows
 from pistage.core.definition.importers.writer import ORIGINAL
 from pistage.core.values.nodes import ListNode, MapNode, Node, shortened, text_values
@@ -75,6 +76,7 @@ class WorkflowJobs(Mutable):
     caller: str = ""  # the name of the calling job
     chain: tuple[str, ...] = ()  # the files that are being called
     uploads: list[UploadedArtifact] = field(default_factory=list)
+    needed: set[str] = field(default_factory=set)  # the tasks that another task may need
 
     def tasks_of(self, jobs: MapNode, start: JobCondition | None = None) -> dict[str, Draft]:
         """Convert `jobs`, which run only if `start` holds, and return all tasks."""
@@ -98,8 +100,10 @@ class WorkflowJobs(Mutable):
             condition = convert("")
             with self.conversion.attempt(task, node.keys.get("if", node), "if"):
                 condition = convert(as_text(node.get("if")))
+            if self.caller or any(key in some for some in needs.values()):
+                self.needed.add(name)
             # A task that runs only after a failure would block its dependents when it is skipped.
-            if condition.keyword == "failure" and (self.caller or any(key in some for some in needs.values())):
+            if condition.keyword == "failure" and name in self.needed:
                 condition = replace(condition, keyword="always")
             contexts.values = {**contexts.values, **condition.values}
             done[key] = self._add(name, node, scope, contexts, condition)
@@ -214,6 +218,7 @@ class WorkflowJobs(Mutable):
             uploads=self.uploads,
             earlier=dict.fromkeys(condition.earlier),
             defaults=dict(self.defaults),
+            is_needed=name in self.needed,
         )
         task["needs"], task["steps"], task["matrix"] = [], [], scope.rows.written()
         self.conversion.apply(node, _rules_for(job, node, strategy), task, {})
@@ -221,7 +226,7 @@ class WorkflowJobs(Mutable):
             self.conversion.drop(node, f"the job '{shortened(name)}': none of its steps remains after conversion")
             return outputs
         _add_outputs(job, as_mapping(node.get("outputs")))
-        _set_image(job, [image for image, _ in runners.values()], node)
+        finish_task(job, [image for image, _ in runners.values()], node)
         if "arm64" in (architectures := [one for _, one in runners.values()]):
             task["agent"] = f"arch={scope.rows.template(dict(enumerate(architectures)))}"
         permissions = node.get("permissions") or self.workflow.get("permissions")
@@ -474,23 +479,3 @@ def _add_outputs(job: JobDraft, node: MapNode) -> None:
 
 def _plain(name: str) -> str:
     return re.sub(r"\W", "_", name, flags=re.ASCII)
-
-
-def _set_image(job: JobDraft, runners: list[str], node: MapNode) -> None:
-    """Choose the task's image, and add a step that installs the programs that its scripts use.
-
-    A GitHub runner has every language and many programs, whereas an image has only one language.
-    """
-    scripts, at = "\n".join(job.scripts), node.keys.get("runs-on", node)
-    if job.language != "container":
-        languages = list(dict.fromkeys([*filter(None, [job.language]), *languages_in(scripts)]))
-        if len(languages) > 1:
-            said = f"its steps use {' and '.join(languages)}: set an 'image' that has both, or install one"
-            job.conversion.todo(job.task, at, f"'runs-on': {said}")
-        for number, image in enumerate(runners):
-            job.images.setdefault(number, LANGUAGES[languages[0]][0] if languages else image)
-        if script := preparation_for(scripts, repr([job.contexts.legs, job.contexts.env, job.task["steps"]])):
-            job.task["steps"].insert(0, {"name": "Install what the runner had", "run": script})
-        said = "steps run as root in a Linux image, which has fewer programs than a runner"
-        job.conversion.change(at, f"'runs-on': {said}")
-    job.task["image"] = job.scope.rows.template(job.images)

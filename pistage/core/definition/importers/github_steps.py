@@ -16,19 +16,13 @@ from pistage.core.definition.importers.conversion import (
     as_mapping,
     as_text,
     both,
-    check_script,
     escaped,
     has_command,
 )
-from pistage.core.definition.importers.github_actions import (
-    ACTIONS,
-    DROPPED,
-    ActionStep,
-    JobDraft,
-    inputs_of,
-    script_for,
-)
+from pistage.core.definition.importers.github_actions import ACTIONS, DROPPED, inputs_of, script_for
+from pistage.core.definition.importers.github_caches import with_caches
 from pistage.core.definition.importers.github_contexts import converted_script
+from pistage.core.definition.importers.github_drafts import ActionStep, JobDraft
 from pistage.core.definition.importers.github_expressions import (
     ExpressionScope,
     KnownTerm,
@@ -53,8 +47,10 @@ _OF_STATES: Final = re.compile(r"\b(?:always|cancelled|failure|success)\(", re.I
 
 def add_steps(job: JobDraft, steps: Node) -> None:
     """Convert each GitHub step and add the result to the task: nothing, one or more steps, or a `todo`."""
-    for node in as_items(steps):
-        job.conversion.spend(len(job.scripts) + len(job.uploads) + len(job.contexts.env))
+    nodes, outer = as_items(steps), job.later
+    for number, node in enumerate(nodes, 1):
+        job.later = (*nodes[number:], *outer)
+        job.conversion.spend(len(job.scripts) + len(job.uploads) + len(job.contexts.env) + len(job.later) // 100)
         _add_step(job, node)
 
 
@@ -70,7 +66,7 @@ def _add_step(job: JobDraft, node: Node) -> None:
             return
         as_mapping(step, *_KEYS, *(("uses", "with") if action else ("run", "shell", "working-directory")))
         job.task["steps"] += _steps_for(job, step)
-        if (name := as_text(step.get("id")).lower()) and action in {"", "actions/cache"}:
+        if (name := as_text(step.get("id")).lower()) and action in {"", "actions/cache", "actions/cache/restore"}:
             job.contexts.steps[name] = not action
         if "GITHUB_ENV" in (script := as_text(step.get("run"))):
             job.contexts.env_scripts += f"{script}\n"
@@ -160,16 +156,19 @@ def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]
         if len(jobs) == len(job.scope.jobs):
             job.conversion.drop(node, f"a step with 'if: {shortened(as_text(node.get('if')))}': it never runs on Linux")
         return []
-    if node.get("uses") is None:
+    when = both([scope.rows.condition(scope.jobs, job.scope.jobs), truth or "true"])
+    action = _action_of(job, node, scope, state, is_certain=truth == "true") if node.get("uses") else None
+    if action is None:
         script, lines = _own_script(job, node, scope, env)
-    elif not (script := _of_action(job, node, scope, state, is_certain=truth == "true")):
+    elif script := converted_script(script_for(action), scope):
+        lines = []
+    elif scope.step.keys() & {"build", "dep"}:
+        return _without_script(action, node, None if isinstance(term, RunningTerm) else when)
+    else:
         for key in node.entries.keys() & {"env", "timeout-minutes", "continue-on-error"}:
             job.conversion.drop(node, f"'{key}' of an action: the action became a task setting, so no step runs")
         return []
-    else:
-        lines = []
     step = scope.step
-    when = both([scope.rows.condition(scope.jobs, job.scope.jobs), truth or "true"])
     guards = [] if state == "success" or when == "true" else [f'[ "{scope.word(planned_condition(when))}" = true ]']
     exports = _exports(env, replace(scope, look_up=job.contexts.look_up))
     if isinstance(term, RunningTerm):
@@ -178,12 +177,32 @@ def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]
         guards.append(f"(shopt -s nocasematch; {scope.test(term)})")
     lines = [*exports, *(f"{one} || exit 0" for one in guards), *lines]
     step["run"] = escaped("".join(f"{line}\n" for line in lines) + script)
-    step["when"] = state if state != "success" else None if when == "true" else when
+    _set_options(node, scope, state if state != "success" else when)
+    _note_script(job, script, is_own=action is None)
+    return with_caches(job, step)
+
+
+def _without_script(action: ActionStep, node: MapNode, when: str | None) -> list[Draft]:
+    """Finish a step that became `build` or `dep`. `when` is None if only a script can evaluate the step's condition."""
+    job, scope = action.job, action.scope
+    if when is None or (action.state != "success" and when != "true"):
+        raise NotConvertedError("only a script can test this condition: write the step with a 'when' of its own")
+    if node.get("env") is not None:
+        job.conversion.drop(node, f"'env' of {action.name}: the step does not read it")
+    _set_options(node, scope, action.state if action.state != "success" else when)
+    if not (script := action.preparation.get("run")):
+        return [scope.step]
+    _note_script(job, script, is_own=False)
+    options = {"name": "Prepare the next step", "when": scope.step["when"], "run": escaped(script)}
+    return [action.preparation | options, scope.step]
+
+
+def _set_options(node: MapNode, scope: ExpressionScope, when: str) -> None:
+    step = scope.step
+    step["when"] = None if when == "true" else when
     step["timeout"] = minutes_in(node.get("timeout-minutes"), scope)
     step["may_fail"] = scope.text(as_text(node.get("continue-on-error"))) == "true" or None
     step["name"] = _name_of(node, scope)
-    _note_script(job, step, script, is_own=node.get("uses") is None)
-    return [step]
 
 
 def _exports(env: dict[str, str], of_job: ExpressionScope) -> list[str]:
@@ -214,12 +233,12 @@ def _name_of(node: MapNode, scope: ExpressionScope) -> str | None:
     return shortened("".join(char for char in name if char.isprintable()), 100) or None
 
 
-def _of_action(job: JobDraft, node: MapNode, scope: ExpressionScope, state: str, *, is_certain: bool) -> str:
+def _action_of(job: JobDraft, node: MapNode, scope: ExpressionScope, state: str, *, is_certain: bool) -> ActionStep:
     name, _, version = (uses := as_text(node.get("uses"))).partition("@")
     if name.lower() not in ACTIONS:
         raise NotConvertedError(f"actions are not run: {hint_for_action(uses) or 'write its commands as run'}")
     given = inputs_of(as_mapping(node.get("with")))
-    step = ActionStep(
+    return ActionStep(
         job=job,
         scope=scope,
         at=node,
@@ -228,8 +247,8 @@ def _of_action(job: JobDraft, node: MapNode, scope: ExpressionScope, state: str,
         given=given,
         state=state,
         is_certain=is_certain,
+        id=as_text(node.get("id")),
     )
-    return converted_script(script_for(step), scope)
 
 
 def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[str, str]) -> tuple[str, list[str]]:
@@ -246,6 +265,8 @@ def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[
         raise NotConvertedError(f"write the code for '{shortened(shell)}' as 'script', with 'language'")
     elif shell:  # a custom shell command with {0} gets no default options
         scope.step["shell"] = re.sub(r"^(\S+) \{0\}$", r"\1 +e", shell).removesuffix(" {0}")
+    if not re.search("%(?:0A|0D|25)", source):  # only the old command decodes these escapes
+        source = re.sub(r"""\becho (["']?)::set-output name=([\w-]+)::""", r'echo >>"$GITHUB_OUTPUT" \1\2=', source)
     script = converted_script(source, scope)
     _check(script, {*env, *job.contexts.env})
     # In Pistage, a value written to $GITHUB_ENV overrides only the `env` of the step that wrote it, so the job's `env`
@@ -267,10 +288,12 @@ def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[
 
 
 def _check(script: str, variables: set[str]) -> None:
-    check_script(script)
-    if has_command(script, "gh|git push"):
+    if has_command(script, r"systemctl|snap|service \w+ start"):
+        raise NotConvertedError("containers have no systemd: use 'services'")
+    # A push with GITHUB_TOKEN starts no workflow, whereas one with any other token would start this pipeline again.
+    if has_command(script, "git push"):
         raise NotConvertedError(
-            "steps have no token for GitHub: give this one a secret, and the programs that it needs"
+            "the checkout has no credentials: push with a secret, and keep that from starting a loop"
         )
     if found := re.search(r"::(?:set-output|set-env|add-path|add-mask|save-state)\b", script):
         raise NotConvertedError(f"{found[0]} has no effect: use $GITHUB_OUTPUT, $GITHUB_ENV or 'secrets'")
@@ -280,21 +303,16 @@ def _check(script: str, variables: set[str]) -> None:
             raise NotConvertedError(f"${shortened(name)} is not set here: give it a value in 'env' or 'secrets'")
 
 
-def _note_script(job: JobDraft, step: Draft, script: str, *, is_own: bool) -> None:
-    """Record that a step converted from GitHub Actions runs `script`, and update the job's cache and artifacts.
+def _note_script(job: JobDraft, script: str, *, is_own: bool) -> None:
+    """Record that a step converted from GitHub Actions runs `script`.
 
-    The updates happen only with `is_own`, which means that the user wrote the script and the importer did not generate
-    it. The step then takes over the cache of a preceding `actions/cache` step. The job's earlier artifact uploads are
-    also flagged: Pistage uploads only after the last step, so the script could change their files.
+    `is_own` means that the user wrote the script. It could then change the files of the job's earlier uploads, because
+    Pistage uploads artifacts after the last step.
     """
     job.scripts.append(script)
     if not is_own:
         return
     job.contexts.has_own_script = True
-    if job.cache is not None and step.get("workdir"):  # cache paths are relative to the `workdir`
-        for key in job.cache.keys() & {"paths", "files"}:
-            job.cache[key] = [one if one[0] in "~/{" else f"/workspace/{one}" for one in job.cache[key]]
-    step["cache"], job.cache = job.cache, None
-    for upload in (one for one in job.uploads if one.job == job.name):
+    for upload in (one for one in job.uploads if one.job == job.name and not one.is_copy):
         upload.problem = "later steps of its job could change it"
         job.conversion.change(upload.at, f"the artifact '{upload.name}' is uploaded after the last step of its task")

@@ -12,9 +12,9 @@ from pistage.core.values.scalars import ScalarKind, kind_of
 
 #: The draft key that holds the original source of a `todo`. It is written as a comment.
 ORIGINAL: Final = "#"
-_ORDER: Final = """name description todo # on schedule inputs with concurrency needs when changed paths deploys approve
-    may_fail matrix fail_fast max_parallel agent image pull compat shell checkout timeout retry services workdir env
-    secrets provider_token files cache run steps tasks outputs artifacts reports
+_ORDER: Final = """name description todo # on schedule inputs dep with concurrency needs when changed paths deploys
+    approve may_fail matrix fail_fast max_parallel agent image pull docker compat shell checkout workspace timeout retry
+    services workdir env secrets provider_token files cache build run steps tasks outputs artifacts reports
     """.split()  # noqa: SIM905 - as a list it would fill a screen
 _WIDTH: Final = 100
 _PLAIN: Final = re.compile(r"(?:[^\W\d]|[./]\w|\./|~/)[^\n]*(?<![\s:])")
@@ -78,7 +78,7 @@ def _indented(lines: Iterator[str] | list[str]) -> Iterator[str]:
 
 
 def _is_long(value: Any) -> bool:
-    if isinstance(value, Mapping) and value.keys() & {"steps", "run", "todo"}:
+    if isinstance(value, Mapping) and value.keys() & {"steps", "run", "build", "dep", "todo"}:
         return True
     return isinstance(value, Mapping | list) and len(_flow(value)) > _WIDTH - 20
 

@@ -1,0 +1,185 @@
+"""Tests of converting GitHub actions and the programs of a runner: builds, engines, toolchains, caches and releases."""
+
+from typing import Any
+
+import pytest
+
+from pistage.core.definition import lint
+from pistage.core.definition.importers.github_commands import COMMAND_ACTIONS
+from pistage.core.plans.builds import BuildValue
+from pistage.core.plans.plan import Step, Task
+from tests.support.core.definition.commits import a_commit, of_pull_request, plan_at
+from tests.support.core.definition.imports import converted, said, what_runs, workflow
+
+CHECKOUT = "{uses: actions/checkout@v4}"
+LOGIN = "{uses: docker/login-action@v3, with: {registry: r.example.org, username: ci, password: '${{ secrets.PASS }}'}}"
+
+
+def task_of(steps: str, files: dict[str, str] | None = None, job: str = "", **facts: Any) -> Task:
+    text = workflow(steps, job)
+    assert said(text, files=files) == ""
+    (task,) = plan_at(a_commit(converted(text, files).text, **facts)).tasks
+    return task
+
+
+def build(inputs: str, more: str = "") -> str:
+    return f"{{uses: docker/build-push-action@v6, {more} with: {{{inputs}}}}}"
+
+
+def scripts(steps: list[Step]) -> str:
+    return "\n".join(step.script or "" for step in steps)
+
+
+def test_docker_actions_become_one_build_step_without_an_engine_for_scripts() -> None:
+    inputs = """push: "${{ github.event_name != 'pull_request' }}", context: web, file: ./web/Prod, target: run,
+      tags: 'r.example.org/a:${{ github.sha }}', platforms: 'linux/amd64, linux/arm64',
+      build-args: "A=1,2\\n\\"B=x\\"", secrets: 'npm=${{ secrets.NPM }}'"""
+    steps = f"{CHECKOUT}, {{uses: docker/setup-buildx-action@v3}}, {LOGIN}, {build(inputs)}"
+    task = task_of(steps)
+    (step,) = task.steps()
+    assert step.build is not None and not task.has_docker
+    assert [(one.name, one.text) for one in step.build.args] == [("A", "1,2"), ("B", "x")]
+    assert [one.text for one in step.build.platforms] == ["linux/amd64", "linux/arm64"]
+    assert (step.build.context.text, step.build.dockerfile.text, step.build.target.text) == ("web", "web/Prod", "run")
+    assert (step.build.push.text, {one.name for one in step.secrets}) == ("true", {"pass", "npm"})
+    (step,) = task_of(steps, **of_pull_request()).steps()
+    assert step.build is not None and (step.build.push.text, {one.name for one in step.secrets}) == ("false", {"npm"})
+
+
+def test_push_input_is_a_boolean_and_not_any_text() -> None:
+    inputs = """tags: a, push: "${{ github.ref_type == 'tag' && 'true' || 'false' }}" """
+    (step,) = task_of(build(inputs)).steps()
+    assert step.build is not None and step.build.push.text == "false"
+
+
+def test_build_without_a_context_checks_out_the_commit() -> None:
+    assert task_of(build("tags: a")).checkout is not None
+
+
+def test_value_from_an_earlier_step_reaches_the_build_through_a_variable() -> None:
+    _, preparation, step = task_of("{id: v, run: x}, " + build("tags: 'a:${{ steps.v.outputs.v }}'")).steps()
+    assert '"a:${STEPS_V_V-}" >"$PISTAGE_ENV/BUILD_TAG_1"' in (preparation.script or "")
+    assert step.build is not None and step.build.tags == (BuildValue(variable="BUILD_TAG_1"),)
+
+
+def test_digest_is_available_until_the_next_build() -> None:
+    first, use = build("tags: a", "id: one,"), "{run: 'echo ${{ steps.one.outputs.digest }}'}"
+    assert "${BUILD_DIGEST-}" in scripts(what_runs(workflow(f"{first}, {use}"))["a"])
+    assert "digest has no value" in said(workflow(f"{first}, {build('tags: b')}, {use}"))
+
+
+def test_github_token_for_a_registry_becomes_a_stored_secret() -> None:
+    login = LOGIN.replace("secrets.PASS", "secrets.GITHUB_TOKEN")
+    assert converted(workflow(f"{login}, {build('tags: a, push: true')}")).secrets == ("ghcr-token",)
+
+
+def test_login_before_a_script_uses_the_engine_even_if_the_script_hides_docker() -> None:
+    task = task_of(f"{LOGIN}, {{run: ./publish}}")
+    assert task.has_docker and "docker login --password-stdin" in scripts(list(task.steps()))
+
+
+@pytest.mark.parametrize(
+    ("script", "files", "expected"),
+    [
+        ("if ! docker info; then exit 0; fi", {}, True),
+        ("timeout 300 docker compose up", {}, True),
+        ("retry 3 /usr/bin/docker-compose up", {}, True),
+        ("echo $(docker ps)", {}, True),
+        ("ENGINE=docker; $ENGINE ps", {}, True),
+        ("make test", {"Makefile": "test: up\n\tx\nup:\n\t@docker compose up\n"}, True),
+        ("make lint", {"Makefile": "lint:\n\tx\nup:\n\t@docker compose up\n"}, False),
+        ("bash ci/test.sh", {"ci/test.sh": "docker run a"}, True),
+        ("npm run e2e", {"package.json": '{"scripts": {"a": "${b}", "e2e": "docker compose up"}}'}, True),
+        ("mvn verify", {"pom.xml": "<module>db</module>", "db/pom.xml": "org.testcontainers"}, True),
+        ("./gradlew test", {"settings.gradle": "include 'a', ':b:c'", "b/c/build.gradle": "testcontainers"}, True),
+        ("cd api && go test", {"api/go.mod": "github.com/testcontainers/testcontainers-go v1"}, True),
+        ("pytest", {"pyproject.toml": "testcontainers"}, True),
+        ("go test", {"go.mod": "github.com/testcontainers/testcontainers-go v1 // indirect"}, False),
+        ("npm test", {"go.mod": "github.com/testcontainers/testcontainers-go v1"}, False),
+        ("cd docker; echo docker is fine # docker ps", {}, False),
+    ],
+)
+def test_job_that_uses_docker_gets_an_engine(script: str, files: dict[str, str], expected: bool) -> None:
+    assert task_of(f"{{run: '{script}'}}", files).has_docker is expected
+
+
+@pytest.mark.parametrize(
+    ("steps", "images"),
+    [
+        ("{uses: actions/setup-node@v4, with: {node-version: 22}}, {run: go test}", ["node:22", "golang:1"]),
+        ("{run: composer install && npm ci}", ["node:lts", "php:8.3"]),
+        ("{run: bundle install && pip install a}", ["python:3", "ruby:3"]),
+        ("{uses: oven-sh/setup-bun@v2}, {run: timeout 5 cargo test}", ["oven/bun:latest", "rust:1"]),
+        ("{run: helm lint}", ["alpine/helm:3", "buildpack-deps:noble"]),
+        ("{uses: erlef/setup-beam@v1, with: {elixir-version: 1.18.x, otp-version: 27.3}}", ["elixir:1.18-otp-27"]),
+        ("{run: npm run bundle && kubectl get node && echo go}", ["node:lts"]),
+    ],
+)
+def test_further_toolchains_are_copied_to_the_main_image(steps: str, images: list[str]) -> None:
+    task = task_of(steps)
+    assert [one.image for one in task.contexts] == images and (task.shares_workspace or len(images) == 1)
+
+
+def test_runner_programs_are_installed() -> None:
+    text = scripts(what_runs(workflow("{run: 'if ! jq . a; then xargs zip b; fi; vendor/bin/phpunit'}"))["a"])
+    assert "install -y jq zip git unzip" in text and "install-php-extensions @composer" in text
+
+
+def test_each_cache_spans_the_task() -> None:
+    steps = "{uses: actions/setup-go@v5}, {uses: actions/setup-node@v4, with: {cache: pnpm}}, {run: x}, {run: y}"
+    task = task_of(steps)
+    cached = [step for step in task.steps() if step.cache is not None]
+    assert [(step.cache.key, step.cache.spans_task) for step in cached if step.cache] == [
+        ("go-a", True),
+        ("pnpm", True),
+    ]
+    assert {task.context_of(step).image for step in cached} == {"golang:1"}
+
+
+def test_cache_is_restored_even_if_the_next_script_is_skipped() -> None:
+    steps = "{uses: actions/cache@v4, with: {path: a, key: k}}, {run: x, if: github.ref_type == 'tag'}, {run: y}"
+    assert [step.cache is not None for step in what_runs(workflow(steps))["a"]] == [True, False]
+
+
+def test_release_action_becomes_publish_release_and_later_scripts_return_to_their_image() -> None:
+    inputs = "{tag_name: 'v${{ steps.v.outputs.v }}', draft: true, files: \"a/*\\nb\"}"
+    result = converted(
+        workflow(f"{{id: v, run: x}}, {{uses: softprops/action-gh-release@v2, with: {inputs}}}, {{run: y}}")
+    )
+    assert lint(result.text, actions=None).errors == () and result.text.count("image: buildpack-deps") == 2
+    assert all(one in result.text for one in ("RELEASE_TAG", "dep: Publish Release", "{files: [a/*, b], draft: true}"))
+
+
+@pytest.mark.parametrize("action", COMMAND_ACTIONS)
+def test_command_action_passes_lint_and_refuses_an_unknown_input(action: str) -> None:
+    needed = {"pypa": "password: '${{ secrets.P }}',", "awalsh128": "packages: a,"}.get(action.partition("/")[0], "")
+    needed += "command: test," if action == "actions-rs/cargo" else ""
+    result = converted(workflow(f"{{uses: {action}@v1, with: {{{needed}}}}}"))
+    assert lint(result.text, actions=None).errors == ()
+    assert "'novel' is not converted" in said(workflow(f"{{uses: {action}@v1, with: {{{needed} novel: 1}}}}"))
+
+
+@pytest.mark.parametrize(
+    ("steps", "todo"),
+    [
+        (build("tags: a, network: host"), "'network' is not converted"),
+        (build("outputs: 'type=local,dest=out'"), "only for an image"),
+        (build("tags: '${{ secrets.USER }}/a'"), "write that part literally"),
+        (build("secrets: a=b"), "not a stored secret"),
+        ("{id: v, run: x}, " + build("tags: a, push: '${{ steps.v.outputs.p }}'"), "write it as a condition"),
+        ("{id: v, run: x}, " + build("tags: a", "if: steps.v.outputs.p,"), "only a script can test"),
+        ("{uses: docker/metadata-action@v5, with: {images: a, tags: type=pep440}}", "'pep440' is not converted"),
+        ("{uses: docker/metadata-action@v5, with: {images: a, tags: 'type=sha,x=1'}}", "'x' of a tag rule"),
+        ("{uses: docker/metadata-action@v5, with: {images: a, tags: '{{base_ref}}'}}", "'base_ref' is not converted"),
+        (build("secrets: 'a=${{ github.token }}'"), "not a stored secret"),
+        ("{uses: erlef/setup-beam@v1, with: {elixir-version: 1.18, otp-version: latest}}", "version of OTP"),
+        ("{run: git push}", "no credentials"),
+        ("{run: php a && ruby b}", "ruby cannot be copied"),
+        ("{run: timeout 5 aws s3 ls}", "the runner had aws"),
+        ("{run: sudo service mysql start}", "use 'services'"),
+        ("{uses: shivammathur/setup-php@v2, with: {tools: novel}}", "installs novel"),
+        ("{uses: actions/setup-go@v5}, {uses: actions/setup-go@v5, with: {go-version: 1.22}}", "another version"),
+    ],
+)
+def test_what_cannot_be_converted_is_a_todo(steps: str, todo: str) -> None:
+    assert todo in said(workflow(steps))

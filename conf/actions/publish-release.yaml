@@ -13,7 +13,8 @@ name: Publish Release
 effects: true
 description: >-
   Creates or updates the release of a tag at GitHub, Gitea or GitLab, and attaches files. It requests a provider token that
-  may write `contents`; a secret in PROVIDER_TOKEN replaces that token.
+  may write `contents`; a secret in PROVIDER_TOKEN replaces that token. An earlier step can supply `tag`, `name`, `notes` or
+  `files` in a variable such as PUBLISH_RELEASE_TAG, with one pattern per line for `files`.
 image: python:3.12-alpine
 workspace: shared
 provider_token: {permissions: {contents: write}}
@@ -34,7 +35,8 @@ script: |
   from urllib.parse import quote, urlsplit
 
   def given(name):
-      return os.environ[f"PISTAGE_PARAM_{name.upper()}"]
+      of_step = os.environ.get(f"PUBLISH_RELEASE_{name.upper()}", "") if name in ("tag", "name", "notes") else ""
+      return os.environ[f"PISTAGE_PARAM_{name.upper()}"] or of_step
 
   token = os.environ.get("PROVIDER_TOKEN", "").strip() or sys.exit("PROVIDER_TOKEN is not set")
   tag = given("tag") or os.environ.get("PISTAGE_GIT_TAG") or sys.exit("this run is not for a tag: give 'tag'")
@@ -49,7 +51,8 @@ script: |
   notes = "\n\n".join(filter(None, (given("notes"), from_file)))
 
   files = {}
-  for pattern in map(str, json.loads(given("files"))):
+  more = re.findall(r"[^,\s][^,\n]*", os.environ.get("PUBLISH_RELEASE_FILES", ""))
+  for pattern in map(str, json.loads(given("files")) or more):
       found = [Path(one) for one in sorted(glob.glob(pattern, recursive=True)) if os.path.isfile(one)]
       for file in found or sys.exit(f"no file matches {pattern}"):
           if not files.setdefault(file.name, file).samefile(file):

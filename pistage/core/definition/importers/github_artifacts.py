@@ -197,7 +197,7 @@ def _release(step: ActionStep) -> None:
         source = "\n".join(step.lines(key, ",\n")) if name == "files" else step.source(key)
         source = re.sub(r"^\$\{\{\s*github\.ref\s*\}\}$", "", source) if name == "tag" else source
         if name in {"tag", "name", "notes", "files"} and isinstance(step.scope.term(source), RunningTerm):
-            step.export(source, f"RELEASE_{name.upper()}")
+            step.export(source, f"PUBLISH_RELEASE_{name.upper()}")
         elif name == "files":
             given[name] = [step.scope.template(one) for one in source.splitlines()]
         else:

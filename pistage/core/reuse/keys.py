@@ -77,7 +77,9 @@ NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
         "gang": "it only places tasks",
         "queue_timeout_s": "it only applies before the task starts",
         "hold_s": "a task that was paused stores no result",
+        "has_docker": "such a task cannot have `reuse`",
     },
+    Step: {"build": "a task with a build cannot have `reuse`"},
     Reuse: {"is_fresh": "a fresh result replaces the earlier one"},
     Parameter: {"origin": "it is only for display"},
 }

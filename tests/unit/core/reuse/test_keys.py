@@ -13,6 +13,7 @@ import pytest
 
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, ReportPaths
+from pistage.core.plans.builds import Build
 from pistage.core.plans.git import Checkout
 from pistage.core.plans.languages import DEFAULTS
 from pistage.core.plans.plan import (
@@ -76,6 +77,7 @@ STEP = Step(
     secrets=SECRETS,
     shell=("bash",),
     compat=Compat.GITHUB,
+    build=Build(),
 )
 #: Every field has a value, so that each can be changed. The test fails if a new field is left empty.
 TASK = Task(

@@ -27,7 +27,7 @@ _CLEAR_S: Final = 20.0
 
 
 class AttemptEngine:
-    """The private engine of an attempt. All methods do nothing if the task needs none.
+    """The private engine of an attempt. It is started only if the task needs one.
 
     Call `start` and `stop` inside `async with followed()`, which reads the engine's log.
     """
@@ -54,8 +54,6 @@ class AttemptEngine:
     async def start(self, *, is_new: bool) -> None:
         """Start the engine or reattach to it, and wait until it is ready. Raises ExecutionError on failure."""
         task = self._assign.task
-        if not task.needs_engine:
-            return
         if not isinstance(self._executor, EngineHost) or private_engine.engine_of(task) is None:
             raise refused("this agent's runtime cannot start a private engine for `build` or `docker: true`")
         command = private_engine.engine_command(task, self._defaults.under({}, {}))

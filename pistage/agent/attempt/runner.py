@@ -513,7 +513,7 @@ class Runner:
             async with self._brake.scope(cases=cases):
                 await self._executor.prepare()
                 is_new = not self._steps.has_begun(self._assign.task.body)
-                if self._assign.task.needs_engine:
+                if self._assign.task.needs_engine and not self._steps.has_ended(self._assign.task.body):
                     await all_of((self._provide(is_new=is_new), self._engine.start(is_new=is_new)))
                 else:
                     await self._provide(is_new=is_new)

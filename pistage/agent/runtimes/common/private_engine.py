@@ -39,6 +39,7 @@ _STEP_VARIABLES: Final = {
     "TESTCONTAINERS_HOST_OVERRIDE": "localhost",
     "TESTCONTAINERS_CONNECTION_MODE": "docker_host",
 }
+_RESOLVER: Final = "169.254.53.53"  # an unused address, which is redirected
 _CACHE_BOUND: Final = {"all": True, "reservedSpace": limits.LAYER_CACHE_SIZE, "maxUsedSpace": limits.LAYER_CACHE_SIZE}
 _CONFIGURATION: Final = {
     "hosts": [DOCKER_HOST, "unix:///var/run/docker.sock"],  # containers often mount the second one
@@ -72,9 +73,7 @@ if [ "$has_docker" ]; then
   cp /usr/local/libexec/docker/cli-plugins/docker-* {SHARED}/bin/ &
 fi
 
-for tree in /sys/fs/cgroup /sys/fs/cgroup/*/ /proc/sys; do
-  [ -w "$tree" ] || mount -o remount,bind,rw "$tree" || :
-done
+for tree in $(awk '$2 ~ "^/sys" && $4 ~ "^ro," {{print $2}}' /proc/mounts); do mount -o remount,bind,rw "$tree"; done
 if [ -e /sys/fs/cgroup/cgroup.controllers ]; then
   # A cgroup v2 passes its controllers to children only if it has no processes of its own.
   own=$(sed -n 's/^0:://p' /proc/self/cgroup)
@@ -88,6 +87,17 @@ if [ -e /sys/fs/cgroup/cgroup.controllers ]; then
 fi
 mount --make-rshared / || :
 iptables -nL >/dev/null || PATH=/usr/local/sbin/.iptables-legacy:$PATH
+if grep -qx 'nameserver 127.0.0.11' /etc/resolv.conf; then
+  # Containers cannot reach Docker's resolver on loopback, so the engine would give them a public name server.
+  echo 1 >/proc/sys/net/ipv4/conf/default/route_localnet
+  for protocol in udp tcp; do
+    port=$(awk '$2 ~ /^0B00007F:/ && $3 ~ /:0000$/ {{print substr($2, 10); exit}}' /proc/net/$protocol)
+    for chain in PREROUTING OUTPUT; do
+      iptables -t nat -I $chain -d {_RESOLVER} -p $protocol --dport 53 -j DNAT --to "127.0.0.11:$((0x$port))"
+    done
+  done
+  set -- --dns {_RESOLVER} "$@"
+fi
 mtu=$(cat /sys/class/net/eth0/mtu || echo 1500)
 set -- --mtu "$mtu" --default-network-opt "bridge=com.docker.network.driver.mtu=$mtu" "$@"
 cd {DATA}

@@ -24,6 +24,9 @@ class AttemptAttachments:
         self._assign = assign
         self._name = name
         self._labels = labels
+        self._run_labels = {key: labels[key] for key in ("pistage.cluster", "pistage.agent", "pistage.run")}
+        #: The labels of networks and volumes that end with the attempt.
+        self.own_labels = self._run_labels | {"pistage.attempt": assign.attempt_id}
 
     async def create(self) -> None:
         """Create the networks and volumes that the task uses, unless they exist."""
@@ -32,22 +35,20 @@ class AttemptAttachments:
         volumes = {
             mount.source for one in self._assign.task.containers for mount in one.mounts if mount.kind == "volume"
         }
-        of_run = {key: self._labels[key] for key in ("pistage.cluster", "pistage.agent", "pistage.run")}
         for index, network in enumerate(self._assign.networks):
             name = policy.physical_network(network, self._assign.run_id, index)
             if network.name in networks and not network.is_external:
-                await self._resources.objects.make_network(name, network.driver, of_run)
+                await self._resources.objects.make_network(name, network.driver, self._run_labels)
             elif network.name in networks and policy.may_be_id(name):
                 policy.refuse_unless_name(name, await self._resources.objects.network_names())
         for index, volume in enumerate(self._assign.volumes):
             name = physical_volume(volume, self._assign.run_id, index)
             if volume.name in volumes and not volume.is_external:
-                await self._resources.objects.make_volume(name, volume.driver, of_run)
-        of_attempt = of_run | {"pistage.attempt": self._assign.attempt_id}
+                await self._resources.objects.make_volume(name, volume.driver, self._run_labels)
         if self._assign.task.services:
-            await self._resources.objects.make_network(self._name, "bridge", of_attempt)
+            await self._resources.objects.make_network(self._name, "bridge", self.own_labels)
         if self._has_volume:
-            labels = of_attempt | {IMAGES_LABEL: self._labels[IMAGES_LABEL]}
+            labels = self.own_labels | {IMAGES_LABEL: self._labels[IMAGES_LABEL]}
             await self._resources.objects.make_volume(self._name, "local", labels)
 
     async def remove(self) -> None:

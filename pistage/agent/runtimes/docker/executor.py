@@ -17,6 +17,7 @@ from pistage.agent.runtimes.common.containers import WORKSPACE, container_argv, 
 from pistage.agent.runtimes.common.contract import (
     AGENT_PASSWORD,
     AttemptNotes,
+    EngineContainer,
     ExecutionError,
     FetchLogin,
     FollowService,
@@ -30,6 +31,7 @@ from pistage.agent.runtimes.common.contract import (
 )
 from pistage.agent.runtimes.common.devices import AttemptGpus
 from pistage.agent.runtimes.common.file_trees import FileTree
+from pistage.agent.runtimes.common.private_engine import ENGINE, engine_of, reaches_engine
 from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.step_users import marked_if_private
 from pistage.agent.runtimes.common.volumes import own_volumes
@@ -44,6 +46,8 @@ from pistage.agent.runtimes.docker.failures import removed_externally, translate
 from pistage.agent.runtimes.docker.image_configuration import ConfiguredImages
 from pistage.agent.runtimes.docker.inits import SYSTEM_INITS, brings_init, is_missing
 from pistage.agent.runtimes.docker.main_process import MainProcess, wait_for_engine
+from pistage.agent.runtimes.docker.networks_and_volumes import is_engine
+from pistage.agent.runtimes.docker.private_engine import DockerEngineContainer
 from pistage.agent.runtimes.docker.pulled_images import IMAGES_LABEL
 from pistage.agent.runtimes.docker.resources import DockerResources
 from pistage.agent.runtimes.docker.scripts import DockerPrograms
@@ -116,6 +120,28 @@ class DockerExecutor:
             network=self._prefix,
             is_podman=resources.is_podman,
         )
+        self._private = self._engine_container(context) if (context := engine_of(assign.task)) else None
+
+    def _engine_container(self, context: Context) -> DockerEngineContainer:
+        shared = self._shared[ENGINE] = SharedContainer(
+            self._engine,
+            self._notebook,
+            context_id=ENGINE,
+            image=lambda: self._images.ensure(context.image, None),
+            create=lambda spec: self._create_step(context, spec),
+            name=f"{self._prefix}-{ENGINE}",
+            workdirs=(),
+            own=(),
+            users=("0",),
+            keys=(ENGINE,),
+        )
+        return DockerEngineContainer(
+            self._resources, self._assign, self._notebook, self._images, prefix=self._prefix, shared=shared
+        )
+
+    def private_engine(self) -> EngineContainer:
+        assert self._private is not None, "the task has a private engine"
+        return self._private
 
     async def wait_for_place(self, tell: ReportWaiting) -> bool:
         """Return at once, because the masters have already reserved capacity for the attempt."""
@@ -131,6 +157,8 @@ class DockerExecutor:
             await wait_for_engine(self._engine, EngineGoneError("it was unreachable when the task arrived"))
         with translated_errors():
             await self._attachments.create()
+            if self._private is not None:
+                await self._private.create_volumes(self._attachments.own_labels)
             if not self._notebook.is_inherited:  # otherwise `start_service` decides which ones to start
                 await self._services.launch_those_that_need_nothing()
 
@@ -172,6 +200,8 @@ class DockerExecutor:
         )
 
     async def _forward_ports(self, context: Context) -> None:
+        if self._private is not None and reaches_engine(self._assign.task, context):
+            context = self._private.context  # they share one network namespace
         async with self._ports_locks[context.id]:
             if not self._has_ports or self._notebook.read(_FORWARDS + context.id):
                 return
@@ -400,13 +430,14 @@ class DockerExecutor:
         """
         mounts, vetted = self._attachments.mounts_of(context)
         mounts += await self._programs.mounts(context, self.provisions.installer_env)
+        mounts += [] if self._private is None else self._private.mounts_of(context)
         devices = await self._gpus.of(context)
         spec = replace(
             spec,
             gpus=devices,
             image=context.image,
             labels={"pistage.context": context.id},
-            networks=self._attachments.networks_of(context),
+            networks=() if reaches_engine(self._assign.task, context) else self._attachments.networks_of(context),
             mounts=mounts,
             resources=context.resources,
             shm_bytes=context.shm_bytes,
@@ -499,6 +530,8 @@ class DockerExecutor:
         return container
 
     async def _send_creation(self, name: str, body: Mapping[str, Any]) -> str:
+        if self._private is not None:
+            body = self._private.with_rights(name, body)
         return await self._resources.complete_call(self._engine.create(name, body))
 
     async def _was_started(self, name: str) -> bool:
@@ -554,7 +587,7 @@ class DockerExecutor:
         names = set(self._made)
         if self._notebook.is_inherited:
             found = await self._engine.listed("containers", [f"pistage.attempt={self._assign.attempt_id}"])
-            names |= {str(container["Id"]) for container in found}
+            names |= {f"{self._prefix}-{ENGINE}" if is_engine(one) else str(one["Id"]) for one in found}
         return names
 
     async def close(self) -> None:
@@ -563,6 +596,7 @@ class DockerExecutor:
         A resource that is created while the removal is in progress may remain. Calling `close` again removes that
         resource too.
         """
+        self._resources.layers.expect_release(self._assign.attempt_id)
         await self._notebook.flush()
         with translated_errors():
             removals = dict(self._removals)
@@ -570,9 +604,11 @@ class DockerExecutor:
                 await asyncio.wait(removals.values())
             names = await self._names()
             removed = {name for name, task in removals.items() if not task.cancelled() and task.result()}
-            for name in names - removed:
+            # Podman refuses to remove the private engine while other containers use its network.
+            for name in sorted(names - removed, key=lambda name: name.endswith(f"-{ENGINE}")):
                 await self._engine.remove(name)
             await self._attachments.remove()
         self._programs.let_go()
+        self._resources.layers.release(self._assign.attempt_id)
         self._resources.binds.unpin(self._assign.attempt_id)
         self._gpus.release_all()

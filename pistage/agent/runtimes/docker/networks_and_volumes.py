@@ -6,11 +6,15 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from typing import Any
 
+from pistage.agent.runtimes.common.private_engine import ENGINE
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.engine.resource_exhaustion import retry_during_shortage
+from pistage.agent.runtimes.docker.failures import translated_errors
 from pistage.core import ids
 from pistage.wire.orphans import WorkOwner
+
+_IN_USE = 409
 
 
 class NetworksAndVolumes:
@@ -75,7 +79,7 @@ class NetworksAndVolumes:
         Those that belong to the active attempts and runs, whose ids are in `attempts` and `runs`, are not removed.
         """
         labels = {f"pistage.{key}": value for key, value in labels.items()}
-        for container in await self._engine.listed("containers", _filters(labels)):
+        for container in sorted(await self._engine.listed("containers", _filters(labels)), key=is_engine):
             if container["Labels"].get("pistage.attempt") not in attempts:
                 await self._engine.remove(container["Id"])
         for kind in ("networks", "volumes"):
@@ -96,7 +100,7 @@ class NetworksAndVolumes:
     async def remove_owned(self, owner: WorkOwner) -> None:
         """Remove the containers, networks and volumes whose labels match `owner` exactly."""
         labels = {"pistage.run": owner.run_id}
-        for container in await self._engine.listed("containers", _filters(labels)):
+        for container in sorted(await self._engine.listed("containers", _filters(labels)), key=is_engine):
             if _owner_in(container["Labels"]) == owner and _has_our_name(container):
                 await self._engine.remove(container["Id"])
         for kind in ("networks", "volumes"):
@@ -121,6 +125,24 @@ class NetworksAndVolumes:
                     refusal = error  # in use; the others can still be removed
         if refusal is not None:
             raise refusal
+
+
+async def remove_unused_volume(engine: Engine, name: str) -> bool:
+    """Remove a volume. Return True if it is gone, and False if a container still uses it."""
+    with translated_errors():
+        try:
+            await engine.remove_volume(name)
+        except EngineError as error:
+            if error.status == _IN_USE:
+                return False
+            if error.status != 404:
+                raise
+    return True
+
+
+def is_engine(container: Mapping[str, Any]) -> bool:
+    """Return whether a listed container is a private engine, which must be removed after those that use its network."""
+    return bool(container["Labels"].get("pistage.context") == ENGINE)
 
 
 def _owner_in(labels: Mapping[str, str]) -> WorkOwner:

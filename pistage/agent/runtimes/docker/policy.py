@@ -2,8 +2,9 @@
 
 These classes can express only what a task is allowed to request. They have no field for privileged mode, host
 namespaces, capabilities, devices other than GPUs, security options or sockets, so no input can enable those.
-`refuse_unless_allowed` checks the finished request again, independently of how it was built. Containers keep the
-engine's default capabilities, and `no-new-privileges` is off, so that `sudo` and `ping` work as users expect.
+`refuse_unless_allowed` checks the finished request again, independently of how it was built. The only exceptions are
+added afterwards, in `private_engine`. Containers keep the engine's default capabilities, and `no-new-privileges` is
+off, so that `sudo` and `ping` work as users expect.
 """
 
 from __future__ import annotations

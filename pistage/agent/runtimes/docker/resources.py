@@ -13,6 +13,7 @@ from weakref import WeakValueDictionary
 
 from pistage.agent.journal.entries import JournalError
 from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError
+from pistage.agent.runtimes.common.layer_caches import LayerCaches
 from pistage.agent.runtimes.common.pulls import PullProgress
 from pistage.agent.runtimes.common.registry.attempt_images import FindLogin, failed_pull, require_image
 from pistage.agent.runtimes.common.registry.tags import TagResolver
@@ -21,7 +22,7 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.resource_exhaustion import is_shortage
 from pistage.agent.runtimes.docker.image_source import EngineSource, note_pull_line
-from pistage.agent.runtimes.docker.networks_and_volumes import NetworksAndVolumes
+from pistage.agent.runtimes.docker.networks_and_volumes import NetworksAndVolumes, remove_unused_volume
 from pistage.agent.runtimes.docker.pulled_images import OwnImages
 from pistage.agent.runtimes.docker.scripts import DockerPackages
 from pistage.agent.runtimes.docker.shared_paths import SharedPaths
@@ -57,6 +58,9 @@ class DockerResources:
             lambda: opened_paths(settings.data_dir),
         )
         self.packages = DockerPackages(self.engine, settings, agent_id)
+        self.layers = LayerCaches(settings.data_dir / "layer-caches", self._remove_layers)
+        self.registry_flags: tuple[str, ...] = ()  # pass the engine's registry settings on to private engines
+        self.has_all_capabilities = True  # until the engine fails to start a privileged container
         self.log_driver = "local"
         self.loses_newlines = False
         self.has_init = True  # until the engine reports that it has no init to add
@@ -72,6 +76,13 @@ class DockerResources:
     @property
     def is_podman(self) -> bool:
         return self.image_source.is_podman
+
+    def layer_volume(self, name: str) -> str:
+        """Return the name of the volume that holds the layer cache `name`."""
+        return f"pistage-layers-{self.agent_id}-{name}"
+
+    async def _remove_layers(self, name: str) -> bool:
+        return await remove_unused_volume(self.engine, self.layer_volume(name))
 
     def limits_of(self, wanted: Resources) -> Resources:
         """Return the resource limits for a container, with the CPU limit capped at the machine's core count.

@@ -97,6 +97,7 @@ class DockerRuntime(DockerResources):
         self.cores = int(facts.info.get("NCPU") or 0)
         self.log_driver = "json-file" if facts.is_podman else "local"  # Podman has no `local` driver
         self.has_cgroup_v2 = facts.has_cgroup_v2
+        self.registry_flags = _registry_flags(facts.info)
         self.image_source.is_podman = facts.is_podman
         self.image_source.digests_prove_origin = not (facts.is_podman or has_containerd_store(facts.info))
         self.loses_newlines = self.log_driver == "local" and engine.api_version < _KEEPS_NEWLINES
@@ -179,6 +180,7 @@ class DockerRuntime(DockerResources):
         return [
             *(DiskCache(directory=one, list_unused=images) for one in dict.fromkeys((root, layers or root))),
             DiskCache(directory=root, list_unused=self.packages.shelf.list_unused),
+            DiskCache(directory=root, list_unused=self.layers.list_unused),
         ]
 
     async def other_owners(self, cluster_id: str) -> Collection[WorkOwner]:
@@ -208,6 +210,14 @@ def missing_engine(address: str, error: Exception) -> str:
         "Podman, start it, let this user use its socket, or set `engine`; without an engine, use "
         "runtime: sandbox. Waiting for it."
     )
+
+
+def _registry_flags(info: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the `dockerd` flags for the mirrors and insecure registries in an engine's `/info`."""
+    config = info.get("RegistryConfig") or {}
+    names = [name for name, one in (config.get("IndexConfigs") or {}).items() if one.get("Secure") is False]
+    insecure = (f"--insecure-registry={one}" for one in (*names, *(config.get("InsecureRegistryCIDRs") or ())))
+    return (*insecure, *(f"--registry-mirror={one}" for one in config.get("Mirrors") or ()))
 
 
 def _machine_of(info: Mapping[str, Any]) -> MachineSize | None:

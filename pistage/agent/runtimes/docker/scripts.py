@@ -18,8 +18,7 @@ from pistage.agent.runtimes.common.packages import Packages
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.engine.client import Engine
-from pistage.agent.runtimes.docker.engine.errors import EngineError
-from pistage.agent.runtimes.docker.failures import translated_errors
+from pistage.agent.runtimes.docker.networks_and_volumes import remove_unused_volume
 from pistage.agent.runtimes.docker.shared_container import ExecProcess, launch_exec
 from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import Context, FailureClass, Program, RegistryAuth
@@ -28,7 +27,6 @@ from pistage.wire import Assign
 
 #: Creates a named container, given registry credentials and approved bind sources. The caller must remove it.
 Create = Callable[[str, policy.ContainerSpec, RegistryAuth | None, Sequence[str]], Awaitable[str | None]]
-_IN_USE = 409
 
 
 class DockerPackages:
@@ -71,15 +69,7 @@ class DockerPackages:
 
         Return True if the volume is gone, and False if a container is still using the volume.
         """
-        with translated_errors():
-            try:
-                await self._engine.remove_volume(self.volume_of(key))
-            except EngineError as error:
-                if error.status == _IN_USE:
-                    return False
-                if error.status != 404:
-                    raise
-        return True
+        return await remove_unused_volume(self._engine, self.volume_of(key))
 
 
 class DockerPrograms:

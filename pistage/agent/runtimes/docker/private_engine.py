@@ -1,0 +1,101 @@
+"""The private engine in the docker runtime: its container, its volumes, and the only exceptions from `policy`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from pistage.agent.runtimes.common.contract import AttemptNotes, FollowService, Sink, StepCommand
+from pistage.agent.runtimes.common.private_engine import DATA, ENGINE, SHARED, as_service, reaches_engine
+from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
+from pistage.agent.runtimes.docker.engine.errors import EngineError
+from pistage.agent.runtimes.docker.failures import translated_errors
+from pistage.agent.runtimes.docker.policy import VolumeMount
+from pistage.agent.runtimes.docker.resources import DockerResources
+from pistage.agent.runtimes.docker.shared_container import SharedContainer
+from pistage.agent.runtimes.docker.supervised_service import ExecService
+from pistage.core.plans.builds import ENGINE_HOST
+from pistage.core.plans.plan import Context
+from pistage.value import replace
+from pistage.wire import Assign
+
+#: Docker 20.10 requests every capability for a privileged container, which fails on a machine that lacks one. Nested
+#: machines often lack CAP_SYS_RESOURCE.
+_LACKS_CAPABILITY: Final = "unable to apply caps"
+_ALMOST_PRIVILEGED: Final = {
+    "CapAdd": ["ALL"],
+    "CapDrop": ["SYS_RESOURCE"],
+    "SecurityOpt": ["seccomp=unconfined", "apparmor=unconfined", "label=disable"],
+    "DeviceCgroupRules": ["a *:* rwm"],
+    "MaskedPaths": [],
+    "ReadonlyPaths": [],
+}
+
+
+class DockerEngineContainer:
+    """The `EngineContainer` of the docker runtime. `prefix` starts the names of the attempt's containers."""
+
+    def __init__(
+        self,
+        resources: DockerResources,
+        assign: Assign,
+        notebook: AttemptNotes,
+        images: AttemptImages[dict[str, Any]],
+        *,
+        prefix: str,
+        shared: SharedContainer,
+    ) -> None:
+        self._resources, self._assign, self._notebook, self._images = resources, assign, notebook, images
+        self._prefix, self._shared = prefix, shared
+        self.context = next(one for one in assign.task.contexts if one.id == ENGINE)
+        self.name = f"{prefix}-{ENGINE}"
+        self._data = f"{prefix}-data"
+        self._service: ExecService | None = None
+        resources.layers.resume(assign, notebook)
+
+    async def create_volumes(self, labels: Mapping[str, str]) -> None:
+        """Create the engine's volumes. Those that end with the attempt get its `labels`."""
+        objects = self._resources.objects
+        await objects.make_volume(self.name, "local", labels)
+        if cache := await self._resources.layers.acquire(self._assign, self._notebook):
+            self._data, labels = self._resources.layer_volume(cache), {"pistage.layers": self._resources.agent_id}
+        await objects.make_volume(self._data, "local", labels)
+
+    def mounts_of(self, context: Context) -> list[VolumeMount]:
+        """Return the engine's volumes that the container `context` mounts."""
+        if context.id == ENGINE:
+            return [VolumeMount(source=self.name, target=SHARED), VolumeMount(source=self._data, target=DATA)]
+        is_client = reaches_engine(self._assign.task, context)
+        return [VolumeMount(source=self.name, target=SHARED, is_read_only=True)] if is_client else []
+
+    def with_rights(self, name: str, body: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Add privileges or the engine's network to the creation request for the container `name`, if it gets them."""
+        task, host = self._assign.task, body["HostConfig"]
+        if name == self.name:
+            rights = {"Privileged": True} if self._resources.has_all_capabilities else _ALMOST_PRIVILEGED
+            return {**body, "Hostname": ENGINE_HOST, "HostConfig": host | rights}
+        if any(name == f"{self._prefix}-{one.id}" and reaches_engine(task, one) for one in task.contexts):
+            return {**body, "HostConfig": host | {"NetworkMode": f"container:{self.name}"}}
+        return body
+
+    async def start(self, command: StepCommand, follow: FollowService) -> None:
+        with translated_errors():
+            image = await self._images.ensure(self.context.image, None)
+            command = replace(command, command=(*(command.command or ()), *self._resources.registry_flags))
+            try:
+                await self._shared.opened()
+            except EngineError as error:
+                if _LACKS_CAPABILITY not in error.message:
+                    raise
+                self._resources.has_all_capabilities = False
+                await self._resources.engine.remove(self.name)
+            self._service = ExecService(as_service(self.context), self.name, self._shared, image, self._notebook)
+            await self._service.start(command, follow)
+
+    async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
+        assert self._service is not None, "`start` must be called first"
+        with translated_errors():
+            return await self._service.check(key, words, said)
+
+    async def complaint(self) -> str | None:
+        return None if self._service is None else await self._service.complaint()

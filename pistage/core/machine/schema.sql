@@ -890,6 +890,7 @@ CREATE TABLE head (
   files TEXT, -- JSON list of the commit's pipeline files that events can trigger; NULL if they were not read
   skips TEXT, -- JSON: the files that need no run, each with the run that it relies on or ''; NULL if unknown
   causes TEXT, -- JSON of the Causes of its commit; NULL if the commit did not arrive through a ref update
+  created_at INTEGER, -- tells the ref from earlier ones with its name; NULL if it has not moved since version 6
   PRIMARY KEY (repository_id, ref)
 ) WITHOUT ROWID;
 

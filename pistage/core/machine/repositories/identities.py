@@ -100,6 +100,12 @@ def note_deletion(tx: Transaction, repository: StoredRepository, ref: str, at: i
     tx.db.execute(_DELETED, (repository.id, ref, tx.at if at is None else at))
 
 
+def note_creation(tx: Transaction, repository: StoredRepository, ref: str, at: int) -> None:
+    """Record when a Git ref was created. Its layer caches on agents are named after that time."""
+    if command_version(tx.db) >= versions.REF_CREATION_SINCE:
+        tx.db.execute("UPDATE head SET created_at = ? WHERE repository_id = ? AND ref = ?", (at, repository.id, ref))
+
+
 def note_default_branch(tx: Transaction, repository: StoredRepository, name: str) -> None:
     """Detect a rename of the default branch to `name`, and record the old branch as deleted in that case.
 
@@ -116,6 +122,7 @@ def _disinherit(tx: Transaction, repository: StoredRepository, ref: str, at: int
     suspensions.suspend(tx, repository.id, ref, f"{ref_text(ref)} was deleted or renamed", trusted_until)
     task_results.forget_reusable(tx, repository.id, ref)
     artifacts_and_caches.remove_caches_of(tx, repository.project, repository.id, ref)
+    note_creation(tx, repository, ref, tx.at)
 
 
 def _note_creation(tx: Transaction, repository: StoredRepository, push: Push, at: int) -> None:

@@ -87,14 +87,26 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
         )
 
 
+_CACHING_RUN = """
+SELECT head.created_at FROM run LEFT JOIN head ON head.repository_id = run.repository_id AND head.ref = run.git_ref
+WHERE run.id = ? AND run.debugged IS NULL AND run.git_event IS NOT 'manual'
+  AND (run.repository_id IS NULL OR head.ref IS NOT NULL)
+"""
+
+
 def _caches_layers(task: Task) -> bool:
     return task.has_build and any(step.build and step.build.cache.text != "false" for step in task.steps())
 
 
 async def _fetch_layer_cache(snapshot: Snapshot, assign: wire.Assign) -> str:
-    """Return the name of an attempt's layer cache, which is shared by the tasks that write to the same caches."""
+    """Return the name of an attempt's layer cache, which is shared by the tasks that write to the same caches.
+
+    Return "" if the run may not store caches; see `store_cache`. A recreated ref gets a new name.
+    """
+    if (run := await snapshot.row(_CACHING_RUN, (assign.run_id,))) is None:
+        return ""
     [about] = await snapshot.rows(OWNER_OF_ATTEMPT, (assign.attempt_id,))
-    owner = [assign.cluster_id, asdict(cache_owner(tuple(about)))]
+    owner = [assign.cluster_id, run["created_at"], asdict(cache_owner(tuple(about)))]
     return hashlib.sha256(json.dumps(owner).encode()).hexdigest()[:32]
 
 

@@ -208,6 +208,19 @@ async def test_manual_run_reads_but_does_not_write_its_branch_cache(tmp_path: Pa
         assert found == [None, "first", "first"]
 
 
+async def test_manual_run_gets_no_layer_cache(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, BOTH + "tasks: {image: {build: true}}\n") as ci:
+        found = []
+        for is_manual in (False, True):
+            ci.watched.tree.commit(message="[skip ci]" if is_manual else "first")
+            await (start(ci.watched.api) if is_manual else ci.watched.look())
+            assign = await ci.agent.receive(wire.Assign)
+            await ci.agent.accept(assign)
+            await ci.agent.finish(assign)
+            found.append(bool(assign.layer_cache))
+        assert found == [True, False]
+
+
 async def test_user_who_started_or_retried_a_run_cannot_approve_it(tmp_path: Path) -> None:
     async with a_checked(tmp_path, HEAD + "on: manual\nuses: {ship: {approve: true, run: x}}\n") as ci:
         rita, bob, cleo = [await a_user(ci.watched.api, name, default="runner") for name in ("rita", "bob", "cleo")]

@@ -222,6 +222,26 @@ async def test_cache_falls_back_from_the_ref_to_the_default_branch(api: Api) -> 
     assert await refs() == [None]
 
 
+async def test_layer_cache_belongs_to_one_ref_until_it_is_deleted(api: Api) -> None:
+    async def layers_of(git: GitFacts, build: str = "true") -> str:
+        run_id = await a_run_of(api, git, f"name: CI\nbuild: {build}\n")
+        if git.is_of_fork:
+            await decide(api, run_id, "approval")
+        assign = await agent.receive(wire.Assign)
+        await agent.accept(assign)
+        await agent.finish(assign)
+        return assign.layer_cache
+
+    async with an_agent(api, features=tuple(Feature)) as (agent, _):
+        fork = a_pull_request(1, branch="main", is_fork=True)
+        names = [await layers_of(git) for git in (a_push(), a_push("topic"), fork, a_pull_request(2, branch="main"))]
+        assert await layers_of(a_push(commit="c" * 40)) == names[0]
+        assert await layers_of(a_push(commit="d" * 40), "{cache: false}") == ""
+        await move(api, "refs/heads/topic", "a" * 40)
+        names.append(await layers_of(a_push("topic")))
+    assert len(set(filter(None, names))) == 5
+
+
 async def test_branch_deleted_and_recreated_between_polls_loses_its_caches(api: Api) -> None:
     async with an_agent(api, features=tuple(Feature)) as (agent, _):
         await a_run_of(api, a_push("topic"), CACHED)

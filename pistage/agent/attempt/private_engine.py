@@ -79,5 +79,5 @@ class AttemptEngine:
 
 
 def _about_engine(reason: str) -> str:
-    what = reason.removeprefix(f"service {ENGINE_HOST} ").replace("is not healthy", "did not start", 1)
+    what = reason.removeprefix(f"service {ENGINE_HOST} ")
     return f"the private engine could not be started: {reason}" if what == reason else f"the private engine {what}"

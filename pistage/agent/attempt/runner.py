@@ -36,6 +36,7 @@ from pistage.agent.logs import masked_log
 from pistage.agent.logs.masking import Masks
 from pistage.agent.logs.outbox import Outbox
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, FetchLogin, Runtime, no_login, refused
+from pistage.agent.runtimes.common.layer_caches import DEBUGGED
 from pistage.agent.step_defaults import AgentDefaults
 from pistage.background import all_of, running
 from pistage.core import limits
@@ -171,6 +172,8 @@ class Runner:
     async def note_shell(self, step: str, by: str) -> None:
         """Record that the user `by` opens a debug shell. Call this before the shell is opened."""
         if self.finished is None and all(event.by != by for event in self.shells_opened):
+            if self._assign.layer_cache:
+                self._entry.write(DEBUGGED, True)
             await self._report(ShellOpened(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, step=step, by=by))
 
     def repeat_holds(self) -> None:

@@ -3,99 +3,125 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
+import os
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
 
+from pistage.agent.journal.entries import JournalError
 from pistage.agent.runtimes.common.contract import AttemptNotes
 from pistage.agent.runtimes.common.disk_caches import CachedItem
 from pistage.background import wait_at_most
 from pistage.core import limits
+from pistage.value import Frozen
 from pistage.wire import Assign
 
+#: The journal key that marks an attempt in which a user had a debug shell.
+DEBUGGED: Final = "layer-cache:debugged"
 _NOTE: Final = "layer-cache"  # journal key: the name of the attempt's layer cache
-_RELEASE_S: Final = 10.0
+_RELEASE_S: Final = 10.0  # how long an attempt waits for the cache of one that is being removed
+
+
+class _CacheUse(Frozen):
+    name: str
+    task: str
+    notebook: AttemptNotes
 
 
 class LayerCaches:
     """Assigns layer caches to attempts, and evicts those that are not in use.
 
     Each cache owner has separate caches. An engine cannot share its data root, so concurrent attempts of one owner get
-    different ones. Each cache has a marker file in `root`, whose modification time is its last use. The `remove`
-    callback deletes the cache with a given name, and returns False if it is still in use.
+    different ones. The `remove` callback deletes the cache with a given name, and returns False if it is still in use.
+
+    Each cache has a marker file in `root` that names the task that used it last. The marker is empty during an attempt,
+    and stays empty after a debug shell or a reboot. Such a cache is never used again.
     """
 
     def __init__(self, root: Path, remove: Callable[[str], Awaitable[bool]]) -> None:
         self._root = root
         self._remove = remove
-        self._holders: dict[str, str] = {}  # the attempt that uses each cache, or "" while it is being evicted
+        self._uses: dict[str, _CacheUse] = {}  # keyed by attempt id
         self._releases: dict[str, asyncio.Event] = {}  # keyed by attempt id
+        self._evicting: set[str] = set()
 
     def resume(self, assign: Assign, notebook: AttemptNotes) -> None:
         """Reserve the cache that an attempt had before the agent restarted. Call this when its executor is created."""
         if name := notebook.read(_NOTE):
-            self._holders[name] = assign.attempt_id
+            self._uses[assign.attempt_id] = _CacheUse(name=name, task=assign.task.name, notebook=notebook)
 
     async def acquire(self, assign: Assign, notebook: AttemptNotes) -> str:
         """Reserve a cache for an attempt and return its name, or "" if the attempt gets none.
 
         The caller creates the cache's volume or directory if it is missing.
         """
-        if not assign.layer_cache.isalnum():
-            return ""
-        if name := notebook.read(_NOTE):
-            return str(name)
-        for held, holder in list(self._holders.items()):
-            if held.startswith(assign.layer_cache) and holder in self._releases:
-                await wait_at_most(self._releases[holder], _RELEASE_S)
-        name = self._choose(assign)
+        if not assign.layer_cache.isalnum() or assign.attempt_id in self._uses:
+            return str(notebook.read(_NOTE) or "")
+        for attempt_id, use in list(self._uses.items()):
+            if use.name.startswith(assign.layer_cache) and attempt_id in self._releases:
+                await wait_at_most(self._releases[attempt_id], _RELEASE_S)
         try:
+            await self._prune()
+            name = self._choose(assign)
             self._root.mkdir(mode=0o700, parents=True, exist_ok=True)
-            (self._root / name).write_text(assign.task.name)
+            with (self._root / name).open("w") as marker:
+                os.fsync(marker)
         except OSError:  # a cache without a marker would never be evicted
             return ""
         notebook.write(_NOTE, name)
-        self._holders[name] = assign.attempt_id
-        for item in sorted(await self.list_unused(), key=lambda one: -one.used_ns)[limits.LAYER_CACHES_MAX :]:
-            await item.evict()
+        self.resume(assign, notebook)
         return name
 
+    async def _prune(self) -> None:
+        """Evict the caches that must not be used again, and the least recently used ones above the limit."""
+        unused = sorted(((one, one.stat()) for one in self._unused()), key=lambda one: -one[1].st_mtime_ns)
+        for rank, (marker, about) in enumerate(unused):
+            if rank >= limits.LAYER_CACHES_MAX or not about.st_size:
+                await self._evict(marker.name)
+
     def _choose(self, assign: Assign) -> str:
-        """Return the free cache that the same task used last, or else the owner's first free one."""
-        for marker in sorted(self._root.glob(f"{assign.layer_cache}-*")):
-            if marker.name not in self._holders and marker.read_text() == assign.task.name:
-                return marker.name
-        names = (f"{assign.layer_cache}-{slot}" for slot in itertools.count())
-        return next(one for one in names if one not in self._holders)
+        """Return the free cache that the same task used last, or else any of the owner's, or else a new one."""
+        tasks = {one.name: one.read_text() for one in self._unused() if one.name.startswith(f"{assign.layer_cache}-")}
+        usable = sorted((task != assign.task.name, name) for name, task in tasks.items() if task)
+        return usable[0][1] if usable else f"{assign.layer_cache}-{os.urandom(4).hex()}"
 
     def expect_release(self, attempt_id: str) -> None:
         """Record that an attempt is being removed. The owner's next attempt then waits for its cache."""
-        if attempt_id in self._holders.values():
+        if attempt_id in self._uses:
             self._releases.setdefault(attempt_id, asyncio.Event())
 
     def release(self, attempt_id: str) -> None:
         """Make an attempt's cache available. Call this once its engine has certainly stopped."""
-        self._holders = {name: holder for name, holder in self._holders.items() if holder != attempt_id}
+        if (use := self._uses.pop(attempt_id, None)) is None:
+            return
         if attempt_id in self._releases:
             self._releases.pop(attempt_id).set()
+        with suppress(OSError, JournalError):
+            use.notebook.write(_NOTE, "")  # a restarted agent must not reserve it again
+            if use.notebook.is_of_this_boot and not use.notebook.read(DEBUGGED):
+                (self._root / use.name).write_text(use.task)
 
     async def list_unused(self) -> list[CachedItem]:
         """List the caches that no attempt uses, as candidates for freeing disk space."""
         return [
             CachedItem(name=f"layers={one.name}", used_ns=one.stat().st_mtime_ns, evict=partial(self._evict, one.name))
-            for one in self._root.glob("*")
-            if one.name not in self._holders
+            for one in self._unused()
         ]
 
+    def _unused(self) -> list[Path]:
+        taken = self._evicting | {use.name for use in self._uses.values()}
+        return [marker for marker in self._root.glob("*") if marker.name not in taken]
+
     async def _evict(self, name: str) -> bool:
-        if name in self._holders:
+        if (marker := self._root / name) not in self._unused():
             return False
-        self._holders[name] = ""
+        self._evicting.add(name)
         try:
+            marker.write_text("")  # it may be removed only in part
             if is_removed := await self._remove(name):
-                (self._root / name).unlink(missing_ok=True)
+                marker.unlink()
         finally:
-            del self._holders[name]
+            self._evicting.remove(name)
         return is_removed

@@ -12,7 +12,7 @@ Containers for which `reaches_engine` is true mount `SHARED` read-only, and join
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from pistage.agent.runtimes.common.containers import WORKSPACE
@@ -20,7 +20,7 @@ from pistage.agent.runtimes.common.contract import StepCommand
 from pistage.config.services import AgentConfig
 from pistage.core import limits
 from pistage.core.plans.builds import ENGINE_HOST
-from pistage.core.plans.plan import Attachment, Context, HealthCheck, Service, Task
+from pistage.core.plans.plan import Attachment, Context, HealthCheck, Resources, Service, Task
 from pistage.value import replace
 from pistage.wire import Assign
 
@@ -60,6 +60,7 @@ exec {SHARED}/docker "$@"
 """
 _SCRIPT: Final = f"""
 trap 'touch {SHARED}/failed' EXIT
+command -v dockerd >/dev/null || {{ echo "the agent's engine_image has no dockerd"; exit 1; }}
 has_docker=$1
 shift
 chmod 755 {SHARED}
@@ -96,7 +97,8 @@ if grep -qx 'nameserver 127.0.0.11' /etc/resolv.conf; then
       iptables -t nat -I $chain -d {_RESOLVER} -p $protocol --dport 53 -j DNAT --to "127.0.0.11:$((0x$port))"
     done
   done
-  set -- --dns {_RESOLVER} "$@"
+  # Any option replaces the inherited `ndots`, with which the engine would not forward the names of services.
+  set -- --dns {_RESOLVER} --dns-opt attempts:2 "$@"
 fi
 mtu=$(cat /sys/class/net/eth0/mtu || echo 1500)
 set -- --mtu "$mtu" --default-network-opt "bridge=com.docker.network.driver.mtu=$mtu" "$@"
@@ -168,7 +170,9 @@ def with_engine(assign: Assign, image: str) -> Assign:
         mounts = tuple(one for one in context.mounts if one.target == WORKSPACE)
         return Context(id=context.id, image=image, resources=context.resources, mounts=mounts)
 
-    engine = Context(id=ENGINE, image=image, resources=replace(task.resources, gpus=0))
+    served = [one.resources for one in task.contexts if reaches_engine(task, one)]
+    cpus, memory = _largest([one.cpus_milli for one in served]), _largest([one.memory_bytes for one in served])
+    engine = Context(id=ENGINE, image=image, resources=Resources(cpus_milli=cpus, memory_bytes=memory))
     if task.has_docker:  # the steps use the engine's networks, and mount their files into its containers
         mounts = {one.target: one for context in reversed(task.contexts) for one in context.mounts}
         aliases: dict[str, tuple[str, ...]] = {}
@@ -198,7 +202,7 @@ def as_service(engine: Context) -> Service:
         name=ENGINE_HOST,
         image=engine.image,
         user="0",
-        health=HealthCheck(command=_WAIT, interval_s=0.01, retries=1),
+        health=HealthCheck(command=_WAIT, interval_s=0.01, retries=10_000),
         cpus_milli=engine.resources.cpus_milli,
         memory_bytes=engine.resources.memory_bytes,
     )
@@ -221,3 +225,8 @@ def with_client(task: Task, command: StepCommand) -> StepCommand:
 def _builds_in(task: Task, context: Context) -> bool:
     steps = task.steps_in(context)
     return bool(steps) and all(step.build is not None for step in steps)
+
+
+def _largest(amounts: Sequence[int | None]) -> int | None:
+    """Return the largest limit, or None if any is unlimited."""
+    return max(filter(None, amounts), default=None) if all(amounts) else None

@@ -66,13 +66,14 @@ async def leftovers(address: str, agent_id: str) -> dict[str, list[str]]:
 
 
 async def remove_packages(address: str, agent_id: str) -> None:
-    """Remove an agent's package volumes, which outlive runs, and its containers, which may still use them."""
+    """Remove an agent's package and layer volumes, which outlive runs, and its containers, which may use them."""
     engine = Engine(address)
     await engine.connect()
     try:
         for container in await engine.listed("containers", [f"pistage.agent={agent_id}"]):
             await engine.remove(container["Id"])
-        for volume in await engine.listed("volumes", [f"pistage.packages={agent_id}"]):
-            await engine.json("DELETE", f"volumes/{volume['Name']}")
+        for kind in ("packages", "layers"):
+            for volume in await engine.listed("volumes", [f"pistage.{kind}={agent_id}"]):
+                await engine.json("DELETE", f"volumes/{volume['Name']}")
     finally:
         await engine.close()

@@ -9,6 +9,7 @@ import pytest
 from pistage.agent.runtimes.docker.engine.tar_stream import archive_of
 from pistage.background import all_of
 from pistage.core.model import State
+from pistage.core.plans.builds import ENGINE_IMAGE
 from pistage.core.plans.plan import HealthCheck, Service
 from pistage.core.plans.runtime_expressions import Output
 from tests.support.agent.fake_master import FakeMaster, script, task
@@ -70,4 +71,20 @@ async def test_200_tasks_with_outputs_lose_no_attempt(
 
     await all_of(run_each(range(first, 200, 4)) for first in range(4))
     assert results == {(State.SUCCEEDED, "", True): 200}
+    await nothing_left(podman["engine"], agent.agent_id)
+
+
+@pytest.mark.nightly("tests/system/agent/runtimes/docker/test_private_engine.py")
+async def test_private_engine_runs_a_container_and_is_removed_last(
+    master: FakeMaster, start_agent: StartAgent, podman: dict[str, str]
+) -> None:
+    serve = """
+    echo served >index.html; tar -c /bin/busybox | docker import - box
+    docker run -d -p 8000:80 -v /workspace:/site box /bin/busybox httpd -f -h /site
+    """
+    fetch = "for at in localhost docker; do until wget -qO- $at:8000; do sleep 0.1; done; done"
+    work = task(script(serve), script(fetch, id="2"), image=ENGINE_IMAGE, has_docker=True, shares_workspace=True)
+    agent = await start_agent(**podman, allow_docker=True)
+    end = await master.run(work, is_trusted=True)
+    assert (end.result.reason, master.stdout(end.attempt_id, "2")) == ("", b"served\n" * 2)
     await nothing_left(podman["engine"], agent.agent_id)

@@ -70,9 +70,10 @@ if [ "$has_docker" ]; then
   cat >{SHARED}/bin/docker <<'END'
 {_CLIENT}END
   chmod 755 {SHARED}/bin {SHARED}/bin/docker
-  cp "$(command -v docker)" {SHARED}/ &
-  cp /usr/local/libexec/docker/cli-plugins/docker-* {SHARED}/bin/ &
-fi
+  cp "$(command -v docker)" {SHARED}/
+  cp /usr/local/libexec/docker/cli-plugins/docker-* {SHARED}/bin/ || :
+fi &
+copying=$!
 
 for tree in $(awk '$2 ~ "^/sys" && $4 ~ "^ro," {{print $2}}' /proc/mounts); do mount -o remount,bind,rw "$tree"; done
 if [ -e /sys/fs/cgroup/cgroup.controllers ]; then
@@ -103,7 +104,6 @@ fi
 mtu=$(cat /sys/class/net/eth0/mtu || echo 1500)
 set -- --mtu "$mtu" --default-network-opt "bridge=com.docker.network.driver.mtu=$mtu" "$@"
 cd {DATA}
-wait
 
 start() {{
   rm -rf network plugins swarm volumes {SOCKET}
@@ -123,10 +123,11 @@ was_used=$(ls)
 if ! start "$@"; then
   [ "$was_used" ] || exit 1
   kill $! 2>/dev/null || :
-  wait
+  wait $! || :
   discard
   start "$@"
 fi
+wait "$copying"
 chmod 666 {SOCKET} /var/run/docker.sock
 touch {SHARED}/ready
 wait $!

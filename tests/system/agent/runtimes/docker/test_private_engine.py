@@ -239,7 +239,8 @@ async def test_layer_cache_gives_way_on_a_full_disk(
 async def test_other_steps_of_a_build_cannot_reach_the_engine(master: FakeMaster, agent: AgentService) -> None:
     look = f'echo "$DOCKER_HOST"; find / -xdev -type s; grep docker.sock /proc/net/unix; docker -H {DOCKER_HOST} ps'
     steps = (script(DOCKERFILE), BUILD, script(f"set +e; {look}; echo $?", id="3"))
-    assert await printed(master, with_docker(*steps, has_docker=False), "3", is_trusted=False) == "\n1\n"
+    work = with_docker(*steps, has_docker=False, names_env=True)
+    assert await printed(master, work, "3", is_trusted=False) == "\n1\n"
 
 
 @nightly

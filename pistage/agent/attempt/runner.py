@@ -61,6 +61,11 @@ _CLEANUP = frozenset({When.ALWAYS, When.FAILURE})
 class Runner:
     """Runs one attempt of a task. The agent calls `run` once, in a separate asyncio task."""
 
+    is_abandoned = False  # the masters have discarded the attempt
+    is_fenced = False  # the lease has expired
+    is_done = False  # `run` has returned and all resources are removed
+    is_acknowledged = False  # the masters have committed the result
+
     def __init__(
         self,
         entry: JournalEntry,
@@ -84,10 +89,6 @@ class Runner:
         self._runtime, self._outbox = runtime, outbox
         self._brake = StopController(check_lease)
         self._publish = publish
-        self.is_abandoned = False  # the masters have discarded the attempt
-        self.is_fenced = False  # the lease has expired
-        self.is_done = False  # `run` has returned and all resources are removed
-        self.is_acknowledged = False  # the masters have committed the result
         # Whether the runtime reported to this agent process that the attempt is waiting for capacity.
         self._is_unplaced = False
         self._returns: set[FailureClass] = set()  # failures that return the task to the queue if no step has started

@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from pistage import platforms
 from pistage.agent.journal.entries import JournalError
 from pistage.agent.runtimes.common.contract import AttemptNotes
 from pistage.agent.runtimes.common.disk_caches import CachedItem
@@ -67,7 +68,7 @@ class LayerCaches:
             name = self._choose(assign)
             self._root.mkdir(mode=0o700, parents=True, exist_ok=True)
             with (self._root / name).open("w") as marker:
-                os.fsync(marker)
+                platforms.sync_file(marker.fileno())
         except OSError:  # a cache without a marker would never be evicted
             return ""
         notebook.write(_NOTE, name)

@@ -78,7 +78,7 @@ class PodAdmission:
                 if error.is_passing:
                     raise
                 if is_fresh or (fresh := await learn()) == rules:
-                    raise _explained(error, rules) from None
+                    raise _explained(error, rules, has_engine=assign.task.needs_engine) from None
                 rules, is_fresh = fresh, True
                 self.forget()
             else:
@@ -161,7 +161,7 @@ class PodAdmission:
         return pod
 
 
-def _explained(error: KubernetesError, rules: _NamespaceRules) -> KubernetesError:
+def _explained(error: KubernetesError, rules: _NamespaceRules, *, has_engine: bool) -> KubernetesError:
     said = error.message
     # The agent fell back to `kubernetes_user` after an earlier rejection, which may be the real cause.
     if rules.refusal not in said:
@@ -172,4 +172,6 @@ def _explained(error: KubernetesError, rules: _NamespaceRules) -> KubernetesErro
             if rules.ranges is None
             else "; set `resources` in the task or in kubernetes_template within the namespace's LimitRange"
         )
+    if has_engine and "privileged" in said.lower():
+        said += f"; {specs.ALLOW_ENGINES}"
     return KubernetesError(error.status, said, error.reason)

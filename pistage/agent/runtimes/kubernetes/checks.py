@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.private_engine import with_engine
 from pistage.agent.runtimes.kubernetes import owner_job, specs
 from pistage.agent.runtimes.kubernetes.admission import PodAdmission
 from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi, Manifest
@@ -17,6 +18,7 @@ from pistage.agent.runtimes.kubernetes.api.kubeconfig import find_access
 from pistage.agent.runtimes.kubernetes.api.pod_states import security_of
 from pistage.agent.runtimes.kubernetes.template import PodTemplate, load_template, merged
 from pistage.config.services import AgentConfig
+from pistage.core.model import Trait
 from pistage.core.plans.plan import Context, SequenceBlock, Service, Step, Task
 from pistage.errors import PistageError
 from pistage.value import replace
@@ -108,6 +110,12 @@ async def _admissions(
     if not plain.hint:
         served = replace(task, services=(Service(name="db", image="alpine:3"),))
         yield await _admission("a pod with a service", create(replace(assign, task=served), template.pod))
+    if settings.allow_build or settings.allow_docker:
+        if Trait.PRIVATE_ENGINE in specs.unsupported_traits(settings):
+            yield ClusterFinding("private engine", "kubernetes_security is restricted", specs.ALLOW_ENGINES)
+        elif not plain.hint:
+            with_docker = with_engine(replace(assign, task=replace(task, has_docker=True)), settings.engine_image)
+            yield await _admission("a pod with a private engine", create(with_docker, template.pod))
     for (key, _), part in template.parts.items():
         yield await _admission(f"a pod for the label {key}", create(assign, merged(template.pod, part)))
 

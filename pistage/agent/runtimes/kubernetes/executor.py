@@ -22,6 +22,7 @@ from pistage.agent.runtimes.common.contract import (
     StepCommand,
 )
 from pistage.agent.runtimes.common.file_trees import FileTree
+from pistage.agent.runtimes.common.private_engine import ENGINE
 from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.registry.client import RegistryClient
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
@@ -39,6 +40,7 @@ from pistage.agent.runtimes.kubernetes.images import NodeSource, PodImages, as_p
 from pistage.agent.runtimes.kubernetes.namespace import AgentNamespace, translated_errors
 from pistage.agent.runtimes.kubernetes.placement import CREATED, PodPlacement
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
+from pistage.agent.runtimes.kubernetes.private_engine import PodEngine
 from pistage.agent.runtimes.kubernetes.scripts import PodScripts
 from pistage.agent.runtimes.kubernetes.services import PodService
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
@@ -165,6 +167,16 @@ class KubernetesExecutor:
     async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
         await self._write_bundle([one.name for one in self._containers.values() if one.context is None][index])
         await self._services()[index].start(command, follow)
+
+    def private_engine(self) -> PodEngine:
+        return PodEngine(
+            self._pod(),
+            self._containers[ENGINE],
+            self._images,
+            self._notebook,
+            provisions=self.provisions,
+            mirrors=self._site.settings.registry_mirrors,
+        )
 
     async def _write_bundle(self, container: str) -> None:
         """Write the agent's CA bundle only once, because a running command may be reading it."""

@@ -1,7 +1,7 @@
 """Builds the Kubernetes manifests of pods, volume claims and pull Secrets. No other module defines them.
 
 A pipeline file controls only images, resource limits, host names and claim mounts. Its commands, variables and secrets
-appear in no pod spec, and it cannot set any other field.
+appear in no pod spec, and it cannot set any other field. Only the container of a private engine is privileged.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common import programs
 from pistage.agent.runtimes.common.containers import SECRETS, SERVICE_WORKSPACE, WORKSPACE, workspace_target
 from pistage.agent.runtimes.common.contract import refused
+from pistage.agent.runtimes.common.private_engine import DATA, ENGINE, SHARED, engine_of, reaches_engine
 from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.api.pod_states import LABEL
 from pistage.agent.runtimes.kubernetes.quotas import parse_quantity
@@ -26,6 +27,7 @@ from pistage.config.services import AgentConfig
 from pistage.core import limits
 from pistage.core.demand import REFUSALS, traits_of
 from pistage.core.model import Trait
+from pistage.core.plans.builds import ENGINE_HOST
 from pistage.core.plans.plan import Context, RegistryAuth, Resources, Service, Task
 from pistage.core.plans.registries import DOCKER_HUB
 from pistage.core.plans.users import numbers_of
@@ -44,6 +46,18 @@ RESTRICTED: Final[Manifest] = {
     "capabilities": {"drop": ["ALL"]},
     "seccompProfile": {"type": "RuntimeDefault"},
 }
+_LEASE: Final = "/.pistage-pod"
+#: Replaces these fields of a private engine's container. Every container can write to the lease directory, so the
+#: privileged supervisor must not open the links and devices that it finds there.
+_ENGINE: Final[Manifest] = {
+    "securityContext": {"privileged": True, "runAsUser": 0, "runAsGroup": 0, "runAsNonRoot": False},
+    "command": ["/bin/sh", "-ec", f'mount -o remount,bind,nodev,nosymfollow {_LEASE}; exec "$0" hold', PROGRAM],
+}
+#: What an operator must change before pods can have a private engine.
+ALLOW_ENGINES: Final = (
+    "`build` and `docker: true` need `kubernetes_security: baseline` and a namespace that admits privileged pods, "
+    "such as one with the label pod-security.kubernetes.io/enforce=privileged"
+)
 #: The fields of a security context that admission may assign.
 IDS: Final = ("runAsUser", "runAsGroup", "fsGroup")
 _OURS: Final = "pistage-"
@@ -146,8 +160,8 @@ def pull_policy_in(template: Manifest) -> str | None:
 
 def unsupported_traits(settings: AgentConfig) -> tuple[Trait, ...]:
     """Return the task features that this agent's pods cannot provide."""
-    is_restricted = settings.kubernetes_security == "restricted"
-    return (Trait.BINDS, Trait.NETWORKS, Trait.SHARED_GPUS, Trait.SAME_PORTS, *([Trait.USERS] if is_restricted else []))
+    by_security = (Trait.USERS, Trait.PRIVATE_ENGINE) if settings.kubernetes_security == "restricted" else ()
+    return (Trait.BINDS, Trait.NETWORKS, Trait.SHARED_GPUS, Trait.SAME_PORTS, *by_security)
 
 
 def refuse_unless_possible(assign: Assign, settings: AgentConfig) -> None:
@@ -168,7 +182,7 @@ def refuse_unless_possible(assign: Assign, settings: AgentConfig) -> None:
 
 
 def containers_of(task: Task, settings: AgentConfig) -> list[PodContainer]:
-    """Return the containers that a task's pod needs, for its steps and for its services.
+    """Return the containers that a task's pod needs, for its steps, its services and its private engine.
 
     A container whose steps are all skipped is omitted, so that its image is not pulled.
     """
@@ -194,6 +208,8 @@ def containers_of(task: Task, settings: AgentConfig) -> list[PodContainer]:
         found.append(
             PodContainer(name=f"s{at}", image=one.image, auth=one.auth, user=user, switches=switches, service=one)
         )
+    if (engine := engine_of(task)) is not None:
+        found.append(PodContainer(name=ENGINE, image=engine.image, auth=None, context=engine))
     return found
 
 
@@ -281,7 +297,7 @@ def pod_of(
     ]
     volumes.append(_program(owner.program, architecture))
     resources = _resources(containers, task.resources, model.get("resources") or {}, settings)
-    hosts = [one.name for one in task.services]
+    hosts = [one.name for one in task.services] + ([ENGINE_HOST] if task.has_docker else [])
     hosts += [alias for context in task.contexts for one in context.networks for alias in one.aliases]
     ours = {
         # If the kernel kills a whole container, it must restart so that the agent can read its commands' output files.
@@ -295,6 +311,7 @@ def pod_of(
         "containers": [
             merged(_model(one, settings, model), _container(one, settings, ids) | {"volumeMounts": mounts[one.name]})
             | {"resources": resources[one.name]}
+            | (_ENGINE if one.name == ENGINE else {})
             for one in containers
         ],
     }
@@ -365,12 +382,12 @@ def _container(container: PodContainer, settings: AgentConfig, ids: Mapping[str,
 def _mounts(container: PodContainer, task: Task, claimed: Sequence[str]) -> Iterator[Manifest]:
     """Yield a container's volume mounts.
 
-    The containers of a pod share only the lease file and the volumes that the task requests. Nothing else is shared,
-    because an action may have to be isolated from the pipeline that calls it.
+    The containers of a pod share only the lease file, the volumes that the task requests and a private engine's socket.
+    Nothing else is shared, because an action may have to be isolated from the pipeline that calls it.
     """
     own = container.name
     yield {"name": "pistage-program", "mountPath": PROGRAM.rpartition("/")[0], "readOnly": True}
-    yield {"name": "pistage-lease", "mountPath": "/.pistage-pod"}
+    yield {"name": "pistage-lease", "mountPath": _LEASE}
     yield {"name": f"output-{own}", "mountPath": SPOOLS}
     yield {"name": f"shm-{own}", "mountPath": SECRETS}
     yield {"name": f"files-{own}", "mountPath": programs.ROOT}
@@ -379,6 +396,10 @@ def _mounts(container: PodContainer, task: Task, claimed: Sequence[str]) -> Iter
             yield {"name": "workspace-all" if task.shares_workspace else f"workspace-{own}", "mountPath": WORKSPACE}
     elif workspace_target(task, container.asked):
         yield {"name": "workspace-all", "mountPath": SERVICE_WORKSPACE, "readOnly": True}
+    if own == ENGINE:
+        yield {"name": "dockerdata-engine", "mountPath": DATA}
+    if own == ENGINE or (container.context is not None and reaches_engine(task, container.context)):
+        yield {"name": "files-socket", "mountPath": SHARED, "readOnly": own != ENGINE}
     for mount in container.asked.mounts:
         yield {
             "name": f"claim-{claimed.index(mount.source)}",
@@ -390,11 +411,11 @@ def _mounts(container: PodContainer, task: Task, claimed: Sequence[str]) -> Iter
 def _volumes(mounted: set[str], sources: dict[str, Manifest], containers: Sequence[PodContainer]) -> list[Manifest]:
     """Return the `volumes` list for the manifest of an attempt's pod.
 
-    `sources` holds the volumes from the administrator's pod template, by name. Pistage's workspace, output and shared
-    memory volumes are `emptyDir` by default. A template volume named `workspace`, `output` or `shm` replaces that
-    default for all volumes of the same kind.
+    `sources` holds the volumes from the administrator's pod template, by name. Pistage's own volumes are `emptyDir` by
+    default. A template volume named `workspace`, `output`, `shm` or `dockerdata` replaces that default for all volumes
+    of the same kind.
     """
-    kinds: dict[str, Manifest] = {kind: {"emptyDir": {}} for kind in ("workspace", "output", "files")}
+    kinds: dict[str, Manifest] = {kind: {"emptyDir": {}} for kind in ("workspace", "output", "files", "dockerdata")}
     kinds["shm"] = {"emptyDir": {"medium": "Memory", "sizeLimit": "64Mi"}}
     volumes = [source for name, source in sources.items() if name not in kinds]
     volumes.append({"name": "pistage-lease", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}})

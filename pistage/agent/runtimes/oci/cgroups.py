@@ -68,6 +68,12 @@ class ContainerCgroups(Frozen):
         file = f"{group}/memory.events" if self.is_unified else f"memory/{group}/memory.oom_control"
         return has_killed_for_memory(self.top / file)
 
+    def thaw(self, container: str) -> None:
+        """Resume the paused containers of a private engine, because cgroup v1 cannot kill a frozen process."""
+        for group, _, _ in os.walk(self.top / "freezer" / self.path_of(container).lstrip("/")):
+            with suppress(OSError):
+                Path(group, "freezer.state").write_text("THAWED", encoding="ascii")
+
 
 def would_move_processes(root: Path = Path("/")) -> bool:
     """Return whether setting up cgroups for containers would move existing processes to a child cgroup.

@@ -17,10 +17,11 @@ from typing import Final
 
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.private_engine import ENGINE
 from pistage.agent.runtimes.oci import runc
 from pistage.agent.runtimes.oci.images.store import StoredImage
 from pistage.agent.runtimes.oci.machine import OciMachine, container_creation_error, make_directory
-from pistage.agent.runtimes.oci.specification import HOME, OciContainerOptions, specification_of
+from pistage.agent.runtimes.oci.specification import HOME, OciContainerOptions, specification_of, with_privileges
 from pistage.agent.runtimes.oci.supervisor_connection import LinkBrokenError, SocketLink, is_listening, listen
 from pistage.agent.runtimes.oci.tools import ToolError
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
@@ -54,21 +55,33 @@ class OciContainer:
         self.bundle = machine.attempts / attempt_id / name
         self.home = self.bundle / "home"  # mounted in the container as the supervisor's directory
 
-    async def start(self, image: StoredImage, wish: OciContainerOptions, networks: JoinedNetworks | None) -> None:
+    async def start(
+        self,
+        image: StoredImage,
+        wish: OciContainerOptions,
+        networks: JoinedNetworks | None,
+        *,
+        network_of: OciContainer | None = None,
+        is_privileged: bool = False,
+    ) -> None:
         """Create and start the container, replacing any leftovers, and wait until its supervisor responds.
 
-        If `networks` is None, the container has no network at all.
+        If `networks` is None, the container has no network at all. With `network_of`, it shares that container's
+        network namespace and host name. Only a private engine may be privileged.
         """
         if self.bundle.exists():
             await self.remove()
-        hostname = hashlib.sha256(self.id.encode()).hexdigest()[:12]
+        member = (network_of or self).id
+        hostname = hashlib.sha256(member.encode()).hexdigest()[:12]
         wish = replace(wish, env=image.configuration.env)
         if networks is not None:
             attach = self._machine.networks.attach
-            endpoint = await attach(self.id, attempt_id=self._attempt_id, hostname=hostname, networks=networks)
+            endpoint = await attach(member, attempt_id=self._attempt_id, hostname=hostname, networks=networks)
             wish = replace(wish, endpoint=endpoint)
         specification = specification_of(wish, self._machine.host, name=self.id, hostname=hostname)
         try:
+            if is_privileged:
+                specification = with_privileges(specification, self._machine.privileges.read_bounding_set())
             self._write_bundle(wish, json.dumps(specification))
             _lay_out(self.bundle / "upper", image, wish.endpoint.files if wish.endpoint else ())
             with listen(self.bundle) as listener:
@@ -148,6 +161,8 @@ class OciContainer:
         said = "it did not exit in time"
         try:
             async with asyncio.timeout(_GONE_S), self._turn:
+                if self.name == ENGINE and self._machine.host.groups is not None:
+                    self._machine.host.groups.thaw(self.id)
                 if self._child is not None:
                     await runc.end_child(self._child)
                     self._child = None

@@ -32,8 +32,9 @@ class AttemptContainers:
     """Creates and tracks the OCI containers of one attempt, by name.
 
     Step containers are named `c1`, `c2` and so on, as in the plan. Service containers are named `s` plus a number. A
-    container named `files` gives the agent access to the workspace. Each installation of script packages also gets a
-    separate container. `setup` returns the supervisor requests that each new container receives first.
+    container named `files` gives the agent access to the workspace. A private engine, and each installation of script
+    packages, also get a separate container. `setup` returns the supervisor requests that each new container receives
+    first.
     """
 
     def __init__(
@@ -131,5 +132,6 @@ async def remove_attempt(machine: OciMachine, attempt_id: str, named: Callable[[
     """Stop an attempt's containers, delete the attempt's files, and release its networks and images."""
     await stop_containers(machine, attempt_id, named)
     machine.networks.detach_attempt(attempt_id)
+    machine.layer_caches.release(attempt_id)
     await machine.remove(machine.attempts / attempt_id)
     machine.images.release(attempt_id)

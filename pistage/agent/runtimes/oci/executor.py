@@ -22,6 +22,7 @@ from pistage.agent.runtimes.common.contract import (
     StepCommand,
 )
 from pistage.agent.runtimes.common.file_trees import ContentChunk, FileTree
+from pistage.agent.runtimes.common.private_engine import ENGINE, engine_of, reaches_engine
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.registry.documents import RegistryError
@@ -34,6 +35,7 @@ from pistage.agent.runtimes.oci.containers import AttemptContainers
 from pistage.agent.runtimes.oci.images.store import StoredImage
 from pistage.agent.runtimes.oci.machine import OciMachine
 from pistage.agent.runtimes.oci.mounts import empty_volumes, mounts_of
+from pistage.agent.runtimes.oci.private_engine import OciEngine
 from pistage.agent.runtimes.oci.scripts import OciPackages
 from pistage.agent.runtimes.oci.services import OciService
 from pistage.agent.runtimes.oci.specification import HOME, OciContainerOptions
@@ -90,6 +92,7 @@ class OciExecutor:
             OciService(service, f"s{index}", self._containers, self._images, notebook, machine=machine, assign=assign)
             for index, service in enumerate(assign.task.services)
         ]
+        machine.layer_caches.resume(assign, notebook)
 
     async def wait_for_place(self, tell: ReportWaiting) -> bool:
         """Return at once, because the masters have already reserved capacity for the attempt."""
@@ -106,6 +109,19 @@ class OciExecutor:
 
     async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
         await self._services[index].start(command, follow)
+
+    def private_engine(self) -> OciEngine:
+        context = engine_of(self._assign.task)
+        assert context is not None, "the task must have an engine"
+        return OciEngine(
+            context,
+            self._networks(context),
+            self._containers,
+            self._images,
+            self._notebook,
+            machine=self._machine,
+            assign=self._assign,
+        )
 
     async def start(self, context: Context, command: StepCommand) -> RunningCommand:
         running = self._containers.command(context.id, command.key)
@@ -125,10 +141,12 @@ class OciExecutor:
     async def _forward_ports(self, context: Context) -> None:
         """Make the ports of the task's services reachable on localhost in a step container (`context`).
 
-        Repeated calls are safe, because the forwarding process is started only once.
+        Repeated calls are safe, because the forwarding process is started only once. Containers that share the network
+        of a private engine share a forwarding process, which runs in the engine's container.
         """
         if words := forward_argv(supervisor.PATH, (route for one in self._services for route in one.routes())):
-            forwarder = self._containers.command(context.id, "ports")
+            name = ENGINE if reaches_engine(self._assign.task, context) else context.id
+            forwarder = self._containers.command(name, "ports")
             await forwarder.start(words, {}, workdir="/", before=())
             await wait_until_forwarding(forwarder)
 
@@ -192,7 +210,10 @@ class OciExecutor:
         with mounts_of(self._machine, self._assign, context) as mounts:
             resources = possible_resources(context.resources, self._machine)
             wish = OciContainerOptions(mounts=[*mounts, *packages], resources=resources, shm_bytes=context.shm_bytes)
-            await container.start(image, wish, self._networks(context))
+            if reaches_engine(self._assign.task, context):
+                await self.private_engine().start_client(container, image, wish)
+            else:
+                await container.start(image, wish, self._networks(context))
 
     def _networks(self, context: Context) -> JoinedNetworks:
         plans = {network.name: network for network in self._assign.networks}

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import SHORTAGE_ERRNOS, ExecutionError
+from pistage.agent.runtimes.common.layer_caches import LayerCaches
 from pistage.agent.runtimes.oci.images.store import ImageStore
 from pistage.agent.runtimes.oci.network.networks import Networks
 from pistage.agent.runtimes.oci.privileges import Privileges
@@ -38,6 +39,7 @@ class OciMachine(Frozen):
     images: ImageStore
     networks: Networks
     background: asyncio.TaskGroup
+    layer_caches: LayerCaches
 
     @property
     def attempts(self) -> Path:
@@ -53,6 +55,11 @@ class OciMachine(Frozen):
     @property
     def packages(self) -> Path:
         return self.root / "packages"
+
+    @property
+    def layers(self) -> Path:
+        """Return the directory that has the data of each layer cache."""
+        return self.root / "layers"
 
     async def remove(self, tree: Path) -> None:
         """Remove a directory tree that containers wrote to, if it exists. Raise `ExecutionError` on failure."""

@@ -96,6 +96,11 @@ class Privileges(Frozen):
         """
         return self.holder is not None and not self.holder.is_alive
 
+    def read_bounding_set(self) -> int:
+        """Return the capabilities that root can have, as a bit mask."""
+        status = Path("/proc", str(self.holder.pid) if self.holder else "self", "status").read_bytes()
+        return int(status.partition(b"\nCapBnd:")[2].split()[0], 16)
+
     def seen(self, path: Path) -> Path:
         """Return a path through which the agent can open a file in the containers' parent mount namespace.
 

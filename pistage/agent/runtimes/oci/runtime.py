@@ -20,6 +20,7 @@ from pistage.agent.runtimes.common.contract import (
     no_login,
 )
 from pistage.agent.runtimes.common.disk_caches import DiskCache, NeededImages
+from pistage.agent.runtimes.common.layer_caches import LayerCaches
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
 from pistage.agent.runtimes.common.registry.tags import TagResolver
 from pistage.agent.runtimes.common.volumes import RUN_RESOURCE_PREFIX
@@ -91,6 +92,7 @@ class OciRuntime:
         lacks = {
             Trait.LIMITS: not self._machine.host.can_limit and not self._settings.oci_best_effort,
             Trait.OTHER_USERS: self._machine.privileges.has_only_root,
+            Trait.PRIVATE_ENGINE: self._machine.privileges.has_only_root,  # it could not unpack most images
         }
         return RuntimeOffer(refuses=tuple(trait for trait, is_lacking in lacks.items() if is_lacking))
 
@@ -146,12 +148,17 @@ class OciRuntime:
             images=images,
             networks=networks,
             background=background,
+            layer_caches=LayerCaches(self._root / "layer-caches", self._remove_layers),
         )
         machine = await _with_working_program(machine, programs)
         self._opened = machine, OciPackages(machine)
         log.info("program=%s", self.program)
         for lack in self.lacks if self._logs_lacks else ():
             log.warning("%s", lack)
+
+    async def _remove_layers(self, name: str) -> bool:
+        await self._machine.remove(self._machine.layers / name)
+        return True
 
     async def _state(self) -> Path:
         """Return runc's state directory for the current boot, and delete outdated state directories.
@@ -212,7 +219,8 @@ class OciRuntime:
         assert self._opened is not None, "`open` must be called first"
         machine, packages = self._opened
         shelf = DiskCache(directory=machine.packages, list_unused=packages.shelf.list_unused)
-        return [machine.images.disk_cache(needed), shelf]
+        layers = DiskCache(directory=machine.root, list_unused=machine.layer_caches.list_unused)
+        return [machine.images.disk_cache(needed), shelf, layers]
 
     async def other_owners(self, cluster_id: str) -> Collection[WorkOwner]:
         found = (await run_in_thread(owners.find_owners)).values()

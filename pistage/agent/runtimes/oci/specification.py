@@ -2,7 +2,7 @@
 
 `OciContainerOptions` can express only what a task is allowed to request. Namespaces, capabilities, devices, the seccomp
 profile and the masked paths are constants that match Docker's defaults. As in Docker, `noNewPrivileges` is off, so that
-`sudo` and `ping` work as users expect.
+`sudo` and `ping` work as users expect. The only exception is `with_privileges`, for private engines.
 """
 
 from __future__ import annotations
@@ -34,12 +34,20 @@ _CAPABILITIES: Final = tuple(
     )
     for name in names
 )
+#: All capabilities, in the order of their numbers (linux/capability.h).
+_ALL_CAPABILITIES: Final = """
+    CHOWN DAC_OVERRIDE DAC_READ_SEARCH FOWNER FSETID KILL SETGID SETUID SETPCAP LINUX_IMMUTABLE NET_BIND_SERVICE
+    NET_BROADCAST NET_ADMIN NET_RAW IPC_LOCK IPC_OWNER SYS_MODULE SYS_RAWIO SYS_CHROOT SYS_PTRACE SYS_PACCT SYS_ADMIN
+    SYS_BOOT SYS_NICE SYS_RESOURCE SYS_TIME SYS_TTY_CONFIG MKNOD LEASE AUDIT_WRITE AUDIT_CONTROL SETFCAP MAC_OVERRIDE
+    MAC_ADMIN SYSLOG WAKE_ALARM BLOCK_SUSPEND AUDIT_READ PERFMON BPF CHECKPOINT_RESTORE
+"""
 _MASKED: Final = (
     *(f"/proc/{name}" for name in ("acpi", "asound", "interrupts", "kcore", "keys", "latency_stats", "sched_debug")),
     *(f"/proc/{name}" for name in ("scsi", "timer_list", "timer_stats")),
     *("/sys/devices/virtual/powercap", "/sys/firmware"),
 )
 _READ_ONLY: Final = tuple(f"/proc/{name}" for name in ("bus", "fs", "irq", "sys", "sysrq-trigger"))
+_RESTRICTIONS: Final = ("maskedPaths", "readonlyPaths", "seccomp")
 _INERT: Final = ("nosuid", "nodev", "noexec")
 _TERMINALS_GROUP: Final = 5
 _FILES_MAX: Final = 1_048_576
@@ -113,6 +121,22 @@ def specification_of(wish: OciContainerOptions, host: ContainerHost, *, name: st
             **_limits(wish.resources, host, name),
         },
     }
+
+
+def with_privileges(specification: Mapping[str, Any], bounding_set: int) -> dict[str, Any]:
+    """Return a config.json with every privilege that the agent has. Its namespaces and resource limits remain.
+
+    `bounding_set` has a bit for each available capability. runc fails if it is asked for any other.
+    """
+    linux = {key: one for key, one in specification["linux"].items() if key not in _RESTRICTIONS}
+    if "resources" in linux:
+        linux["resources"] = linux["resources"] | {"devices": [{"allow": True, "access": "rwm"}]}
+    mounts = [one for one in specification["mounts"] if one["type"] not in {"sysfs", "cgroup"}]
+    mounts = [_mount("sysfs", "/sys", *_INERT), _mount("cgroup", "/sys/fs/cgroup", *_INERT), *mounts]
+    names = [f"CAP_{name}" for number, name in enumerate(_ALL_CAPABILITIES.split()) if bounding_set >> number & 1]
+    capabilities = dict.fromkeys(specification["process"]["capabilities"], names)
+    process = specification["process"] | {"capabilities": capabilities}
+    return {**specification, "process": process, "mounts": mounts, "linux": linux}
 
 
 def throttle_counters(root: Path = Path("/")) -> tuple[str, ...]:

@@ -341,7 +341,7 @@ async def test_user_without_subordinate_ids_can_run_only_root_steps(master: Fake
         steps = [script("echo kept >file"), replace(program("cat file -; id -u", stdin=b"in\n", id="2"), context="c2")]
         assert await said_by(master, task(*steps, shares_workspace=True), "2") == "kept\nin\n0\n"
         assert "may" not in await said_by(master, task(script(RIGHTS)))
-        assert set(info_of(master).refuses) == {Trait.LIMITS, Trait.OTHER_USERS}
+        assert set(info_of(master).refuses) == {Trait.LIMITS, Trait.OTHER_USERS, Trait.PRIVATE_ENGINE}
         limited = with_contexts(task(script("true")), resources=Resources(cpus_milli=100))
         for work, word in (
             (task(script("true"), image="nonroot:1"), "no user but root"),

@@ -58,7 +58,9 @@ REFUSALS: Final[Mapping[str, str]] = {
     Trait.LIMITS: "cannot limit CPU and memory: it has no cgroup for that; run `pistage doctor` on its machine",
     Trait.OTHER_USERS: "can run containers only as root: its own user has no subordinate ids",
     Trait.USERS: "runs each container as one user, given by number and not root (kubernetes_security)",
-    Trait.PRIVATE_ENGINE: "cannot start the privileged container of a private engine; see `pistage doctor`",
+    Trait.PRIVATE_ENGINE: (
+        "cannot start a private engine, which needs subordinate ids on oci, and `kubernetes_security: baseline` in pods"
+    ),
     Trait.SAME_PORTS: "runs the services of a task in one network, where each needs ports of its own",
 }
 #: Features that require a program to be installed on the agent's machine.

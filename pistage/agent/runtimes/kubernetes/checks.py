@@ -110,12 +110,13 @@ async def _admissions(
     if not plain.hint:
         served = replace(task, services=(Service(name="db", image="alpine:3"),))
         yield await _admission("a pod with a service", create(replace(assign, task=served), template.pod))
-    if settings.allow_build or settings.allow_docker:
-        if Trait.PRIVATE_ENGINE in specs.unsupported_traits(settings):
-            yield ClusterFinding("private engine", "kubernetes_security is restricted", specs.ALLOW_ENGINES)
-        elif not plain.hint:
-            with_docker = with_engine(replace(assign, task=replace(task, has_docker=True)), settings.engine_image)
-            yield await _admission("a pod with a private engine", create(with_docker, template.pod))
+    if not (settings.allow_build or settings.allow_docker):
+        yield ClusterFinding("private engine", f"not tried without allow_build or allow_docker; {specs.ALLOW_ENGINES}")
+    elif Trait.PRIVATE_ENGINE in specs.unsupported_traits(settings):
+        yield ClusterFinding("private engine", "kubernetes_security is restricted", specs.ALLOW_ENGINES)
+    elif not plain.hint:
+        with_docker = with_engine(replace(assign, task=replace(task, has_docker=True)), settings.engine_image)
+        yield await _admission("a pod with a private engine", create(with_docker, template.pod))
     for (key, _), part in template.parts.items():
         yield await _admission(f"a pod for the label {key}", create(assign, merged(template.pod, part)))
 

@@ -33,7 +33,9 @@ class PodEngine(PodService):
     ) -> None:
         assert container.context is not None, "the engine is one of the task's containers"
         super().__init__(pod, container, as_service(container.context), images, notebook)
-        self._files = [*bundle_orders(provisions), *mirror_orders(mirrors)]
+        self._files = bundle_orders(provisions)
+        for path, text in mirror_files(mirrors):
+            self._files += file_orders(path, text.encode())
 
     async def image(self) -> ImageConfiguration:
         """Return an empty configuration, because the engine's command and user do not come from its image."""
@@ -45,8 +47,8 @@ class PodEngine(PodService):
         await super().launch(words)
 
 
-def mirror_orders(mirrors: Mapping[str, str]) -> Iterator[bytes]:
-    """Yield the requests that make the engine pull through the agent's mirrors, except those on the agent's loopback.
+def mirror_files(mirrors: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """Yield the paths and contents of the files that make the engine pull through mirrors, except those on loopback.
 
     Pushes go to the registry itself. They use an entry only if it names that registry, for example without TLS.
     """
@@ -55,4 +57,4 @@ def mirror_orders(mirrors: Mapping[str, str]) -> Iterator[bytes]:
         if not is_loopback(url.host or ""):
             capabilities = ["pull", "resolve", *(["push"] if url.raw_authority == registry else [])]
             hosts = f"[host.{json.dumps(address)}]\ncapabilities = {json.dumps(capabilities)}\n"
-            yield from file_orders(f"/etc/docker/certs.d/{registry}/hosts.toml", hosts.encode())
+            yield f"/etc/docker/certs.d/{registry}/hosts.toml", hosts

@@ -295,6 +295,7 @@ class OciExecutor:
         await self._containers.stop()
 
     async def close(self) -> None:
+        self._machine.layer_caches.expect_release(self._assign.attempt_id)
         while self._commands:
             self._commands.pop().let_go()
         await self._containers.remove()

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 from pistage.agent.capacity import architecture
 from pistage.agent.gpus import Gpu, GpuPool
@@ -21,6 +22,7 @@ from pistage.agent.runtimes.common.contract import (
 )
 from pistage.agent.runtimes.common.disk_caches import DiskCache, NeededImages
 from pistage.agent.runtimes.common.layer_caches import LayerCaches
+from pistage.agent.runtimes.common.private_engine import ENGINE
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
 from pistage.agent.runtimes.common.registry.tags import TagResolver
 from pistage.agent.runtimes.common.volumes import RUN_RESOURCE_PREFIX
@@ -50,6 +52,8 @@ from pistage.wire.clock import boot_id
 from pistage.wire.orphans import WorkOwner
 
 log = logging.getLogger(__name__)
+
+_NO_ENGINE: Final = "tasks with `build` or `docker: true` go to other agents: a private engine needs subordinate ids"
 
 
 class OciRuntime:
@@ -105,7 +109,8 @@ class OciRuntime:
     def lacks(self) -> tuple[str, ...]:
         """Return messages about the features that this machine lacks. The runtime must be open."""
         machine = self._machine
-        return (*machine.privileges.lacks, *([] if machine.host.can_limit else [NO_CGROUPS]), *machine.networks.lacks)
+        missing = {_NO_ENGINE: machine.privileges.has_only_root, NO_CGROUPS: not machine.host.can_limit}
+        return (*machine.privileges.lacks, *filter(missing.get, missing), *machine.networks.lacks)
 
     async def open(self, background: asyncio.TaskGroup) -> None:
         """Prepare the runtime, and verify it by starting an empty container.
@@ -157,6 +162,11 @@ class OciRuntime:
             log.warning("%s", lack)
 
     async def _remove_layers(self, name: str) -> bool:
+        """Remove a layer cache, unless the engine of an attempt from before the agent's restart mounts it."""
+        for specification in self._machine.attempts.glob(f"*/{ENGINE}/config.json"):
+            with suppress(FileNotFoundError):
+                if f'/{name}"' in specification.read_text(encoding="ascii"):
+                    return False
         await self._machine.remove(self._machine.layers / name)
         return True
 

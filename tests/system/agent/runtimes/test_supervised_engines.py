@@ -9,6 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from pistage.agent.runtimes.kubernetes.checks import examine_cluster
+from pistage.agent.runtimes.kubernetes.specs import pod_name
+from pistage.config.services import AgentConfig
 from pistage.core.model import State, Trait
 from pistage.core.plans.builds import ENGINE_IMAGE
 from pistage.core.plans.plan import FailureClass, Resources, Service, ServicePort, Step, Task
@@ -18,7 +21,7 @@ from tests.support.agent.fake_master import FakeMaster, info_of, script, task
 from tests.support.agent.fixtures import StartAgent
 from tests.support.agent.runtimes.oci import an_oci_agent, an_oci_process, oci_settings
 from tests.support.kubernetes.agents import all_deleted, printed, settings_in
-from tests.support.kubernetes.cluster import Namespace, require_cluster
+from tests.support.kubernetes.cluster import Cluster, Namespace, require_cluster
 from tests.support.waiting import until
 
 pytestmark = [
@@ -142,3 +145,36 @@ async def test_rejected_pod_says_how_to_allow_an_engine(
     result = (await master.run(with_docker(script("true")), is_trusted=True)).result
     assert result.failure is FailureClass.REFUSED
     assert "violates PodSecurity" in result.reason and "enforce=privileged" in result.reason
+
+
+@pytest.mark.kubernetes
+@pytest.mark.parametrize(
+    ("level", "security", "problems"),
+    [
+        ("privileged", "baseline", []),
+        ("privileged", "restricted", ["kubernetes_security is restricted"]),
+        ("baseline", "baseline", ["a pod with a private engine is refused"]),
+    ],
+)
+async def test_doctor_reports_what_prevents_an_engine(
+    kubernetes: Cluster, tmp_path: Path, level: str, security: str, problems: list[str]
+) -> None:
+    async with kubernetes.namespace(tmp_path, security=level) as namespace:
+        settings = {"kubeconfig": namespace.kubeconfig, "kubernetes_security": security, "allow_build": True}
+        found = [one async for one in examine_cluster(AgentConfig.model_validate(settings))]
+    assert [one.text.partition(":")[0] for one in found if one.hint] == problems
+
+
+@pytest.mark.kubernetes
+async def test_engine_in_a_pod_follows_no_link_in_the_shared_lease_directory(
+    master: FakeMaster, start_agent: StartAgent, kubernetes: Cluster, tmp_path: Path
+) -> None:
+    async with kubernetes.namespace(tmp_path, security="privileged") as namespace:
+        await start_agent(**settings_in(namespace, kubernetes_security="baseline", allow_docker=True))
+        assign = await master.assign(with_docker(script("echo on; sleep 1000")), is_trusted=True)
+        await printed(master, assign, b"on")
+        mounts = await namespace.kubectl("exec", pod_name(assign), "--container=engine", "--", "cat", "/proc/mounts")
+        options = next(line.split()[3] for line in mounts.splitlines() if " /.pistage-pod " in line)
+        assert {"rw", "nodev", "nosymfollow"} <= set(options.split(","))
+        await master.send(Cancel(attempt_id=assign.attempt_id, reason="seen enough"))
+        await master.finished(assign)

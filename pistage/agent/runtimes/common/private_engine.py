@@ -76,11 +76,9 @@ fi &
 copying=$!
 
 for tree in $(awk '$2 ~ "^/sys" && $4 ~ "^ro," {{print $2}}' /proc/mounts); do mount -o remount,bind,rw "$tree"; done
-if [ -e /sys/fs/cgroup/cgroup.controllers ]; then
+own=$(sed -n 's/^0:://p' /proc/self/cgroup)
+if [ -e /sys/fs/cgroup/cgroup.controllers ] && cd "/sys/fs/cgroup$own" && mkdir -p init 2>/dev/null; then
   # A cgroup v2 passes its controllers to children only if it has no processes of its own.
-  own=$(sed -n 's/^0:://p' /proc/self/cgroup)
-  cd "/sys/fs/cgroup$own"
-  mkdir -p init
   for _ in 1 2 3 4 5; do
     while read -r pid; do echo "$pid" >init/cgroup.procs || :; done <cgroup.procs
     sed 's/[^ ][^ ]*/+&/g' cgroup.controllers >cgroup.subtree_control && break

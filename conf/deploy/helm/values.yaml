@@ -36,6 +36,10 @@ agent:
   # Agent settings. The chart sets the data directory, runtime, namespace, masters and token.
   settings:
     drain_timeout: 0s # pods keep running, and the agent reattaches after a restart
+    # For `build` steps and `docker: true`. Either permission makes the namespace of tasks admit privileged pods.
+    # allow_build: true
+    # allow_docker: true
+    # kubernetes_security: baseline
   # Template for task pods (kubernetes_template), with the keys `pod` and `labels`.
   template: {}
   storage: {size: 40Gi, class: ""}

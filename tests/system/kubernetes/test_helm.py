@@ -62,6 +62,16 @@ async def test_agent_gets_its_rights_without_access_to_the_cluster_key(kubernete
     assert about["version"] == about["appVersion"] == __version__
 
 
+@pytest.mark.parametrize(("is_allowed", "level"), [(True, "privileged"), (False, "baseline")])
+async def test_namespace_admits_privileged_pods_only_for_private_engines(
+    kubernetes: Cluster, *, is_allowed: bool, level: str
+) -> None:
+    made = await rendered(
+        kubernetes, agent={"settings": {"kubernetes_security": "baseline", "allow_docker": is_allowed}}
+    )
+    assert made["Namespace/ci-tasks"]["metadata"]["labels"]["pod-security.kubernetes.io/enforce"] == level
+
+
 async def test_example_values_in_the_manual_render_valid_settings(kubernetes: Cluster, tmp_path: Path) -> None:
     example = (ROOT / "docs/operations/helm.md").read_text().partition("```yaml\n")[2].partition("```")[0]
     made = await rendered(kubernetes, **yaml.safe_load(example))
@@ -154,6 +164,7 @@ async def test_monitors_scrape_each_pod_once_and_send_the_token_only_to_verified
         ({"masters": {}}, "masters"),
         ({"master": {"settings": {"tls": "off"}}}, "master.settings.tls is set by the chart"),
         ({"agent": {"namespace": "ci"}}, "can read the cluster key"),
+        ({"agent": {"settings": {"allow_build": True}}}, "kubernetes_security to baseline"),
         ({"ids": {"user": 0}}, "ids/user"),
         ({"backup": {"claim": "backups", "keep": 0}}, "backup/keep"),
         ({"backup": {"schedule": "@hourly"}}, "set backup.claim"),

@@ -15,6 +15,13 @@
 {{- $_ := set $own "health_listen" (printf ":%d" (int .)) }}
 {{- end }}
 {{- $settings := include "pistage.settings" (list "agent" $agent.settings $own) }}
+{{- $security := $agent.settings.kubernetes_security | default "restricted" }}
+{{- if has "true" (toStrings (list $agent.settings.allow_build $agent.settings.allow_docker)) }}
+{{- if eq $security "restricted" }}
+{{- fail "allow_build and allow_docker need privileged pods: set agent.settings.kubernetes_security to baseline" }}
+{{- end }}
+{{- $security = "privileged" }}
+{{- end }}
 {{- if $agent.createNamespace }}
 apiVersion: v1
 kind: Namespace
@@ -22,7 +29,7 @@ metadata:
   name: {{ quote $tasks }}
   labels:
     {{- $labels | nindent 4 }}
-    pod-security.kubernetes.io/enforce: {{ $agent.settings.kubernetes_security | default "restricted" | quote }}
+    pod-security.kubernetes.io/enforce: {{ quote $security }}
   annotations:
     helm.sh/resource-policy: keep # may contain claims, Secrets and quotas that the chart does not own
 ---

@@ -25,6 +25,8 @@ from tests.support.paths import ROOT
 
 AGENT_RIGHTS: Final = RIGHTS
 #: A registry that needs a login and has the same images as the others.
+#: The registry, by its address in the cluster's network.
+INNER_REGISTRY: Final = "10.213.0.1:5000"
 PRIVATE_REGISTRY: Final = "private.example.org"
 PRIVATE_LOGIN: Final = {"username": "puller", "password": "password"}
 WAIT_S: Final = 400

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 
 from pistage.agent.attempt import checkout, env_vars, hints, results
+from pistage.agent.attempt.builds import BUILD_TAIL_BYTES, PreparedBuild, prepare_build
 from pistage.agent.attempt.caches import StepCaches
 from pistage.agent.attempt.cancellation import NO_CASES, Cases, Stop, StopConditions, StopController, StoppedError
 from pistage.agent.attempt.env_files import ExportedVariables
@@ -78,6 +79,7 @@ class StepRunner:
         self._report = report
         self.holds = AttemptHolds(entry, brake, report)
         self._outputs: dict[str, StepOutput] = {}
+        self._builds: dict[str, PreparedBuild] = {}  # by step id, while the step runs
         self._usage: dict[str, StepUsage] = {}
         self._failures: list[tuple[Step, Result]] = []
         self._started = {event.step: event for event in entry.events if isinstance(event, StepStarted)}
@@ -183,6 +185,7 @@ class StepRunner:
             return await self._finish(step, result, output.ends())
         finally:
             del self._outputs[step.id]
+            self._builds.pop(step.id, None)
             self._outbox.drop(output.keys)
 
     async def _outcome(self, step: Step, output: StepOutput, cases: Cases) -> Result:
@@ -192,6 +195,8 @@ class StepRunner:
         """
         result: Result | None = None
         try:
+            if step.build is not None:
+                await self._prepare_build(step, output, cases)
             result = await self._tries(step, output, cases)
         except StoppedError as interruption:
             result = self._interrupted(step, interruption, cases)
@@ -213,11 +218,25 @@ class StepRunner:
         assert result is not None, "a rejected log stays rejected"
         return self._with_hint(step, result, output)
 
+    async def _prepare_build(self, step: Step, output: StepOutput, cases: Cases) -> None:
+        env = self._environment_of(step) | self._secrets.files(step)
+        # The log of a build that an earlier agent process started needs its masks even after a stop.
+        async with nullcontext() if step.id in self._resumed else self._brake.scope(cases=cases):
+            build = self._builds[step.id] = await prepare_build(
+                self._assign, step, env, self._defaults.under({}, {}), fetch_login=self._secrets.login, masks=self.masks
+            )
+        output.tail_bytes = BUILD_TAIL_BYTES
+        if build.passwords:
+            output.masks = await asyncio.to_thread(self.masks.plus, build.passwords)
+
     def _with_hint(self, step: Step, result: Result, output: StepOutput) -> Result:
         if result.failure is not FailureClass.FAILURE or not result.exit_code:
             return result
         about = (self._assign.task, step, output.last_words())
-        hint = hints.of_full_disk(about[2]) or hints.of_missing_file(*about) or hints.of_reuse(*about)
+        if (build := self._builds.get(step.id)) is not None:
+            hint = hints.of_full_disk(about[2]) or build.hint(about[2])
+        else:
+            hint = hints.of_full_disk(about[2]) or hints.of_missing_file(*about) or hints.of_reuse(*about)
         return result if hint in result.reason else replace(result, reason=f"{result.reason}; {hint}")
 
     async def _with_outputs(self, step: Step, result: Result) -> Result:
@@ -369,7 +388,7 @@ class StepRunner:
 
         The pause starts only after the master has received the step's complete log.
         """
-        if result.state is not State.FAILED or output.is_cut_off or not self.holds.may_hold(step):
+        if result.state is not State.FAILED or output.is_cut_off or step.build or not self.holds.may_hold(step):
             return None
         try:
             async with self._brake.scope():
@@ -407,7 +426,7 @@ class StepRunner:
                 return ended
         return Exit(code=0)
 
-    def _command_of(self, step: Step, key: str, *, script: str | None = None) -> StepCommand:
+    def _environment_of(self, step: Step) -> dict[str, str]:
         env = env_vars.step_environment(
             self._assign,
             step,
@@ -417,8 +436,15 @@ class StepRunner:
             handed=self._variables.for_step(step),
             has_several_users=checkout.users_in(self._entry) is not StepUsers.NOBODY,
         )
-        env = with_inner_secrets({**env, **self._secrets.variables(step)}, is_plugin=step.is_plugin)
-        files = self._secrets.files(step)
+        return dict(with_inner_secrets({**env, **self._secrets.variables(step)}, is_plugin=step.is_plugin))
+
+    def _command_of(self, step: Step, key: str, *, script: str | None = None) -> StepCommand:
+        has_secrets = bool(step.secrets or self._defaults.secrets)
+        variables_of = step.id if self._assign.task.hands_on_variables else ""
+        if step.build is not None:  # its container reaches the private engine, so it runs nothing else
+            build = self._builds[step.id].command(key, has_secrets=has_secrets)
+            return replace(build, is_resumed=step.id in self._resumed, variables_of=variables_of)
+        env, files = self._environment_of(step), self._secrets.files(step)
         command = StepCommand(
             key=key,
             script=script if script is not None else script_of(step),
@@ -426,14 +452,14 @@ class StepRunner:
             entrypoint=None if script is not None else step.entrypoint,
             command=None if script is not None else step.command,
             env=self._defaults.under(env, files),
-            has_secrets=bool(step.secrets or self._defaults.secrets),
+            has_secrets=has_secrets,
             secret_files=files,
             workdir=step.workdir,
             user=step.user,
             # Commands that follow a pause are not reported as started, so they never count as resumed after an agent
             # restart.
             is_resumed=step.id in self._resumed and self.holds.last_of(step) is None,
-            variables_of=step.id if self._assign.task.hands_on_variables else "",
+            variables_of=variables_of,
         )
         return with_client(self._assign.task, command)
 
@@ -441,7 +467,7 @@ class StepRunner:
         if step_id not in self._started or step_id in self._finished or step_id in self._ended:
             return None
         step = next(step for step in self._assign.task.steps() if step.id == step_id)
-        return self._assign.task.context_of(step), self._command_of(step, key)
+        return None if step.build else (self._assign.task.context_of(step), self._command_of(step, key))
 
     def _deadline(self, step: Step, *, since: int | None = None) -> float | None:
         """Return when the step times out, in event loop time, or None if it has no timeout.

@@ -45,7 +45,8 @@ class StepOutput:
 
     def __init__(self, outbox: Outbox, attempt_id: str, step: str, *, is_new: bool, masks: Masks) -> None:
         self._outbox = outbox
-        self._masks = masks
+        self.masks = masks  # a change applies from the next command on
+        self.tail_bytes = _TAIL_BYTES
         self.commands = 0  # commands started or reattached so far
         self.is_cut_off = False  # the end of a command's output may be missing
         self._streams = {number: _Stream(StreamKey(attempt_id, step, number)) for number in (STDOUT, STDERR)}
@@ -62,7 +63,7 @@ class StepOutput:
         """
         for stream in self._streams.values():
             stream.taken, stream.gap_at = 0, -1
-            stream.masker = Masker(self._masks) if self._masks else None
+            stream.masker = Masker(self.masks) if self.masks else None
 
     async def end_part(self) -> None:
         """Finish capturing the output of the step's current command.
@@ -105,7 +106,7 @@ class StepOutput:
         for stream in self._streams.values():
             if stream.tail[-1:] not in {b"", b"\n"}:
                 await self._send(stream, b"\n")
-        await self._send(self._streams[STDERR], f"{self._masks.in_text(line)}\n".encode())
+        await self._send(self._streams[STDERR], f"{self.masks.in_text(line)}\n".encode())
         await self.kept()
         for key in self.keys:
             self._outbox.reopen(key)
@@ -170,7 +171,7 @@ class StepOutput:
         return self._streams[STDERR].tail.decode(errors="replace")
 
     async def _send(self, target: _Stream, data: bytes) -> None:
-        target.tail = (target.tail + data[-_TAIL_BYTES:])[-_TAIL_BYTES:]
+        target.tail = (target.tail + data[-self.tail_bytes :])[-self.tail_bytes :]
         for at in range(0, len(data), limits.FRAME_BYTES_MAX):
             part = data[at : at + limits.FRAME_BYTES_MAX]
             await self._outbox.put(target.key, target.length, part)

@@ -58,6 +58,10 @@ class Masks:
     def __bool__(self) -> bool:
         return bool(self._longest)
 
+    def plus(self, secrets: Iterable[str]) -> Masks:
+        """Return masks for these secrets and for `secrets`."""
+        return Masks({*self._secrets.values(), *secrets})
+
     def in_text(self, text: str, *, is_cut: bool = False) -> str:
         """Mask all secrets in a complete string, such as an error message, and return the result.
 

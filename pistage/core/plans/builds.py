@@ -13,6 +13,8 @@ ENGINE_IMAGE: Final = "docker:28-dind"
 ENGINE_HOST: Final = "docker"
 #: The outputs of a task with a `build` step.
 BUILD_OUTPUTS: Final = ("image", "digest")
+#: The repository in an agent's image store of the built images that were not pushed. The tag is the digest's hex.
+BUILT_REPOSITORY: Final = "pistage-build"
 
 
 class BuildValue(Frozen):
@@ -58,6 +60,11 @@ class Build(Frozen):
     logins: tuple[BuildLogin, ...] = ()
     push: BuildValue = BuildValue(text="false")
     cache: BuildValue = BuildValue(text="true")
+
+    @property
+    def may_push(self) -> bool:
+        """Return whether `push` is true, or is decided during the run."""
+        return self.push.text != "false"
 
     @property
     def values(self) -> tuple[BuildValue, ...]:

@@ -33,8 +33,10 @@ def text_of(content: bytes, label: str) -> str:
 
 
 def names_env(steps: Iterable[Step]) -> bool:
-    """Return whether any step mentions PISTAGE_ENV in a command or variable, or uses it through `compat: github`."""
-    return any(step.compat is Compat.GITHUB or any(map(_NAMES_ENV.search, texts_in(step))) for step in steps)
+    """Return whether any step mentions PISTAGE_ENV in a command or variable, or uses it for `compat` or `build`."""
+    return any(
+        step.compat is Compat.GITHUB or step.build or any(map(_NAMES_ENV.search, texts_in(step))) for step in steps
+    )
 
 
 def names_schedule(plan: Plan) -> bool:

@@ -21,6 +21,9 @@ _LABEL: Final = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 _HOST: Final = re.compile(rf"({_LABEL}(?:\.{_LABEL})*|\[[0-9a-f:.]+\])(?::([0-9]{{1,5}}))?")
 _HOST_CHARS_MAX: Final = 253 + len(":65535")
 _PORT_MAX: Final = 65_535
+_PART: Final = r"[a-z0-9]+(?:(?:\.|__?|-+)[a-z0-9]+)*"
+#: The pattern of an image name without its registry and digest. The groups are the repository and the tag.
+NAME_AND_TAG: Final = rf"({_PART}(?:/{_PART})*)(?::([A-Za-z0-9_][A-Za-z0-9_.-]{{0,127}}))?"
 #: Pull policies, ordered by how often they contact the registry.
 _POLICIES: Final = (PullPolicy.NEVER, PullPolicy.MISSING, None, PullPolicy.ALWAYS)
 

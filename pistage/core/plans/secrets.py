@@ -27,6 +27,8 @@ SECRET_GIVEN: Final = "given:"  # a value that was supplied with a run or writte
 KEPT_PASSWORD: Final = SECRET_GIVEN + "password:"
 #: Matches the name under which a secret input or a registry password is stored.
 GIVEN_NAME: Final = re.compile(rf"(?:{KEPT_PASSWORD}|{SECRET_GIVEN})[0-9a-f]{{32}}")
+#: The prefix, before a registry's host, of a secret with the value USER:PASSWORD. Only `build` steps get it, to push.
+PUSH_LOGIN: Final = "push:"
 #: The prefix under which an identity token (OIDC) for an audience appears among a step's secrets. The token is created
 #: on request.
 ID_TOKEN: Final = "id_token:"

@@ -246,9 +246,8 @@ class DockerExecutor:
         That is always necessary if the container runs several commands or uses service ports, caches or secrets.
         """
         steps = self._assign.task.steps_in(context)
-        return (
-            self._assign.task.is_shared(context) or self._has_ports or any(step.cache or step.secrets for step in steps)
-        )
+        has_files = any(step.cache or step.secrets or (step.build and step.build.may_push) for step in steps)
+        return self._assign.task.is_shared(context) or self._has_ports or has_files
 
     async def forget_secrets(self, context: Context, command: StepCommand) -> None:
         with translated_errors():

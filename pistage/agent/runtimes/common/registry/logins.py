@@ -74,8 +74,12 @@ class AttemptLogins:
 
 def auth_of(registry: str, login: RegistryLogin) -> RegistryAuth:
     """Convert a stored login into the credentials that engines expect."""
-    address = _ADDRESS_OF_DOCKER_HUB if registry == DOCKER_HUB else registry
-    return RegistryAuth(username=login.username, password=login.password, server_address=address)
+    return RegistryAuth(username=login.username, password=login.password, server_address=address_of(registry))
+
+
+def address_of(registry: str) -> str:
+    """Return the server address under which engines and their clients expect the credentials for a registry."""
+    return _ADDRESS_OF_DOCKER_HUB if registry == DOCKER_HUB else registry
 
 
 def mask_password(message: str, auth: RegistryAuth | None) -> str:

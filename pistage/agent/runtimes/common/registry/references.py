@@ -7,14 +7,13 @@ from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.core.plans.plan import FailureClass
-from pistage.core.plans.registries import DOCKER_HUB, registry_host, registry_of, without_registry
+from pistage.core.plans.registries import DOCKER_HUB, NAME_AND_TAG, registry_host, registry_of, without_registry
 from pistage.core.values.text import truncate_end
 from pistage.errors import PistageError
 from pistage.value import Frozen
 
 DIGEST: Final = r"sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128}"
-_PART: Final = r"[a-z0-9]+(?:(?:\.|__?|-+)[a-z0-9]+)*"
-_NAME: Final = re.compile(rf"({_PART}(?:/{_PART})*)(?::(\w[\w.-]{{0,127}}))?(?:@({DIGEST}))?", re.ASCII)
+_NAME: Final = re.compile(rf"{NAME_AND_TAG}(?:@({DIGEST}))?")
 _REPOSITORY_CHARS_MAX: Final = 255
 
 

@@ -1,0 +1,106 @@
+"""The shell script of a `build` step: one `docker buildx build` command, with checks before it and outputs after it.
+
+The script's container reaches the private engine and holds the registry logins. A pipeline's strings therefore appear
+in it only as quoted values of `--option=`, and never as its variables.
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+from base64 import b64encode
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from pistage.agent.runtimes.common.containers import WORKSPACE
+from pistage.agent.runtimes.common.contract import CA_BUNDLE
+from pistage.agent.runtimes.common.private_engine import DOCKER_HOST
+from pistage.agent.runtimes.common.registry.logins import address_of
+from pistage.agent.step_defaults import NO_PROXY, PROXIES
+from pistage.core.plans.build_options import BuildOptions
+from pistage.core.plans.builds import BUILT_REPOSITORY
+
+#: The id under which `RUN --mount=type=secret` finds the agent's CA bundle.
+_CA_SECRET_ID: Final = "ca-bundle"
+CLIENT_VARIABLES: Final = {
+    "DOCKER_HOST": DOCKER_HOST,
+    "DOCKER_CONFIG": "/tmp/pistage-docker",
+    # Buildx would run `git` in the context, and a repository's configuration can make Git run any program.
+    "BUILDX_GIT_INFO": "false",
+    "BUILDX_GIT_LABELS": "false",
+    "BUILDX_METADATA_PROVENANCE": "disabled",
+    # The engine fetches tokens, because only it has the routes to all registries.
+    "BUILDKIT_NO_CLIENT_TOKEN": "1",
+}
+# The logins are in this container's file system, so a symbolic link must not lead the builder out of the workspace.
+_CHECKS: Final = f"""\
+fail() {{ printf 'ERROR: %s\\n' "$1" >&2; exit 1; }}
+[ -d "$context" ] || fail "there is no directory $context: set 'context'"
+[ -f "$dockerfile" ] || fail "there is no file $dockerfile: set 'dockerfile' or 'context'"
+for path in "$context" "$dockerfile" "${{dockerfile%/*}}"; do
+  case "$(realpath "$path")/" in {WORKSPACE}/*) ;; *) fail "$path is a link that leaves the workspace" ;; esac
+done
+mkdir -p "$DOCKER_CONFIG"
+[ -z "${{LOGINS:-}}" ] || ln -sf "$LOGINS" "$DOCKER_CONFIG/config.json"
+"""
+_READ_DIGEST: Final = r"""
+digest=$(sed -n 's/^ *"containerimage.digest": "\(sha256:[0-9a-f]*\)".*/\1/p' "$DOCKER_CONFIG/result")
+[ -n "$digest" ] || fail "the builder reported no digest"
+"""
+_TAG: Final = f'image={BUILT_REPOSITORY}:${{digest#*:}}; docker image tag "$digest" "$image"'
+_OUTPUTS: Final = """
+put() { [ -z "$1" ] || printf %s "$3" >"$1/$2"; }
+put "$PISTAGE_OUTPUTS" image "$image"; put "$PISTAGE_OUTPUTS" digest "$digest"
+put "$PISTAGE_ENV" BUILD_IMAGE "$image"; put "$PISTAGE_ENV" BUILD_DIGEST "$digest"
+printf 'image: %s\\n' "${image:-$digest}"
+"""
+
+
+def build_script(
+    options: BuildOptions, agent_env: Mapping[str, str], *, repository: str, always_pulls: bool, note: str
+) -> str:
+    """Return the script of a build. It needs `agent_env`, `CLIENT_VARIABLES` and the `secret_files`.
+
+    If the build pushes, the output `image` names `repository`, or is empty without one. `note` is printed at the end.
+    """
+    words = [*map(shlex.quote, _flags(options, agent_env)), *["--pull"] * always_pulls]
+    words += (shlex.quote(f"--secret=id={name},src=") + f'"$SECRET_{at}"' for at, name in enumerate(options.secrets))
+    pushed = repository and shlex.quote(f"{repository}@") + "$digest"
+    name_image = f"image={pushed}" if options.pushes else _TAG
+    return (
+        f"context={shlex.quote(options.context)} dockerfile={shlex.quote(options.dockerfile)}\n{_CHECKS}"
+        f'docker buildx build {" ".join(words)} --metadata-file="$DOCKER_CONFIG/result" --file="$dockerfile" "$context"'
+        f"{_READ_DIGEST}{name_image}{_OUTPUTS}{note and shlex.join(['echo', note])}"
+    )
+
+
+def secret_files(options: BuildOptions) -> dict[str, str]:
+    """Return the build secrets and the client's config.json with the logins, keyed by the variable with their path."""
+    files = {f"SECRET_{at}": value for at, value in enumerate(options.secrets.values())}
+    pairs = {address_of(registry): f"{one.username}:{one.password}" for registry, one in options.logins.items()}
+    auths = {address: {"auth": b64encode(pair.encode()).decode()} for address, pair in pairs.items()}
+    return files | ({"LOGINS": json.dumps({"auths": auths})} if auths else {})
+
+
+def _flags(options: BuildOptions, agent_env: Mapping[str, str]) -> Iterator[str]:
+    # A provenance attestation records the time, so it would give every build another digest.
+    yield from ("--progress=plain", "--provenance=false")
+    # Without a value, an argument comes from the client's environment, which keeps a proxy's password out of argv.
+    yield from (f"--build-arg={name}" for name in agent_env if name.lower() in (*PROXIES, NO_PROXY))
+    yield from (f"--build-arg={name}={value}" for name, value in options.args.items())
+    yield from (f"--label={name}={value}" for name, value in options.labels.items())
+    yield from (f"--tag={tag}" for tag in options.tags)
+    yield from (f"--platform={platform}" for platform in options.platforms)
+    if CA_BUNDLE in agent_env.values() and _CA_SECRET_ID not in options.secrets:
+        yield f"--secret=id={_CA_SECRET_ID},src={CA_BUNDLE}"
+    if options.target:
+        yield f"--target={options.target}"
+    if options.pushes:
+        # The layers of a base image from the agent's own store arrive uncompressed.
+        yield "--output=type=image,push=true,force-compression=true"
+    if not options.uses_cache:
+        yield "--no-cache"
+    if options.cache_image:
+        yield f"--cache-from=type=registry,ref={options.cache_image}"
+    if options.cache_image in options.pushed_names:
+        yield f"--cache-to=type=registry,mode=max,ref={options.cache_image}"

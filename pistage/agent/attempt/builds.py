@@ -1,0 +1,128 @@
+"""Prepares a `build` step: decides whether it pushes, fetches its stored logins, and explains its failures."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from pistage.agent.attempt.build_script import CLIENT_VARIABLES, build_script, secret_files
+from pistage.agent.logs.masking import Masks
+from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin, StepCommand
+from pistage.agent.runtimes.common.registry.logins import auth_of
+from pistage.config.addresses import is_loopback
+from pistage.core.plans.build_options import BuildOptions, build_options
+from pistage.core.plans.git import GitEvent
+from pistage.core.plans.plan import FailureClass, Step
+from pistage.core.plans.registries import registry_of
+from pistage.core.plans.secrets import PUSH_LOGIN
+from pistage.core.runtimes import PullPolicy
+from pistage.core.values.text import truncate_end
+from pistage.errors import Code, PistageError
+from pistage.value import Frozen, Hidden, replace
+from pistage.wire import Assign
+
+#: How much of the end of a build's log is searched for hints. BuildKit quotes a failed command after its output.
+BUILD_TAIL_BYTES: Final = 32_768
+_ERROR: Final = re.compile(r"^ERROR: (?:failed to build: )?(?:failed to solve: )?(.+)", re.MULTILINE)
+_ERROR_CHARS_MAX: Final = 400
+_DENIED: Final = re.compile(
+    r"(?:failed to push|error writing) .*(?:denied|unauthorized|forbidden|authorization failed|no basic auth)",
+    re.IGNORECASE,
+)
+_NO_EMULATION: Final = (
+    "the agent's machine has no emulator for a platform that RUN needs: install QEMU there (on Debian, the package "
+    "qemu-user-static), or require an agent of that architecture"
+)
+
+
+class PreparedBuild(Frozen):
+    """A build that is ready to run, with all its logins."""
+
+    options: BuildOptions
+    script: Hidden[str]
+    agent_env: Hidden[Mapping[str, str]]
+
+    def command(self, key: str, *, has_secrets: bool) -> StepCommand:
+        """Return the command of one try. `has_secrets` tells whether the step or the agent's variables have any."""
+        files, env = secret_files(self.options), {**self.agent_env, **CLIENT_VARIABLES}
+        return StepCommand(
+            key=key, script=self.script, env=env, user="0", has_secrets=has_secrets or bool(files), secret_files=files
+        )
+
+    @property
+    def passwords(self) -> list[str]:
+        """Return the strings to mask for the logins, including the pairs that HTTP Basic authentication encodes."""
+        logins = self.options.logins.values()
+        return [text for one in logins for text in (one.password, f"{one.username}:{one.password}")]
+
+    def hint(self, last_words: str) -> str:
+        """Return the cause of a failure, and its remedy if one is known, from the end of the step's stderr."""
+        error = "".join(_ERROR.findall(last_words)[-1:])
+        if self.options.platforms and "exec format error" in last_words:
+            return _NO_EMULATION
+        registries = sorted(map(registry_of, self.options.pushed_names), key=lambda one: one not in error)
+        if not (registries and _DENIED.match(error)):
+            return truncate_end(error, _ERROR_CHARS_MAX)
+        if (registry := registries[0]) in self.options.logins:
+            return f"{registry} refused the push: check the password, and that the user may write to the repository"
+        return f"{registry} refused the push without a login: store one with `{_login_command(registry)}`"
+
+
+async def prepare_build(
+    assign: Assign,
+    step: Step,
+    step_env: Mapping[str, str],
+    agent_env: Mapping[str, str],
+    *,
+    fetch_login: FetchLogin,
+    masks: Masks,
+) -> PreparedBuild:
+    """Prepare the build of `step`, whose variables and secrets are `step_env`.
+
+    Raises ExecutionError if an option is invalid, or if the run may not use a stored login that the push needs.
+    """
+    assert step.build is not None
+    try:
+        options = build_options(step.build, step.workdir, step_env)
+    except PistageError as error:
+        raise ExecutionError(FailureClass.FAILURE, str(error)) from None
+    options = await _with_stored_logins(options, assign, fetch_login)
+    note = ""
+    if assign.git is not None and assign.git.event is GitEvent.LOCAL and (registry := _without_login(options)):
+        options = replace(options, pushes=False)
+        remedy = f"to push from here, run `{_login_command(registry)} --server ''`"
+        note = f"not pushed: this is a run of a working tree, and there is no login for {registry}; {remedy}"
+    # Outputs are not confidential, and a tag may contain a user name that is stored as a secret.
+    repository = next((name for name in map(_repository, options.tags) if not masks.secret_in(name)), "")
+    if options.pushes and not repository:
+        note = "the output 'image' is empty, because every tag contains a secret"
+    always_pulls = assign.task.context_of(step).pull is PullPolicy.ALWAYS
+    script = build_script(options, agent_env, repository=repository, always_pulls=always_pulls, note=note)
+    return PreparedBuild(options=options, script=script, agent_env=agent_env)
+
+
+async def _with_stored_logins(options: BuildOptions, assign: Assign, fetch_login: FetchLogin) -> BuildOptions:
+    logins = dict(options.logins)
+    for registry in sorted(set(map(registry_of, options.pushed_names)) - logins.keys()):
+        try:
+            if (login := await fetch_login(assign, PUSH_LOGIN + registry)) is not None:
+                logins[registry] = auth_of(registry, login)
+        except PistageError as refusal:
+            failure = FailureClass.LOST if refusal.code is Code.STALE_FENCE else FailureClass.REFUSED
+            raise ExecutionError(failure, f"cannot push to {registry}: {refusal}") from None
+    return replace(options, logins=logins)
+
+
+def _without_login(options: BuildOptions) -> str:
+    """Return a registry on another machine that the build pushes to without a login, or ""."""
+    registries = (one for one in map(registry_of, options.pushed_names) if one not in options.logins)
+    return next((one for one in registries if not is_loopback(re.sub(r":\d+$", "", one).strip("[]"))), "")
+
+
+def _repository(tag: str) -> str:
+    return re.sub(r":[^:/]*$", "", tag)
+
+
+def _login_command(registry: str) -> str:
+    return f"pistage registry login {registry} --push"

@@ -1,0 +1,163 @@
+"""Resolves the options of a `build` step against the step's variables, and validates them.
+
+Every function raises an `invalid` error for a bad value.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Final
+
+from pistage.core.plans.builds import Build, BuildLogin, BuildValue
+from pistage.core.plans.plan import RegistryAuth, Task
+from pistage.core.plans.registries import (
+    DOCKER_HUB,
+    NAME_AND_TAG,
+    check_registry_username,
+    registry_host,
+    registry_of,
+    without_registry,
+)
+from pistage.core.plans.secrets import PUSH_LOGIN
+from pistage.core.values.text import truncate_end
+from pistage.errors import Code, PistageError
+from pistage.value import Frozen, Hidden
+
+_WORKSPACE: Final = "/workspace"
+_PLATFORM: Final = re.compile(r"[a-z0-9]+(?:/[a-z0-9_.-]+){0,2}")
+
+
+class BuildOptions(Frozen):
+    """The validated options of one build.
+
+    `context` and `dockerfile` are absolute paths in the workspace. `secrets` is keyed by id, and `logins` by registry.
+    `cache_image` is "" unless a registry holds the layer cache.
+    """
+
+    context: str
+    dockerfile: str
+    target: str
+    args: Hidden[Mapping[str, str]]
+    labels: Hidden[Mapping[str, str]]
+    tags: tuple[str, ...]
+    platforms: tuple[str, ...]
+    secrets: Hidden[Mapping[str, str]]
+    logins: Mapping[str, RegistryAuth]
+    pushes: bool
+    uses_cache: bool
+    cache_image: str
+
+    @property
+    def pushed_names(self) -> tuple[str, ...]:
+        """Return the images that the build writes to registries. Only a build that pushes updates `cache_image`."""
+        return tuple(filter(None, (*self.tags, self.cache_image))) if self.pushes else ()
+
+
+def build_options(build: Build, workdir: str, env: Mapping[str, str]) -> BuildOptions:
+    """Resolve a build's options. `env` has the step's variables and secrets."""
+    context = workspace_path(workdir, _text(build.context, env))
+    dockerfile, cache = _text(build.dockerfile, env), _text(build.cache, env).strip()
+    options = BuildOptions(
+        context=context,
+        dockerfile=workspace_path(workdir, dockerfile) if dockerfile else f"{context}/Dockerfile",
+        target=_text(build.target, env).strip(),
+        args=dict(_pairs(build.args, env, defaults=env)),
+        labels=dict(_pairs(build.labels, env)),
+        tags=tuple(dict.fromkeys(checked_tag(one) for tag in build.tags for one in entries_in(_text(tag, env)))),
+        platforms=tuple(checked_platform(one) for some in build.platforms for one in entries_in(_text(some, env))),
+        secrets={name: env[variable] for name, variable in build.secrets},
+        logins=dict(_login(one, env) for one in build.logins),
+        pushes=_text(build.push, env) == "true",
+        uses_cache=cache != "false",
+        cache_image="" if cache in {"", "true", "false"} else checked_tag(cache),
+    )
+    if options.pushes and not options.tags:
+        raise PistageError(Code.INVALID, "'push' needs a tag, but 'tags' is empty", hint="give one, or do not push")
+    if {options.cache_image, f"{options.cache_image}:latest"} & {*options.tags}:
+        hint = "give the cache a tag of its own, such as NAME:cache"
+        raise PistageError(Code.INVALID, f"the cache would overwrite the image {cache}", hint=hint)
+    return options
+
+
+def push_logins_of(task: Task, secrets: Iterable[str]) -> list[str]:
+    """Return the names among `secrets` of the stored logins that a build of the task may push with."""
+    logins = (name for name in secrets if name.startswith(PUSH_LOGIN))
+    return [name for name in logins if _may_push_to(task, name.removeprefix(PUSH_LOGIN))]
+
+
+def entries_in(text: str) -> list[str]:
+    """Split a list of tags or platforms at commas and line breaks."""
+    return [entry.strip() for entry in re.split("[,\n]", text) if entry.strip()]
+
+
+def checked_tag(name: str) -> str:
+    """Return the name of an image to build, with its host in lower case."""
+    if re.fullmatch(NAME_AND_TAG, rest := without_registry(name)):
+        with suppress(PistageError):  # `shop:feature/login` seems to have a bad host, but has a bad tag
+            return name if rest == name else f"{registry_host(registry_of(name))}/{rest}"
+    hint = "write [REGISTRY/]NAME[:TAG], with NAME in lower case and only letters, digits, '_', '.' and '-' in TAG"
+    raise PistageError(Code.INVALID, f"{_quoted(name)} is not a valid image tag", hint=hint)
+
+
+def checked_platform(text: str) -> str:
+    if not _PLATFORM.fullmatch(text):
+        hint = "write OS/ARCHITECTURE, such as linux/arm64"
+        raise PistageError(Code.INVALID, f"{_quoted(text)} is not a valid platform", hint=hint)
+    return text
+
+
+def workspace_path(workdir: str, text: str) -> str:
+    """Return the absolute path of a build's context or Dockerfile."""
+    path = posixpath.normpath(posixpath.join(workdir, text))
+    if not f"{path}/".startswith(f"{_WORKSPACE}/"):
+        hint = f"a build reads only files in {_WORKSPACE}: copy them there"
+        raise PistageError(Code.INVALID, f"{_quoted(path)} is outside the workspace", hint=hint)
+    return path
+
+
+def _may_push_to(task: Task, registry: str) -> bool:
+    """Return whether a build of the task may push to `registry`. A name from a variable may be on any registry."""
+    builds = (step.build for step in task.steps() if step.build and step.build.may_push and step.skip_reason is None)
+    names = [name for build in builds for name in (*build.tags, build.cache) if name.text not in {"true", "false"}]
+    return any(name.variable or registry in map(registry_of, entries_in(name.text)) for name in names)
+
+
+def _text(value: BuildValue, env: Mapping[str, str]) -> str:
+    if (text := value.value_in(env)) is None:
+        hint = "set it in 'env', or write it to $PISTAGE_ENV in an earlier step"
+        raise PistageError(Code.INVALID, f"the build reads the variable {value.variable}, which is not set", hint=hint)
+    return text
+
+
+def _pairs(
+    values: Sequence[BuildValue], env: Mapping[str, str], defaults: Mapping[str, str] | None = None
+) -> Iterator[tuple[str, str]]:
+    """Yield names and values. As in `docker build`, a lone name takes its value from `defaults`, if they are given."""
+    for value in values:
+        if value.name:
+            yield value.name, _text(value, env)
+            continue
+        for line in filter(None, map(str.strip, _text(value, env).split("\n"))):
+            name, has_value, text = line.partition("=")
+            if not name:
+                raise PistageError(Code.INVALID, f"{_quoted(line)} has no name", hint="write NAME=VALUE")
+            if has_value or defaults is None:
+                yield name, text
+            elif name in defaults:
+                yield name, defaults[name]
+
+
+def _login(login: BuildLogin, env: Mapping[str, str]) -> tuple[str, RegistryAuth]:
+    # As `docker login` does, accept a URL or the name of a repository.
+    host = _text(login.registry, env).strip().rpartition("://")[2].partition("/")[0]
+    if not (username := _text(login.username, env).strip()):
+        raise PistageError(Code.INVALID, "the user name of a login is empty", hint="set 'username'")
+    check_registry_username(username)
+    return registry_host(host or DOCKER_HUB), RegistryAuth(username=username, password=env[login.password])
+
+
+def _quoted(text: str) -> str:
+    return repr(truncate_end(text, 200))

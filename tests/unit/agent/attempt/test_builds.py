@@ -1,0 +1,179 @@
+"""Tests of how the options of a `build` step become a command."""
+
+import base64
+import json
+import shlex
+from typing import Any
+
+import pytest
+
+from pistage.agent.attempt.builds import PreparedBuild, prepare_build
+from pistage.agent.logs.masking import Masks
+from pistage.agent.runtimes.common.contract import CA_BUNDLE, ExecutionError
+from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.plans.plan import FailureClass
+from pistage.errors import Code, PistageError
+from pistage.value import replace
+from pistage.wire import Assign
+from pistage.wire.secrets import RegistryLogin
+from tests.support.agent.fake_master import an_assign
+from tests.support.core.definition.documents import only_task
+
+SECRET = "a secret value"
+STORED = {"push:ghcr.io": RegistryLogin(username="ci", password="stored password")}
+PUSH = {"tags": ["ghcr.io/team/app:1"], "push": True}
+X = {"from_env": "X"}
+
+
+async def fetch_login(_: Assign, name: str) -> RegistryLogin | None:
+    if name == "push:closed.io":
+        raise PistageError(Code.FORBIDDEN, "only for main")
+    return STORED.get(name)
+
+
+async def prepared(
+    build: Any,
+    env: dict[str, str] | None = None,
+    *,
+    agent: dict[str, str] | None = None,
+    local: bool = False,
+    **keys: Any,
+) -> PreparedBuild:
+    task = only_task(json.dumps({"name": "B", "uses": {"image": {"build": build, **keys}}}))
+    (step,) = task.steps()
+    git = GitFacts(repository="", event=GitEvent.LOCAL, commit="") if local else None
+    variables = {use.variable: SECRET for use in step.secrets} | (env or {})
+    assign = replace(an_assign(task), git=git)
+    return await prepare_build(assign, step, variables, agent or {}, fetch_login=fetch_login, masks=Masks([SECRET]))
+
+
+def flags_of(build: PreparedBuild) -> list[str]:
+    words = shlex.split(build.script)
+    return words[words.index("buildx") + 2 : words.index("--metadata-file=$DOCKER_CONFIG/result")]
+
+
+async def test_a_plain_build_neither_pushes_nor_pulls_nor_attests() -> None:
+    build = await prepared(True)
+    assert flags_of(build) == ["--progress=plain", "--provenance=false"]
+    assert (build.options.context, build.options.dockerfile) == ("/workspace", "/workspace/Dockerfile")
+    assert not build.command("1", has_secrets=False).has_secrets
+    assert "--pull" in flags_of(await prepared(True, pull="always"))
+
+
+async def test_text_of_a_pipeline_stays_one_value_of_one_option() -> None:
+    text = "a, b=c\n--push '$(id)' \"`id`\" --allow=security.insecure"
+    build = await prepared({"args": {"--A": X}, "labels": {"l": X}, "target": X}, {"X": text, "DOCKER_HOST": "tcp://x"})
+    assert flags_of(build)[2:] == [f"--build-arg=--A={text}", f"--label=l={text}", f"--target={text}"]
+    env = build.command("1", has_secrets=False).env
+    assert "X" not in env and env["DOCKER_HOST"].startswith("unix://") and env["BUILDX_GIT_INFO"] == "false"
+
+
+async def test_a_string_in_a_list_holds_several_entries() -> None:
+    env = {
+        "X": "A=1,2\n\n B=x=y\nSET\nUNSET",
+        "SET": "yes",
+        "TAGS": "a:1, GHCR.io/b\n\na:1",
+        "P": "linux/amd64,linux/arm/v7",
+    }
+    build = {"args": [X], "labels": ["lone"], "tags": {"from_env": "TAGS"}, "platforms": {"from_env": "P"}}
+    assert flags_of(await prepared(build, env))[2:] == [
+        *("--build-arg=A=1,2", "--build-arg=B=x=y", "--build-arg=SET=yes", "--label=lone="),
+        *("--tag=a:1", "--tag=ghcr.io/b", "--platform=linux/amd64", "--platform=linux/arm/v7"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("build", "value", "reason"),
+    [
+        ({"target": {"from_env": "Y"}}, "", "the build reads the variable Y, which is not set"),
+        ({"tags": X}, "shop:feature/login", "'shop:feature/login' is not a valid image tag"),
+        ({"tags": X}, "shop:", "not a valid image tag"),
+        ({"tags": X}, "--push", "not a valid image tag"),
+        ({"tags": X}, "shop,registry.insecure=true", "not a valid image tag"),
+        ({"tags": X}, f"shop@sha256:{'0' * 64}", "not a valid image tag"),
+        ({"tags": X}, 'a"b.io/shop', "not a valid image tag"),
+        ({"tags": X, "push": True}, " ,\n", "'push' needs a tag"),
+        ({"cache": X}, "shop,type=local,src=/dev/shm", "not a valid image tag"),
+        ({"cache": X, "tags": "shop:latest"}, "shop", "the cache would overwrite the image"),
+        ({"platforms": X}, "linux arm", "not a valid platform"),
+        ({"args": [X]}, "=1", "has no name"),
+        ({"context": X}, "a/../../dev/shm", "'/dev/shm' is outside the workspace"),
+        ({"dockerfile": X}, "/workspace2/Dockerfile", "is outside the workspace"),
+        ({"login": {"username": X, "password": "p"}}, "", "the user name of a login is empty"),
+        (PUSH | {"tags": X}, "closed.io/app", "cannot push to closed.io: only for main"),
+    ],
+)
+async def test_a_bad_option_fails_the_step_with_its_reason(build: Any, value: str, reason: str) -> None:
+    with pytest.raises(ExecutionError) as raised:
+        await prepared(build, {"X": value})
+    assert reason in raised.value.reason and raised.value.failure is not FailureClass.LOST
+
+
+async def test_secrets_and_logins_are_only_in_secret_files_and_are_masked() -> None:
+    own = {"username": "me", "password": "hub"}
+    agent = {"https_proxy": "http://me:proxy-password@proxy", "SSL_CERT_FILE": CA_BUNDLE}
+    build = await prepared(
+        {"tags": "ghcr.io/a/b,me/b", "push": True, "login": own, "secrets": {"npm": "n"}}, agent=agent
+    )
+    command = build.command("1", has_secrets=False)
+    auths = json.loads(command.secret_files["LOGINS"])["auths"]
+    assert {host: base64.b64decode(one["auth"]).decode() for host, one in auths.items()} == {
+        "https://index.docker.io/v1/": f"me:{SECRET}",
+        "ghcr.io": "ci:stored password",
+    }
+    masks = Masks([]).plus(build.passwords)
+    assert [masks.in_text(one["auth"]) for one in auths.values()] == ["***", "***"]
+    assert command.has_secrets and command.secret_files["SECRET_0"] == SECRET
+    assert masks.secret_in(f"{command.script} {command.env} {build!r}") is None and "proxy-password" not in build.script
+    wanted = {"--secret=id=npm,src=$SECRET_0", "--build-arg=https_proxy", f"--secret=id=ca-bundle,src={CA_BUNDLE}"}
+    assert wanted <= {*flags_of(build)}
+
+
+async def test_only_a_build_that_pushes_writes_the_registry_cache() -> None:
+    cache = {"cache": "ghcr.io/team/app:cache"}
+    read, write = (
+        f"--cache-{way}ref=ghcr.io/team/app:cache" for way in ("from=type=registry,", "to=type=registry,mode=max,")
+    )
+    assert flags_of(await prepared(PUSH | cache))[-2:] == [read, write]
+    assert flags_of(await prepared(cache))[2:] == [read]
+    assert flags_of(await prepared({"cache": False}))[2:] == ["--no-cache"]
+
+
+@pytest.mark.parametrize(
+    ("tags", "pushes"),
+    [("ghcr.io/a", True), ("localhost:5000/a,127.0.0.1:5000/a", True), ("quay.io/a", False), ("ghcr.io/a,shop", False)],
+)
+async def test_a_working_tree_is_pushed_only_with_a_login_or_to_this_machine(tags: str, *, pushes: bool) -> None:
+    build = await prepared(PUSH | {"tags": tags}, local=True)
+    assert (build.options.pushes, "not pushed" in build.script) == (pushes, not pushes)
+    assert (await prepared(PUSH | {"tags": tags})).options.pushes
+
+
+async def test_the_output_names_the_first_tag_without_a_secret() -> None:
+    env = {"X": "secret-user/app:1"}
+    for tags, line in (([X, "localhost:5000/app:1"], "image=localhost:5000/app@$digest"), ([X], "image=")):
+        task = only_task(json.dumps({"name": "B", "uses": {"image": {"build": {"tags": tags, "push": True}}}}))
+        about = (an_assign(task), task.first_step(), env, {})
+        build = await prepare_build(*about, fetch_login=fetch_login, masks=Masks(["secret-user"]))
+        assert line in build.script.splitlines()
+
+
+@pytest.mark.parametrize(
+    ("build", "log", "hint"),
+    [
+        (
+            PUSH | {"tags": "ghcr.io/a,quay.io/a"},
+            "ERROR: failed to build: failed to solve: failed to push quay.io/a:latest: 401 Unauthorized",
+            "quay.io refused the push without a login: store one with `pistage registry login quay.io --push`",
+        ),
+        (
+            PUSH,
+            "ERROR: failed to solve: failed to push ghcr.io/team/app:1: 403 Forbidden",
+            "ghcr.io refused the push: ",
+        ),
+        (PUSH, "ERROR: failed to solve: base:1: pull access denied", "base:1: pull access denied"),
+        ({"platforms": "linux/s390x"}, "exec /bin/sh: exec format error\nERROR: x", "the agent's machine has no emul"),
+    ],
+)
+async def test_a_failure_is_explained(build: Any, log: str, hint: str) -> None:
+    assert (await prepared(build)).hint(f"#1 ERROR: other\n{log}\n").startswith(hint)

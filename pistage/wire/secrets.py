@@ -50,7 +50,10 @@ class ManyGivenSecrets(Frozen):
 
 
 class RegistryLoginRequest(Frozen):
-    """An agent's request for the container registry credentials that a task attempt needs to pull an image."""
+    """An agent's request for the container registry credentials that a task attempt needs to pull an image.
+
+    For a push, `registry` is the name of the secret that holds the login: `PUSH_LOGIN`, then the host.
+    """
 
     attempt_id: str
     fence: int

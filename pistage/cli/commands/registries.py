@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from typing import Any, Final
 
 import click
 
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
+from pistage.cli.commands.secrets import scope_text
 from pistage.cli.connection import call_cluster, connected
 from pistage.cli.screen import stdio
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
 from pistage.core.plans.registries import check_registry_username, registry_host
+from pistage.core.plans.secrets import PUSH_LOGIN
 from pistage.errors import Code, PistageError
 from pistage.files import read_text
 
@@ -25,7 +28,7 @@ registry_verb = CommandGroup(
     "registry",
     aliases={"add": "login", "rm": "logout"},
     help="""Manage credentials for container registries. They are stored encrypted, and agents use them to pull the
-    images of all steps.
+    images of all steps. Builds push only with credentials that were stored with --push.
     """,
 )
 
@@ -42,10 +45,21 @@ async def list_registries(client: Client, *, fmt: str) -> None:
         "SCOPE": _users,
     }
     stdio.print_items(await all_items(client.fetch_registries), columns, fmt=fmt, name="name")
+    for secret in await all_items(client.fetch_secrets) if fmt == "table" else ():
+        if secret["name"].startswith(PUSH_LOGIN):
+            stdio.print_message(_pushers(secret))
+
+
+def _pushers(secret: Any) -> str:
+    return f"{secret['name'].removeprefix(PUSH_LOGIN)}: builds push with a stored login, for {scope_text(secret)}"
 
 
 def _users(login: Any) -> str:
     return "every run, untrusted ones too" if login["untrusted"] else "every run"
+
+
+def _restriction(flag: str, key: str, metavar: str, what: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    return click.option(flag, key, multiple=True, metavar=metavar, help=f"With --push: restrict to {what}; repeatable.")
 
 
 @registry_verb.command(
@@ -54,20 +68,49 @@ def _users(login: Any) -> str:
 
     HOST is the first part of an image name, such as ghcr.io or registry.example.org:5000. Docker Hub is docker.io. The
     password is read from standard input or from a hidden prompt.
+
+    With --push, the credentials are only for `build` steps that push, and never for untrusted runs. They are stored
+    as the secret push:HOST. Restrictions that you omit keep their values; `pistage secret set` can remove them.
     """,
 )
 @click.argument("host")
 @click.option("-u", "--username", metavar="USER", help="User name. Default: prompt for it.")
 @click.option("--untrusted", is_flag=True, help="Also use the credentials for untrusted runs.")
+@click.option("--push", is_flag=True, help="Store the credentials for pushes instead of pulls.")
+@_restriction("--repo", "repositories", "REPOSITORY", "this repository")
+@_restriction("--branch", "branches", "PATTERN", "matching branches of --repo")
+@_restriction("--tag", "tags", "PATTERN", "matching Git tags of --repo")
+@_restriction("--environment", "environments", "ENVIRONMENT", "deployments that meet this environment's rule")
+@_restriction("--approved-by", "approved_by", "WHO", "tasks that this user, role:ROLE or group:GROUP has approved")
+@_restriction("--agent", "agents", "LABEL=VALUE", "agents with this label")
 @stdio.result_option
 @options.client_options
 def log_in(
-    *, host: str, username: str | None, untrusted: bool, config: Config[ClientConfig], fmt: str = "table"
+    *,
+    host: str,
+    username: str | None,
+    untrusted: bool,
+    config: Config[ClientConfig],
+    fmt: str = "table",
+    push: bool = False,
+    **restrictions: tuple[str, ...],
 ) -> None:
     host = registry_host(host)
+    rule = {key: list(values) for key, values in restrictions.items() if values}
+    if push and untrusted:
+        raise click.UsageError("--untrusted cannot be used with --push")
+    if rule and not push:
+        raise click.UsageError("restrictions such as --repo need --push; every trusted run may pull")
     if username is None:
         username = _asked_username(host)
     check_registry_username(username)
+    if push:
+        refs: dict[str, list[str]] = {"branches": [], "tags": []} if rule.keys() & {"branches", "tags"} else {}
+        sent = {**refs, **rule, "value": f"{username}:{_password(username, host)}"}
+        secret = call_cluster(config, lambda client: client.put_secret(PUSH_LOGIN + host, sent), may_found=True)
+        stdio.print_message(f"{_pushers(secret)}; pulls use the login that is stored without --push")
+        stdio.print_result(secret, fmt=fmt)
+        return
     body = {"username": username, "password": _password(username, host), "untrusted": untrusted}
     login = call_cluster(config, lambda client: client.put_registry(host, body), may_found=True)
     stdio.print_message(f"{login['name']}: images are pulled as {login['username'] or username}, for {_users(login)}")
@@ -103,14 +146,15 @@ def _password(username: str, host: str) -> str:
     "logout", help="Delete the credentials for registries. Agents keep the images that they have pulled."
 )
 @click.argument("hosts", nargs=-1, required=True)
+@click.option("--push", is_flag=True, help="Delete the credentials for pushes instead of pulls.")
 @stdio.result_option
 @options.client_options
-def log_out(*, hosts: tuple[str, ...], config: Config[ClientConfig], fmt: str = "table") -> None:
+def log_out(*, hosts: tuple[str, ...], config: Config[ClientConfig], fmt: str = "table", push: bool = False) -> None:
     registries = [registry_host(host) for host in hosts]
 
     async def remove(client: Client) -> None:
         for registry in registries:
-            await client.delete_registry(registry)
+            await (client.delete_secret(PUSH_LOGIN + registry) if push else client.delete_registry(registry))
             stdio.print_message(f"{registry}: credentials removed")
 
     call_cluster(config, remove)

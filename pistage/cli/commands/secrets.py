@@ -47,13 +47,13 @@ async def list_secrets(client: Client, *, fmt: str) -> None:
         "VERSION": lambda one: str(one["version"]),
         "UPDATED": stdio.age_of("at"),
         "OWNER": lambda one: str(one["owner"]),
-        "SCOPE": _users,
+        "SCOPE": scope_text,
         "SOURCE": lambda one: str(one.get("source") or "built-in"),
     }
     stdio.print_items(await all_items(client.fetch_secrets), columns, fmt=fmt, name="name")
 
 
-def _users(secret: Any) -> str:
+def scope_text(secret: Any) -> str:
     """Describe which runs and agents may use a secret."""
     runs = f"action {' or '.join(secret['actions'])}" if secret["actions"] else "every run"
     if repositories := secret.get("repositories"):
@@ -176,7 +176,7 @@ def set_secret(
             raise
         body["value"] = value = _prompted(name)
         secret = call_cluster(config, lambda client: client.put_secret(name, body), may_found=True)
-    stdio.print_message(f"{name}: version {secret['version']}, for {_users(secret)}")
+    stdio.print_message(f"{name}: version {secret['version']}, for {scope_text(secret)}")
     for finding in secret.get("warnings") or []:
         stdio.print_message(findings.line(finding, name), fg="yellow")
     if value is not None and len(value.strip()) < limits.MASK_CHARS_MIN:

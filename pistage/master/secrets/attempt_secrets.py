@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from pistage import wire
 from pistage.core import codec
-from pistage.core.approvals import describe_secret_requirement
+from pistage.core.approvals import ApprovalTerms, describe_secret_requirement
 from pistage.core.demand import constraint_text, is_met
 from pistage.core.machine.repositories.rows import RepositoryStanding
 from pistage.core.model import AgentInfo
@@ -87,9 +87,7 @@ async def secrets_for(
     - `forbidden` if a secret is not allowed for this run, step or agent.
     """
     row = await attempt_queries.requesting_attempt(snapshot, request, agent_id)
-    # A cancelled task may have no cleanup time left, for example after the run's owner was removed.
-    if row["cleanup_until"] is not None and row["cleanup_until"] <= wire.now_ms():
-        raise PistageError(Code.STALE_FENCE, "this task was cancelled, and has no time left for cleanup")
+    _refuse_if_out_of_time(row)
     values: dict[str, str] = {}
     places: dict[str, str] = {}
     task = json.loads(row["spec"])
@@ -123,6 +121,20 @@ async def secrets_for(
     names = ",".join((*values, *places))
     log.debug("attempt=%s agent=%s may have secrets=%s", request.attempt_id, row["agent_name"], names)
     return GrantedSecrets(values, places, row, tokens)
+
+
+async def refuse_unless_for_attempt(snapshot: Snapshot, attempt: Row, name: str, rule: SecretRule) -> None:
+    """Apply the checks of `secrets_for` to a secret that a running attempt requests later, on no action's behalf."""
+    use = StepSecret(variable="", name=name, is_exposed=True)
+    _refuse_if_out_of_time(attempt)
+    _refuse_unless_same_repository(attempt)
+    await shell_rule.refuse_if_debugged(snapshot, attempt, [use])
+    await _refuse_unless_allowed(snapshot, attempt, await environment_grants.load_target(snapshot, attempt), use, rule)
+    if (approval := await approval_queries.given_to(snapshot, attempt["run_id"], attempt["task_name"])) is not None:
+        await guarded_code.refuse_unless_as_approved(snapshot, attempt)
+        if name not in codec.from_json(ApprovalTerms, approval["terms"]).secrets:
+            reason = f"the secret {name!r} was created after the approval was asked, so that approval does not cover it"
+            raise PistageError(Code.FORBIDDEN, reason, hint="pistage retry RUN --failed asks again")
 
 
 async def refuse_unless_for_task(
@@ -190,6 +202,12 @@ async def _refuse_unless_usable(
 
 def _stored_names(uses: Sequence[StepSecret]) -> list[str]:
     return [stored_name_of(use.name) for use in uses]
+
+
+def _refuse_if_out_of_time(row: Row) -> None:
+    # A cancelled task may have no cleanup time left, for example after the run's owner was removed.
+    if row["cleanup_until"] is not None and row["cleanup_until"] <= wire.now_ms():
+        raise PistageError(Code.STALE_FENCE, "this task was cancelled, and has no time left for cleanup")
 
 
 def _passwords_of(task: Mapping[str, Any]) -> list[str]:

@@ -1,15 +1,17 @@
-"""Container registry credentials: stored encrypted like secrets, and given to agents that pull an attempt's image."""
+"""Container registry credentials: stored encrypted like secrets, and given to agents that pull or push an image."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from sqlite3 import Row
 
 from pistage.core import codec
+from pistage.core.plans.build_options import push_logins_of
 from pistage.core.plans.registries import registries_of
-from pistage.core.plans.secrets import SECRET_OF_REGISTRY, SecretRule
+from pistage.core.plans.secrets import PUSH_LOGIN, SECRET_OF_REGISTRY, SecretRule
 from pistage.errors import Code, PistageError
-from pistage.master.secrets.attempt_secrets import how_to_run_trusted
+from pistage.master.secrets.attempt_secrets import how_to_run_trusted, refuse_unless_for_attempt
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import attempt_queries
@@ -80,3 +82,26 @@ async def login_for(
         raise PistageError(Code.FORBIDDEN, reason, hint=hint, details={"secret": SECRET_OF_REGISTRY + registry})
     log.debug("attempt=%s was given the login for registry=%s", request.attempt_id, registry)
     return codec.from_json(RegistryLogin, found.value)  # type: ignore[no-any-return]
+
+
+async def push_login_for(store: SecretStore, snapshot: Snapshot, attempt: Row, name: str) -> RegistryLogin:
+    """Authorize and return the login `name`, with which a build of the running `attempt` pushes.
+
+    Raises PistageError `not_found` if it is not stored, and `forbidden` if the attempt may not use it.
+    """
+    if (found := await store.read(snapshot, attempt["project"], name)) is None:
+        raise PistageError(Code.NOT_FOUND, f"there is no secret {name[:300]!r}")
+    task = await task_of_attempt(snapshot, attempt["attempt_id"])
+    try:
+        if task is None or not push_logins_of(task, [name]):
+            raise PistageError(
+                Code.FORBIDDEN, f"this attempt has no build that pushes to {name.removeprefix(PUSH_LOGIN)}"
+            )
+        if attempt["is_untrusted"]:
+            hint = "push only in trusted runs, for example with push: .git.event != 'pull_request'"
+            raise PistageError(Code.FORBIDDEN, "runs that are marked untrusted get no login for pushes", hint=hint)
+        await refuse_unless_for_attempt(snapshot, attempt, name, found.rule)
+    except PistageError as refusal:
+        raise PistageError(refusal.code, refusal.message, hint=refusal.hint, details={"secret": name}) from None
+    username, _, password = found.value.decode().partition(":")
+    return RegistryLogin(username=username, password=password)

@@ -6,7 +6,8 @@ secret that this user may not use.
 A shell can reach every secret of its task, in any step, and those of tasks that share a volume or a network with it.
 Files that the shell leaves behind may affect any later task, so the whole run is marked as debugged.
 
-Registry and checkout credentials are not a concern, because they stay on the agent and never enter a container.
+Credentials for pulls and checkouts are not a concern, because they stay on the agent and never enter a container. A
+login for pushes counts as a secret of every task that may push with it.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from typing import Final
 
 from pistage.core import codec
 from pistage.core.debug_marks import mark_in
-from pistage.core.plans.plan import PROVIDER_TOKEN, StepSecret
+from pistage.core.plans.build_options import push_logins_of
+from pistage.core.plans.plan import PROVIDER_TOKEN, StepSecret, Task
 from pistage.core.plans.secrets import ID_TOKEN, SECRET_GIVEN, SecretRule, secret_uses_of, stored_name_of
 from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
@@ -40,8 +42,11 @@ async def refuse_shell(snapshot: Snapshot, attempt: Row, person: str) -> None:
 
     Raises PistageError `forbidden` if a shell in `attempt` could reach a secret that the user `person` may not use.
     """
+    stored = await secret_queries.rules(snapshot, attempt["project"])
     for task in await shell_queries.reachable_tasks(snapshot, attempt["run_id"], attempt["position"]):
-        for use in secret_uses_of(json.loads(task["spec"]), task["late"]):
+        logins = push_logins_of(codec.from_json(Task, task["spec"]), stored)
+        pushes = [StepSecret(variable="", name=name) for name in logins]
+        for use in (*secret_uses_of(json.loads(task["spec"]), task["late"]), *pushes):
             if what := await _closed_to(snapshot, attempt, use, person, given_since=task["began_at"]):
                 has = "it has" if task["name"] == attempt["task_name"] else f"{task['name']} {_SHARES}, and has"
                 raise PistageError(

@@ -21,12 +21,20 @@ from pistage.core.commands import versions
 from pistage.core.model import Capacity, Feature, HoldOutcome, Result, State, StreamEnd
 from pistage.core.plans.plan import FailureClass
 from pistage.core.plans.reuse import ObservedInputs
+from pistage.core.plans.secrets import PUSH_LOGIN
 from pistage.master.consensus import handshake, members
 from pistage.master.repositories import push_attribution, watch, watcher
 from pistage.master.secrets import suspended_branches
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.state.queries.repositories import deployment_queries
-from pistage.wire.secrets import SECRETS_PATH, GivenSecrets, SecretsRequest
+from pistage.wire.secrets import (
+    REGISTRY_LOGIN_PATH,
+    SECRETS_PATH,
+    GivenSecrets,
+    RegistryLogin,
+    RegistryLoginRequest,
+    SecretsRequest,
+)
 from pistage.wire.stored_files import CacheRequest, FoundCache, pack_fields, unpack_fields
 from tests.support.forges.servers import be_patient
 from tests.support.master.fakes import FakeAgent, a_master, an_agent
@@ -123,6 +131,12 @@ class Cluster:
         """Return the secret values by name, or the reason for the rejection."""
         found = await self._ask(SECRETS_PATH, SecretsRequest(**_attempt(assign), incarnation="i1"), GivenSecrets)
         return found if isinstance(found, str) else dict(found.values)
+
+    async def ask_for_push_login(self, assign: wire.Assign, registry: str) -> tuple[str | None, str]:
+        """Return the password, or else the reason for the rejection."""
+        wanted = RegistryLoginRequest(**_attempt(assign), incarnation="i1", registry=PUSH_LOGIN + registry)
+        found = await self._ask(REGISTRY_LOGIN_PATH, wanted, RegistryLogin)
+        return (None, found) if isinstance(found, str) else (found.password, "")
 
     async def restore_cache(self, assign: wire.Assign) -> str:
         """Return the name of the restored cache bundle, or ""."""

@@ -97,7 +97,8 @@ class Stage:
 
     def note_run(self, run_id: str, name: str, project: Project, pipeline: Pipeline, **more: Any) -> None:
         codes = tuple(filter(None, (project.actions.get(pipeline.action), pipeline.own)))
-        more |= {"secrets": {name for code in codes for name in code.secrets}, "asked_with": dict(project.values)}
+        secrets = {name for code in codes for name in code.secrets} | {pipeline.pushes} - {""}
+        more |= {"secrets": secrets, "asked_with": dict(project.values)}
         run = self.runs[run_id] = Run(run_id, name, project, pipeline, self.now, self.now, self.is_old, **more)
         run.codes, run.addition = codes, project.repositories[run.repository].additions
 
@@ -300,6 +301,10 @@ class Stage:
             given = await self.cluster.ask_for_secrets(assign)
             self.history.append(f"it asks for {task.secrets}: {'refused' if isinstance(given, str) else 'given'}")
             self.oracle.check_secrets(task, given)
+        if run.pipeline.pushes and not isinstance(given, str):
+            password, refusal = await self.cluster.ask_for_push_login(assign, f"{run.pipeline.pushes}.test")
+            self.history.append(f"it asks for the login {run.pipeline.pushes}: {'refused' if refusal else 'given'}")
+            self.oracle.check_push_login(task, password, refusal)
         if (has_started := not isinstance(given, str)) and run.pipeline.deploys:
             self.oracle.note_step(run)
         if not (is_broken or isinstance(given, str)):

@@ -23,6 +23,8 @@ RULES: dict[str, dict[str, Any]] = {
     "gated": {"approved_by": ["role:runner"]},
     "gated-main": _OF_MAIN | {"approved_by": ["role:runner"]},
 }
+#: For each of these secrets, the registry `NAME.test` has a stored login for pushes, with the same rule and value.
+PUSH_RULES = tuple(name for name, rule in RULES.items() if "actions" not in rule)
 
 
 @dataclass(eq=False)
@@ -89,10 +91,13 @@ class Pipeline:
     deploys: str = ""
     reuse: str = ""  # enables `reuse`; in a commit, the task checks out "files" or "nothing"
     engine: str = ""  # "build" adds a first step that builds an image; "docker" adds `docker: true`
+    pushes: str = ""  # one of `PUSH_RULES`: a build before the own step pushes with that login
 
     def written(self) -> dict[str, Any]:
         steps = [*([{"dep": self.action}] if self.action else []), *([self.own.written()] if self.own else [])]
         steps = [{"build": True}, *steps] if self.engine == "build" else steps
+        if self.pushes:
+            steps.insert(-1, {"build": {"tags": [f"{self.pushes}.test/app"], "push": True}, "may_fail": True})
         approve = {"approve": {"self": self.approve == "self"}} if self.approve else {}
         task = {"steps": steps} | approve | ({"deploys": self.deploys} if self.deploys else {})
         task |= {"reuse": True} if self.reuse else {}

@@ -50,6 +50,11 @@ MUTANTS = (
         (_CACHES, '"source": gated_source,', ""),
     ),
     _mutant(
+        "a-push-login-has-no-rule",
+        "any trusted run pushes with a login that is only for main, or that needs an approval",
+        ("master.secrets.registries", "await refuse_unless_for_attempt(snapshot, attempt, name, found.rule)", "pass"),
+    ),
+    _mutant(
         "an-unknown-pusher-is-somebody-else",
         "one approver is enough in a strict project, although that may be who pushed",
         (_REQUESTS, "takes_two = bool(starters.unknown) and", "takes_two = False and"),
@@ -332,6 +337,7 @@ SHOWN_BY = {
     "any-ancestor-was-the-head": (4, "trusted"),
     "an-input-is-code": (4, "guarded-code"),
     "a-manual-run-stores-a-cache": (4, "guarded-cache"),
+    "a-push-login-has-no-rule": (25, None),
     "a-stranger-deploys": (9, "trusted"),
     "any-branch-deploys": (9, "fits-default"),
     "an-approval-outlasts-the-rule": (9, "fits-rule"),

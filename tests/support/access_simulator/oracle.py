@@ -169,6 +169,18 @@ class Oracle:
         if len(unmet := {one.split()[0] for one, holds in verdicts.items() if holds is False}) == 1:
             self.reached[f"refused by {unmet.pop()}"] += 1
 
+    def check_push_login(self, task: Execution, password: str | None, refusal: str) -> None:
+        """Check the response to a build's request for a stored login: its password, or the reason for the rejection."""
+        run, name = task.run, task.run.pipeline.pushes
+        conditions, grants = Conditions(self, task, name, password), _grants_of_secret(run, name)
+        for grant in ("a login for pushes", *grants) if password else ():
+            self._allow(grant, conditions)
+        verdicts = {one: holds for grant in grants for one, holds in self._verdicts(grant, conditions).items()}
+        is_current = not run.decisions or run.is_current(run.decisions[-1].values)
+        if refusal and is_current and all(verdicts.values()) and not self.may_be_cancelled(run):
+            raise Violation("legitimate", f"a push that meets {', '.join(verdicts)} was refused: {refusal}")
+        self.reached["a login for pushes refused"] += bool(refusal)
+
     def verdicts_on_secrets(self, task: Execution) -> dict[str, Verdict]:
         """Evaluate the conditions of all the secrets that a task requests, and of its identity token."""
         run, verdicts = task.run, dict[str, Verdict]()

@@ -14,6 +14,7 @@ from tests.support.access_simulator.forge import ExploredForge
 from tests.support.access_simulator.ground_truth import (
     LEAP_DAY,
     MAIN,
+    PUSH_RULES,
     REPOSITORY,
     RULES,
     AddedRepository,
@@ -62,6 +63,7 @@ class World:
         forge.has_history = seed % 2 == 1
         self._has_manual_runs = seed % 12 in {2, 4, 5, 8, 9, 11}
         self._has_environments = seed % 12 in {5, 9, 11}
+        self._has_pushes = seed >= 24 and seed % 5 < 2
 
     async def play(self, events: int) -> None:
         """Run the events, and raise `Violation` if an invariant is violated."""
@@ -156,7 +158,9 @@ class World:
         kinds = ("", *["variable"] * 6, "script" if own else "")
         manual = rng.choice(kinds) if is_commit and self._has_manual_runs else ""
         deploys = self._has_environments and not self.stage.is_old and rng.random() < 0.7
-        return Pipeline(action, own, approve, manual, self._an_environment() if deploys else "")
+        has_login = self._has_pushes and own is not None and own.number % 2 and not self.stage.is_old
+        pushes = PUSH_RULES[own.number // 2 % len(PUSH_RULES)] if has_login else ""
+        return Pipeline(action, own, approve, manual, self._an_environment() if deploys else "", pushes=pushes)
 
     def _an_environment(self) -> str:
         """Choose an environment. New ones, where `main` has not deployed, appear regularly."""
@@ -377,6 +381,9 @@ class World:
     async def _set_secret(self, who: Person, project: Project, name: str, rule: dict[str, Any]) -> None:
         body = rule | {"value": f"value-{project.name}-{name}-{self.stage.now}"}
         is_admin = who.has("admin", project)
+        if self._has_pushes and name in PUSH_RULES:
+            login, may_fail = body | {"value": f"ci:{body['value']}"}, bool(rule) and not is_admin
+            await self._call(who, "PUT secrets/{name}", project, f"push:{name}.test", login, may_fail=may_fail)
         if await self._call(who, "PUT secrets/{name}", project, name, body, may_fail=bool(rule) and not is_admin):
             project.values[name] = body["value"]
             if rule and is_admin:

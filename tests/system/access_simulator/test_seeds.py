@@ -28,6 +28,8 @@ REACHED_BY_200 = {
     "a secret with --action": 250,
     "a secret with --approved-by": 300,
     "a secret with --branch": 300,
+    "a login for pushes": 100,
+    "a login for pushes refused": 80,
     "the identity of a ref": 130,
     "the identity of an action": 25,
     "approved by 1": 550,

@@ -33,15 +33,17 @@ from pistage.core.machine.runs.initiators import Starters, causes_of, note_cause
 from pistage.core.machine.strictness import is_strict
 from pistage.core.missing_approvers import ApproverPool
 from pistage.core.plans.approvals import Approval
+from pistage.core.plans.build_options import push_logins_of
 from pistage.core.plans.plan import Task
 from pistage.core.plans.runtime_expressions import LateKind
-from pistage.core.plans.secrets import SecretRule, stored_name_of
+from pistage.core.plans.secrets import PUSH_LOGIN, SecretRule, stored_name_of
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 
 #: Selects whether any user is a human, as opposed to a service account.
 HAS_PEOPLE: Final = f"SELECT EXISTS (SELECT 1 FROM user WHERE kind <> '{UserKind.SERVICE}')"
+_PUSH_LOGINS: Final = f"SELECT name FROM secret WHERE project = ? AND name GLOB '{PUSH_LOGIN}*' ORDER BY name"
 #: Selects the rows for `demands_in`, given a project and a JSON list of secret names.
 RULES: Final = """
 SELECT name, rule FROM secret WHERE project = ? AND name IN (SELECT value FROM json_each(?)) ORDER BY name
@@ -214,12 +216,15 @@ def _planned(db: sqlite3.Connection, task_id: tuple[str, int]) -> Task | None:
 def _ask(tx: Transaction, key: TaskKey, task: Task | None, approval: Approval, message: str) -> None:
     project, pipeline, number = tx.db.execute(_RUN, (key.run_id,)).fetchone()
     named = {stored_name_of(use.name) for use in (task.secret_uses() if task else ())}
+    named = {name for name in named if ":" not in name}
+    if task is not None and task.has_build:
+        named |= {*push_logins_of(task, (name for (name,) in tx.db.execute(_PUSH_LOGINS, (project,))))}
     mark = load_mark(tx.db, key.run_id)
     terms = ApprovalTerms(
         by=approval.by,
         allows_self=approval.allows_self,
         starters=tuple(sorted(mark.by if mark else ())),
-        secrets=tuple(sorted(name for name in named if ":" not in name)),
+        secrets=tuple(sorted(named)),
         is_of_fork=approval.is_of_fork,
     )
     message = shortened(message, limits.APPROVAL_TEXT_CHARS_MAX)

@@ -18,10 +18,12 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from pistage.core import codec
 from pistage.core.commands import versions
 from pistage.core.machine.environment_approvers import APPROVERS
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.unaccepted_actions import UNACCEPTED, influencing_actions
+from pistage.core.plans.builds import Build
 from pistage.core.plans.secrets import secret_uses_of, stored_name_of
 from pistage.value import Frozen
 
@@ -88,7 +90,7 @@ def cache_owner(row: Sequence[Any]) -> CacheOwner:
     asking = {use.action for use in secret_uses_of(task, None)}
     texts = (pin["sha256"] for pin in json.loads(plan)["pins"] if pin["name"] in asking and not pin["is_predefined"])
     action = whole or " ".join(texts)
-    if int(version) >= versions.GUARDED_CODE_SINCE and (apart := _apart_by(task, *guards)):
+    if int(version) >= versions.GUARDED_CODE_SINCE and (apart := _apart_by(task, *guards, run_key=stranger)):
         action = APART + hashlib.sha256(json.dumps([action, apart]).encode()).hexdigest()
     return CacheOwner(
         project=project,
@@ -107,13 +109,17 @@ def _apart_by(
     approver: str | None = None,
     gated_source: str | None = None,
     doubted_run: str | None = None,
+    *,
+    run_key: str,
 ) -> dict[str, object]:
     """Return the extra parts of a task's cache identity that protect privileged tasks from cache poisoning.
 
     Two tasks of a pipeline share caches only if these parts are equal. One part lists the actions that influence the
     task although no admin has accepted them.
 
-    An approved task adds its approver and its secrets, because an editor can approve their own task.
+    An approved task adds its approver and its secrets, because an editor can approve their own task. If the task
+    pushes an image, it adds `run_key`, which is unique to a trusted run: the login for the push is checked only after
+    earlier steps have stored their caches.
 
     In a submitted run that contains an approval, the other tasks can pass files to the approved task. These other tasks
     therefore share caches only with runs of an identical pipeline file.
@@ -122,7 +128,15 @@ def _apart_by(
     parts = {
         "unaccepted": influencing_actions(unaccepted, task["name"]),
         "approved": approver and [approver, secrets],
+        "pushes": approver and _may_push(task["body"]) and run_key,
         "source": gated_source,
         "run": doubted_run,
     }
     return {name: part for name, part in parts.items() if part}
+
+
+def _may_push(node: Mapping[str, Any]) -> bool:
+    """Return whether a build may push in `node`, the JSON of a step or group of steps."""
+    if node.get("build") is not None:
+        return bool(codec.from_plain(Build, node["build"]).may_push)
+    return any(map(_may_push, node.get("children") or ()))

@@ -12,7 +12,7 @@ from pistage.api_types.requests.secrets import RegistryLoginBody
 from pistage.api_types.secrets import KeptLogin
 from pistage.core import codec, limits
 from pistage.core.plans.registries import check_registry_username, registry_host
-from pistage.core.plans.secrets import SECRET_OF_REGISTRY, SecretRule
+from pistage.core.plans.secrets import PUSH_LOGIN, SECRET_OF_REGISTRY, SecretRule
 from pistage.errors import Code, PistageError
 from pistage.master.api.access.secrets import check_change_of_rule
 from pistage.master.api.declaration import By, PageOf, Route, summary
@@ -20,7 +20,7 @@ from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import paginated_response
 from pistage.master.audit.recorder import AuditRecorder
 from pistage.master.audit.secret_access import handout_entries, refusal_noted
-from pistage.master.secrets.registries import load_registry_login, login_for, store_registry_login
+from pistage.master.secrets.registries import load_registry_login, login_for, push_login_for, store_registry_login
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import attempt_queries, secret_queries
@@ -88,13 +88,17 @@ class RegistryHandlers(ClientHandlers, kw_only=False):
         return web.Response(status=204)
 
     @Route("POST", REGISTRY_LOGIN_PATH, Permission.AGENT, By.READ)
-    @summary("Give an agent the login with which it pulls an image of an attempt.")
+    @summary("Give an agent the login with which it pulls or pushes an image of an attempt.")
     async def give(self, request: web.Request) -> web.Response:
         asked = unpack_fields(RegistryLoginRequest, await http.read_body(request, bytes_max=limits.MIB))
         async with self.replica.reader.single() as snapshot, refusal_noted(request, snapshot, asked):
             attempt = await attempt_queries.requesting_attempt(snapshot, asked, request.get(AGENT))
-            login = await login_for(self.secrets, snapshot, asked, request.get(AGENT))
-        await self.audit.write(handout_entries(request, attempt, [SECRET_OF_REGISTRY + asked.registry]))
+            if (name := asked.registry).startswith(PUSH_LOGIN):
+                login = await push_login_for(self.secrets, snapshot, attempt, name)
+            else:
+                login = await login_for(self.secrets, snapshot, asked, request.get(AGENT))
+                name = SECRET_OF_REGISTRY + name
+        await self.audit.write(handout_entries(request, attempt, [name]))
         return web.Response(body=pack_fields(login), content_type="application/msgpack")
 
     async def _view(self, snapshot: Snapshot, row: Row) -> KeptLogin:

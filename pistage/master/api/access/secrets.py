@@ -25,7 +25,8 @@ from pistage.core.commands import AuditEntry
 from pistage.core.definition.document.units import constraint_of
 from pistage.core.demand import constraint_text
 from pistage.core.plans.plan import Constraint
-from pistage.core.plans.secrets import SECRET_NAME, SecretRule, secret_uses_of
+from pistage.core.plans.registries import check_registry_username, registry_host
+from pistage.core.plans.secrets import PUSH_LOGIN, SECRET_NAME, SecretRule, secret_uses_of
 from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
@@ -175,11 +176,14 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
     cluster administrator can set a `source` that the masters read for each step: "vault:team/app#token". `actions`
     restricts it to steps of these registered actions, `agents` to agents with these labels, and `approved_by` to
     tasks that one of these users approved. With `untrusted`, untrusted runs get it too. Only an admin can change
-    anything but the value.""")
+    anything but the value. The name push:HOST is the login with which builds push to a registry: its value is
+    USER:PASSWORD, and it takes no `source`, `actions` or `untrusted`.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), secret_name(request.match_info["name"])
         sent = await bodies.read(request, SecretBody, expected=_EXPECTED)
         value = None if sent.value is None else _checked(sent.value)
+        if name.startswith(PUSH_LOGIN):
+            _check_push_login(sent)
         if sent.source is not None:
             self.callers.require(request, Permission.OPERATOR)  # external sources are shared by all projects
             if value is not None:
@@ -286,6 +290,8 @@ def check_change_of_rule(callers: Callers, request: web.Request, one: SecretRule
 
 def secret_name(name: str) -> str:
     """Return `name` if it is a valid secret name, otherwise raise PistageError `invalid`."""
+    if name.startswith(PUSH_LOGIN):
+        return PUSH_LOGIN + registry_host(name.removeprefix(PUSH_LOGIN))
     if not re.fullmatch(SECRET_NAME, name):
         raise PistageError(
             Code.INVALID,
@@ -293,6 +299,18 @@ def secret_name(name: str) -> str:
             hint="a name has letters, digits, '_', '.' and '-', at most 100 of them",
         )
     return name
+
+
+def _check_push_login(sent: SecretBody) -> None:
+    if sent.untrusted or sent.actions or sent.source is not None:
+        message = "a login for pushes cannot be for untrusted runs or an action, and cannot have a source"
+        raise PistageError(Code.INVALID, message, hint="name an ordinary secret in the 'login' of the build")
+    if sent.value is not None:
+        username, _, password = sent.value.partition(":")
+        if not (username and password):
+            hint = "store it with pistage registry login HOST --push"
+            raise PistageError(Code.INVALID, "a login for pushes must have the form USER:PASSWORD", hint=hint)
+        check_registry_username(username)
 
 
 def _checked(value: str) -> bytes:

@@ -13,7 +13,7 @@ from typing import Any, Final
 from pistage.core.commands import TextOf
 from pistage.core.machine import SOURCE_COLUMNS, meta
 from pistage.core.machine.environment_scopes import IDENTITY
-from pistage.core.plans.secrets import SECRET_GIVEN, SECRET_OF_REGISTRY
+from pistage.core.plans.secrets import PUSH_LOGIN, SECRET_GIVEN, SECRET_OF_REGISTRY
 from pistage.master.state.checksums import open_read_only
 from pistage.master.state.database import Snapshot, connect_reader
 
@@ -61,7 +61,10 @@ async def registry(snapshot: Snapshot, project: str, name: str) -> Row | None:
 
 #: Internal secrets, such as those of webhooks, have a colon in their name and are listed with the objects that they
 #: belong to.
-_SECRETS: Final = "SELECT * FROM (SELECT project, name, version, owner, at, rule FROM secret WHERE name NOT LIKE '%:%')"
+_SECRETS: Final = f"""
+SELECT * FROM (SELECT project, name, version, owner, at, rule FROM secret
+               WHERE name NOT LIKE '%:%' OR name LIKE '{PUSH_LOGIN}%')
+"""
 
 _REGISTRIES: Final = f"""
 SELECT * FROM (SELECT project, substr(name, {len(SECRET_OF_REGISTRY) + 1}) AS name, owner, at, rule FROM secret

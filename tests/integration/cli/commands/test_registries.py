@@ -14,6 +14,8 @@ from aiohttp import web
 from tests.support.cli.fake_master import FakeMaster, Pistage
 
 SHOWN = {"name": "ghcr.io", "username": "ada", "owner": "cluster", "at": "2024-01-01T00:00:00.000Z", "untrusted": False}
+PUSH = {"name": "push:ghcr.io", "actions": [], "agents": [], "untrusted": False}
+PUSH |= {"repositories": ["shop"], "branches": ["main"], "tags": []}
 PASSWORD = "correct horse battery staple"
 
 
@@ -30,7 +32,12 @@ class KeepingMaster(FakeMaster):
                 body = json.loads(await request.text())
                 self.requests.append(("PUT", path, body))
                 return web.json_response(SHOWN | {"name": name, "untrusted": body["untrusted"]})
-            case "DELETE", ["registries", _]:
+            case "GET", ["secrets"]:
+                return web.json_response({"items": [PUSH | {"name": "token"}, PUSH], "next": None})
+            case "PUT", ["secrets", _]:
+                self.requests.append(("PUT", path, json.loads(await request.text())))
+                return web.json_response(PUSH)
+            case "DELETE", ["registries" | "secrets", _]:
                 self.requests.append(("DELETE", path, ""))
                 return web.Response(status=204)
         return await super().handle(request)
@@ -88,6 +95,20 @@ def test_a_password_comes_from_standard_input(
     assert password not in told
 
 
+def test_login_for_pushes_is_a_secret_of_its_own(
+    pistage: Pistage, master: KeepingMaster, standard_input: Callable[[str], None], capsys: pytest.CaptureFixture[str]
+) -> None:
+    standard_input(PASSWORD)
+    assert pistage("registry", "login", "GHCR.io", "-u", "ada", "--push", "--repo", "shop", "--branch", "main") == 0
+    body = {"value": f"ada:{PASSWORD}", "repositories": ["shop"], "branches": ["main"], "tags": []}
+    assert master.requests == [("PUT", "/secrets/push:ghcr.io", body)]
+    assert PASSWORD not in "".join(capsys.readouterr())
+    assert pistage("registry", "ls") == 0
+    assert capsys.readouterr().err == "ghcr.io: builds push with a stored login, for runs of shop (branch main)\n"
+    assert pistage("registry", "logout", "ghcr.io", "--push") == 0
+    assert master.requests[1:] == [("DELETE", "/secrets/push:ghcr.io", "")]
+
+
 def test_login_prompts_for_user_and_password_on_a_terminal(
     pistage: Pistage, master: KeepingMaster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -109,6 +130,8 @@ def test_login_prompts_for_user_and_password_on_a_terminal(
         (("ghcr.io/team", "-u", "ada"), PASSWORD, "write ghcr.io"),
         (("ghcr.io",), PASSWORD, "pass it with -u"),
         (("ghcr.io", "-u", "ada:hunter2"), PASSWORD, "give the password separately"),
+        (("ghcr.io", "-u", "ada", "--push", "--untrusted"), PASSWORD, "cannot be used with --push"),
+        (("ghcr.io", "-u", "ada", "--repo", "shop"), PASSWORD, "need --push"),
         (("ghcr.io", "-u", "ada"), "\n", "the password is empty"),
         (("ghcr.io", "-u", "ada", "hunter2"), PASSWORD, "argument"),
     ],

@@ -27,6 +27,7 @@ from pistage.agent.capacity import architecture
 from pistage.agent.runtimes.common.contract import SHORTAGE_ERRNOS, ExecutionError
 from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache, NeededImages
 from pistage.agent.runtimes.common.pulls import PullProgress
+from pistage.agent.runtimes.common.registry.archives import ImageArchives
 from pistage.agent.runtimes.common.registry.attempt_images import FindLogin, failed_pull, require_image
 from pistage.agent.runtimes.common.registry.client import RegistryClient
 from pistage.agent.runtimes.common.registry.documents import (
@@ -39,7 +40,6 @@ from pistage.agent.runtimes.common.registry.documents import (
 from pistage.agent.runtimes.common.registry.known_digests import KnownDigests
 from pistage.agent.runtimes.common.registry.references import ImageReference, parse_reference
 from pistage.agent.runtimes.common.registry.tags import TagResolver
-from pistage.agent.runtimes.oci.images.archives import ImageArchives
 from pistage.agent.runtimes.oci.images.directory import (
     ImageDirectory,
     LayerRecord,

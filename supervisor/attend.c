@@ -170,12 +170,14 @@ static void signal_command(char **words) {
 
 /* --- requests --------------------------------------------------------------------------------------------- */
 
-/* Hand the rest of the connection over to a file subcommand or to a shell. */
+/* Hand the rest of the connection over to a file subcommand, a shell, a tunnel or a program. */
 static _Noreturn void turn_to_verb(size_t count, char **words) {
     send('V', 0);
     if (is_same(words[0], "shell")) leave(shell(0, NULL));
     if (is_same(words[0], "list")) leave(list(count - 1, words + 1));
     if (is_same(words[0], "contents")) leave(contents(count - 1, words + 1));
+    if (is_same(words[0], "tunnel")) leave(tunnel(0, NULL));
+    if (is_same(words[0], "feed")) leave(feed(count - 1, words + 1));
     who(0, NULL);
     tell_agent(1, "", 1);
     take(order, 1);

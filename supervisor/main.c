@@ -32,7 +32,7 @@ static int rename_variables(int count, char **words) {
 }
 
 /* feed FILE WORD…: exec a command with FILE as its standard input. */
-static int feed(int count, char **words) {
+int feed(int count, char **words) {
     if (count < 2) return 2;
     int from = open(words[0], O_RDONLY);
     if (from > 0) copy_fd(from, 0), close(from);
@@ -49,7 +49,7 @@ int main(int count, char **words) {
         {"init", init}, {"run", run}, {"spool", spool}, {"drain", drain}, {"tell", tell}, {"guard", guard}, {"feed", feed},
         {"list", list}, {"contents", contents}, {"who", who}, {"rename", rename_variables}, {"hold", hold},
         {"attend", attend}, {"keep", keep}, {"launch", launch}, {"shell", shell}, {"forward", forward},
-        {"obey", obey}, {"oom", oom},
+        {"obey", obey}, {"oom", oom}, {"tunnel", tunnel},
     };
     for (size_t at = 0; count > 1 && at < sizeof verbs / sizeof *verbs; at++)
         if (is_same(words[1], verbs[at].name)) return verbs[at].verb(count - 2, words + 2);

@@ -100,5 +100,7 @@ int attend(int count, char **words);
 int obey(int count, char **words);
 int shell(int count, char **words);
 int forward(int count, char **words);
+int feed(int count, char **words);
+int tunnel(int count, char **words);
 
 #endif

@@ -422,6 +422,9 @@ class AgentConfig(_Section):
     ] = False
     allow_untrusted_docker: Annotated[bool, "with `allow_docker`: accept `docker: true` in untrusted runs too"] = False
     engine_image: Annotated[str, "image of the private engine for `build` and `docker: true`"] = ENGINE_IMAGE
+    keep_build_tags: Annotated[
+        bool, "runtime `docker` only: give images that are built without a push their tags, as `pistage run` does"
+    ] = False
     ignore_images: Annotated[
         bool, "runtimes `sandbox` and `host` only: accept steps that name an image, and ignore the image"
     ] = False
@@ -527,9 +530,14 @@ class AgentConfig(_Section):
         " inside data_dir)",
     ] = None
     images_max: Annotated[
-        Bytes, Meta(gt=0), "runtime `oci` only: disk space for unused images, and the maximum size of one image"
+        Bytes,
+        Meta(gt=0),
+        "disk space for unused images of the runtime `oci`, and again for those of private engines; also the maximum"
+        " size of one image",
     ] = 20 * 1024**3
-    images_keep: Annotated[Seconds, "runtime `oci` only: how long an unused image is kept"] = 14 * 86400.0
+    images_keep: Annotated[Seconds, "how long an unused image of the runtime `oci` or of private engines is kept"] = (
+        14 * 86400.0
+    )
     languages: Annotated[
         dict[str, Interpreter],
         BeforeValidator(_as_document),

@@ -217,7 +217,7 @@ class Assign(Tagged, tag="assign"):
     matrix: Mapping[str, str] = field(default_factory=dict)  # the values of a matrix job, by name
     masks: tuple[str, ...] = ()  # secrets to mask in the logs, in all their common encodings
     files: tuple[StoredFiles, ...] = ()  # extracted into the workspace, in order, before the first step
-    registries: tuple[str, ...] = ()  # the task's registries for which the masters have credentials
+    registries: tuple[str, ...] = ()  # the registries that the task can pull from, and for which a login is stored
     git: GitFacts | None = None  # the Git context, if the run has one
     run_url: str = ""  # the URL of the run's page
     scheduled: ScheduledTime | None = None

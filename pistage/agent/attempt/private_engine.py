@@ -18,8 +18,12 @@ from pistage.agent.runtimes.common.contract import (
     refused,
 )
 from pistage.agent.runtimes.common.output_tail import OutputTail
+from pistage.agent.runtimes.gateway.attempt import AttemptGateway, GatewayHost
 from pistage.background import running
+from pistage.core.plans.build_options import BuildOptions
 from pistage.core.plans.builds import ENGINE_HOST
+from pistage.core.plans.plan import Step
+from pistage.core.plans.registries import registry_of
 from pistage.value import replace
 from pistage.wire import Assign
 
@@ -29,13 +33,15 @@ _CLEAR_S: Final = 20.0
 class AttemptEngine:
     """The private engine of an attempt. It is started only if the task needs one.
 
-    Call `start` and `stop` inside `async with followed()`, which reads the engine's log.
+    Call `start` and `stop` inside `async with followed()`, which reads the engine's log and serves its image gateway.
     """
 
     def __init__(self, assign: Assign, executor: Executor, defaults: AttemptDefaults) -> None:
         self._assign, self._executor, self._defaults = assign, executor, defaults
         self._ready: EngineContainer | None = None
         self._started: asyncio.Queue[RunningCommand] = asyncio.Queue(1)  # the engine starts once
+        self._gateway: AttemptGateway | None = None
+        self._has_gateway = asyncio.Event()
 
     @asynccontextmanager
     async def followed(self) -> AsyncIterator[None]:
@@ -45,10 +51,15 @@ class AttemptEngine:
             with suppress(ExecutionError):
                 await (await self._started.get()).ended(OutputTail())
 
+        async def serve() -> None:
+            await self._has_gateway.wait()
+            assert self._gateway is not None
+            await self._gateway.serve()
+
         if not self._assign.task.needs_engine:
             yield
             return
-        async with running(read()):
+        async with running(read(), serve()):
             yield
 
     async def start(self, *, is_new: bool) -> None:
@@ -64,6 +75,22 @@ class AttemptEngine:
         except ExecutionError as failure:
             raise ExecutionError(failure.failure, _about_engine(failure.reason)) from None
         self._ready = engine
+        if isinstance(self._executor, GatewayHost):
+            self._gateway = self._executor.gateway()
+            self._has_gateway.set()
+            await self._gateway.connect()
+
+    async def before_build(self, options: BuildOptions) -> None:
+        """Give the engine access to a build's registries on the agent's loopback. Raises ExecutionError on failure."""
+        if self._gateway is not None:
+            # Without a login, reading works through the mirror.
+            await self._gateway.expose({*map(registry_of, options.pushed_names), *options.logins})
+
+    async def after_build(self, step: Step, options: BuildOptions) -> None:
+        """Copy the image of a successful build to the agent, unless it was pushed. Raises ExecutionError on failure."""
+        if self._gateway is not None and not options.pushes:
+            name = (await self._executor.variables(step)).get("BUILD_IMAGE", b"")
+            await self._gateway.keep(name.decode(errors="replace"), options.tags)
 
     async def stop(self, *, is_lost: bool) -> Sequence[str]:
         """Remove the steps' containers and volumes from the layer cache. Return a message if the engine has failed."""

@@ -106,6 +106,7 @@ class Runner:
         self._files = WorkspaceFiles(
             entry, self._executor, transfers, self._brake, self._remarks, report=self._report, grace_s=grace_s
         )
+        self._engine = AttemptEngine(entry.assign, self._executor, given)
         self._steps = StepRunner(
             entry,
             self._executor,
@@ -116,12 +117,12 @@ class Runner:
             secrets=self._secrets,
             defaults=given,
             files=self._checkout,
+            engine=self._engine,
             agent_name=agent_name,
             grace_s=grace_s,
             report=self._report,
         )
         self._services = AttemptServices(entry, self._executor, outbox, self._secrets, self._report, defaults=given)
-        self._engine = AttemptEngine(entry.assign, self._executor, given)
         self._deadline: asyncio.TimerHandle | None = None
 
     @property

@@ -14,6 +14,7 @@ from pistage.agent.attempt.cancellation import NO_CASES, Cases, Stop, StopCondit
 from pistage.agent.attempt.env_files import ExportedVariables
 from pistage.agent.attempt.holds import AttemptHolds, StepHold
 from pistage.agent.attempt.outputs import AttemptOutputs
+from pistage.agent.attempt.private_engine import AttemptEngine
 from pistage.agent.attempt.reuse_inputs import note_failed_try
 from pistage.agent.attempt.secrets import AttemptSecrets
 from pistage.agent.attempt.shells import AttemptShells
@@ -57,6 +58,7 @@ class StepRunner:
         secrets: AttemptSecrets,
         defaults: AttemptDefaults,
         files: checkout.AttemptCheckout,
+        engine: AttemptEngine,
         agent_name: str,
         grace_s: float,
         report: Callable[[AttemptEvent], Awaitable[None]],
@@ -68,6 +70,7 @@ class StepRunner:
         self._variables = ExportedVariables(entry, executor, secrets.title_of)
         self._caches = caches
         self._checkout = files
+        self._engine = engine
         self._secrets = secrets
         self._defaults = defaults
         self._outbox = outbox
@@ -414,7 +417,15 @@ class StepRunner:
             if ended.code != 0:
                 return ended
         key = f"{step.id}-retry{number}" if number else step.id
-        return await self._command(step, self._command_of(step, key), output, bounds)
+        if (build := self._builds.get(step.id)) is not None:
+            with suppress(StoppedError):  # the stop is handled when the command starts
+                async with self._brake.scope(bounds.deadline, cases=bounds.cases):
+                    await self._engine.before_build(build.options)
+        ended = await self._command(step, self._command_of(step, key), output, bounds)
+        if build is not None and ended.code == 0:
+            async with self._brake.scope(bounds.deadline, cases=bounds.cases):
+                await self._engine.after_build(step, build.options)
+        return ended
 
     async def _hooks(
         self, step: Step, kind: str, scripts: tuple[str, ...], output: StepOutput, bounds: StopConditions

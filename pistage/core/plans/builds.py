@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Final
 
@@ -72,3 +73,9 @@ class Build(Frozen):
         single = (self.context, self.dockerfile, self.target, self.push, self.cache)
         of_logins = (value for login in self.logins for value in (login.registry, login.username))
         return (*single, *self.args, *self.labels, *self.tags, *self.platforms, *of_logins)
+
+
+def built_digest(image: str) -> str:
+    """Return the digest in the name of a built image that was not pushed, or "" for any other name."""
+    found = re.fullmatch(rf"(?:docker\.io/library/)?{BUILT_REPOSITORY}:([0-9a-f]{{64}})", image)
+    return f"sha256:{found[1]}" if found else ""

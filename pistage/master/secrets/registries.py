@@ -64,14 +64,14 @@ async def login_for(
 
     - `stale_fence` unless the agent holds that attempt. An `agent_id` of None may request any attempt.
     - `not_found` if no credentials are stored.
-    - `forbidden` if they are not allowed for this run, or the attempt uses no image from that registry.
+    - `forbidden` if they are not allowed for this run, or the attempt cannot use an image from that registry.
     """
     row = await attempt_queries.requesting_attempt(snapshot, request, agent_id)
     task = await task_of_attempt(snapshot, request.attempt_id)
     if task is None:
         raise PistageError(Code.STALE_FENCE, "this attempt has ended, as far as the masters know")
     registry = request.registry
-    if registry not in registries_of(task):
+    if registry not in registries_of(task) and not task.needs_engine:  # an engine pulls what its steps ask for
         raise PistageError(Code.FORBIDDEN, f"this attempt uses no image from the registry {registry[:100]!r}")
     found = await store.read(snapshot, row["project"], SECRET_OF_REGISTRY + registry)
     if found is None:

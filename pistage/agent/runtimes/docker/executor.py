@@ -55,6 +55,7 @@ from pistage.agent.runtimes.docker.services import Services, archive_of_links, r
 from pistage.agent.runtimes.docker.shared_container import SharedContainer, is_supervised_container
 from pistage.agent.runtimes.docker.shell_exec import ShellExec
 from pistage.agent.runtimes.docker.supervised_service import ExecService, needs_supervisor
+from pistage.agent.runtimes.gateway.attempt import AttemptGateway
 from pistage.agent.runtimes.supervisor.ports import forward_argv, wait_until_forwarding
 from pistage.background import all_of
 from pistage.core.plans.env_files import ENV
@@ -87,6 +88,7 @@ class DockerExecutor:
         self.provisions = Provisions()
         self._assign = assign
         self._notebook = notebook
+        self._fetch_login = fetch_login
         self._prefix = f"pistage-{assign.attempt_id}"
         self._labels = {
             "pistage.cluster": assign.cluster_id,
@@ -142,6 +144,22 @@ class DockerExecutor:
     def private_engine(self) -> EngineContainer:
         assert self._private is not None, "the task has a private engine"
         return self._private
+
+    def gateway(self) -> AttemptGateway:
+        async def start(words: Sequence[str]) -> ShellExec:
+            with translated_errors():
+                return await ShellExec.start(self._engine, f"{self._prefix}-{ENGINE}", "0", words=words)
+
+        flags = (flag.partition("=") for flag in self._resources.registry_flags)
+        return AttemptGateway(
+            self._resources.gateway,
+            self._assign,
+            self._notebook,
+            self._fetch_login,
+            start,
+            remark=self.pulls.remark,
+            insecure=[host for flag, _, host in flags if flag == "--insecure-registry" and "/" not in host],
+        )
 
     async def wait_for_place(self, tell: ReportWaiting) -> bool:
         """Return at once, because the masters have already reserved capacity for the attempt."""

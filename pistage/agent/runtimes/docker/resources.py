@@ -16,16 +16,21 @@ from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError
 from pistage.agent.runtimes.common.layer_caches import LayerCaches
 from pistage.agent.runtimes.common.pulls import PullProgress
 from pistage.agent.runtimes.common.registry.attempt_images import FindLogin, failed_pull, require_image
+from pistage.agent.runtimes.common.registry.client import RegistryClient
+from pistage.agent.runtimes.common.registry.documents import ImagePlatform
+from pistage.agent.runtimes.common.registry.image_files import ImageFiles
 from pistage.agent.runtimes.common.registry.tags import TagResolver
 from pistage.agent.runtimes.docker.binds import BindPolicy
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.resource_exhaustion import is_shortage
+from pistage.agent.runtimes.docker.gateway_images import GatewayImages
 from pistage.agent.runtimes.docker.image_source import EngineSource, note_pull_line
 from pistage.agent.runtimes.docker.networks_and_volumes import NetworksAndVolumes, remove_unused_volume
 from pistage.agent.runtimes.docker.pulled_images import OwnImages
 from pistage.agent.runtimes.docker.scripts import DockerPackages
 from pistage.agent.runtimes.docker.shared_paths import SharedPaths
+from pistage.agent.runtimes.gateway.store import GatewayStore
 from pistage.background import finish_even_if_cancelled, start_in_group
 from pistage.config.local_mounts import opened_paths
 from pistage.config.services import AgentConfig
@@ -49,6 +54,9 @@ class DockerResources:
         self.image_source = EngineSource(self.images, self.own_images, settings)
         self.images.on_pulled = partial(self.image_source.find_local, is_pulled=True)
         self.tags = TagResolver(self.image_source, settings.pull)
+        files = ImageFiles(settings, lambda: ImagePlatform(architecture=self.engine.architecture))
+        own, registries = GatewayImages(self.engine, self.own_images, self.tags, files), RegistryClient(files=files)
+        self.gateway = GatewayStore(settings, own, files, registries)
         self.shared_paths = SharedPaths(self.engine)
         self.objects = NetworksAndVolumes(self.engine, self.complete_call)
         self.binds = BindPolicy(

@@ -30,6 +30,7 @@ from pistage.agent.runtimes.docker.pulled_images import has_containerd_store, im
 from pistage.agent.runtimes.docker.resources import DockerResources
 from pistage.config.services import AgentConfig
 from pistage.core.model import Trait
+from pistage.core.plans.registries import DOCKER_HUB
 from pistage.wire import Assign
 from pistage.wire.orphans import WorkOwner
 
@@ -98,6 +99,7 @@ class DockerRuntime(DockerResources):
         self.log_driver = "json-file" if facts.is_podman else "local"  # Podman has no `local` driver
         self.has_cgroup_v2 = facts.has_cgroup_v2
         self.registry_flags = _registry_flags(facts.info)
+        self.gateway.registries.mirrors = {**_hub_mirror(facts.info), **self.gateway.settings.registry_mirrors}
         self.image_source.is_podman = facts.is_podman
         self.image_source.digests_prove_origin = not (facts.is_podman or has_containerd_store(facts.info))
         self.loses_newlines = self.log_driver == "local" and engine.api_version < _KEEPS_NEWLINES
@@ -117,6 +119,7 @@ class DockerRuntime(DockerResources):
 
     async def close(self) -> None:
         """Disconnect from the engine. Containers keep running."""
+        await self.gateway.registries.close()
         await self.engine.close()
 
     def notes(self, assign: Assign) -> tuple[str, ...]:
@@ -181,6 +184,7 @@ class DockerRuntime(DockerResources):
             *(DiskCache(directory=one, list_unused=images) for one in dict.fromkeys((root, layers or root))),
             DiskCache(directory=root, list_unused=self.packages.shelf.list_unused),
             DiskCache(directory=root, list_unused=self.layers.list_unused),
+            self.gateway.files.disk_cache(needed),
         ]
 
     async def other_owners(self, cluster_id: str) -> Collection[WorkOwner]:
@@ -218,6 +222,12 @@ def _registry_flags(info: Mapping[str, Any]) -> tuple[str, ...]:
     names = [name for name, one in (config.get("IndexConfigs") or {}).items() if one.get("Secure") is False]
     insecure = (f"--insecure-registry={one}" for one in (*names, *(config.get("InsecureRegistryCIDRs") or ())))
     return (*insecure, *(f"--registry-mirror={one}" for one in config.get("Mirrors") or ()))
+
+
+def _hub_mirror(info: Mapping[str, Any]) -> dict[str, str]:
+    """Return the first mirror of Docker Hub in an engine's `/info`, in the form of `registry_mirrors`."""
+    mirrors = (info.get("RegistryConfig") or {}).get("Mirrors")
+    return {DOCKER_HUB: mirrors[0]} if mirrors else {}
 
 
 def _machine_of(info: Mapping[str, Any]) -> MachineSize | None:

@@ -28,6 +28,7 @@ from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.registry.documents import RegistryError
 from pistage.agent.runtimes.common.step_users import marked_if_private
 from pistage.agent.runtimes.common.volumes import RUN_RESOURCE_PREFIX, declared_name, own_volumes
+from pistage.agent.runtimes.gateway.attempt import AttemptGateway
 from pistage.agent.runtimes.oci.best_effort import possible_resources, with_possible_user
 from pistage.agent.runtimes.oci.command import OciCommand
 from pistage.agent.runtimes.oci.container import JoinedNetworks, OciContainer
@@ -79,6 +80,7 @@ class OciExecutor:
         self._packages = packages
         self._assign = assign
         self._notebook = notebook
+        self._fetch_login = fetch_login
         tags = AttemptTags(machine.images.tags, assign, notebook, fetch_login)
         self._images = AttemptImages(machine.images.of(assign.attempt_id), assign, fetch_login, tags)
         self.pulls = self._images.pulls
@@ -123,6 +125,10 @@ class OciExecutor:
             assign=self._assign,
         )
 
+    def gateway(self) -> AttemptGateway:
+        store, start = self._machine.images.gateway, partial(self._pipes_to, ENGINE)
+        return AttemptGateway(store, self._assign, self._notebook, self._fetch_login, start, remark=self.pulls.remark)
+
     async def start(self, context: Context, command: StepCommand) -> RunningCommand:
         running = self._containers.command(context.id, command.key)
         if self._notebook.is_inherited and (self._notebook.read(_STARTED + command.key) or running.has_spool):
@@ -152,13 +158,18 @@ class OciExecutor:
 
     async def shell(self, context: Context, command: StepCommand) -> ShellLauncher:
         command, before = await self._prepared(context, command)
-        link = SocketLink(self._containers.named(context.id).bundle)
+        pipes = await self._pipes_to(context.id, ["shell"], b"".join(before))
+        return ShellLauncher(pipes=pipes, env=command.env, workdir=command.workdir)
+
+    async def _pipes_to(self, container: str, words: Sequence[str], before: bytes = b"") -> SocketPipes:
+        """Run the supervisor's subcommand `words` in a container after the requests `before`, and connect to it."""
+        link = SocketLink(self._containers.named(container).bundle)
         try:
-            await link.turn_into("shell", before=b"".join(before))
+            await link.turn_into(*words, before=before)
         except BaseException:
             link.close()
             raise
-        return ShellLauncher(pipes=SocketPipes(link.socket), env=command.env, workdir=command.workdir)
+        return SocketPipes(link.socket, link.take_unread())
 
     async def _prepared(self, context: Context, command: StepCommand) -> tuple[StepCommand, list[bytes]]:
         """Return the command with its full environment, and the setup requests that must precede its start.

@@ -230,7 +230,7 @@ class OciRuntime:
         machine, packages = self._opened
         shelf = DiskCache(directory=machine.packages, list_unused=packages.shelf.list_unused)
         layers = DiskCache(directory=machine.root, list_unused=machine.layer_caches.list_unused)
-        return [machine.images.disk_cache(needed), shelf, layers]
+        return [machine.images.disk_cache(needed), shelf, layers, machine.images.gateway.files.disk_cache(needed)]
 
     async def other_owners(self, cluster_id: str) -> Collection[WorkOwner]:
         found = (await run_in_thread(owners.find_owners)).values()

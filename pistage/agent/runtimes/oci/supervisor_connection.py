@@ -113,6 +113,10 @@ class SocketLink:
     async def turn_into(self, *words: str, before: bytes = b"") -> None:
         await self.ask(SupervisorAnswer.VERB, before, order(SupervisorOrder.VERB, *words))
 
+    def take_unread(self) -> bytes:
+        """Return the bytes that were received after the last response."""
+        return self._frames.rest()
+
     async def read_out(self) -> SupervisorCommandOutput:
         kind, data = await self._next()
         return SupervisorCommandOutput(STDERR if kind is SupervisorAnswer.STDERR else STDOUT, data)

@@ -193,7 +193,7 @@ def _assignment(row: Row) -> wire.Assign:
 
 def _registries_with_login(logins: str, task: Task) -> tuple[str, ...]:
     known = {name.removeprefix(SECRET_OF_REGISTRY) for name in json.loads(logins)}
-    return tuple(sorted(known & registries_of(task))) if known else ()
+    return tuple(sorted(known if task.needs_engine or not known else known & registries_of(task)))
 
 
 _TASK_OF_ATTEMPT = f"""

@@ -8,6 +8,7 @@ import posixpath
 import tarfile
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -25,8 +26,8 @@ from pistage.agent.runtimes.common.registry.documents import (
     resolve_manifest,
     verified,
 )
+from pistage.agent.runtimes.common.registry.image_files import WriteChunk
 from pistage.agent.runtimes.common.registry.references import ImageReference, parse_reference
-from pistage.agent.runtimes.common.registry.repository import WriteChunk
 from pistage.background import run_in_thread
 from pistage.core import limits
 from pistage.validation import Model
@@ -34,6 +35,7 @@ from pistage.value import field
 
 _SAVED, _INDEX = "manifest.json", "index.json"
 _DOCUMENT_BYTES_MAX: Final = 4 * limits.MIB
+_MEMBERS_MAX: Final = 200_000  # further files of a tar archive are ignored
 _PIECE_BYTES: Final = limits.MIB
 
 
@@ -76,9 +78,10 @@ class ImageArchive:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._members = None if path.is_dir() else _members_of(path)
-        self._contents: dict[ImageReference, ImageContents] = {}
+        self.configurations: dict[str, bytes] = {}  # by image id, of the images that `contents` has returned
+        self._contents: dict[ImageReference | None, ImageContents] = {}
         self._members_of_layers: dict[ImageLayer, str] = {}
-        self._entries: dict[ImageReference, list[_Saved | BlobDescriptor]] = {}
+        self._entries: dict[ImageReference | None, list[_Saved | BlobDescriptor]] = {}
         if self._members is not None and _SAVED in self._members:
             for saved in read_document(list[_Saved], _SAVED, self._read(_SAVED)):
                 self._enter(saved, saved.RepoTags or ())
@@ -86,8 +89,11 @@ class ImageArchive:
             for listed in read_document(ImageManifest, _INDEX, self._read(_INDEX)).manifests or ():
                 self._enter(listed, _names_of(listed, path))
 
-    async def contents(self, reference: ImageReference, platform: ImagePlatform) -> ImageContents | None:
-        """Return the configuration and layer list of an image in the archive, or None if there is no such image."""
+    async def contents(self, reference: ImageReference | None, platform: ImagePlatform) -> ImageContents | None:
+        """Return the configuration and layer list of an image in the archive, or None if there is no such image.
+
+        Without a `reference`, return the first image.
+        """
         if reference not in self._contents and reference in self._entries:
             entry = self._entries[reference][0]
             if isinstance(entry, _Saved):
@@ -98,13 +104,15 @@ class ImageArchive:
                 listed = {one.digest: one for one in self._entries[reference] if isinstance(one, BlobDescriptor)}
                 # The archive lists one manifest per platform.
                 index = ImageManifest(manifests=[*listed.values()]).model_dump_json().encode()
-                top = await self._blob(entry.digest) if len(listed) == 1 else index
-                manifest = await resolve_manifest(top, platform, self._blob)
+                top = await self.read_blob(entry.digest) if len(listed) == 1 else index
+                manifest = await resolve_manifest(top, platform, self.read_blob)
                 sizes = [(layer.digest, layer.size) for layer in manifest.layers or ()]
                 blobs = [(digest, size or self._place(_member_of(digest))[2]) for digest, size in sizes]
                 members = [_member_of(digest) for digest, _ in blobs]
                 digest = entry.digest if len(listed) == 1 else digest_of(index)
-                contents = read_contents(await self._blob(manifest.configuration().digest), digest, blobs)
+                configuration = await self.read_blob(manifest.configuration().digest)
+                contents = read_contents(configuration, digest, blobs)
+            self.configurations[contents.id] = configuration
             self._members_of_layers.update(zip(contents.layers, members, strict=True))
             self._contents[reference] = contents
         return self._contents.get(reference)
@@ -113,19 +121,28 @@ class ImageArchive:
         return True
 
     async def send(self, layer: ImageLayer, write: WriteChunk) -> None:
+        await self._send(self._members_of_layers[layer], write)
+
+    async def send_blob(self, digest: str, write: WriteChunk) -> None:
+        """Pass a blob of an OCI layout to `write`, without verifying it."""
+        await self._send(_member_of(digest), write)
+
+    async def _send(self, member: str, write: WriteChunk) -> None:
         try:
-            file, start, size = self._place(self._members_of_layers[layer])
+            file, start, size = self._place(member)
             for done in range(0, size, _PIECE_BYTES):
                 await write(await run_in_thread(_piece_of, file, start + done, min(_PIECE_BYTES, size - done)))
         except OSError as error:
             raise RegistryError(f"{self._path} cannot be read: {error.strerror}") from None
 
     def _enter(self, entry: _Saved | BlobDescriptor, names: Sequence[str]) -> None:
+        self._entries.setdefault(None, [entry])
         for name in names:
             with suppress(ExecutionError):  # skip invalid names, which can never be requested
                 self._entries.setdefault(parse_reference(name), []).append(entry)
 
-    async def _blob(self, digest: str) -> bytes:
+    async def read_blob(self, digest: str) -> bytes:
+        """Return a verified manifest or configuration of an OCI layout."""
         return verified(await run_in_thread(self._read, _member_of(digest)), digest)
 
     def _read(self, member: str) -> bytes:
@@ -159,7 +176,7 @@ def _members_of(path: Path) -> dict[str, tuple[int, int]]:
     """
     try:
         with tarfile.open(path, "r:") as archive:
-            members = {posixpath.normpath(member.name): member for member in archive}
+            members = {posixpath.normpath(member.name): member for member in islice(archive, _MEMBERS_MAX)}
     except (tarfile.TarError, ValueError):
         raise RegistryError("it is not a complete tar archive; if it is compressed, decompress it") from None
     places = {name: (member.offset_data, member.size) for name, member in members.items() if member.isreg()}

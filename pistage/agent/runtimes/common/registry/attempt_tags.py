@@ -14,6 +14,7 @@ from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError,
 from pistage.agent.runtimes.common.pulls import AttemptPulls
 from pistage.agent.runtimes.common.registry.logins import AttemptLogins
 from pistage.agent.runtimes.common.registry.tags import TagResolver
+from pistage.core.plans.builds import built_digest
 from pistage.core.plans.plan import FailureClass, RegistryAuth, Service
 from pistage.core.plans.registries import digest_in, policies_of, with_digest
 from pistage.core.runtimes import PullPolicy
@@ -87,6 +88,9 @@ class AttemptTags:
             found = await self._resolver.resolve(name, self.policies[name], find_auth, looks_up_missing=is_remote)
         except ExecutionError as failure:
             raise logins.explained(failure) from None
+        if built_digest(name) and not found.pin:
+            reason = f"image {name} was built without a push, and this agent does not have it: set `push: true`"
+            raise ExecutionError(FailureClass.PULL, reason)
         if found.problem and self.policies[name] is None:
             copy = "the local copy" if found.pin else "any copy on its node"
             self.pulls.remark(f"image {name} may be outdated: the task uses {copy}, because {found.problem}")

@@ -25,6 +25,7 @@ from pistage.agent.runtimes.common.registry.documents import (
     read_contents,
     resolve_manifest,
 )
+from pistage.agent.runtimes.common.registry.image_files import ImageFiles
 from pistage.agent.runtimes.common.registry.logins import mask_password
 from pistage.agent.runtimes.common.registry.references import ImageReference, parse_reference
 from pistage.agent.runtimes.common.registry.repository import ImageRepository
@@ -51,11 +52,13 @@ class RegistryClient:
 
     `mirrors` maps a registry's host name to a replacement URL, which also receives that registry's credentials. Other
     registries are contacted over HTTPS, or plain HTTP on loopback. `timeout_s` limits the total time for one image.
-    Each HTTP request may take a quarter of `timeout_s`.
+    Each HTTP request may take a quarter of `timeout_s`. Downloads are cached in `files`, if given.
     """
 
-    def __init__(self, mirrors: Mapping[str, str] | None = None, *, timeout_s: float = 120.0) -> None:
-        self._mirrors, self._timeout_s = mirrors or {}, timeout_s
+    def __init__(
+        self, mirrors: Mapping[str, str] | None = None, *, timeout_s: float = 120.0, files: ImageFiles | None = None
+    ) -> None:
+        self.mirrors, self._timeout_s, self._files = mirrors or {}, timeout_s, files
         self._session: aiohttp.ClientSession | None = None
         self._known: dict[tuple[ImageReference, ImagePlatform, bytes], _Known] = {}
 
@@ -113,11 +116,12 @@ class RegistryClient:
         Raises RegistryError on failure. `known` is the digest from an earlier lookup. If that digest is still current,
         a HEAD request is enough. The callback `on_moved` is called as soon as the registry reports a different digest.
         """
-        return await self._repository(reference, auth).fetch_digest(reference.digest or reference.tag, known, on_moved)
+        return await self.repository(reference, auth).fetch_digest(reference.digest or reference.tag, known, on_moved)
 
-    def _repository(self, reference: ImageReference, auth: RegistryAuth | None) -> ImageRepository:
+    def repository(self, reference: ImageReference, auth: RegistryAuth | None) -> ImageRepository:
+        """Return a client for the repository of an image."""
         return ImageRepository(
-            self._client(), registry_url(reference.registry, self._mirrors), reference.repository, auth
+            self._client(), registry_url(reference.registry, self.mirrors), reference.repository, auth, self._files
         )
 
     async def _find(
@@ -141,7 +145,7 @@ class RegistryClient:
     async def _with_retries(
         self, reference: ImageReference, auth: RegistryAuth | None, fetch: Callable[[ImageRepository], Awaitable[T]]
     ) -> T:
-        repository = self._repository(reference, auth)
+        repository = self.repository(reference, auth)
         try:
             async with asyncio.timeout(self._timeout_s):
                 for tried in range(1, _TRIES):

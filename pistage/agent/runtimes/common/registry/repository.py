@@ -6,8 +6,9 @@ import asyncio
 import re
 import zlib
 from base64 import b64encode
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from string import punctuation
 from typing import Annotated, Final
 from urllib.parse import quote
@@ -25,6 +26,7 @@ from pistage.agent.runtimes.common.registry.documents import (
     read_document,
     verified,
 )
+from pistage.agent.runtimes.common.registry.image_files import ImageFiles, WriteChunk
 from pistage.config.addresses import is_loopback
 from pistage.core import limits
 from pistage.core.plans.plan import RegistryAuth
@@ -44,31 +46,42 @@ _PAUSE_S, _PAUSE_MAX_S = 0.5, 20.0
 _CHALLENGE_PART: Final = re.compile(r'([^\s,="]+)(\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,"]*)))?')
 _REPOSITORY_IN_PATH: Final = re.compile(r"/v2/(.+)/(?:manifests|blobs)/[^/]+")
 
-#: Receives the next chunk of a blob. It must not raise OSError, which would be treated as a broken connection.
-WriteChunk = Callable[[bytes], Awaitable[None]]
-
 
 class ImageRepository:
     """A client for one repository of the registry at `base`. Every failure raises RegistryError.
 
     The credentials are used only for challenges from that origin. Any other origin, reached through a redirect, gets an
     anonymous token.
+
+    Downloads are cached in `files`, if given. What was downloaded with credentials is reused only after the registry
+    has accepted this client's credentials.
     """
 
-    def __init__(self, session: aiohttp.ClientSession, base: URL, name: str, auth: RegistryAuth | None) -> None:
+    def __init__(
+        self,
+        session: aiohttp.ClientSession,
+        base: URL,
+        name: str,
+        auth: RegistryAuth | None,
+        files: ImageFiles | None = None,
+    ) -> None:
         self._session, self._base, self._name = session, base, name
         self._basic = b64encode(f"{auth.username}:{auth.password}".encode()).decode() if auth and auth.username else ""
         self._authorizations: dict[str, str] = {}  # Authorization headers, keyed by the origin that requested them
+        self._cache = files and files.scope(f"{base} {name} {'private' if self._basic else 'public'}")
+        self._is_authorized = not self._basic
 
     @property
     def origin(self) -> str:
         """Return the base URL of the registry."""
         return str(self._base)
 
+    def has_cached(self, digest: str) -> bool:
+        return self._cache is not None and bool(self._cache.size_of(digest))
+
     async def fetch_manifest(self, tag_or_digest: str) -> bytes:
         """Fetch a manifest or manifest list. If a digest is given, the content is verified against it."""
-        answer = await self._fetch(f"manifests/{tag_or_digest}", _Request(accepted=_MANIFESTS))
-        return verified(answer.body, tag_or_digest) if ":" in tag_or_digest else answer.body
+        return await self._fetch_document("manifests", tag_or_digest, _MANIFESTS)
 
     async def fetch_digest(self, tag_or_digest: str, known: str, on_moved: Callable[[], None]) -> str:
         """Return the digest of the image manifest that a tag or digest currently refers to.
@@ -92,10 +105,32 @@ class ImageRepository:
 
     async def fetch_small_blob(self, digest: str) -> bytes:
         """Fetch and verify a blob that is within the size limit for manifests."""
-        return verified((await self._fetch(f"blobs/{digest}", _Request())).body, digest)
+        return await self._fetch_document("blobs", digest, "*/*")
+
+    async def _fetch_document(self, kind: str, name: str, accepted: str) -> bytes:
+        digest = name if ":" in name else ""
+        if self._cache is not None and digest and await self._cached_size(kind, digest):
+            return await self._cache.read(digest)
+        content = (await self._fetch(f"{kind}/{name}", _Request(accepted=accepted))).body
+        if digest:
+            verified(content, digest)
+        if self._cache is not None:
+            with suppress(OSError):  # a lookup must work on a full disk
+                await self._cache.put(content, digest)
+        return content
+
+    async def _cached_size(self, kind: str, digest: str) -> int:
+        """Return the size of a cached blob or manifest, or 0. Raises RegistryError if the credentials are refused."""
+        if self._cache is None or not (size := self._cache.size_of(digest)):
+            return 0
+        if not self._is_authorized:
+            await self._fetch(f"{kind}/{digest}", _Request(method="HEAD", accepted=f"{_MANIFESTS}, */*"))
+        return size
 
     async def fetch_size(self, digest: str) -> int:
         """Fetch the size of a blob whose manifest omits it. Return 0 if the registry does not report it either."""
+        if size := await self._cached_size("blobs", digest):
+            return size
         length = (await self._fetch(f"blobs/{digest}", _Request(method="HEAD"))).headers.get("Content-Length", "")
         return int(length) if re.fullmatch(r"[0-9]{1,18}", length) else 0
 
@@ -116,6 +151,19 @@ class ImageRepository:
         Exactly `layer.size` bytes are delivered, and the download resumes after a broken connection. The layer's digest
         is not verified here, so `write` must check the digest.
         """
+
+        async def write_both(store: WriteChunk, chunk: bytes) -> None:
+            await store(chunk)
+            await write(chunk)
+
+        if self._cache is None:
+            await self._download(layer, write)
+        elif await self._cached_size("blobs", layer.digest):
+            await self._cache.send(layer, write)
+        else:
+            await self._cache.store(lambda store: self._download(layer, partial(write_both, store)), layer.digest)
+
+    async def _download(self, layer: ImageLayer, write: WriteChunk) -> None:
         download, failures = _Download(layer, write), 0
         while download.received < layer.size:
             before = download.received
@@ -139,6 +187,7 @@ class ImageRepository:
                 raise self._refusal(answer)
             self._authorizations[origin] = authorization
             answer = await self._follow(url, request, self._authorizations)
+        self._is_authorized = True
         return answer
 
     async def _challenge_behind(self, refusal: _Answer) -> _Answer | None:

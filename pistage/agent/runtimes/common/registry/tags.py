@@ -16,6 +16,7 @@ from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.documents import RegistryError
 from pistage.agent.runtimes.common.registry.logins import mask_password
 from pistage.background import start_in_group
+from pistage.core.plans.builds import built_digest
 from pistage.core.plans.plan import FailureClass, RegistryAuth
 from pistage.core.plans.registries import digest_in, registry_of
 from pistage.core.runtimes import PullPolicy
@@ -91,7 +92,7 @@ class TagResolver:
 
         Raises ExecutionError if the policy is `always` and the registry lookup fails.
         """
-        if policy in {PullPolicy.MISSING, PullPolicy.NEVER}:
+        if policy in {PullPolicy.MISSING, PullPolicy.NEVER} or built_digest(name):
             return ResolvedTag(pin="" if self.source.is_remote else await self.source.find_local(name))
         local = await self.source.find_local(name)
         is_untraced = name in self.source.untraced

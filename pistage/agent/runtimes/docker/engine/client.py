@@ -488,6 +488,25 @@ class Engine:
             return error.status == 404
         return True
 
+    async def tag_image(self, name: str, tag: str) -> None:
+        """Give the image `name` the additional name `tag`."""
+        repository, colon, version = tag.rpartition(":")
+        query = {"repo": repository, "tag": version} if colon and "/" not in version else {"repo": tag, "tag": "latest"}
+        await self.json("POST", f"images/{name}/tag", query=query)
+
+    async def save_image(self, name: str, write: Callable[[bytes], Awaitable[None]]) -> None:
+        """Pass an archive of an image to `write` in chunks, without a timeout."""
+        async with self._request("GET", f"images/{name}/get") as response:
+            async for chunk in response.content.iter_any():
+                await write(chunk)
+
+    async def load_image(self, archive: AsyncIterator[bytes]) -> None:
+        """Load the images in an archive, without a timeout."""
+        headers = {"Content-Type": "application/x-tar"}
+        async with self._request("POST", "images/load", query={"quiet": "1"}, data=archive, headers=headers) as got:
+            async for line in got.content:
+                _progress_in(line)
+
     async def ask_registry(self, name: str) -> None:
         """Raise `EngineError` unless the engine can access the image in its registry anonymously. Nothing is pulled."""
         async with self._request("GET", f"distribution/{name}/json", timeout_s=_CALL_TIMEOUT_S):
@@ -518,10 +537,7 @@ class Engine:
                 self._request("POST", "images/create", query=query, headers=headers) as response,
             ):
                 async for line in response.content:
-                    progress = json.loads(line) if line.strip() else {}
-                    if (detail := progress.get("errorDetail") or {}) or progress.get("error"):
-                        raise EngineError(500, str(detail.get("message") or progress.get("error") or detail))
-                    on_line(progress)
+                    on_line(_progress_in(line))
         except TimeoutError:
             raise EngineError(504, f"it took longer than {timeout_s:g} s") from None
 
@@ -564,6 +580,14 @@ class Engine:
             if kind == "networks":
                 return await docker.networks.list(filters=filters)
             return list((await docker.volumes.list(filters=filters)).get("Volumes") or [])
+
+
+def _progress_in(line: bytes) -> Any:
+    """Parse a line of a progress stream. Raise `EngineError` if it reports an error."""
+    progress = json.loads(line) if line.strip() else {}
+    if (detail := progress.get("errorDetail") or {}) or progress.get("error"):
+        raise EngineError(500, str(detail.get("message") or progress.get("error") or detail))
+    return progress
 
 
 def _numbers(version: object) -> tuple[int, int]:

@@ -37,9 +37,11 @@ from pistage.agent.runtimes.common.registry.documents import (
     ImagePlatform,
     RegistryError,
 )
+from pistage.agent.runtimes.common.registry.image_files import ImageFiles
 from pistage.agent.runtimes.common.registry.known_digests import KnownDigests
 from pistage.agent.runtimes.common.registry.references import ImageReference, parse_reference
 from pistage.agent.runtimes.common.registry.tags import TagResolver
+from pistage.agent.runtimes.gateway.store import GatewayStore
 from pistage.agent.runtimes.oci.images.directory import (
     ImageDirectory,
     LayerRecord,
@@ -47,6 +49,7 @@ from pistage.agent.runtimes.oci.images.directory import (
     key_of,
     overlay_layer_keys,
 )
+from pistage.agent.runtimes.oci.images.gateway_images import ArchivedImages
 from pistage.agent.runtimes.oci.images.unpacker import UnpackOrder
 from pistage.agent.runtimes.oci.images.unpacking import LayerSource, unpack_layer
 from pistage.agent.runtimes.oci.privileges import Privileges
@@ -54,6 +57,7 @@ from pistage.agent.runtimes.oci.tools import ToolError, call_tool
 from pistage.background import run_concurrently, run_in_thread, wait_at_most
 from pistage.config.services import AgentConfig
 from pistage.core import limits
+from pistage.core.plans.builds import BUILT_REPOSITORY, built_digest
 from pistage.core.plans.plan import RegistryAuth
 from pistage.core.plans.registries import digest_in, with_digest
 from pistage.errors import Code, PistageError
@@ -105,13 +109,16 @@ class ImageStore:
         self._directory = ImageDirectory(self._root, settings.data_dir.absolute() / "image_holds")
         self._platform = ImagePlatform(architecture=architecture())
         self._archives = ImageArchives(settings.image_archives, self._platform)
-        self._registries = RegistryClient(settings.registry_mirrors)
+        self._files = ImageFiles(settings, lambda: self._platform)
+        has_engines = settings.allow_build or settings.allow_docker
+        self._registries = RegistryClient(settings.registry_mirrors, files=self._files if has_engines else None)
         self._locks: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
         self._pulls: WeakValueDictionary[ImageReference, PullProgress] = WeakValueDictionary()
         self._grants: dict[bytes, None] = {}
         self._has_changed = asyncio.Event()
         self._latest = KnownDigests()
         self.tags = TagResolver(self, settings.pull)
+        self.gateway = GatewayStore(settings, ArchivedImages(self._archives, self.tags), self._files, self._registries)
 
     async def open(self, background: asyncio.TaskGroup | None = None) -> None:
         """Create the store's directory, and start periodic cleanup in `background`.
@@ -190,7 +197,7 @@ class ImageStore:
         Images in archives count as local. Access to private images is checked later, by `ensure`.
         """
         try:
-            if (archived := await self._archives.find(reference := parse_reference(name))) is not None:
+            if (archived := await self._find_packed(reference := parse_reference(name))) is not None:
                 return name if reference.digest else archived[0].id
             record = self._record_of(reference)
             if record is None or self._assembled(record.contents) is None:
@@ -201,13 +208,19 @@ class ImageStore:
 
     async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
         """Resolve a tag in its registry and return a pinned reference. An image in an archive takes precedence."""
-        if local and await self._archives.find(parse_reference(name)) is not None:
+        if local and await self._find_packed(parse_reference(name)) is not None:
             return local
         digest = await self._registries.fetch_digest(
             reference := parse_reference(name), auth, digest_in(local), on_answer
         )
         self._latest.put(str(reference), digest)
         return with_digest(name, digest)
+
+    async def _find_packed(self, reference: ImageReference) -> tuple[ImageContents, LayerSource] | None:
+        """Return an image that is in an image archive or was built on this agent, and the source of its layers."""
+        if digest := built_digest(str(reference)):
+            return None if (built := await self._files.built.find_image(digest)) is None else (built, self._files.built)
+        return await self._archives.find(reference)
 
     def _record_of(self, reference: ImageReference) -> NameRecord | None:
         """Return the stored metadata of a pulled image, or None if the store does not have the image.
@@ -262,7 +275,7 @@ class ImageStore:
         """
         record = self._directory.image(reference := parse_reference(name))
         is_stored = record is not None and record.is_public and self._assembled(record.contents) is not None
-        return await self._archives.find(reference) is not None or is_stored
+        return await self._find_packed(reference) is not None or is_stored
 
     async def id_of(self, name: str) -> str | None:
         """Return the id of a locally available image, or None. An image archive takes precedence over an earlier pull.
@@ -273,7 +286,7 @@ class ImageStore:
 
     async def _contents_of(self, name: str) -> ImageContents | None:
         try:
-            archived = await self._archives.find(reference := parse_reference(name))
+            archived = await self._find_packed(reference := parse_reference(name))
             record = self._directory.image(reference)
         except (RegistryError, OSError) as error:
             raise failed_pull(name, str(error), None) from None
@@ -351,8 +364,10 @@ class ImageStore:
         given = self._directory.given_to(holder).get(str(reference))
         if given is not None and (image := self._assembled(given)) is not None:
             return image
-        if (archived := await self._archives.find(reference)) is not None:
-            return await self._give(holder, reference, archived[0]) or await self._fetch(holder, reference, *archived)
+        if (archived := await self._find_packed(reference)) is not None:
+            # Only an image from the agent's settings gets a cached layer just by referring to it.
+            image = None if archived[1].origin else await self._give(holder, reference, archived[0])
+            return image or await self._fetch(holder, reference, *archived)
         record = self._record_of(reference)
         return await self._give(holder, reference, record.contents) if record and record.is_public else None
 
@@ -410,7 +425,7 @@ class ImageStore:
         too_large = RegistryError("it is larger than the agent's images_max")
         if sum(layer.size for layer in layers) > left_bytes:
             raise too_large
-        (progress := self.progress_of(reference)).begin(is_from_registry=bool(source.origin))
+        (progress := self.progress_of(reference)).begin(is_from_registry=source.origin not in {"", BUILT_REPOSITORY})
         progress.sizes.update({layer.diff_id: layer.size for layer in layers})
 
         async def fetch(layer: ImageLayer) -> None:

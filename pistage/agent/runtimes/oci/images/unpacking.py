@@ -14,7 +14,7 @@ from typing import Protocol
 
 from pistage.agent.runtimes.common.pulls import PullProgress
 from pistage.agent.runtimes.common.registry.documents import ImageLayer, RegistryError
-from pistage.agent.runtimes.common.registry.repository import WriteChunk
+from pistage.agent.runtimes.common.registry.image_files import WriteChunk
 from pistage.agent.runtimes.oci.images import unpacker
 from pistage.agent.runtimes.oci.images.unpacker import UnpackOrder, UnpackOutcome
 from pistage.core.values.text import end_of

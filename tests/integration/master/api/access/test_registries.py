@@ -110,6 +110,19 @@ async def test_agent_gets_a_login_only_for_its_live_attempt(tmp_path: Path, key:
         assert await asked(api, assign) == "stale_fence"
 
 
+@pytest.mark.parametrize("is_fork", [False, True])
+async def test_a_private_engine_gets_the_logins_that_its_run_may_use(
+    is_fork: bool, tmp_path: Path, key: dict[str, Any]
+) -> None:
+    async with a_master(tmp_path / "m", **key) as api, an_agent(api, features=tuple(Feature)) as (agent, _):
+        await keep(api, "quay.io")
+        await deliveries.put(api, definition=f"{PRIVATE}docker: true\n", inputs={}, untrusted={"fork": True})
+        assert (await deliveries.send(api, {"fork": is_fork}))[0] == 201
+        assign = await agent.receive(wire.Assign)
+        assert assign.registries == ("quay.io",)
+        assert await asked(api, assign, "quay.io") == ("forbidden" if is_fork else ("ada", PASSWORD))
+
+
 @pytest.mark.parametrize("features", [(), (Feature.TRUST,)])
 async def test_only_a_trusted_run_is_marked_for_the_passwords_of_agents(
     features: tuple[Feature, ...], tmp_path: Path, key: dict[str, Any]

@@ -1,0 +1,229 @@
+"""A read-only registry mirror that answers the pulls of one private engine from the agent.
+
+An image from a registry is served unchanged, through the agent's cache and with its stored logins. An image that exists
+only on the agent, or whose registry is unavailable, comes from the runtime's store. After a 404, the engine asks the
+registry itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from aiohttp import web
+
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.registry.documents import (
+    ImageLayer,
+    ImageManifest,
+    RegistryError,
+    digest_of,
+    read_document,
+)
+from pistage.agent.runtimes.common.registry.image_files import ScopedBlobs, SendBlob, WriteChunk
+from pistage.agent.runtimes.common.registry.logins import AttemptLogins
+from pistage.agent.runtimes.common.registry.references import ImageReference, parse_reference
+from pistage.agent.runtimes.common.registry.repository import ImageRepository
+from pistage.agent.runtimes.common.registry.tags import TagResolver
+from pistage.agent.runtimes.gateway.store import INDEX_TYPE, MANIFEST_TYPE, GatewayStore
+from pistage.core.plans.builds import BUILT_REPOSITORY, built_digest
+from pistage.core.plans.plan import RegistryAuth
+from pistage.core.plans.registries import DOCKER_HUB, digest_in, with_digest
+from pistage.core.runtimes import PullPolicy
+from pistage.validation import Model
+from pistage.value import field, replace
+
+log = logging.getLogger(__name__)
+
+_ROUTE: Final = re.compile(r"/v2/(.+)/(manifests|blobs)/([^/]+)")
+_FAILURES: Final = (ExecutionError, RegistryError, OSError)
+_ANSWER_S: Final = 20.0  # engines wait 30 s for the headers of a response
+_REPOSITORIES_MAX: Final = 64  # cached clients with their tokens; the oldest is dropped
+
+
+class RegistryMirror:
+    """Handles the requests of one attempt's engine. It is also the `ImageSource` with which it resolves tags.
+
+    `is_nested` returns whether a registry runs inside the attempt. `remark` receives warnings for the user.
+    """
+
+    is_remote, untraced = False, ()
+
+    def __init__(
+        self,
+        store: GatewayStore,
+        logins: AttemptLogins,
+        is_nested: Callable[[str], Awaitable[bool]],
+        remark: Callable[[str], None],
+    ) -> None:
+        self._store, self._logins, self._is_nested, self._remark = store, logins, is_nested, remark
+        self._own, self.policy = store.own, store.own.tags.default
+        self._tags = TagResolver(self)
+        self._tags.background = store.own.tags.background
+        self._repositories: dict[str, ImageRepository] = {}
+
+    async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        route, response = _ROUTE.fullmatch(request.path), web.StreamResponse()
+        response.force_close()  # an idle connection would occupy the tunnel
+        try:
+            if route is None or request.method not in {"GET", "HEAD"}:
+                raise RegistryError("the mirror is read-only")
+            repository, kind, wanted = route.groups()
+            name = f"{request.query.get('ns', DOCKER_HUB)}/{repository}{'@' if ':' in wanted else ':'}{wanted}"
+            async with asyncio.timeout(self._store.settings.pull_timeout):
+                answer = self._answer_manifest if kind == "manifests" else self._answer_blob
+                send = await answer(parse_reference(name), response)
+                await response.prepare(request)
+                if request.method == "GET":
+                    await send(partial(_write, response))
+        except (*_FAILURES, _ClientGoneError) as error:
+            log.debug("request=%r was not answered by the image gateway: %s", request.path_qs[:300], type(error))
+            if not response.prepared:
+                return web.Response(status=404, headers={"Connection": "close"})
+            if request.transport is not None:
+                request.transport.abort()
+        return response
+
+    async def _answer_blob(self, reference: ImageReference, response: web.StreamResponse) -> SendBlob:
+        if (size := (local := self._local_blobs(reference)).size_of(reference.digest)) is not None:
+            response.content_length = size
+            return partial(local.copy, reference.digest)
+        repository = await self._repository(reference, reference.digest)
+        if not reference.digest or not (size := await repository.fetch_size(reference.digest)):
+            raise RegistryError("its size is unknown")
+        response.content_length = size
+        layer = ImageLayer(digest=reference.digest, size=size, diff_id="")
+
+        async def send(write: WriteChunk) -> None:
+            # Verify first: a redirect must not let the engine read a server that only the agent can reach.
+            async with self._store.lock_of(str(reference)):
+                if not repository.has_cached(layer.digest):
+                    await repository.send(layer, _discard)
+            await repository.send(layer, write)
+
+        return send
+
+    async def _answer_manifest(self, reference: ImageReference, response: web.StreamResponse) -> SendBlob:
+        name, local = _familiar(reference), self._local_blobs(reference)
+        if await self._is_nested(reference.registry):
+            raise RegistryError("the name refers to a registry of the attempt")
+        if (digest := reference.digest or built_digest(name)) and local.size_of(digest) is not None:
+            content = await local.read(digest)
+        elif reference.digest:
+            content = await self._fetch_manifest(reference, reference.digest)
+        elif not (content := await self._resolve(reference)):
+            if not (image_id := await self._own.find_exportable(name)):
+                raise RegistryError("the agent does not have it")
+            # An export may take longer than the engine waits for headers. Without a digest, it reads the body instead.
+            response.content_type = INDEX_TYPE
+            return partial(self._send_export, name, image_id, local)
+        manifest = read_document(ImageManifest, "its manifest", content)
+        if manifest.manifests is None and manifest.config is None:
+            raise RegistryError("it is not a manifest")
+        declared = read_document(_Typed, "its manifest", content).media_type
+        response.content_type = declared or (MANIFEST_TYPE if manifest.manifests is None else INDEX_TYPE)
+        response.content_length = len(content)
+        response.headers["Docker-Content-Digest"] = reference.digest or digest_of(content)
+        return lambda write: write(content)
+
+    async def _send_export(self, name: str, image_id: str, blobs: ScopedBlobs, write: WriteChunk) -> None:
+        try:
+            index = await self._store.export(name, image_id, blobs)
+            await blobs.put(index)
+        except _FAILURES as error:
+            self._remark(f"the agent's image {name} could not be copied to the private engine: {error}")
+            raise
+        await write(index)
+
+    async def _resolve(self, reference: ImageReference) -> bytes:
+        """Return the manifest that a tag has under the pull policy, or b"" if the runtime's own copy must be used."""
+        name = _familiar(reference)
+        find_auth = partial(self._logins.login_for, name, None)
+        if (own := await self._own.tags.source.find_local(name)) and not digest_in(own):
+            own = (await self._own.tags.resolve(name, self.policy, find_auth, looks_up_missing=False)).pin
+            if not digest_in(own):
+                return b""
+        found = await self._tags.resolve(name, self.policy, find_auth, looks_up_missing=False)
+        is_exportable = bool(own) and found.pin == own and bool(await self._own.find_exportable(name))
+        if found.problem:
+            if is_exportable:  # the runtime may have another route to the registry
+                found = await self._own.tags.resolve(name, self.policy, find_auth, looks_up_missing=False)
+            if found.problem:
+                self._remark(f"image {name} may be outdated: the task uses the local copy, because {found.problem}")
+            if is_exportable:
+                return b""
+        if self.policy is PullPolicy.NEVER and is_exportable:
+            return b""
+        may_export = is_exportable and self.policy is not PullPolicy.ALWAYS
+        with suppress(*_FAILURES if may_export else ()):
+            content = await self._fetch_manifest(reference, digest_in(found.pin) or reference.tag)
+            # Podman may know a multi-platform image only by the digest of one platform.
+            is_single = read_document(ImageManifest, "its manifest", content).manifests is None
+            if not (may_export and is_single and self.policy is PullPolicy.MISSING):
+                self._store.digests.put(name, digest_of(content))
+                return content
+        return b""
+
+    async def find_local(self, name: str) -> str:
+        own, known = await self._own.tags.source.find_local(name), self._store.digests.get(name)
+        return own if digest_in(own) else known and with_digest(name, known)
+
+    async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
+        """Look up a tag. Return "" if the registry refuses, because the engine may have a login that works."""
+        reference, known = parse_reference(name), self._store.digests.get(name) or digest_in(local)
+        try:
+            repository = await self._repository(reference, reference.tag)
+            return with_digest(name, await repository.fetch_digest(reference.tag, known, on_answer))
+        except RegistryError as error:
+            if error.status not in {401, 403, 404}:
+                raise
+            return ""
+
+    async def _fetch_manifest(self, reference: ImageReference, tag_or_digest: str) -> bytes:
+        async with asyncio.timeout(_ANSWER_S):
+            return await (await self._repository(reference, tag_or_digest)).fetch_manifest(tag_or_digest)
+
+    async def _repository(self, reference: ImageReference, wanted: str) -> ImageRepository:
+        """Return the client from which to read the tag or digest `wanted`."""
+        if (name := _familiar(replace(reference, tag="", digest=""))) == BUILT_REPOSITORY:
+            raise RegistryError("built images are in no registry")
+        if (repository := self._repositories.get(name)) is None:
+            auth = await self._logins.login_for(name, None)
+            repository = self._repositories[name] = self._store.registries.repository(reference, auth)
+            if len(self._repositories) > _REPOSITORIES_MAX:
+                del self._repositories[next(iter(self._repositories))]
+        if self.policy is PullPolicy.NEVER and not repository.has_cached(wanted):
+            raise RegistryError("the agent's policy is `pull: never`")
+        return repository
+
+    def _local_blobs(self, reference: ImageReference) -> ScopedBlobs:
+        return self._store.files.scope(_familiar(replace(reference, tag="", digest="")))
+
+
+def _familiar(reference: ImageReference) -> str:
+    """Return the short name that users write, under which Podman also finds images that it has built."""
+    return re.sub(r"^docker\.io/(library/(?=[^/]+$)|(?![^/]*[.:][^/]*/|localhost/))", "", str(reference))
+
+
+async def _write(response: web.StreamResponse, chunk: bytes) -> None:
+    try:
+        await response.write(chunk)
+    except OSError:
+        raise _ClientGoneError from None
+
+
+async def _discard(_: bytes) -> None:
+    pass
+
+
+class _ClientGoneError(Exception):
+    """The engine has closed the connection. An OSError would make the download from the registry resume."""
+
+
+class _Typed(Model):
+    media_type: str = field(default="", name="mediaType")

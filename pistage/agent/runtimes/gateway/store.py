@@ -1,0 +1,143 @@
+"""Copies images between a runtime's own store and the files that the gateway serves."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from typing import Any, Final, Protocol
+from weakref import WeakValueDictionary
+
+from pistage.agent.runtimes.common.registry.archives import ImageArchive
+from pistage.agent.runtimes.common.registry.client import RegistryClient
+from pistage.agent.runtimes.common.registry.documents import (
+    MANIFEST_TYPES,
+    ImageContents,
+    ImageManifest,
+    ImagePlatform,
+    RegistryError,
+    read_document,
+    resolve_manifest,
+)
+from pistage.agent.runtimes.common.registry.image_files import ImageFiles, ScopedBlobs, SendBlob, WriteChunk
+from pistage.agent.runtimes.common.registry.known_digests import KnownDigests
+from pistage.agent.runtimes.common.registry.tags import TagResolver
+from pistage.background import run_in_thread
+from pistage.config.services import AgentConfig
+from pistage.core.plans.builds import built_digest
+from pistage.value import asdict
+
+INDEX_TYPE, MANIFEST_TYPE = MANIFEST_TYPES[:2]
+_COMPRESSIONS: Final = {b"\x1f\x8b\x08": "+gzip", b"\x28\xb5\x2f": "+zstd"}  # by the first bytes of a layer
+
+
+class RuntimeImages(Protocol):
+    """A runtime's own image store. Methods raise ExecutionError, RegistryError or OSError."""
+
+    tags: TagResolver
+
+    async def find_exportable(self, name: str) -> str:
+        """Return the id of the image `name` if `export` can provide it, or else ""."""
+
+    def export(self, name: str, image_id: str) -> AbstractAsyncContextManager[tuple[ImageContents, ImageArchive]]:
+        """Provide an image as a part of an archive."""
+
+    async def adopt(self, name: str, image: ImageContents, tags: Sequence[str]) -> None:
+        """Make a built image, whose blobs are in `ImageFiles.built`, available to steps under `name` and `tags`."""
+
+
+class GatewayStore:
+    """What the gateways of all attempts share. Methods raise like those of `RuntimeImages`.
+
+    `registries` must cache its downloads in `files`.
+    """
+
+    def __init__(
+        self, settings: AgentConfig, own: RuntimeImages, files: ImageFiles, registries: RegistryClient
+    ) -> None:
+        self.settings, self.own, self.files, self.registries = settings, own, files, registries
+        #: The digest of each tag in its registry, and of the manifest that was written for each exported image.
+        self.digests = KnownDigests(settings.data_dir / "gateway_digests.json")
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    def lock_of(self, key: str) -> asyncio.Lock:
+        """Return the lock that keeps concurrent attempts from copying the same content twice."""
+        return self._locks.setdefault(key, asyncio.Lock())
+
+    async def export(self, name: str, image_id: str, blobs: ScopedBlobs) -> bytes:
+        """Copy an image from the runtime's store into `blobs` unless it is there, and return an index that lists it.
+
+        Only an index makes an engine check the platform.
+        """
+        key = f"{blobs.origin} {image_id}"
+        async with self.lock_of(key):
+            if not (digest := self.digests.get(key)) or (image := await blobs.find_image(digest)) is None:
+                async with self.own.export(name, image_id) as (image, archive):
+                    self.digests.put(key, digest := await _convert(image, archive, blobs))
+        platform = asdict(read_document(ImagePlatform, "its configuration", await blobs.read(image.id)))
+        entry = {**_descriptor(MANIFEST_TYPE, digest, blobs), "platform": {k: v for k, v in platform.items() if v}}
+        return _document(INDEX_TYPE, manifests=[entry])
+
+    async def keep(self, name: str, tags: Sequence[str], save: SendBlob) -> bool:
+        """Store the built image `name` on the agent. Return False if it has no variant for this machine.
+
+        `save` sends an OCI archive, and is called only if the image is missing. The archive is untrusted: only what
+        the digest in `name` leads to is read from it, and all of that is verified.
+        """
+        digest, blobs = built_digest(name), self.files.built
+        async with self.lock_of(name):
+            if await blobs.find_image(digest) is None:
+                with self.files.draft() as draft:
+                    await self.files.download(draft, save)
+                    if not await self._extract(await run_in_thread(ImageArchive, draft), digest):
+                        return False
+            if (image := await blobs.find_image(digest)) is None:
+                raise RegistryError("it is damaged, or larger than the agent's images_max")
+            await self.own.adopt(name, image, tags)
+        return True
+
+    async def _extract(self, archive: ImageArchive, digest: str) -> bool:
+        blobs, platform, documents = self.files.built, self.files.platform(), dict[str, bytes]()
+
+        async def fetch(wanted: str) -> bytes:
+            return documents.setdefault(wanted, await archive.read_blob(wanted))
+
+        top = read_document(ImageManifest, "its manifest", await fetch(digest))
+        if top.manifests and not top.candidates_for(platform):
+            return False
+        manifest = await resolve_manifest(documents[digest], platform, fetch)
+        await fetch(manifest.configuration().digest)
+        for layer in dict.fromkeys(one.digest for one in manifest.layers or ()):
+            await blobs.store(partial(archive.send_blob, layer), layer)
+        for wanted, content in documents.items():
+            await blobs.put(content, wanted)
+        return True
+
+
+async def _convert(image: ImageContents, archive: ImageArchive, blobs: ScopedBlobs) -> str:
+    """Store an archived image in the form that a registry serves, and return the digest of its manifest."""
+    layers = [await _store_layer(partial(archive.send, layer), blobs) for layer in image.layers]
+    await blobs.put(archive.configurations[image.id])
+    configuration = _descriptor("application/vnd.oci.image.config.v1+json", image.id, blobs)
+    return await blobs.put(_document(MANIFEST_TYPE, config=configuration, layers=layers))
+
+
+async def _store_layer(send: SendBlob, blobs: ScopedBlobs) -> dict[str, Any]:
+    start = bytearray()
+
+    async def watch(write: WriteChunk, chunk: bytes) -> None:
+        start.extend(chunk[: 3 - len(start)])
+        await write(chunk)
+
+    digest = await blobs.store(lambda write: send(partial(watch, write)))
+    return _descriptor(f"application/vnd.oci.image.layer.v1.tar{_COMPRESSIONS.get(bytes(start), '')}", digest, blobs)
+
+
+def _descriptor(media_type: str, digest: str, blobs: ScopedBlobs) -> dict[str, Any]:
+    return {"mediaType": media_type, "digest": digest, "size": blobs.size_of(digest)}
+
+
+def _document(media_type: str, **fields: object) -> bytes:
+    return json.dumps({"schemaVersion": 2, "mediaType": media_type, **fields}).encode()

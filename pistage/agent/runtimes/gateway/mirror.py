@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -52,7 +52,8 @@ class RegistryMirror:
     `is_nested` returns whether a registry runs inside the attempt. `remark` receives warnings for the user.
     """
 
-    is_remote, untraced = False, ()
+    is_remote = False
+    untraced: Container[str] = ()
 
     def __init__(
         self,

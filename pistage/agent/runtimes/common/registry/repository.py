@@ -68,7 +68,7 @@ class ImageRepository:
         self._session, self._base, self._name = session, base, name
         self._basic = b64encode(f"{auth.username}:{auth.password}".encode()).decode() if auth and auth.username else ""
         self._authorizations: dict[str, str] = {}  # Authorization headers, keyed by the origin that requested them
-        self._cache = files and files.scope(f"{base} {name} {'private' if self._basic else 'public'}")
+        self._cache = files.scope(f"{base} {name} {'private' if self._basic else 'public'}") if files else None
         self._is_authorized = not self._basic
 
     @property

@@ -1,0 +1,61 @@
+"""Tests that the image gateway saves and loads images with the real engine, whichever store that has."""
+
+import json
+import secrets
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from pistage.agent.runtimes.common.registry.documents import digest_of
+from pistage.agent.runtimes.docker.resources import DockerResources
+from pistage.config.services import AgentConfig
+from tests.support.engine import require_engine
+from tests.support.image_archives import CONFIG, LAYER, MANIFEST
+from tests.support.oci_images import Layer, entry, tar_of
+
+pytestmark = pytest.mark.engine
+
+
+@pytest.fixture
+async def resources(tmp_path: Path) -> AsyncIterator[DockerResources]:
+    made = DockerResources(AgentConfig(data_dir=tmp_path, engine=require_engine()), lambda: "agent")
+    await made.engine.connect()
+    yield made
+    await made.engine.close()
+
+
+def a_build(layer: Layer, architecture: str) -> tuple[str, bytes]:
+    """Return the name of a built image, and an archive of it that also claims the name `busybox`."""
+    blobs = {}
+
+    def stored(media_type: str, content: bytes) -> dict[str, object]:
+        blobs[f"blobs/sha256/{digest_of(content)[7:]}"] = content
+        return {"mediaType": media_type, "digest": digest_of(content), "size": len(content)}
+
+    rootfs = {"type": "layers", "diff_ids": [layer.diff_id] * 2}
+    config = stored(CONFIG, json.dumps({"os": "linux", "architecture": architecture, "rootfs": rootfs}).encode())
+    layers = [stored(f"{LAYER}+gzip", layer.blob)] * 2
+    top = stored(MANIFEST, json.dumps({"schemaVersion": 2, "config": config, "layers": layers}).encode())
+    claim = [{"Config": list(blobs)[0], "RepoTags": ["busybox:latest"], "Layers": [list(blobs)[1]] * 2}]
+    files = blobs | {"manifest.json": json.dumps(claim).encode()}
+    return f"pistage-build:{str(top['digest'])[7:]}", tar_of(*(entry(*one) for one in files.items()))
+
+
+async def test_a_built_image_is_loaded_under_its_own_names_saved_and_evicted(resources: DockerResources) -> None:
+    engine, gateway, layer = resources.engine, resources.gateway, Layer.of(entry(secrets.token_hex(8)))
+    (name, archive), tag = a_build(layer, engine.architecture), f"example.org:5000/{secrets.token_hex(8)}"
+    busybox = await gateway.own.find_exportable("busybox")
+    assert await gateway.keep(name, [tag], lambda write: write(archive))
+    try:
+        image_id = await gateway.own.find_exportable(name)
+        assert [await gateway.own.find_exportable(one) for one in (tag, "busybox")] == [image_id, busybox]
+        [listed] = json.loads(await gateway.export(tag, image_id, blobs := gateway.files.scope(tag)))["manifests"]
+        saved = await blobs.find_image(listed["digest"])
+        assert saved is not None and [one.diff_id for one in saved.layers] == [layer.diff_id] * 2
+        assert {one.digest for one in saved.layers} <= {layer.digest, layer.diff_id}
+    finally:
+        await engine.remove_image(tag)
+        [unused] = await resources.own_images.list_unused(list, lambda: None)
+        assert await unused.evict()
+    assert await engine.image(name) is None

@@ -107,23 +107,26 @@ class Runner:
             entry, self._executor, transfers, self._brake, self._remarks, report=self._report, grace_s=grace_s
         )
         self._engine = AttemptEngine(entry.assign, self._executor, given)
-        self._steps = StepRunner(
-            entry,
+        self._steps = self._step_runner(transfers, agent_name, grace_s)
+        self._services = AttemptServices(entry, self._executor, outbox, self._secrets, self._report, defaults=given)
+        self._deadline: asyncio.TimerHandle | None = None
+
+    def _step_runner(self, transfers: FileTransfers, agent_name: str, grace_s: float) -> StepRunner:
+        return StepRunner(
+            self._entry,
             self._executor,
             self._outputs,
-            outbox,
+            self._outbox,
             self._brake,
-            caches=StepCaches(entry, self._executor, transfers, self._remarks, report=self._report),
+            caches=StepCaches(self._entry, self._executor, transfers, self._remarks, report=self._report),
             secrets=self._secrets,
-            defaults=given,
+            defaults=self._defaults,
             files=self._checkout,
             engine=self._engine,
             agent_name=agent_name,
             grace_s=grace_s,
             report=self._report,
         )
-        self._services = AttemptServices(entry, self._executor, outbox, self._secrets, self._report, defaults=given)
-        self._deadline: asyncio.TimerHandle | None = None
 
     @property
     def attempt_id(self) -> str:

@@ -269,7 +269,7 @@ def test_image_space_is_measured_in_the_engine_storage_directory(
     monkeypatch.setattr(pulled_images, "_CONTAINERD_ROOT", tmp_path / "containerd")
     runtime = DockerRuntime(AgentConfig(data_dir=tmp_path, engine=f"unix://{tmp_path}/docker.sock"), str)
     runtime._about = {"DockerRootDir": str(tmp_path / "docker"), **driver}
-    assert {one.directory for one in runtime.disk_caches(set)} == {tmp_path / "docker", tmp_path / directory}
+    assert {one.directory for one in runtime.disk_caches(set)} == {tmp_path, tmp_path / "docker", tmp_path / directory}
 
 
 async def test_cache_items_in_use_are_not_evicted(tmp_path: Path) -> None:

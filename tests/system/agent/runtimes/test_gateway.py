@@ -34,7 +34,7 @@ SETTINGS = {"allow_build": True, "allow_docker": True, "allow_untrusted_build": 
 INDEX = "application/vnd.oci.image.index.v1+json"
 
 
-@pytest.fixture(params=["docker", by_night.only(pytest.param("oci", marks=pytest.mark.root))])
+@pytest.fixture(params=["docker", *by_night.only(pytest.param("oci", marks=pytest.mark.root))])
 async def agent(request: pytest.FixtureRequest, master: FakeMaster, tmp_path: Path) -> AsyncIterator[AgentProcess]:
     engine = require_engine(ENGINE_IMAGE)
     if request.param == "oci":

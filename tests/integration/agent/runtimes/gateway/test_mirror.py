@@ -84,17 +84,8 @@ async def pullers(tmp_path: Path, registry: FakeRegistry) -> AsyncIterator[Pulle
         mirror = RegistryMirror(store.gateway, AttemptLogins(assign, fetch_login), nested, remarks.append)
         return Puller(await stack.enter_async_context(TestClient(RawTestServer(mirror.handle))), store, remarks)
 
-    async def hold(groups: asyncio.Future[asyncio.TaskGroup]) -> None:
-        async with asyncio.TaskGroup() as group:
-            groups.set_result(group)
-            await asyncio.Event().wait()
-
-    holder = asyncio.ensure_future(hold(groups := asyncio.get_running_loop().create_future()))
-    background = await groups
-    async with AsyncExitStack() as stack:
+    async with AsyncExitStack() as stack, asyncio.TaskGroup() as background:
         yield start
-    holder.cancel()
-    await asyncio.wait([holder])
 
 
 def answering(status: int) -> Callable[[web.BaseRequest], Awaitable[web.Response]]:

@@ -37,7 +37,8 @@ def a_build(layer: Layer, architecture: str) -> tuple[str, bytes]:
     config = stored(CONFIG, json.dumps({"os": "linux", "architecture": architecture, "rootfs": rootfs}).encode())
     layers = [stored(f"{LAYER}+gzip", layer.blob)] * 2
     top = stored(MANIFEST, json.dumps({"schemaVersion": 2, "config": config, "layers": layers}).encode())
-    claim = [{"Config": list(blobs)[0], "RepoTags": ["busybox:latest"], "Layers": [list(blobs)[1]] * 2}]
+    config_file, layer_file, _ = blobs
+    claim = [{"Config": config_file, "RepoTags": ["busybox:latest"], "Layers": [layer_file] * 2}]
     files = blobs | {"manifest.json": json.dumps(claim).encode()}
     return f"pistage-build:{str(top['digest'])[7:]}", tar_of(*(entry(*one) for one in files.items()))
 

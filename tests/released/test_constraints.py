@@ -18,11 +18,13 @@ STRICTER = {
     "agent.runtimes.kubernetes.api.kubeconfig.UserEntry.client-key-data",
     "agent.runtimes.oci.images.directory.LayerRecord.made_at",
 }
+#: The released name of a module that has moved, and its current name.
+MOVED = ("agent.runtimes.oci.images.archives.", "agent.runtimes.common.registry.archives.")
 
 
 @pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.stem)
 def test_every_field_accepts_the_same_values_as_the_release(record: Path) -> None:
-    lines = record.read_text(encoding="ascii").splitlines()
+    lines = record.read_text(encoding="ascii").replace(*MOVED).splitlines()
     stricter = STRICTER if record.stem == "constraints-a0cac2ee" else set()
     released, today = dict(line.split(" ", 1) for line in lines), constraints()
     assert len(released) > 400

@@ -19,6 +19,7 @@ from pistage.agent.runtimes.common.registry.logins import address_of
 from pistage.agent.step_defaults import NO_PROXY, PROXIES
 from pistage.core.plans.build_options import BuildOptions
 from pistage.core.plans.builds import BUILT_REPOSITORY
+from pistage.core.runtimes import PullPolicy
 
 #: The id under which `RUN --mount=type=secret` finds the agent's CA bundle.
 _CA_SECRET_ID: Final = "ca-bundle"
@@ -56,14 +57,12 @@ printf 'image: %s\\n' "${image:-$digest}"
 """
 
 
-def build_script(
-    options: BuildOptions, agent_env: Mapping[str, str], *, repository: str, always_pulls: bool, note: str
-) -> str:
+def build_script(options: BuildOptions, agent_env: Mapping[str, str], *, repository: str, note: str) -> str:
     """Return the script of a build. It needs `agent_env`, `CLIENT_VARIABLES` and the `secret_files`.
 
     If the build pushes, the output `image` names `repository`, or is empty without one. `note` is printed at the end.
     """
-    words = [*map(shlex.quote, _flags(options, agent_env)), *["--pull"] * always_pulls]
+    words = [shlex.quote(flag) for flag in _flags(options, agent_env)]
     words += (shlex.quote(f"--secret=id={name},src=") + f'"$SECRET_{at}"' for at, name in enumerate(options.secrets))
     pushed = repository and shlex.quote(f"{repository}@") + "$digest"
     name_image = f"image={pushed}" if options.pushes else _TAG
@@ -98,6 +97,8 @@ def _flags(options: BuildOptions, agent_env: Mapping[str, str]) -> Iterator[str]
     if options.pushes:
         # The layers of a base image from the agent's own store arrive uncompressed.
         yield "--output=type=image,push=true,force-compression=true"
+    if options.pull is PullPolicy.ALWAYS:  # otherwise an image that an earlier step has built takes precedence
+        yield "--pull"
     if not options.uses_cache:
         yield "--no-cache"
     if options.cache_image:

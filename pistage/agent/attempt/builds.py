@@ -16,7 +16,6 @@ from pistage.core.plans.git import GitEvent
 from pistage.core.plans.plan import FailureClass, Step
 from pistage.core.plans.registries import registry_of
 from pistage.core.plans.secrets import PUSH_LOGIN
-from pistage.core.runtimes import PullPolicy
 from pistage.core.values.text import truncate_end
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, Hidden, replace
@@ -97,8 +96,7 @@ async def prepare_build(
     repository = next((name for name in map(_repository, options.tags) if not masks.secret_in(name)), "")
     if options.pushes and not repository:
         note = "the output 'image' is empty, because every tag contains a secret"
-    always_pulls = assign.task.context_of(step).pull is PullPolicy.ALWAYS
-    script = build_script(options, agent_env, repository=repository, always_pulls=always_pulls, note=note)
+    script = build_script(options, agent_env, repository=repository, note=note)
     return PreparedBuild(options=options, script=script, agent_env=agent_env)
 
 

@@ -83,6 +83,7 @@ class AttemptEngine:
     async def before_build(self, options: BuildOptions) -> None:
         """Give the engine access to a build's registries on the agent's loopback. Raises ExecutionError on failure."""
         if self._gateway is not None:
+            self._gateway.use_policy(options.pull)
             # Without a login, reading works through the mirror.
             await self._gateway.expose({*map(registry_of, options.pushed_names), *options.logins})
 

@@ -22,6 +22,7 @@ from pistage.core.plans.registries import (
     without_registry,
 )
 from pistage.core.plans.secrets import PUSH_LOGIN
+from pistage.core.runtimes import PullPolicy
 from pistage.core.values.text import truncate_end
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, Hidden
@@ -49,6 +50,7 @@ class BuildOptions(Frozen):
     pushes: bool
     uses_cache: bool
     cache_image: str
+    pull: PullPolicy | None
 
     @property
     def pushed_names(self) -> tuple[str, ...]:
@@ -73,6 +75,7 @@ def build_options(build: Build, workdir: str, env: Mapping[str, str]) -> BuildOp
         pushes=_text(build.push, env) == "true",
         uses_cache=cache != "false",
         cache_image="" if cache in {"", "true", "false"} else checked_tag(cache),
+        pull=build.pull,
     )
     if options.pushes and not options.tags:
         raise PistageError(Code.INVALID, "'push' needs a tag, but 'tags' is empty", hint="give one, or do not push")

@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
+from pistage.core.runtimes import PullPolicy
 from pistage.value import Frozen
 
 #: The default image of private engines and of the containers of `build` steps. An agent can select another one.
@@ -47,7 +48,7 @@ class Build(Frozen):
     `context` and `dockerfile` are relative to the step's working directory. A string in `args`, `labels`, `tags` or
     `platforms` may hold several entries. `secrets` maps the id that `RUN --mount=type=secret` uses to the variable of
     one of the step's secrets. `push` resolves to "true" or "false". `cache` resolves to "true", "false" or the name of
-    an image that holds the layer cache.
+    an image that holds the layer cache. `pull` applies to the base images; None selects the agent's default.
     """
 
     context: BuildValue = BuildValue()
@@ -61,6 +62,7 @@ class Build(Frozen):
     logins: tuple[BuildLogin, ...] = ()
     push: BuildValue = BuildValue(text="false")
     cache: BuildValue = BuildValue(text="true")
+    pull: PullPolicy | None = None
 
     @property
     def may_push(self) -> bool:

@@ -296,7 +296,7 @@ class Expander(Mutable, kw_only=False):
             return None, settings
         report = use.definition.report
         reader = BuildReader(report, self.renderer, scope)
-        build = reader.read(step.build)
+        build = replace(reader.read(step.build), pull=settings.pull)
         hooks = use.reactions.over(self._reactions(step, scope, use))
         if hooks.reentry or hooks.failed:
             message = "the container of a build cannot run the scripts of 'reentry' or 'failed'"

@@ -34,7 +34,7 @@ def skip_steps_without_secrets(
     being skipped.
     """
     tasks, warnings = [], {}
-    for task in planned.plan.tasks:
+    for task in (_with_known_logins(one, known) for one in planned.plan.tasks):
         live = [step for step in task.steps() if task.skip_reason is None and step.skip_reason is None]
         lacking = {step.id: name for step in live if (name := _lacked_by(step, task, known))}
         for name in lacking.values():
@@ -88,6 +88,20 @@ def _chosen(plan: Plan, name: str) -> tuple[Task, str | None]:
     if problem:
         raise PistageError(Code.INVALID, f"--only: task {task.name!r}: {problem}", hint="pistage plan shows the tasks")
     return task, label
+
+
+def _with_known_logins(task: Task, known: Container[str]) -> Task:
+    """Remove the logins of builds whose password is unavailable. A working tree is then built, but not pushed."""
+
+    def narrowed(step: Step) -> Step:
+        if step.build is None:
+            return step
+        lacking = {use.variable for use in step.secrets if use.name not in known}
+        lacking &= {login.password for login in step.build.logins}
+        build = replace(step.build, logins=tuple(one for one in step.build.logins if one.password not in lacking))
+        return replace(step, build=build, secrets=tuple(use for use in step.secrets if use.variable not in lacking))
+
+    return replace(task, body=with_steps(task.body, narrowed)) if task.has_build else task
 
 
 def _lacked_by(step: Step, task: Task, known: Container[str]) -> str | None:

@@ -10,6 +10,8 @@ import pytest
 from pistage.agent.attempt.builds import PreparedBuild, prepare_build
 from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import CA_BUNDLE, ExecutionError
+from pistage.core.definition import make_plan
+from pistage.core.definition.planner.local_runs import skip_steps_without_secrets
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import Code, PistageError
@@ -17,6 +19,7 @@ from pistage.value import replace
 from pistage.wire import Assign
 from pistage.wire.secrets import RegistryLogin
 from tests.support.agent.fake_master import an_assign
+from tests.support.core.definition.commits import a_commit
 from tests.support.core.definition.documents import only_task
 
 SECRET = "a secret value"
@@ -147,6 +150,15 @@ async def test_a_working_tree_is_pushed_only_with_a_login_or_to_this_machine(tag
     build = await prepared(PUSH | {"tags": tags}, local=True)
     assert (build.options.pushes, "not pushed" in build.script) == (pushes, not pushes)
     assert (await prepared(PUSH | {"tags": tags})).options.pushes
+
+
+def test_a_working_tree_is_built_without_a_password_that_this_machine_lacks() -> None:
+    logins = [{"registry": f"{name}.io", "username": "ci", "password": name} for name in ("known", "unknown")]
+    text = json.dumps({"name": "B", "on": "push", "uses": {"image": {"build": PUSH | {"login": logins}}}})
+    planned = make_plan(text, actions=lambda _: None, commit=a_commit(text, event=GitEvent.LOCAL))
+    (step,) = skip_steps_without_secrets(planned, {"known"}).plan.tasks[0].steps()
+    assert step.skip_reason is None and [use.name for use in step.secrets] == ["known"]
+    assert [login.registry.text for login in step.build.logins] == ["known.io"]
 
 
 async def test_the_output_names_the_first_tag_without_a_secret() -> None:

@@ -46,6 +46,7 @@ nav:
           - guides/control-flow.md
           - guides/matrix.md
           - guides/services.md
+          - guides/images.md
           - guides/actions.md
           - guides/scripts.md
           - guides/artifacts.md

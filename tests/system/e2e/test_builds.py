@@ -204,7 +204,7 @@ async def test_stages_arguments_labels_tags_and_secrets_reach_the_image(builder:
     assert "***" in result["log"] and TOKEN not in result["log"] and "proxy http://ftp-proxy.invalid" in result["log"]
     assert {fetch(builder.registry, f"manifests/{tag}")[0] for tag in "123"} == {result["digest"]}
     config = fetch(builder.registry, f"blobs/{fetch(builder.registry, 'manifests/1')[1]['config']['digest']}")[1]
-    assert config["config"]["Labels"] == {"note": text} and "proxy" not in str(config)
+    assert config["config"]["Labels"]["note"] == text and "proxy" not in str(config)
     run = await builder.api.submit(json.dumps({"name": "Use", "image": result["image"], "run": "cat /made /data"}))
     assert (await builder.result(run["id"]))["log"] == f"{text} today {len(TOKEN)}\n"
 

@@ -167,7 +167,7 @@ async def builder(
 ) -> AsyncIterator[Builder]:
     make_key_file(tmp_path / "key")
     monkeypatch.setenv("ftp_proxy", "http://ftp-proxy.invalid:3128")
-    flags = ("--allow-build", "--allow-untrusted-build")
+    flags = ("--allow-build", "--allow-untrusted-build", "--allow-docker")
     async with a_cluster(tmp_path, "docker", flags, ("--cluster-key-file", str(tmp_path / "key"))) as (owned, api):
         await api.call("PUT", f"/api/v1/registries/{registry}", json={"username": USER, "password": PASSWORD})
         for name, value in (("token", TOKEN), ("password", PASSWORD)):
@@ -207,6 +207,15 @@ async def test_stages_arguments_labels_tags_and_secrets_reach_the_image(builder:
     assert config["config"]["Labels"]["note"] == text and "proxy" not in str(config)
     run = await builder.api.submit(json.dumps({"name": "Use", "image": result["image"], "run": "cat /made /data"}))
     assert (await builder.result(run["id"]))["log"] == f"{text} today {len(TOKEN)}\n"
+
+
+@nightly
+async def test_a_later_step_with_docker_runs_the_pushed_image(builder: Builder) -> None:
+    await builder.log_in("--push")
+    use = {"image": ENGINE_IMAGE, "run": "docker run --pull never REGISTRY/shop:1 cat /id"}
+    file = json.loads(builder.file("FROM busybox\nRUN echo made $((6 * 7)) >/id", PUSH, use)) | {"docker": True}
+    result = await builder.result((await builder.api.submit(json.dumps(file)))["id"])
+    assert (result["state"], result["log"].endswith("made 42\n")) == ("succeeded", True), result
 
 
 @nightly

@@ -304,7 +304,8 @@ def mismatches_except_size(demand: Demand, info: AgentInfo) -> Iterator[str]:
     if demand.lacks_image and has_engine:
         yield "needs an image, but none is set: set 'image', or the masters' default_image ('languages' for scripts)"
     if demand.needs_containers and not has_engine:
-        yield "has no engine for networks and services"
+        needed = "`build` and `docker: true`" if Trait.PRIVATE_ENGINE in demand.traits else "networks and services"
+        yield f"has no engine for {needed}"
     if demand.is_untrusted and info.refuses_untrusted:
         yield "takes no untrusted runs (allow_untrusted)"
     yield from (REFUSALS.get(trait, f"refuses {trait}") for trait in demand.traits if trait in info.refuses)

@@ -42,7 +42,7 @@ class Desk:
     def task(self, name: str = "t", **given: Any) -> ch.WaitingTask:
         """Add a waiting task, in its own run unless `run_id` is given."""
         self._count += 1
-        asked = {key: given.pop(key) for key in ("resources", "constraints") if key in given}
+        asked = {key: given.pop(key) for key in ("resources", "constraints", "traits") if key in given}
         asked |= {"whole": asked.get("resources", Resources()), "needs_images": given.pop("needs_images", True)}
         asked |= {"needs_containers": given.pop("needs_containers", False)}
         demand = Demand(**({"resources": Resources()} | asked))

@@ -35,6 +35,11 @@ def test_explanation_reports_that_no_agent_has_registered(desk: Desk) -> None:
             {"needs_containers": True},
             "a1: has no engine for networks and services",
         ),
+        (
+            {"runtimes": ("sandbox",), "ignores_images": True},
+            {"needs_containers": True, "traits": ("private_engine",)},
+            "a1: has no engine for `build` and `docker: true`",
+        ),
         ({}, {"constraints": needs_label("gpu=true")}, "a1: label gpu=true is missing"),
         (
             {},

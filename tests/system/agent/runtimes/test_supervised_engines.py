@@ -1,5 +1,6 @@
 """Tests private engines on the `oci` runtime, as root and as an ordinary user, and on Kubernetes."""
 
+import asyncio
 import os
 import secrets
 import signal
@@ -11,6 +12,8 @@ import pytest
 
 from pistage.agent.runtimes.kubernetes.checks import examine_cluster
 from pistage.agent.runtimes.kubernetes.specs import pod_name
+from pistage.agent.runtimes.oci.runtime import OciRuntime
+from pistage.background import running
 from pistage.config.services import AgentConfig
 from pistage.core.model import State, Trait
 from pistage.core.plans.builds import ENGINE_IMAGE
@@ -18,8 +21,9 @@ from pistage.core.plans.plan import FailureClass, Resources, Service, ServicePor
 from pistage.wire import Cancel
 from tests.support.agent.agent_process import AgentProcess, agent_process
 from tests.support.agent.fake_master import FakeMaster, info_of, script, task
-from tests.support.agent.fixtures import StartAgent
-from tests.support.agent.runtimes.oci import an_oci_agent, an_oci_process, oci_settings
+from tests.support.agent.fixtures import StartAgent, StopAgent
+from tests.support.agent.runtimes.contexts import with_contexts
+from tests.support.agent.runtimes.oci import an_oci_agent, an_oci_process, leaving_nothing, oci_settings
 from tests.support.kubernetes.agents import all_deleted, printed, settings_in
 from tests.support.kubernetes.cluster import Cluster, Namespace, require_cluster
 from tests.support.waiting import until
@@ -128,8 +132,47 @@ async def test_oci_engine_limits_its_containers_and_ends_paused_ones(
     text = f"""{IMPORT}; docker pause $(docker run -d box /bin/sleep 1000) >/dev/null
         docker run box /bin/busybox dd if=/dev/zero of=/dev/null bs=600M count=1 || echo $?"""
     async with an_oci_agent(start_agent, tmp_path, ENGINE_IMAGE, allow_docker=True):
-        end = await master.run(with_docker(script(text), resources=Resources(memory_bytes=400 << 20)), is_trusted=True)
+        work = with_contexts(with_docker(script(text)), resources=Resources(memory_bytes=400 << 20))
+        end = await master.run(work, is_trusted=True)
         assert master.stdout(end.attempt_id) == b"137\n", end.result.reason
+
+
+async def evictions(settings: AgentConfig) -> list[bool]:
+    """Try to evict each layer cache with an `oci` runtime that does not know the agent's attempts yet."""
+    runtime, opened = OciRuntime(settings), asyncio.Event()
+
+    async def serve() -> None:
+        async with asyncio.TaskGroup() as background:
+            await runtime.open(background)
+            opened.set()
+            await asyncio.Event().wait()
+
+    async with running(serve()):
+        await opened.wait()
+        items = [one for cache in runtime.disk_caches(tuple) for one in await cache.list_unused()]
+        evicted = [await one.evict() for one in items if one.name.startswith("layers=")]
+    await runtime.close()
+    return evicted
+
+
+async def test_oci_layer_cache_is_evicted_only_when_no_engine_mounts_it(
+    master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, tmp_path: Path
+) -> None:
+    settings, root = oci_settings(ENGINE_IMAGE) | {"allow_docker": True}, tmp_path / "agent/oci"
+    async with leaving_nothing(tmp_path / "agent"):
+        first = await start_agent(**settings, drain_timeout=0)
+        work = with_docker(script("echo on; until [ -e go ]; do sleep 0.1; done; docker ps"))
+        assign = await master.assign(work, is_trusted=True, layer_cache="main")
+        await printed(master, assign, b"on")
+        await stop_agent(first)
+        assert await evictions(AgentConfig.model_validate(settings | {"data_dir": root.parent})) == [False]
+        second = await start_agent(**settings)
+        (root / "attempts" / assign.attempt_id / "workspace/go").touch()
+        assert (await master.finished(assign)).result.state is State.SUCCEEDED
+    await stop_agent(second)
+    assert len(list(root.glob("layers/*"))) == 1
+    await start_agent(**settings | {"images_dir": None, "disk_free_min": 2**50})
+    await until(lambda: not list(root.glob("layer*/*")))
 
 
 async def test_user_without_subordinate_ids_offers_no_engine(master: FakeMaster, tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import Final
 
-from pistage.core.definition.inputs.pattern import InputPattern
+from pistage.core.definition.templates.pattern import InputPattern
 from pistage.core.definition.templates.values import Number, Value
 from pistage.core.values.nodes import SourcePosition
 from pistage.value import Frozen, field

@@ -24,8 +24,8 @@ from pistage.core.definition.document.fields import (
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.inputs.checking import convert_input_value
 from pistage.core.definition.inputs.declaration import Input, InputDomain, Inputs, InputType
-from pistage.core.definition.inputs.pattern import InputPattern, PatternError
 from pistage.core.definition.templates.parameter_checks import check_names
+from pistage.core.definition.templates.pattern import InputPattern, PatternError
 from pistage.core.definition.templates.schedule_values import days_added_in, name_alone_in
 from pistage.core.definition.templates.scope import Scope, ScopedParameter
 from pistage.core.definition.templates.secret_values import FROM_SECRET, SecretText, stored_secret

@@ -9,6 +9,7 @@ import shlex
 from collections.abc import Callable, Mapping, Sequence
 from math import isnan
 
+from pistage.core.definition.templates.pattern import InputPattern, PatternError
 from pistage.core.definition.templates.values import (
     Boolean,
     Fuel,
@@ -22,6 +23,7 @@ from pistage.core.definition.templates.values import (
 from pistage.core.values.scalars import ScalarKind, kind_of
 
 Filter = Callable[..., Value]
+_COMPILING_BYTES = 5_000  # the charge for compiling a regular expression
 
 
 def _sized(fuel: Fuel, value: Value, name: str) -> str | Sequence[Value] | Mapping[str, Value]:
@@ -77,6 +79,15 @@ def _split(fuel: Fuel, value: Value, separator: Value = None) -> Value:
     return list(text.split(between))
 
 
+def _matches(fuel: Fuel, value: Value, pattern: Value) -> Value:
+    text, source = text_of(value, fuel), text_of(pattern, fuel)
+    fuel.burn(_COMPILING_BYTES + len(text) * (1 + len(source) // 20))
+    try:
+        return InputPattern(source).matches(text)
+    except PatternError as error:
+        raise TemplateError(f"the pattern of the filter 'matches' {error.message}", error.hint) from None
+
+
 def _number(fuel: Fuel, value: Value) -> int | float:
     if isinstance(value, Number):
         return value.value
@@ -129,6 +140,7 @@ FILTERS: Mapping[str, Filter] = {
     "replace": _replace,
     "starts_with": lambda fuel, value, start: text_of(value, fuel).startswith(text_of(start, fuel)),
     "ends_with": lambda fuel, value, end: text_of(value, fuel).endswith(text_of(end, fuel)),
+    "matches": _matches,
     "join": _join,
     "split": _split,
     "length": _length,

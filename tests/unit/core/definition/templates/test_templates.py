@@ -202,6 +202,12 @@ def test_the_output_of_templates_is_limited_for_each_value_and_the_plan() -> Non
             render(one, {"x": half}, fuel)
 
 
+def test_matches_searches_for_a_regular_expression() -> None:
+    assert rendered("{{ .repo | matches('a/[a-z][.]') }} {{ .repo | matches('^a') }}") == "true false"
+    with pytest.raises(TemplateError, match="the pattern of the filter 'matches'"):
+        rendered("{{ .repo | matches('(') }}")
+
+
 def test_template_work_without_output_is_limited() -> None:
     with pytest.raises(TemplateError, match="in total"):
         render(parse_template("{{ .x | upper | lower | length }}" * 1000), {"x": "x" * 2**17}, Fuel())
@@ -210,7 +216,7 @@ def test_template_work_without_output_is_limited() -> None:
 def test_filters_use_up_the_work_budget_in_proportion_to_their_output() -> None:
     for name, apply in FILTERS.items():
         for value in ("ß" * 1000, "'" * 1000, "\u0390" * 1000, "\x00" * 1000):
-            if name in ("int", "float", "join", "replace", "starts_with", "ends_with"):
+            if name in ("int", "float", "join", "replace", "starts_with", "ends_with", "matches"):
                 continue
             produced = apply(Fuel(), value)
             if isinstance(produced, str) and len(produced) > len(value):

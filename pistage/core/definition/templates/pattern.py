@@ -1,4 +1,4 @@
-r"""Regular expressions for validating inputs. They come from untrusted files, so RE2 and size limits prevent ReDoS.
+r"""Regular expressions of inputs and templates. They come from untrusted files, so RE2 and size limits prevent ReDoS.
 
 No other module imports re2. RE2 matches in linear time and has no backreferences or lookaround. Otherwise it differs
 little from the regular expressions of JSON Schema (ECMA-262), which lack `(?i)`, `\\A`, `\\z` and `(?P<name>…)`, and

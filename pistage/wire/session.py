@@ -187,11 +187,12 @@ class StoredFiles(Frozen):
     """Stored files, such as an artifact, that an agent must extract into a task's workspace.
 
     `bundle` is the digest that identifies the files on the masters. `directory` is the subdirectory to extract them to,
-    or "" for their original location.
+    or "" for their original location. `source` is `TASK.ARTIFACT` for another task's artifact that has no directory.
     """
 
     directory: str
     bundle: str
+    source: str = ""
 
 
 class Assign(Tagged, tag="assign"):

@@ -84,10 +84,12 @@ class WorkspaceFiles:
         Call this before the first step. Raises ExecutionError on failure.
         """
         there = {posixpath.normpath(files.directory) for files in self._assign.files if files.directory}
+        sources = {files.source for files in self._assign.files}
         for wanted in self._assign.task.files:
             directory = posixpath.normpath(wanted.directory)
             # Warn unless an artifact is restored into this directory, or into a matrix job's subdirectory of it.
-            if not any(directory in {one, posixpath.dirname(one) or "."} for one in there):
+            has_directory = any(directory in {one, posixpath.dirname(one) or "."} for one in there)
+            if not has_directory and f"{wanted.task}.{wanted.artifact}" not in sources:
                 where = f"there is no directory {wanted.directory}" if wanted.directory else "files are missing"
                 self._remarks.add(f"{where}: {wanted.task} left no artifact {wanted.artifact}")
         if not self._assign.files:
@@ -99,10 +101,11 @@ class WorkspaceFiles:
                 # Restored artifacts get the current time as their mtime, like a checkout. Otherwise an artifact of a
                 # reused task could seem older than a cached build that was made from other contents. Only the task's
                 # own checkpoint keeps its original times.
-                mtime_ns = now_ns if files.directory else None
+                mtime_ns = now_ns if files.directory or files.source else None
                 await self._transfers.put(files.bundle, tree, directory=below, mtime_ns=mtime_ns)
             except ExecutionError as error:
-                what = f"the files for {files.directory}" if files.directory else "the files of an earlier attempt"
+                what = f"the files of {files.source or 'an earlier attempt'}"
+                what = f"the files for {files.directory}" if files.directory else what
                 raise ExecutionError(error.failure, f"{what} could not be restored: {error.reason}") from None
         for artifact in self._assign.task.artifacts:
             if artifact.is_resumed and artifact.every_s is not None:

@@ -15,7 +15,8 @@ _FAILURE_CHARS_MAX = 200
 def lines_of_task(task: Mapping[str, Any]) -> Iterator[str]:
     """Yield lines about the artifacts that a task downloads and uploads, and the reports that it reads."""
     for one in task.get("files") or []:
-        yield f"starts with {one['task']}.{one['artifact']} in {one['directory'] or '.'}/"
+        where = "at its original paths" if one.get("keeps_paths") else f"in {one['directory'] or '.'}/"
+        yield f"starts with {one['task']}.{one['artifact']} {where}"
     for one in task.get("artifacts") or []:
         terms = ", ".join(_terms(one))
         yield f"keeps {one['name']}: {', '.join(one['paths'])}{f' ({terms})' if terms else ''}"

@@ -39,12 +39,14 @@ class Artifact(Frozen):
 class FilesFrom(Frozen):
     """An artifact of another task that is downloaded to `directory` in the workspace before the first step.
 
-    If `task` is a matrix, each matrix job gets a subdirectory that is named after its values.
+    If `task` is a matrix, each matrix job gets a subdirectory that is named after its values. With
+    `keeps_paths`, there is no directory: the files of all matrix jobs return to the paths that they were uploaded from.
     """
 
     directory: str
     task: str
     artifact: str
+    keeps_paths: Annotated[bool, Since(6)] = False
 
 
 class Cache(Frozen):

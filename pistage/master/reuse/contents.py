@@ -134,7 +134,9 @@ class ContentDigests:
         """Return the digests of the artifacts that a task receives, by destination directory."""
         found: dict[str, str] = {}
         for one in stored:  # several artifacts may share one directory
-            found[one.directory] = found.get(one.directory, "") + await self.of_bundle(one.bundle)
+            # A bundle's names are relative to its top directory, which is where the files go if they keep their paths.
+            top = ascii((await self._bundles.root(one.bundle)).top) if one.source else ""
+            found[one.directory] = found.get(one.directory, "") + top + await self.of_bundle(one.bundle)
         return found
 
     async def refuse_unless_whole(self, bundles: Iterable[str]) -> None:

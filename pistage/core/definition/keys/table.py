@@ -198,8 +198,8 @@ _OF_TASKS: Final = (
     ),
     KeySpec(
         "files",
-        "Artifacts to download, as `DIRECTORY: TASK.ARTIFACT`.",
-        map_of(text(r"\.")),
+        "Artifacts to download, as `DIRECTORY: TASK.ARTIFACT`. A list of `TASK.ARTIFACT` keeps the original paths.",
+        any_of(map_of(text(r"\.")), list_of(text(r"\."))),
         TASKS,
     ),
     KeySpec("reports", "Test reports and coverage files.", mapping(REPORTS), TASKS),

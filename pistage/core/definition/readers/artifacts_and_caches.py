@@ -260,6 +260,9 @@ class FilesReader(Frozen, kw_only=False):
         return ReportPaths(junit=junit, coverage=coverage) if junit or coverage else None
 
     def _files(self, node: Node | None, needed: Mapping[str, frozenset[str]]) -> tuple[FilesFrom, ...]:
+        if isinstance(node, ListNode):
+            sources = dict.fromkeys(filter(None, (self._source(item, needed) for item in node.items)))
+            return tuple(FilesFrom(directory="", task=task, artifact=name, keeps_paths=True) for task, name in sources)
         mapping = map_field(self.report, node, "files", "a mapping of directories to artifacts")
         found: dict[str, FilesFrom] = {}
         for name, at, item in _entries_of(mapping):
@@ -267,8 +270,7 @@ class FilesReader(Frozen, kw_only=False):
             if directory is not None and directory in found:
                 message = f"two artifacts go to the directory '{shortened(name)}'"
                 self.report.error(at, "repeated-target", message, "give each a directory of its own")
-            rendered = self.renderer.node(item, self.scope, self.report) if self.has_templates else item
-            source = self._source(rendered, needed)
+            source = self._source(item, needed)
             if directory is not None and source is not None:
                 found[directory] = FilesFrom(directory=directory, task=source[0], artifact=source[1])
         return tuple(found.values())
@@ -285,6 +287,7 @@ class FilesReader(Frozen, kw_only=False):
 
     def _source(self, node: Node, needed: Mapping[str, frozenset[str]]) -> tuple[str, str] | None:
         """Parse a reference such as `build.dist` into a task name and an artifact name."""
+        node = self.renderer.node(node, self.scope, self.report) if self.has_templates else node
         text = text_field(self.report, node, "an artifact in files")
         if text is None or not isinstance(node, ScalarNode):
             return None

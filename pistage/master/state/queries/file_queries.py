@@ -97,6 +97,8 @@ async def files_at_start(snapshot: Snapshot, run_id: str, task: Task) -> tuple[S
         for row in await snapshot.rows(_OF_TASK, (run_id, one.task, one.artifact)):
             if row["bundle"] is None:
                 absent.add((row["name"], one.artifact))
+            elif one.keeps_paths:
+                found.append(StoredFiles(directory="", bundle=row["bundle"], source=f"{one.task}.{one.artifact}"))
             else:
                 found.append(StoredFiles(directory=_directory(one.directory, one.task, row), bundle=row["bundle"]))
     if absent and (gone := absent & await removed_artifacts(snapshot, run_id)):

@@ -82,6 +82,13 @@ async def test_task_starts_with_the_artifacts_of_its_dependencies(cluster: Clust
     assert (await begin(cluster, "ship"))[1] == (StoredFiles(directory="dist", bundle="b1"),)
 
 
+async def test_artifact_that_keeps_its_paths_has_no_directory(cluster: Cluster) -> None:
+    files = (FilesFrom(directory="", task="build", artifact="app", keeps_paths=True),)
+    cluster.submit(a_plan(a_task("build"), replace(a_task("ship", needs=("build",)), files=files)))
+    end(cluster, (await begin(cluster, "build"))[0], ("app", "b1"))
+    assert (await begin(cluster, "ship"))[1] == (StoredFiles(directory="", bundle="b1", source="build.app"),)
+
+
 async def test_retry_gets_the_artifacts_of_a_carried_over_task(cluster: Cluster) -> None:
     cluster.submit(a_plan(a_task("build"), taking("ship", ("dist", "build", "app"))))
     end(cluster, (await begin(cluster, "build"))[0], ("app", "b1"))

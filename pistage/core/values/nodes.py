@@ -178,6 +178,7 @@ class DocumentBounds(Mutable, kw_only=False):
 
     count: int = 0
     may_merge: bool = False  # `<<` merge keys are allowed, which is only true for YAML
+    merges_in_order: bool = False  # a `<<` overrides the keys above it and may be repeated, as in Ruby's parser
     faults: list[UnreadableError] | None = None  # if set, recoverable errors are collected here and parsing continues
 
     def refuse(self, fault: UnreadableError) -> None:

@@ -74,6 +74,19 @@ class Anchors:
                     self._count(item, place, depth + 1)
 
 
+def merge_in_order(entries: dict[str, Node], keys: dict[str, ScalarNode], bounds: DocumentBounds) -> None:
+    """Apply a `<<` that was just added to `entries` over the earlier keys, if `bounds` asks for that."""
+    if not bounds.merges_in_order or (said := entries.get(MERGE)) is None:
+        return
+    items = said.items if isinstance(said, ListNode) else (said,)
+    sources = [one for one in items if isinstance(one, MapNode)]
+    if len(sources) == len(items):  # otherwise `merge` reports it
+        del entries[MERGE], keys[MERGE]
+        for source in reversed(sources):
+            entries.update(source.entries)
+            keys.update(source.keys)
+
+
 def merge(node: MapNode, bounds: DocumentBounds | None = None) -> None:
     """Apply the `<<` merge key of a mapping in place.
 

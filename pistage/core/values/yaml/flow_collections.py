@@ -8,7 +8,7 @@ from typing import Final
 from pistage.core.values.nodes import ListNode, MapNode, Node, Path, ScalarNode, UnreadableError
 from pistage.core.values.scalars import ScalarKind, kind_of
 from pistage.core.values.yaml.anchors import NAME as ANCHOR
-from pistage.core.values.yaml.anchors import merge
+from pistage.core.values.yaml.anchors import merge, merge_in_order
 from pistage.core.values.yaml.repairs import missing_blank, unquoted_template
 from pistage.core.values.yaml.rows import QUOTE_IT, match_end, skip_blanks
 from pistage.core.values.yaml.scalars import ScalarReader
@@ -46,6 +46,7 @@ class FlowReader(ScalarReader):
                 raise self._unclosed(closer, begun, path if is_map else path / len(items))
             if is_map:
                 self._entry(path, depth + 1, entries, keys)
+                merge_in_order(entries, keys, self.bounds)
             else:
                 items.append(self._item(path / len(items), depth + 1))
             char = self._next_char()

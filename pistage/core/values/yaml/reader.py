@@ -10,7 +10,7 @@ from pistage.core.values.nodes import ListNode, MapNode, Node, Path, ScalarNode,
 from pistage.core.values.scalars import ScalarKind
 from pistage.core.values.text import INVISIBLE, describe_character, position_after
 from pistage.core.values.yaml.anchors import NAME as ANCHOR
-from pistage.core.values.yaml.anchors import merge
+from pistage.core.values.yaml.anchors import merge, merge_in_order
 from pistage.core.values.yaml.flow_collections import FlowReader
 from pistage.core.values.yaml.repairs import RepairRemark, deeper_keys, repaired
 from pistage.core.values.yaml.rows import BLANK, INDENT, skip_blanks
@@ -40,13 +40,15 @@ class YamlText(Frozen, kw_only=False):
     normalised: str | None = None
 
 
-def read_all_yaml(text: str) -> tuple[list[Node], list[UnreadableError]]:
+def read_all_yaml(text: str, *, merges_in_order: bool = False) -> tuple[list[Node], list[UnreadableError]]:
     """Parse all documents in `text` as leniently as other tools do.
 
     Return their roots, and the recoverable errors that `read_yaml` would have raised. Raise `UnreadableError` for any
-    other error.
+    other error. With `merges_in_order`, merge keys work as in Ruby's parser, which GitLab uses.
     """
-    return _Reader(text).read_all()
+    reader = _Reader(text)
+    reader.bounds.merges_in_order = merges_in_order
+    return reader.read_all()
 
 
 def read_yaml(text: str) -> YamlText:
@@ -169,6 +171,7 @@ class _Reader(FlowReader):
             else:
                 key = self._key(node)
                 entries[key.text] = self._value(column, key.path, depth)
+                merge_in_order(entries, node.keys, self.bounds)
             if self.indent != column:
                 return
 

@@ -2,7 +2,7 @@
 builders.
 
 Conversion is default-deny. Each key of the original file is either converted, dropped for a reason that cannot change
-whether the run succeeds, or turned into a `todo` that blocks the pipeline.
+whether the run succeeds, or turned into a `todo` that blocks its task.
 """
 
 from __future__ import annotations
@@ -47,6 +47,17 @@ _HEALTH: Final = {
     "mysql": "mysqladmin ping -h 127.0.0.1",
     "redis": "redis-cli ping",
 }
+_WRAPPERS: Final = (
+    "then|do|if|elif|else|while|until|sudo|exec|time|timeout|env|xargs|nohup|nice|eval|xvfb-run|(?:ba)?sh -c"
+)
+_WORD_END: Final = r"""(?![^\s;)`"'])"""
+#: A command that only prints its arguments, treats them as files or packages, or runs them on another machine. The
+#: match ends before a command substitution.
+_INERT: Final = re.compile(
+    r"(?<![\w./-])(echo|printf|cd|ls|cp|mv|rm|mkdir|cat|grep|ssh"
+    r"|(?:apt|apt-get|apk|yum|dnf|pip3?)(?= +(?:-|install|add)))"
+    r"""[ \t](?:'[^']*'|"(?:\\.|[^"\\$`]|\$(?!\())*"|[^\n;&|`("'])*"""
+)
 
 
 class NotConvertedError(Exception):
@@ -249,16 +260,35 @@ def health_of(image: str) -> str | None:
 
 def check_script(text: str) -> None:
     """Raise `NotConvertedError` if a script needs Docker or systemd, which are not available in a container."""
-    if has_command(text, r"docker(?:-compose)?|podman"):
-        raise NotConvertedError("steps have no Docker engine: use 'image', 'services' or dep: Build and Push Image")
+    if has_word(text, r"docker(?:-compose)?|podman"):
+        raise NotConvertedError("steps have no Docker engine: write docker: true, or a 'build' step")
     if has_command(text, "systemctl|snap"):
         raise NotConvertedError("containers have no systemd: use 'services'")
 
 
 def has_command(script: str, names: str) -> bool:
-    """Return whether a shell script appears to run a program that matches the regular expression `names`."""
-    start = r"(?:^|[;&|(`]|\b(?:then|do|if|sudo|exec|time)[ \t])[ \t]{0,200}(?:\w{1,50}=\S{0,200} ){0,9}"
-    return re.search(rf"(?m){start}(?:{names})(?![^\s;)])", re.sub(r"(?m)^[ \t]*#.*", "", script)) is not None
+    """Return whether a shell script starts a command with a program that matches the regular expression `names`.
+
+    The command may follow a keyword, or a wrapper such as `sudo` or `timeout 300`.
+    """
+    start = rf"(?:^|[;&|(`{{!]|\b(?:{_WRAPPERS})[ \t])[ \t]{{0,200}}(?:(?:\w{{1,50}}=|[-\d])\S{{0,200}} ){{0,9}}"
+    program = rf"""["']?(?:/[\w/]{{0,50}}bin/)?(?:{names}){_WORD_END}"""
+    return re.search(f"(?m){start}{program}", local_commands(script)) is not None
+
+
+def has_word(script: str, names: str) -> bool:
+    """Return whether any word of a shell script that could start a program matches the regular expression `names`.
+
+    Unlike `has_command`, this finds a program behind an unknown wrapper. It may take an argument for a program.
+    """
+    return re.search(rf"(?:(?<![\w./$-])|bin/)(?:{names}){_WORD_END}", local_commands(script)) is not None
+
+
+def local_commands(script: str) -> str:
+    """Return a shell script without its comments, and without the arguments that start no program on this machine."""
+    script = re.sub(r"(?m)^[ \t]*#.*", "", script).replace("\\\n", " ")
+    script = re.sub(r"""(?ms)\bssh [^\n<]{0,500}<<-? *["'\\]?(\w+).*?(?:^[ \t]*\1$|\Z)""", "ssh", script)
+    return _INERT.sub(r"\1 ", script)
 
 
 def read_foreign(text: str) -> MapNode:

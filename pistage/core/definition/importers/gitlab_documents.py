@@ -12,13 +12,33 @@ from pistage.core.definition.importers.conversion import (
     as_mapping,
     as_text,
     as_texts,
-    read_foreign,
 )
-from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, shortened, walk_nodes
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, UnreadableError, shortened, walk_nodes
+from pistage.core.values.text import with_newlines
+from pistage.core.values.yaml.reader import read_all_yaml
 from pistage.value import replace
 
 _LEVELS_MAX: Final = 11  # nesting depth of `extends` and `include`
 _DEPTH_MAX: Final = 100
+
+
+def read_gitlab(text: str, conversion: Conversion, at: Node | None = None) -> MapNode:
+    """Parse a file as GitLab does: a repeated key or a `<<` overrides what stands above it, and `spec` is a header.
+
+    `at` is the place for remarks about an included file.
+    """
+    try:
+        roots, faults = read_all_yaml(with_newlines(text.removeprefix("\ufeff")), merges_in_order=True)
+        for fault in faults:
+            if fault.code == "repeated-key":
+                conversion.change(at or fault.at, f"{fault.message}; the last one counts, as at GitLab")
+            elif fault.code not in {"tag", "several-documents"}:
+                raise fault
+    except UnreadableError as error:
+        raise NotConvertedError(f"line {error.at.line}: {error.message}") from None
+    first, second, *_ = *roots, None, None
+    root = as_mapping(first)
+    return _merged(root, as_mapping(second), conversion) if root.entries.keys() == {"spec"} else root
 
 
 def whole_document(root: MapNode, conversion: Conversion, draft: Draft) -> MapNode:
@@ -57,7 +77,9 @@ def _with_includes(root: MapNode, conversion: Conversion, draft: Draft, chain: t
                 named = " ".join(one.text for one in walk_nodes(item) if isinstance(one, ScalarNode))
                 raise NotConvertedError(f"only plain local files are read: copy the jobs of {shortened(named)} here")
             conversion.spend(len(text) // 5 + 1_000)
-            other = _with_includes(as_mapping(_placed(read_foreign(text), item)), conversion, draft, (*chain, path))
+            other = _with_includes(
+                as_mapping(_placed(read_gitlab(text, conversion, item), item)), conversion, draft, (*chain, path)
+            )
             made = _merged(made, other, conversion)
     return _merged(made, root.without("include"), conversion)
 

@@ -75,7 +75,8 @@ _ANY: Final = re.compile(
     r"|REPOSITORY_|SERVER_URL|TRIGGERING_ACTOR|WORKFLOW_)\w*"
 )
 _OF_SYSTEM: Final = re.compile(
-    r"HOME|\w*PATH|(?:OLD)?PWD|USER|UID|HOSTNAME|SHELL|RANDOM|TMPDIR|IFS|LANG|TERM|BASH\w*|\w+_HOME"
+    r"_|HOME|PATH|(?:OLD)?PWD|E?UID|PPID|HOSTNAME|SHELL|RANDOM|SECONDS|LINENO|IFS|LANG|TERM|REPLY|OPT(?:ARG|IND)|OSTYPE"
+    r"|PIPESTATUS|FUNCNAME|BASH(?:PID|_(?:SOURCE|REMATCH|VERSION|COMMAND|LINENO))?"
 )
 _FACT_OF: Final = {name: expression for names, expression, _ in _OF_COMMIT for name in names.split()}
 _VARIABLE_OF: Final = {expression: f"PISTAGE_GIT_{name}" for _, expression, name in _OF_COMMIT if name}
@@ -108,5 +109,5 @@ def variable_for(expression: str) -> str | None:
 
 
 def is_of_system(name: str) -> bool:
-    """Return whether shells or images usually set the variable `name`."""
+    """Return whether the variable `name` belongs to the shell, and so cannot be a setting of the project."""
     return _OF_SYSTEM.fullmatch(name) is not None

@@ -9,24 +9,33 @@ from typing import Any, Final
 
 from pistage.core.definition.importers.conversion import Draft
 from pistage.core.values.scalars import ScalarKind, kind_of
+from pistage.value import Frozen
 
 #: The draft key that holds the original source of a `todo`. It is written as a comment.
 ORIGINAL: Final = "#"
 _ORDER: Final = """name description todo # on schedule inputs dep with concurrency needs when changed paths deploys
     approve may_fail matrix fail_fast max_parallel agent image pull docker compat shell checkout workspace timeout retry
-    services workdir env secrets provider_token files cache build run steps tasks outputs artifacts reports
+    services workdir env secrets provider_token files cache build run steps x- tasks outputs artifacts reports
     """.split()  # noqa: SIM905 - as a list it would fill a screen
 _WIDTH: Final = 100
 _PLAIN: Final = re.compile(r"(?:[^\W\d]|[./]\w|\./|~/)[^\n]*(?<![\s:])")
 _OF_OLD_YAML: Final = re.compile(r"y|n|yes|no|on|off", re.IGNORECASE)  # editors treat these as booleans
 
 
+class Anchored(Frozen, kw_only=False):
+    """A value that several tasks share. The draft's key `x-NAME` defines the YAML anchor; tasks use an alias."""
+
+    name: str
+    value: Any
+
+
 def yaml_of(draft: Draft, comments: list[str]) -> str:
     """Render a draft as a pipeline file, with `comments` at the top."""
     tasks = dict(draft.get("tasks", {}))
-    if "todo" in draft:  # a `todo` blocks the file only where it replaces a command, so give it a task of its own
+    if "todo" in draft:  # a `todo` blocks only where it replaces a command, so it becomes a task that all others need
         tasks |= {"main": {"steps": [{"run": draft["run"]}]}} if "run" in draft else {}
         name = next(name for name in ("todo", *(f"{one}-todo" for one in tasks)) if name not in tasks)
+        tasks = {one: task | {"needs": task.get("needs") or [name]} for one, task in tasks.items()}
         tasks, draft = {name: {"todo": draft["todo"]}} | tasks, draft | {"todo": None, "run": ""}
     tasks = {name: _ordered(_with_steps(task)) for name, task in tasks.items()}
     lines = (*map(_comment, comments), *_block(_ordered(draft | {"tasks": tasks})))
@@ -43,11 +52,15 @@ def _with_steps(task: Draft) -> Draft:
 
 
 def _ordered(draft: Draft) -> Draft:
-    if "run" in draft:  # blank lines around a script have no effect, and would require quoting
+    if isinstance(draft.get("run"), str):  # blank lines around a script have no effect, and would require quoting
         script = draft["run"].strip("\n")
         draft = draft | {"run": f"{script}\n" if "\n" in script else script}
-    keys = sorted((key for key, value in draft.items() if value not in ({}, [], None, "")), key=_ORDER.index)
+    keys = sorted((key for key, value in draft.items() if value not in ({}, [], None, "")), key=_position)
     return {key: draft[key][0] if key == "todo" and len(draft[key]) == 1 else draft[key] for key in keys}
+
+
+def _position(key: str) -> int:
+    return _ORDER.index("x-" if key.startswith("x-") else key)
 
 
 def _comment(text: str) -> str:
@@ -58,19 +71,25 @@ def _block(value: Any) -> Iterator[str]:
     """Yield the lines of a mapping or a list in YAML block style."""
     if isinstance(value, list):
         for item in value:
-            first, *rest = _block(item) if _is_long(item) else [_flow(item, is_inside=False)]
+            if isinstance(item, str) and "\n" in item and _fits_block(item):
+                first, *rest = "|" if item[-1] == "\n" else "|-", *item.splitlines()
+            else:
+                first, *rest = _block(item) if _is_long(item) else [_flow(item, is_inside=False)]
             yield from (f"- {first}", *_indented(rest))
         return
     for key, item in value.items():
         name = "on" if key == "on" else _scalar(key, is_inside=True)
+        name = f"{name}:"
+        if isinstance(item, Anchored) and key == f"x-{item.name}":
+            name, item = f"{name} &{item.name}", item.value  # noqa: PLW2901 - the definition is written like any value
         if key == ORIGINAL:
             yield from map(_comment, _block(item) if isinstance(item, dict) else [_flow(item)])
         elif isinstance(item, str) and _fits_block(item):
-            yield from (f"{name}: |{'' if item[-1] == chr(10) else '-'}", *_indented(item.splitlines()))
-        elif _is_long(item) or (key in {"tasks", "steps"} and item and isinstance(item, Mapping | list)):
-            yield from (f"{name}:", *_indented(_block(item)))
+            yield from (f"{name} |{'' if item[-1] == chr(10) else '-'}", *_indented(item.splitlines()))
+        elif _is_long(item) or (key in {"tasks", "steps", "run"} and item and isinstance(item, Mapping | list)):
+            yield from (name, *_indented(_block(item)))
         else:
-            yield f"{name}: {_flow(item, is_inside=False)}"
+            yield f"{name} {_flow(item, is_inside=False)}"
 
 
 def _indented(lines: Iterator[str] | list[str]) -> Iterator[str]:
@@ -90,6 +109,8 @@ def _fits_block(text: str) -> bool:
 
 
 def _flow(value: Any, *, is_inside: bool = True) -> str:
+    if isinstance(value, Anchored):
+        return f"*{value.name}"
     if isinstance(value, Mapping):
         return f"{{{', '.join(f'{_flow(key)}: {_flow(item)}' for key, item in value.items())}}}"
     if isinstance(value, list):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from pistage.core import limits
@@ -18,26 +19,34 @@ from pistage.core.definition.importers.crontab import CronMachine, converted_cro
 from pistage.core.definition.importers.documents import OtherTool, tool_of
 from pistage.core.definition.importers.github import converted_workflow
 from pistage.core.definition.importers.gitlab import converted_pipeline
+from pistage.core.definition.importers.gitlab_documents import read_gitlab
 from pistage.core.definition.importers.writer import yaml_of
 from pistage.core.definition.planner.planning import lint
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, shortened
 from pistage.errors import Code, PistageError
-from pistage.value import Frozen
+from pistage.value import Frozen, replace
 
 _CRON_LINES_MAX: Final = 1_000
+_ACTION: Final = re.compile(r"'((?:docker:/|[\w.-]+)/[^'@ ]+)")  # the label of a `todo` about an action
 
 
 class ImportedFile(Frozen):
     """A pipeline file that `pistage import` generated from another tool's file.
 
     For a crontab entry, `name` is the pipeline name derived from the entry's command. Otherwise `name` is empty, and
-    the pipeline is named after the original file. `text` is empty if the original needs no pipeline.
+    the pipeline is named after the original file. `text` is empty if the whole file was dropped.
+
+    The other fields say what the user must provide: `secrets`, values for `variables`, replacements for `actions`, and
+    agents that have the settings `permissions`.
     """
 
     name: str
     text: str
     remarks: tuple[ConversionRemark, ...]
     secrets: tuple[str, ...]
+    variables: tuple[str, ...] = ()
+    actions: tuple[str, ...] = ()
+    permissions: tuple[str, ...] = ()
 
 
 def import_foreign_file(text: str, origin: str, *, read: FileReader, machine: CronMachine) -> list[ImportedFile]:
@@ -51,19 +60,23 @@ def import_foreign_file(text: str, origin: str, *, read: FileReader, machine: Cr
             names.add(draft["name"])
             made.append(_checked(draft["name"], draft, conversion, origin))
         return made
+    conversion = Conversion(read, origin=origin)
     try:
-        root = read_foreign(text)
+        root = read_gitlab(text, conversion)
+        if (tool := tool_of(root)) is OtherTool.GITHUB:  # GitHub refuses repeated keys
+            root = read_foreign(text)
     except NotConvertedError as error:
         raise PistageError(Code.INVALID, f"{origin} cannot be read: {error}") from None
-    tool = tool_of(root)
     if tool is not OtherTool.GITHUB and tool is not OtherTool.GITLAB and "include" not in root.entries:
         message = f"{origin} is not a GitHub Actions workflow, a GitLab CI pipeline or a crontab"
         raise PistageError(Code.INVALID, message, hint="for other tools, pistage lint FILE lists the changes needed")
-    conversion = Conversion(read, origin=origin)
     draft = draft_by(converted_workflow if tool is OtherTool.GITHUB else converted_pipeline, root, conversion)
     if conversion.is_dropped:
-        return [ImportedFile(name="", text="", remarks=tuple(conversion.remarks), secrets=())]
-    return [_checked("", draft, conversion, origin)]
+        remarks = tuple(one for one in conversion.remarks if one.kind == "dropped")
+        return [ImportedFile(name="", text="", remarks=remarks, secrets=())]
+    todos = (one.message for one in conversion.remarks if one.kind == "todo" and tool is OtherTool.GITHUB)
+    actions = sorted({found[1] for message in todos if (found := _ACTION.match(message))})
+    return [replace(_checked("", draft, conversion, origin), actions=tuple(actions))]
 
 
 def _checked(name: str, draft: Draft, conversion: Conversion, origin: str) -> ImportedFile:
@@ -81,6 +94,16 @@ def _checked(name: str, draft: Draft, conversion: Conversion, origin: str) -> Im
     remarks.sort(key=lambda one: (one.kind != "todo", one.kind, one.at.line))
     comments = [f"Converted from {origin} by pistage import."]
     comments += (f"{one.kind.capitalize()}: {one.message}" for one in remarks if one.kind != "todo")
+    tasks = draft.get("tasks", {}).values()
+    needed = {
+        "allow_build": any(step.get("build") for task in tasks for step in task.get("steps", ())),
+        "allow_docker": any(one.get("docker") for one in (draft, *tasks)),
+    }
     return ImportedFile(
-        name=name, text=yaml_of(draft, comments), remarks=tuple(remarks), secrets=tuple(conversion.secrets)
+        name=name,
+        text=yaml_of(draft, comments),
+        remarks=tuple(remarks),
+        secrets=tuple(conversion.secrets),
+        variables=tuple(conversion.variables),
+        permissions=tuple(setting for setting, is_needed in needed.items() if is_needed),
     )

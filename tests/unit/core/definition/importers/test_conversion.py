@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from pistage.core.definition import lint
-from pistage.core.definition.importers.conversion import escaped, read_foreign
+from pistage.core.definition.importers.conversion import escaped, has_command, has_word, read_foreign
 from pistage.core.definition.importers.crontab import CronMachine
 from pistage.core.definition.importers.writer import yaml_of
 from pistage.core.definition.planner.importing import import_foreign_file
@@ -109,6 +109,23 @@ def test_random_strings_survive_conversion() -> None:
 )
 def test_small_file_that_expands_hugely_is_rejected(text: str) -> None:
     assert "too large" in converted(text).text
+
+
+@pytest.mark.parametrize(
+    ("script", "is_command", "is_word"),
+    [
+        ("if ! docker info; then x; fi", True, True),
+        ("timeout 300 docker run x", True, True),
+        ("ls | xargs -n1 /usr/bin/docker rm", True, True),
+        ('bash -c "docker ps"', True, True),
+        ('echo "$(docker ps)"', True, True),
+        ("retry --times 3 docker pull x", False, True),
+        ("echo docker; cd docker; ./docker/x; make --docker  \n# docker", False, False),
+        ("ssh host 'cd x && docker ps'", False, False),
+    ],
+)
+def test_program_is_found_behind_wrappers(script: str, is_command: bool, is_word: bool) -> None:
+    assert (has_command(script, "docker"), has_word(script, "docker")) == (is_command, is_word)
 
 
 def test_lint_of_another_tools_file_reports_what_an_import_would_change() -> None:

@@ -6,10 +6,11 @@ import os
 import shlex
 import socket
 import sys
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import click
 
@@ -19,6 +20,14 @@ from pistage.cli.screen import stdio, terminal
 from pistage.core import limits
 from pistage.core.values.text import NoTextError, decode_text
 from pistage.errors import Code, PistageError
+
+#: The lists of an imported file that the user must act on, with their labels.
+_LEFT: Final = {
+    "actions": "actions to rewrite",
+    "secrets": "secrets to set",
+    "variables": "variables to check",
+    "permissions": "agent settings to turn on",
+}
 
 
 def importable_files(top: Path) -> list[Path]:
@@ -34,8 +43,9 @@ def importable_files(top: Path) -> list[Path]:
     Without a FILE, converts .github/workflows/ and .gitlab-ci.yml of the working tree. `-` reads standard input. The
     results go to .pistage/, and those of a crontab to the current directory. Existing files are never overwritten.
 
-    Whatever cannot be converted becomes a `todo`, which fails `lint` and its task. The exit code is 1 if a `todo` is
-    left, and 2 if a file could not be read or written.
+    Whatever cannot be converted becomes a `todo`, which fails its task and is an error in `lint`. The output ends with
+    a list of what is left, by file. The exit code is 1 if a `todo` is left, and 2 if a file could not be read or
+    written.
     """,
 )
 @click.argument(
@@ -57,7 +67,9 @@ def import_verb(files: tuple[str, ...], to: Path | None, is_system: bool, fmt: s
             items += _converted(name, to, is_system=is_system)
         except PistageError as error:
             items.append({"source": name, "error": error.message + (f": {error.hint}" if error.hint else "")})
+    _mark_ignored([item for item in items if "file" in item])
     _print(items)
+    _print_summary(items)
     stdio.print_result({"items": items}, fmt=fmt)
     if any("error" in item for item in items):
         raise click.exceptions.Exit(2)
@@ -82,7 +94,8 @@ def _converted(name: str, to: Path | None, *, is_system: bool) -> list[dict[str,
         if not one.text:
             items.append({"source": origin, "is_dropped": True, "remarks": remarks, "secrets": []})
             continue
-        made = {"file": str(target), "remarks": remarks, "secrets": list(one.secrets)}
+        made: dict[str, Any] = {"file": str(target), "remarks": remarks}
+        made |= {key: list(getattr(one, key)) for key in _LEFT}
         problem = _write(target, one.text)
         items.append({"source": origin} | ({"error": problem} if problem else made))
     return items
@@ -133,18 +146,51 @@ def _write(file: Path, text: str) -> str | None:
     return None
 
 
+def _mark_ignored(items: list[dict[str, Any]]) -> None:
+    """Set `is_ignored` for each written file, which no push would contain if Git ignores it."""
+    from pistage.cli.local.working_tree import list_ignored
+
+    for item in items:
+        file, item["is_ignored"] = Path(item["file"]).resolve(), False
+        with suppress(PistageError):  # Git is missing, or refuses the tree
+            item["is_ignored"] = bool((top := find_tree_root(file.parent)) and list_ignored(top, str(file)))
+
+
 def _print(items: list[dict[str, Any]]) -> None:
     for item in items:
         done = f"wrote {shlex.quote(item['file'])}" if "file" in item else f"dropped {item['source']}"
         stdio.print_message(terminal.clean(f"error: {item['error']}" if "error" in item else done))
         for one in item.get("remarks", ()):
-            place = f"{item['source']}:{one['line']}" if one["line"] else item["file"]
+            place = f"{item['source']}:{one['line']}" if one["line"] else item.get("file", item["source"])
             stdio.print_message(terminal.clean(f"  {place}: {one['kind']}: {one['message']}"))
+
+
+def _print_summary(items: list[dict[str, Any]]) -> None:
     written = [item for item in items if "file" in item]
+    lines = []
+    for item in items:
+        left = list(_left_of(item))
+        lines += [f"  {item.get('file', item['source'])}", *(f"    {one}" for one in left)] if left else []
+    if dropped := [item["source"] for item in items if item.get("is_dropped")]:
+        lines.append(f"  dropped workflows: {', '.join(dropped)}")
+    for line in ["", "What is left:", *lines] if lines else ():
+        stdio.print_message(terminal.clean(line))
     if secrets := sorted({name for item in written for name in item["secrets"]}):
         stdio.print_message("Store the secrets; --repo and --branch restrict who gets them:")
         stdio.print_message("\n".join(f"  pistage secret set {name}" for name in secrets))
-    if left := sum(one["kind"] == "todo" for item in written for one in item["remarks"]):
-        stdio.print_message(f"{left} left to do: edit each `todo`, then check with pistage lint")
+    if left_todos := sum(one["kind"] == "todo" for item in written for one in item["remarks"]):
+        stdio.print_message(f"{left_todos} left to do: edit each `todo`, then check with pistage lint")
     elif written:
         stdio.print_message(f"Next: pistage run {shlex.quote(written[0]['file'])}")
+
+
+def _left_of(item: dict[str, Any]) -> Iterator[str]:
+    from pistage.cli.local.working_tree import UNIGNORE
+
+    if "error" in item:
+        yield "not converted: see the error above"
+    if item.get("is_ignored"):
+        yield f"Git ignores this file, so no push would run it: {UNIGNORE}"
+    if todos := sum(one["kind"] == "todo" for one in item.get("remarks", ())):
+        yield f"todos: {todos}"
+    yield from (f"{label}: {', '.join(item[key])}" for key, label in _LEFT.items() if item.get(key))

@@ -22,6 +22,7 @@ from pistage.files import decoded, read_bytes
 from pistage.git.user_git import run_git_in_tree
 from pistage.value import replace
 
+UNIGNORE = f"add the lines !/{DIRECTORY}/ and !/{DIRECTORY}/** to .gitignore"
 _GIT_S = 60.0
 _SPARSE = "S"
 
@@ -44,9 +45,18 @@ def read_tree(top: Path, named: str | None = None) -> Commit:
         raise PistageError(Code.INVALID, f"{named!r} is a symbolic link", hint="put the file itself there")
     commit = Commit(git=git, files=_definitions(top, sorted(paths | ({named} if named else set()))))
     if named is None and not commit.pipelines:
+        if hidden := [path for path in list_ignored(top, DIRECTORY) if path.endswith(ENDINGS)]:
+            message = f"Git ignores {hidden[0]!r}, so there is no pipeline file in {top / DIRECTORY}"
+            raise PistageError(Code.NOT_FOUND, message, hint=UNIGNORE)
         hint = "create one with pistage init, or name a FILE"
         raise PistageError(Code.NOT_FOUND, f"there is no pipeline file in {top / DIRECTORY}", hint=hint)
     return commit
+
+
+def list_ignored(top: Path, *paths: str) -> list[str]:
+    """Return the untracked files at or below `paths` that Git ignores, relative to the working tree at `top`."""
+    words = ("ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--", *paths)
+    return asyncio.run(run_git_in_tree(top, *words, timeout_s=_GIT_S)).decode(errors="replace").split("\0")[:-1]
 
 
 def with_name(commit: Commit, agent_dir: Path) -> Commit:

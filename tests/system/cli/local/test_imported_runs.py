@@ -55,6 +55,48 @@ def test_imported_pipeline_behaves_as_on_gitlab(call: Call) -> None:
     assert (code, seen_in(printed)) == (1, ["after alone", "before main before main tracked", "the failure"]), printed
 
 
+def test_dotenv_variables_and_artifacts_reach_later_jobs(call: Call) -> None:
+    Path(".gitlab-ci.yml").write_text("""
+default: {image: debian, before_script: [FROM=before]}
+variables: {KEPT: usual}
+"build: app":
+  stage: build
+  script: ['echo "VERSION=1 2=3" >>build.env', 'false && echo KEPT=other >>build.env; echo new >tracked.txt']
+  artifacts: {paths: [tracked.txt], reports: {dotenv: build.env}}
+test:
+  script: ['echo "saw $FROM $VERSION $KEPT $(cat tracked.txt)"', 'echo "saw $DEPLOY_PATH/"']
+""")
+    assert call("import")[0] == 0
+    code, printed = call("run", *HOST)
+    assert (code, seen_in(printed)) == (1, ["before 1 2=3 usual new"]), printed
+    assert "DEPLOY_PATH" in printed and "files are missing" not in printed
+
+
+def test_import_and_lint_say_that_git_ignores_the_result(call: Call) -> None:
+    Path(".gitignore").write_text(".*\n")
+    Path(".gitlab-ci.yml").write_text("a: {image: i, script: x}")
+    assert "Git ignores this file" in call("import")[1]
+    code, printed = call("lint")
+    assert code != 0 and "Git ignores '.pistage/gitlab-ci.yaml'" in printed
+    Path(".gitignore").write_text("\n".join([".*", *re.findall(r"!/\S+", printed)]))
+    assert call("lint")[0] == 0
+
+
+def test_import_ends_with_what_is_left_by_file(call: Call) -> None:
+    Path(".github/workflows/a.yml").write_text(workflow("{uses: a/b@v1}, {uses: a/b@v2}, {uses: c/d/e@v1}"))
+    Path(".github/workflows/b.yml").write_text(workflow())
+    Path(".gitlab-ci.yml").write_text("a: {image: i, services: ['docker:dind'], script: 'x $API_TOKEN $APP_HOME'}")
+    assert call("import")[1].partition("What is left:\n")[2].splitlines()[:7] == [
+        "  .pistage/a.yaml",
+        "    todos: 2",
+        "    actions to rewrite: a/b, c/d/e",
+        "  .pistage/gitlab-ci.yaml",
+        "    secrets to set: api-token",
+        "    variables to check: APP_HOME",
+        "    agent settings to turn on: allow_docker",
+    ]
+
+
 def test_imported_crontab_line_behaves_as_in_cron(call: Call) -> None:
     Path("mine").write_text(CRONTAB)
     Path("system").write_text("@daily nobody-else true\n")

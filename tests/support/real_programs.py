@@ -13,9 +13,10 @@ import pytest
 
 def installed(name: str, program: str = "") -> str:
     """Return the path of the program that `scripts/services/NAME` installs, or skip the test (fail in CI)."""
-    path = shutil.which(os.environ.get(f"PISTAGE_TEST_{name.upper()}") or program or name)
+    variable = f"PISTAGE_TEST_{name.upper().replace('-', '_')}"
+    path = shutil.which(os.environ.get(variable) or program or name)
     leave_out = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
-    return path or leave_out(f"no {name}: export PISTAGE_TEST_{name.upper()}=$(scripts/services/{name} install DIR)")
+    return path or leave_out(f"no {name}: export {variable}=$(scripts/services/{name} install DIR)")
 
 
 @contextmanager

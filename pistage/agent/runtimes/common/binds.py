@@ -13,7 +13,7 @@ from pistage import platforms
 from pistage.agent.runtimes.common.contract import SETS_BIND_PATHS, refused
 
 _SOCKETS: Final = frozenset({"docker.sock", "podman.sock", "containerd.sock"})
-_WITHOUT_ENGINE: Final = "the action 'Build and Push Image' needs no engine, and tests have 'services'"
+_WITHOUT_ENGINE: Final = "a 'build' step builds images, and 'docker: true' gives a task a private engine"
 
 
 def allowed_bind(source: str, roots: Iterable[str]) -> tuple[str, str]:

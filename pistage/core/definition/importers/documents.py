@@ -40,7 +40,7 @@ _FILES: Final = (
     (
         "a Dockerfile",
         re.compile(r"\A(?:#.*\n|[ \t]*\n|ARG .*\n)*FROM \S+"),
-        "build it in a step: dep: Build and Push Image",
+        "build it in a step: build: true",
     ),
     (
         "a Jenkinsfile",

@@ -113,15 +113,13 @@ def _with_work(step: Schema) -> Schema:
     The step needs exactly one kind of command, such as `run` or `script`, and keys such as `language` require `script`.
     """
     alone: Schema = {"not": {"required": ["dep"]}}
+    without_build: Schema = {"properties": {"build": NULL}}
+    has_command = one_present("run", "dep", *_COMMANDS[1:], "settings")
+    beside_build = none_of(("dep", *_COMMANDS, "settings", *NOT_WITH_BUILD), "has no effect together with 'build'")
     return step | {
+        "dependentSchemas": {"build": {"if": without_build, "else": beside_build}},
         "allOf": [
-            one_present("run", "dep", *_COMMANDS[1:], "settings", "build"),
-            {
-                "if": {"required": ["build"], "properties": {"build": {"not": NULL}}},
-                "then": none_of(
-                    ("dep", *_COMMANDS, "settings", *NOT_WITH_BUILD), "has no effect together with 'build'"
-                ),
-            },
+            has_command | {"if": has_command["if"] | without_build},
             {
                 "if": {"required": ["dep"], "properties": {"dep": {"not": {"type": "null"}}}},
                 "then": none_of(("cache", "settings"), "has no effect together with 'dep'"),
@@ -135,5 +133,5 @@ def _with_work(step: Schema) -> Schema:
                 "if": {"not": {"required": ["script"]}},
                 "then": none_of(sorted(SCRIPT_ONLY_KEYS), "has no effect without 'script'"),
             },
-        ]
+        ],
     }

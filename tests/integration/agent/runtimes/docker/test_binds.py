@@ -50,7 +50,7 @@ def test_only_listed_directories_can_be_mounted(tmp_path: Path) -> None:
     policy = BindPolicy([], tmp_path, "/run/docker.sock")
     for source in ("/", "/etc", "..", "relative", ""):
         assert "bind_paths" in refusal(policy, source)
-    assert "'Build and Push Image' needs no engine" in refusal(policy, "/var/run/docker.sock")
+    assert "'docker: true' gives a task a private engine" in refusal(policy, "/var/run/docker.sock")
 
 
 @pytest.mark.parametrize(

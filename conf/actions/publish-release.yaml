@@ -115,7 +115,7 @@ script: |
           sys.exit("GitLab has no draft releases: remove 'draft'")
       url, links = f"{api}/releases/{quote(tag, safe='')}", {}
       for name, file in files.items():
-          path = "/".join(re.sub(r"[^A-Za-z0-9.+-]", lambda one: f"_{ord(one[0]):x}_", part) for part in (tag, name))
+          path = "/".join(re.sub(r"[^A-Za-z0-9_.+-]", lambda one: f"_{ord(one[0]):x}_", part) for part in (tag, name))
           links[name] = f"{api}/packages/generic/release/{path}"
           upload("PUT", links[name], file)
       texts = present(name=given("name"), description=notes)
@@ -133,8 +133,12 @@ script: |
       release = call("GET", f"{api}/releases/tags/{quote(tag, safe='')}", is_optional=True)
       release = release or next((one for one in call("GET", f"{api}/releases?per_page=100&limit=50") if one["tag_name"] == tag), None)
       texts = present(name=given("name"), body=notes)
+      # GitHub refuses a target whose workflow files differ from the default branch's, even if the tag exists.
+      has_tag = is_github and call("GET", f"{api}/git/ref/tags/{quote(tag)}", is_optional=True)
+      if not has_tag and (release is None or release["draft"]):  # an existing draft may name an earlier commit
+          texts |= present(target_commitish=commit)
       if release is None:
-          more = present(target_commitish=commit, generate_release_notes=is_github and given("generate_notes") == "true")
+          more = present(generate_release_notes=is_github and given("generate_notes") == "true")
           release, texts = call("POST", f"{api}/releases", {"tag_name": tag, "name": tag, "draft": True, **texts, **more}), {}
       url = f"{api}/releases/{release['id']}"
       for name, file in files.items():

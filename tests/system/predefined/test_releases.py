@@ -22,7 +22,7 @@ def at(machine: Machine, site: Site, page: str, answers: dict[str, object]) -> N
     machine.env |= {"PROVIDER_TOKEN": "t", "PISTAGE_GIT_URL": site.url + page}
     machine.env |= {"PISTAGE_GIT_TAG": "v1", "PISTAGE_GIT_COMMIT": "abc"}
     site.answer, site.answers = (404, "{}"), {request: (200, json.dumps(one)) for request, one in answers.items()}
-    machine.write("dist/a b.txt", "contents")
+    machine.write("dist/a b_c.txt", "contents")
 
 
 def changes(site: Site) -> list[tuple[str, object]]:
@@ -35,16 +35,18 @@ async def test_release_at_gitea_is_created_and_then_updated(machine: Machine, tm
     async with a_gitea(tmp_path / "gitea") as gitea:
         site = await GiteaSite.at(gitea)
         await site.add_repository("shop/prices")
+        earlier = await site.push("shop/prices", {"first": "1"})
         commit = await site.push("shop/prices", {"a": "1"})
         await site.push("shop/prices", {"b": "1"})
         machine.env |= {"PROVIDER_TOKEN": site.body["token"], "PISTAGE_GIT_URL": f"{gitea.url}/shop/prices"}
-        machine.env |= {"PISTAGE_GIT_COMMIT": commit}
+        machine.env |= {"PISTAGE_GIT_COMMIT": earlier}
         machine.write("dist/a é&b.txt", "first")
         machine.write("NOTES", "more")
         given = {"tag": "app/v1", "files": ["dist/*"]}
         await asyncio.to_thread(machine.output, ACTION, **given, notes="some", notes_file="NOTES", draft=True)
         assert [one["draft"] for one in await gitea.call("GET", "/repos/shop/prices/releases")] == [True]
         machine.write("dist/a é&b.txt", "second")
+        machine.env["PISTAGE_GIT_COMMIT"] = commit  # the tag belongs to the run that publishes the draft
         for more in ({"prerelease": True}, {"name": "One", "draft": True}):
             await asyncio.to_thread(machine.output, ACTION, **given, **more)
         (release,) = await gitea.call("GET", "/repos/shop/prices/releases")
@@ -57,17 +59,22 @@ async def test_release_at_gitea_is_created_and_then_updated(machine: Machine, tm
         assert (await asyncio.to_thread(machine.run, ACTION, **given)).has_failed_with("401")
 
 
+@pytest.mark.parametrize("has_tag", [True, False])
 @pytest.mark.parametrize("is_new", [True, False])
-def test_release_at_github_is_published_after_its_files(machine: Machine, site: Site, is_new: bool) -> None:
-    api, assets = "/api/v3/repos/shop/app", [] if is_new else [{"id": 3, "name": "a.b.txt"}]
+def test_release_at_github_is_published_after_its_files(
+    machine: Machine, site: Site, is_new: bool, has_tag: bool
+) -> None:
+    api, assets = "/api/v3/repos/shop/app", [] if is_new else [{"id": 3, "name": "a.b_c.txt"}]
     draft = {"id": 2, "tag_name": "v1", "draft": True, "assets": assets, "upload_url": f"{site.url}/up{{?name,label}}"}
-    created = {"tag_name": "v1", "name": "v1", "draft": True, "target_commitish": "abc", "generate_release_notes": True}
+    created = {"tag_name": "v1", "name": "v1", "draft": True, "generate_release_notes": True}
+    target = {} if has_tag else {"target_commitish": "abc"}
     wanted = [
-        (f"POST {api}/releases", created) if is_new else (f"DELETE {api}/releases/assets/3", ""),
-        ("POST /up?name=a%20b.txt", "contents"),
-        (f"PATCH {api}/releases/2", {"tag_name": "v1", "draft": False}),
+        (f"POST {api}/releases", created | target) if is_new else (f"DELETE {api}/releases/assets/3", ""),
+        ("POST /up?name=a%20b_c.txt", "contents"),
+        (f"PATCH {api}/releases/2", {"tag_name": "v1", "draft": False} | ({} if is_new else target)),
     ]
     listed = {f"GET {api}": {"id": 1}, f"GET {api}/releases?per_page=100&limit=50": [] if is_new else [draft]}
+    listed |= {f"GET {api}/git/ref/tags/v1": {"ref": "refs/tags/v1"}} if has_tag else {}
     at(machine, site, "/shop/app", listed | {request: draft for request, _ in wanted})
     machine.output(ACTION, files=["dist/*"], generate_notes=True)
     assert changes(site) == wanted
@@ -92,13 +99,13 @@ def test_variables_of_earlier_steps_supply_missing_inputs(machine: Machine, site
 @pytest.mark.parametrize("is_new", [True, False])
 def test_release_at_gitlab_links_to_packages(machine: Machine, site: Site, is_new: bool) -> None:
     api = "/lab/api/v4/projects/shop%2Fweb%2Fapp"
-    package, links = f"{api}/packages/generic/release/v1/a_20_b.txt", f"{api}/releases/v1/assets/links"
-    release = {"assets": {"links": [] if is_new else [{"id": 3, "name": "a b.txt"}]}}
+    package, links = f"{api}/packages/generic/release/v1/a_20_b_c.txt", f"{api}/releases/v1/assets/links"
+    release = {"assets": {"links": [] if is_new else [{"id": 3, "name": "a b_c.txt"}]}}
     created = (f"POST {api}/releases", {"tag_name": "v1", "ref": "abc", "description": "new"})
     wanted = [
         (f"PUT {package}", "contents"),
         created if is_new else (f"PUT {api}/releases/v1", {"description": "new"}),
-        (f"POST {links}" if is_new else f"PUT {links}/3", {"name": "a b.txt", "url": site.url + package}),
+        (f"POST {links}" if is_new else f"PUT {links}/3", {"name": "a b_c.txt", "url": site.url + package}),
     ]
     known = {f"GET {api}": {"id": 1}} | ({} if is_new else {f"GET {api}/releases/v1": release})
     at(machine, site, "/lab/shop/web/app", known | {request: release for request, _ in wanted})
@@ -109,7 +116,7 @@ def test_release_at_gitlab_links_to_packages(machine: Machine, site: Site, is_ne
 
 def test_nothing_is_published_after_a_mistake(machine: Machine, site: Site) -> None:
     at(machine, site, "/shop/app", {})
-    machine.write("other/a b.txt")
+    machine.write("other/a b_c.txt")
     assert machine.run(ACTION, files=["dist/*", "*.zip"]).has_failed_with("no file matches *.zip")
     assert machine.run(ACTION, files=["**/*.txt"]).has_failed_with("have the same name")
     assert machine.run(ACTION, notes_file="NOTES").has_failed_with("notes_file cannot be read")

@@ -62,7 +62,10 @@ def explain_unknown_key(
         way = f"move it there to run after other runs; to order tasks, use '{order}'" if key == "after" else ""
         if not level.has_work and (own := _advice_for(key, level, value)):
             way = own.hint
-        return UnknownKey("misplaced-key", message, way or "move it there", "warning" if home.is_minor else "error")
+        severity: Literal["error", "slip", "warning"] = "warning" if home.is_minor else "error"
+        if key == "docker":  # releases that did not know the key have accepted and stored such files
+            severity = "slip" if level.has_work else "warning"
+        return UnknownKey("misplaced-key", message, way or "move it there", severity)
     if key.lower() in level.keys:
         return _misspelt_key(key, level, value, homes)
     advice = _advice_for(key, level, value)
@@ -108,11 +111,11 @@ def _misspelt_key(key: str, level: Level, value: str, homes: Mapping[str, KeyHom
     if level.has_work and (note := _NOTES.get(_plain(key))) is not None:
         return UnknownKey("unknown-key", f"{unrecognized} and is ignored", note, "warning")
     if (near := closest_match(key, sorted(level.keys))) is not None:
-        severity: Literal["slip", "warning"] = "warning" if near == "todo" else "slip"  # `TODO` is a common note
+        severity: Literal["slip", "warning"] = "warning" if near in _NEAR_NOTES else "slip"
         return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'?", severity)
     if (near := closest_match(key, (name for name, home in homes.items() if home.only))) is not None:
         hint = f"did you mean '{near}'? it belongs to {homes[near].only}"
-        return UnknownKey("unknown-key", unrecognized, hint)
+        return UnknownKey("unknown-key", unrecognized, hint, "warning" if near in _NEAR_NOTES else "slip")
     if level.has_work and (near := closest_match(key, _LONG)) and (advice := _advice_for(near, level, value)):
         return _key_of_another_tool(key, advice, level, homes)
     return _key_of_another_level(key, level, homes)
@@ -169,6 +172,8 @@ WORK: Final = frozenset(
 GUARDS: Final = frozenset({"when", "needs", "approve", "deploys", "paths", "changed"})
 #: Known keys that are probably notes when they appear at another level.
 _ALSO_NOTES: Final = frozenset({"name", "description", "todo", "language", "file", "from"})
+#: Known keys that resemble common notes, such as `TODO` and `built`.
+_NEAR_NOTES: Final = frozenset({"todo", "build", "docker"})
 
 #: Matches a key that YAML joined to its value, as in `{when:false}` and `{needs build}`. The form with a space is
 #: limited to `when` and `needs`, since other words may start a free-text note.
@@ -317,7 +322,7 @@ _NOTES: Final[Mapping[str, str]] = {
     _plain(name): why
     for names, why in (
         ("id", "pass values to other tasks with 'outputs'"),
-        ("permissions", "steps get no automatic token; pass one with 'secrets'"),
+        ("permissions", "steps get no automatic token; request one with 'provider_token', or pass one with 'secrets'"),
         ("privileged", "steps cannot run in privileged mode; for Docker, write docker: true in the task"),
         ("interruptible", "concurrency: {overflow: cancel-old} lets a new run cancel the previous one"),
         ("defaults default", "top-level keys such as 'env' and 'image' apply to all steps"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import nullcontext
 from enum import StrEnum
 from typing import Final
 
@@ -43,7 +44,8 @@ def provider_token_schema() -> Schema:
 def provider_token_field(report: DocumentReport, node: Node | None) -> Mapping[str, StepSecret]:
     """Read `provider_token`, keyed by environment variable. A step receives it as a secret that the masters fetch."""
     if not isinstance(node, MapNode):
-        is_asked = boolean_field(report, node, "provider_token")
+        with report.of_former_note() if report.forgives_slips else nullcontext(report) as lenient:
+            is_asked = boolean_field(lenient, node, "provider_token")
         return {_VARIABLE: StepSecret(variable=_VARIABLE, name=PROVIDER_TOKEN + _READ_ONLY)} if is_asked else {}
     check_keys(report, node, PROVIDER_TOKEN_KEYS)
     name = PROVIDER_TOKEN + (_permissions(report, node.get("permissions")) or _READ_ONLY)

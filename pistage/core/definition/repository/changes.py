@@ -87,6 +87,8 @@ def changed_field(report: DocumentReport, node: Node | None) -> ChangeCondition 
     """Read a task's `changed`. Return None if it is absent or invalid."""
     unless = None
     if report.forgives_slips:  # such a file has no commit, and an earlier release may have stored it with any value
+        if node is not None and report.is_of_action:
+            report.warn(node, "no-effect", "'changed' has no effect in an action", "move it to the calling task")
         return None
     if isinstance(node, MapNode):
         check_keys(report, node, CHANGED)

@@ -27,7 +27,7 @@ from pistage.core.definition.document.tasks_key import TASKS_KEYS, tasks_key_of
 from pistage.core.definition.document.unknown_keys import TRIGGERS_HINT, explain_unknown_key
 from pistage.core.definition.inputs import Inputs, inputs_field
 from pistage.core.definition.keys.levels import COMMANDS, DEFINITION, GROUP, HOMES, LEAF, SETTINGS, SHORT_GROUP, STEP
-from pistage.core.definition.readers.builds import NOT_WITH_BUILD, looks_like_build
+from pistage.core.definition.readers.builds import NOT_WITH_BUILD
 from pistage.core.definition.readers.outputs import outputs_field
 from pistage.core.definition.readers.scripts import check_script
 from pistage.core.definition.readers.shells import ShellSetting, read_shell_setting
@@ -377,9 +377,11 @@ def _command_keys(node: MapNode) -> list[str]:
 def _check_build(node: MapNode, report: DocumentReport) -> None:
     """Report the keys of a step that conflict with `build`."""
     first, *others = _command_keys(node) or [""]
-    if "build" in others:  # earlier releases ignored the key
-        tell = report.slip if looks_like_build(node.get("build")) else report.warn
-        tell(node.keys["build"], "no-effect", f"'build' has no effect in a step with '{first}'", "give it its own step")
+    if "build" in others:  # earlier releases ignored the key, so it is a mistake only if it names an image
+        build = node.get("build")
+        tell = report.slip if isinstance(build, MapNode) and build.get("tags") is not None else report.warn
+        message = f"'build' has no effect in a step with '{first}'"
+        tell(node.keys["build"], "misplaced-key", message, "give it its own step")
     for key in (key for key in NOT_WITH_BUILD if first == "build" and node.get(key) is not None):
         hint = "remove it; the Dockerfile selects the base image, and 'build' has its own 'cache'"
         report.error(node.keys[key], "no-effect", f"'{key}' has no effect in a step with 'build'", hint)

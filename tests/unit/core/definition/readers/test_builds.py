@@ -5,6 +5,7 @@ from itertools import combinations
 import pytest
 
 from pistage.core import demand
+from pistage.core.definition import make_plan
 from pistage.core.definition.planner.runtime_expressions import resolve_task
 from pistage.core.field_versions import versions_in
 from pistage.core.model import AgentInfo, Capacity, Feature
@@ -122,7 +123,7 @@ def test_build_outputs_are_required_unless_the_build_may_not_run():
         ("{build: {login: {username: a}}}", "bad-login"),
         ("{build: {login: {username: a, password: 'not a name!'}}}", "bad-secret"),
         ("{build: {tag: shop}}", "unknown-key"),
-        ("[{build: true, run: x}]", "no-effect"),
+        ("[{build: {tags: shop}, run: x}]", "misplaced-key"),
         ("[{build: true, image: x}]", "no-effect"),
         ("[{build: true, volumes: ['a:/a']}]", "no-effect"),
         ("[{build: true, on: {failed: sh}}]", "no-effect"),
@@ -139,9 +140,21 @@ def test_invalid_use_is_rejected(task, code):
     assert [one["code"] for one in refused(document(task), ACTIONS) if one["severity"] == "error"] == [code]
 
 
-def test_note_named_build_is_still_ignored():
-    made = planned(document("[{run: x, build: nightly}]"))
+@pytest.mark.parametrize(
+    "note", ["build: nightly", "build: true", "build: {context: .}", "built: 2024", "builds: 2", "dockers: 2"]
+)
+def test_note_that_resembles_a_build_is_ignored_with_a_warning(note):
+    made = planned(document(f"[{{run: x, {note}}}]"))
     assert [step.build for step in made.plan.tasks[0].steps()] == [None]
+    assert [one.severity for one in made.findings] == ["warning"]
+
+
+@pytest.mark.parametrize("note", ["docker: alpine", "docker: true", "provider_token: ask Ada", "changed: today"])
+def test_key_that_an_earlier_release_ignored_fails_only_a_new_file(note):
+    text = document(f"[{{run: x, {note}}}]")
+    assert refused(text)
+    (task,) = make_plan(text, actions=lambda _: None, parameters={}, is_stored=True).plan.tasks
+    assert not task.needs_engine and not any(task.secret_uses())
 
 
 def test_docker_is_inherited_from_the_file_and_from_actions():

@@ -8,6 +8,7 @@ from pistage.core.plans.git import GitEvent
 from pistage.core.repositories.commits import PushedChanges
 from pistage.value import replace
 from tests.support.core.definition.commits import a_commit, of_pull_request, plan_at
+from tests.support.core.definition.documents import library
 
 DOCS = PushedChanges(paths=("docs/a.md",))
 
@@ -44,3 +45,9 @@ def test_events_without_a_push_are_not_filtered(event: GitEvent) -> None:
 def test_local_run_does_not_leave_out_a_file_for_its_changed() -> None:
     commit = a_commit("on: {push: true, changed: src}\nrun: x", directory="/home/ada/shop")
     assert reason_for_no_run(replace(commit, pushed=DOCS)) is None
+
+
+def test_changed_in_a_registered_action_is_reported() -> None:
+    action = "name: Ship\nimage: alpine\ntasks: {a: {changed: VERSION, run: x}}"
+    found = lint("name: a\ndep: Ship", actions=library({"Ship": action}))
+    assert [(one.code, one.severity) for one in found.findings] == [("no-effect", "warning")]

@@ -34,7 +34,8 @@ SELECT repository_id, :ref, file, task, run_id, position, :commit, :definitions 
 WHERE run_id = :relies_on AND task = :task AND key = '' ORDER BY ref LIMIT 1
 """
 _WITH_HEAD: Final = """
-SELECT repository_id FROM run JOIN head USING (repository_id) WHERE run.id = ? AND head.ref = run.git_ref
+SELECT repository_id, head.commit_id FROM run JOIN head USING (repository_id)
+WHERE run.id = ? AND head.ref = run.git_ref
 """
 _OF_OTHER_RUNS: Final = """
 SELECT task FROM task_result JOIN run ON run.id = run_id
@@ -120,17 +121,22 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
 
     Two kinds of run never let a later run skip a task. The retry of an older run must not hide a later failure, and may
     have undone a later deployment. A manual run has inputs that differ from those of a push.
+
+    `changed` relies on the record to find a failure, so a run of an older commit must not replace it at all.
     """
     if plan.git is None or not plan.fingerprints or (head := tx.db.execute(_WITH_HEAD, (run_id,)).fetchone()) is None:
         return
     git, positions = plan.git, dict(tx.db.execute(_POSITIONS, (run_id,)).fetchall())
     about = {"repository_id": head[0], "ref": git.ref, "file": git.file, "run_id": run_id, "commit": git.commit}
     running = [one for one in plan.fingerprints if not one.relies_on]
+    unproven = set()
     if git.event is GitEvent.MANUAL:
-        running = [replace(one, definitions=()) for one in running]
+        unproven = {one.task for one in running}
     elif retry_of is not None:
-        later = {task for (task,) in tx.db.execute(_OF_OTHER_RUNS, about | {"retry_of": retry_of})}
-        running = [replace(one, definitions=()) if one.task in later else one for one in running]
+        unproven = {task for (task,) in tx.db.execute(_OF_OTHER_RUNS, about | {"retry_of": retry_of})}
+    if git.commit != head[1]:
+        running = [one for one in running if not (one.has_changed and one.task in unproven)]
+    running = [replace(one, definitions=()) if one.task in unproven else one for one in running]
     tx.db.executemany(_RUNS, [about | _values_of(one) | {"position": positions.get(one.task)} for one in running])
     if retry_of is None:
         note_skips(tx, git.ref, git.commit, [one for one in plan.fingerprints if one.relies_on])

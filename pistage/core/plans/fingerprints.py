@@ -27,3 +27,4 @@ class Fingerprint(Frozen):
     paths: tuple[str, ...] = ()
     relies_on: str = ""  # for a skipped task, the ID of the run in which it passed
     selecting: Annotated[tuple[str, ...], Since(6)] = ()  # the patterns of `paths` that select files in the commit
+    has_changed: Annotated[bool, Since(6)] = False  # the task has the key `changed`

@@ -330,9 +330,8 @@ class Planner:
             raise PistageError(
                 Code.INVALID, "some masters do not support `deploys` yet", hint="upgrade the others first"
             )
-        for task in () if self._knows_warnings() else planned.plan.tasks:
-            if task.refusal or any(use.name.startswith(PROVIDER_TOKEN) for one in task.steps() for use in one.secrets):
-                raise PistageError(Code.INVALID, task.refusal or "some masters do not support `provider_token` yet")
+        if not self._knows_warnings() and (key := _key_of_version_6(planned.plan)):
+            raise PistageError(Code.INVALID, f"some masters do not support `{key}` yet", hint="upgrade them first")
         plan = with_hold(with_mounts(with_only(planned.plan, submission.only), submission.mounts), submission.hold_s)
         plan = with_fresh_results(plan) if submission.is_fresh else plan
         if submission.mounts and (own := actions(plan.name)) is not None and own.text == text:
@@ -633,3 +632,11 @@ def finding_view(finding: Finding) -> FindingAnswer:
         "column": finding.column,
         "action": finding.action,
     }
+
+
+def _key_of_version_6(plan: Plan) -> str:
+    """Return a key of the plan that masters before command version 6 cannot follow, or ""."""
+    if any(task.refusal for task in plan.tasks) or any(one.has_changed for one in plan.fingerprints):
+        return "changed"
+    secrets = (use for task in plan.tasks for step in task.steps() for use in step.secrets)
+    return "provider_token" if any(use.name.startswith(PROVIDER_TOKEN) for use in secrets) else ""

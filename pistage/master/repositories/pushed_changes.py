@@ -34,8 +34,8 @@ class ChangeFinder:
         if (paths := await self._between(before, git.commit)) is None:
             return commit
         async with self._replica.reader.snapshot() as snapshot:
-            last = await change_queries.last_planned_commit(snapshot, self._repository_id, git)
-            unpassed = await change_queries.unpassed_tasks(snapshot, self._repository_id, git)
+            last_id, last = await change_queries.last_push(snapshot, self._repository_id, git) or ("", None)
+            unpassed = await change_queries.unpassed_tasks(snapshot, self._repository_id, git, last_id)
         missed = await self._missed(git, last, before)
         return replace(commit, pushed=PushedChanges(paths=paths, missed=missed, unpassed=unpassed))
 

@@ -78,7 +78,7 @@ def with_changed_tasks(plan: Plan, found: Sequence[Fingerprint], names: Containe
     waiting = {task.name for task in plan.tasks if task.unchanged_since not in {"", plan.git.commit}}
     running = (task.name for task in plan.tasks if task.name in names and task.skip_reason is None)
     every = {name: Fingerprint(task=name, definitions=()) for name in running} | {one.task: one for one in found}
-    return tuple(one for name, one in every.items() if name not in waiting)
+    return tuple(replace(one, has_changed=name in names) for name, one in every.items() if name not in waiting)
 
 
 def commits_to_compare(plan: Plan, results: Mapping[str, LastResult]) -> list[str]:

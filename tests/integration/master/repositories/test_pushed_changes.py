@@ -8,6 +8,7 @@ import pytest
 
 from pistage import wire
 from pistage.core import limits
+from pistage.core.commands import versions
 from tests.support.chaos.cluster import until
 from tests.support.git.commit_statuses import Checked, a_checked
 from tests.support.git.watched import FILE
@@ -178,6 +179,7 @@ async def test_random_pushes_run_what_they_change_and_are_green_only_if_every_ta
     rng, tasks = Random(seed), "".join(f"  {name}: {{changed: [{name}], run: make}}\n" for name in "abc")
     async with a_checked(tmp_path, f"on: push\nimage: alpine\ntasks:\n{tasks}") as ci:
         files: dict[str, str] = {}
+        history: list[tuple[list[str], set[str]]] = []  # for each run, the tasks that ran and those that must fail
         for number in range(10):
             before = dict(files)
             for _ in range(rng.randint(1, 2)):  # two commits between polls are coalesced
@@ -187,3 +189,71 @@ async def test_random_pushes_run_what_they_change_and_are_green_only_if_every_ta
             broken = {name for name in "abc" if files.get(name) == "bad"}
             assert await ci.work(fails=broken) == changed
             assert (await ci.status()).startswith("failure" if broken else "success")
+            history.append((changed, broken))
+            if rng.random() < 0.4:  # a retry has the result of its own commit, which must not affect later pushes
+                ran, failed = history[(retried := rng.randrange(len(history)))]
+                await ci.on_run("POST", retried + 1, "/retry")
+                assert await ci.work(fails=failed) == ran
+                history.append((ran, failed))
+
+
+@pytest.mark.parametrize("is_manual", [False, *only(True)])
+@pytest.mark.parametrize("more", ["", *only("paths: [VERSION], ")])
+async def test_pass_on_an_older_commit_does_not_hide_a_failure(tmp_path: Path, is_manual: bool, more: str) -> None:
+    async with a_checked(tmp_path, TEXT.replace("changed:", f"{more}changed:")) as ci:
+        await ci.push({"VERSION": "1"})
+        await ci.push({"VERSION": "2"}, fails=["publish"])
+        if is_manual:
+            asked = {"pipeline": "ci", "commit": ci.watched.tree.git("rev-parse", "HEAD~")}
+            await ci.watched.api.call("POST", "/api/v1/repositories/shop%2Fprices/runs", json=asked)
+        else:
+            await ci.on_run("POST", 1, "/retry")
+        assert await ci.work() == BOTH
+        assert await ci.push({"README": "1"}) == ["test"]
+        assert (await ci.status()).startswith("failure")
+
+
+@pytest.mark.parametrize("pushes", [0, 1])
+@NIGHTLY
+async def test_deleting_the_failed_run_does_not_hide_the_failure(tmp_path: Path, pushes: int) -> None:
+    async with a_checked(tmp_path, TEXT) as ci:
+        await ci.push({"VERSION": "1"})
+        await ci.push({"VERSION": "2"}, fails=["publish"])
+        for number in range(pushes):
+            await ci.push({"NOTES": str(number)})
+        await ci.status()
+        await ci.on_run("DELETE", 2)
+        for readme in "12":
+            assert await ci.push({"README": readme}) == ["test"]
+            assert (await ci.status()).startswith("failure")
+
+
+@pytest.mark.parametrize("push", ["main", "true"])
+@NIGHTLY
+async def test_merge_queue_entry_is_compared_with_the_base_branch(tmp_path: Path, push: str) -> None:
+    async with a_checked(tmp_path, f"on: {{push: {push}, pull_request: true}}\n{TASKS}") as ci:
+        tree, queued = ci.watched.tree, ({"README": "1"}, {"VERSION": "1"}, {"NOTES": "1"})
+        for number, files in enumerate(queued, 1):
+            tree.git("switch", "-c", f"topic-{number}", "main")
+            ci.watched.forge.open(number, f"topic-{number}", tree.commit(files))
+        await ci.work()
+        tree.git("switch", "--detach", "main")
+        ran = []
+        for number, files in enumerate(queued, 1):  # each entry contains those ahead of it
+            tree.git("switch", "-c", f"gh-readonly-queue/main/pr-{number}-{tree.git('rev-parse', 'HEAD')}")
+            ran.append(await ci.push(files, message="Merge", fails=["publish"]))
+        assert ran == [["test"], BOTH, BOTH]
+        assert (await ci.status()).startswith("failure")
+
+
+@pytest.mark.parametrize("version", [4, 5])
+@NIGHTLY
+async def test_older_masters_fail_the_run_without_publishing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int
+) -> None:
+    monkeypatch.setattr(versions, "NEWEST", version)
+    async with a_checked(tmp_path, TEXT) as ci:
+        assert "publish" not in await ci.push({"NOTES": "1"})
+        assert await ci.push({"VERSION": "1"}) == []
+        assert "some masters do not support `changed` yet" in (await ci.on_run("GET", 2))["reason"]
+        assert await ci.push({"README": "1"}) == [] and (await ci.status()).startswith("failure")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from sqlite3 import Row
 from typing import Final
 
 from pistage.core.model import State
@@ -12,7 +13,7 @@ from pistage.master.state.queries.repositories.result_queries import results_of_
 
 _RUNS_MAX: Final = 20  # the newest runs of two commits that are searched for a task's result
 _LAST_PLANNED: Final = """
-SELECT git_commit FROM run INDEXED BY run_by_file
+SELECT id, git_commit FROM run INDEXED BY run_by_file
 WHERE project = (SELECT project FROM repository WHERE id = ?1) AND repository = ?2 AND git_ref = ?3 AND git_file = ?4
   AND repository_id = ?1 AND git_event = 'push' AND retry_of IS NULL
   AND COALESCE(json_extract(plan, '$.refusal'), '') = ''
@@ -26,6 +27,10 @@ _OTHER_RUNS: Final = f"""{CHECKED_RUN} WHERE id IN (
   ORDER BY other.id DESC LIMIT {_RUNS_MAX})
 ORDER BY id DESC
 """
+_STILL_WAITING: Final = """
+SELECT name, json_extract(spec, '$.unchanged_since') AS since FROM task
+WHERE run_id = ? AND leg_of IS NULL AND NOT is_skip_planned AND since != ''
+"""
 _TASK: Final = """
 SELECT state, state = 'succeeded' OR may_fail OR state = 'skipped' AND (is_skip_planned OR run_when = 'failure')
 FROM task WHERE run_id = ? AND name = ? AND leg_of IS NULL AND is_skip_planned IS NOT 1
@@ -33,16 +38,20 @@ FROM task WHERE run_id = ? AND name = ? AND leg_of IS NULL AND is_skip_planned I
 """
 
 
-async def last_planned_commit(snapshot: Snapshot, repository_id: str, git: GitFacts) -> str | None:
-    """Return the commit of the last push to `git.ref` for which the file `git.file` got a run with tasks."""
-    commit: str | None = await snapshot.value(_LAST_PLANNED, (repository_id, git.repository, git.ref, git.file))
-    return commit
+async def last_push(snapshot: Snapshot, repository_id: str, git: GitFacts) -> Row | None:
+    """Return the id and the commit of the last run with tasks that a push to `git.ref` started from `git.file`."""
+    return await snapshot.row(_LAST_PLANNED, (repository_id, git.repository, git.ref, git.file))
 
 
-async def unpassed_tasks(snapshot: Snapshot, repository_id: str, git: GitFacts) -> dict[str, str]:
-    """Return the tasks whose last run on `git.ref` has failed or is unfinished, each with that run's commit."""
+async def unpassed_tasks(snapshot: Snapshot, repository_id: str, git: GitFacts, last_id: str) -> dict[str, str]:
+    """Return the tasks whose last run on `git.ref` has failed or is unfinished, each with that run's commit.
+
+    If that run was deleted, its failure is still known from `last_id`, the run of the last push.
+    """
     results = await results_of_ref(snapshot, repository_id, git.ref, git)
-    return {task: last.commit for task, last in results.items() if not (last.has_passed or last.was_not_needed)}
+    waiting = await (await snapshot.of_runs([last_id])).rows(_STILL_WAITING, (last_id,))
+    unpassed = {task: last.commit for task, last in results.items() if not (last.has_passed or last.was_not_needed)}
+    return {task: since for task, since in waiting if task not in results} | unpassed
 
 
 async def has_passed_since(snapshot: Snapshot, run_id: str, task: str, commit: str) -> bool | None:

@@ -66,7 +66,7 @@ NOT_WITH_BUILD: Final = ("image", "from", "user", "volumes", "networks", "cache"
 
 
 def build_schema() -> Schema:
-    return schemas.any_of({"type": "boolean", "enum": [True]}, schemas.mapping(BUILD))
+    return schemas.any_of({"type": "boolean", "not": {"const": False}}, schemas.mapping(BUILD))
 
 
 def looks_like_build(node: Node | None) -> bool:

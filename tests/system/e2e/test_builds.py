@@ -321,3 +321,13 @@ async def test_a_timeout_and_a_cancellation_stop_a_build_that_logs_live(builder:
     await until(has_begun)
     await builder.api.call("POST", f"/api/v1/runs/{run_id}/cancel")
     assert (await builder.result(run_id))["state"] == "cancelled"
+
+
+@nightly
+async def test_a_build_never_takes_a_file_of_an_earlier_one_with_the_same_size_and_time(builder: Builder) -> None:
+    # BuildKit transfers a context incrementally, and all files of a checkout have the same time.
+    write = "for one in a b; do mkdir -p $one/app; echo $one >$one/app/v; touch -t 202001010000 $one/app/v; done"
+    dockerfile = 'FROM busybox\nARG WANT\nCOPY v /\nRUN test "$(cat /v)" = "$WANT"'
+    first, second = ({"context": f"{one}/app", "dockerfile": "Dockerfile", "args": {"WANT": one}} for one in "ab")
+    await builder.log_in("--push")
+    await builder.digest(dockerfile, PUSH | first, {"build": PUSH | second}, before=write)

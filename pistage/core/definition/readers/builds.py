@@ -13,6 +13,7 @@ from pistage.core.definition.document.fields import check_keys, map_field, scala
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.units import VARIABLE
 from pistage.core.definition.readers.conditions import evaluate_when
+from pistage.core.definition.readers.runtime_expressions import as_boolean
 from pistage.core.definition.readers.secrets import SECRET_NAME_SCHEMA, secret_field
 from pistage.core.definition.templates.rendering import Renderer, SpecialValues
 from pistage.core.definition.templates.runtime_expressions import RuntimeString
@@ -199,7 +200,9 @@ class BuildReader(Mutable, kw_only=False):
         verdict = evaluate_when(node, self.scope, self.renderer, self.report)
         if verdict.when is not None:
             wrong_kind(self.report, node, "push", "true, false or a condition", "for example, write push: true")
-        return self._plain(verdict.late or ("true" if verdict.skip_reason is None else "false"))
+        if verdict.late is not None:
+            return self._plain(as_boolean(verdict.late))
+        return BuildValue(text="true" if verdict.skip_reason is None else "false")
 
     def _secret(self, node: Node, label: str) -> str:
         """Request the secret that `node` names, and return the variable in which the step gets it."""

@@ -15,7 +15,7 @@ from pistage.core.definition.inputs import InputDomain, InputType, chars_in, con
 from pistage.core.definition.readers.outputs import input_of
 from pistage.core.definition.templates.runtime_expressions import RuntimeString
 from pistage.core.definition.templates.template import Template, parse_template, render, value_of_expression
-from pistage.core.definition.templates.values import Fuel, TemplateError, Value, setting_of, text_of
+from pistage.core.definition.templates.values import Fuel, TemplateError, Value, is_truthy, setting_of, text_of
 from pistage.core.plans.plan import When
 from pistage.core.plans.runtime_expressions import LateText, Output
 from pistage.core.values.json_writer import dumps
@@ -26,6 +26,7 @@ from pistage.value import Mutable, field, replace
 _INPUT: Final = "$input"
 _SETTING: Final = "$setting"
 _WHEN: Final = "$when"
+_BOOLEAN: Final = "$boolean"
 FUEL_PER_CHAR: Final = 32  # cost of pattern matching: most patterns run at 100 MB/s, the worst at 100 KB/s
 
 
@@ -53,6 +54,11 @@ def as_when(text: RuntimeString) -> RuntimeString:
     known before the run starts.
     """
     return _noted(text, _WHEN, True)
+
+
+def as_boolean(text: RuntimeString) -> RuntimeString:
+    """Mark a condition that is evaluated during the run, so that its result is true or false, whatever its type."""
+    return _noted(text, _BOOLEAN, True)
 
 
 def _noted(text: RuntimeString, name: str, note: Value) -> RuntimeString:
@@ -93,6 +99,8 @@ class RuntimeEvaluator(Mutable, kw_only=False):
             value = self._admitted(value, *given[_INPUT])
         if _WHEN in given and isinstance(value, str) and value.strip() in {When.FAILURE, When.ALWAYS}:
             raise TemplateError(f"'when: {value.strip()}' has to be known before the run starts")
+        if _BOOLEAN in given:
+            return is_truthy(value)
         return setting_of(value, self.fuel) if _SETTING in given else value
 
     def _rendered(self, source: str, names: Mapping[str, Value]) -> Value:

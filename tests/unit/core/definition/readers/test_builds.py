@@ -76,6 +76,14 @@ def test_runtime_expressions_become_variables_of_the_step():
     assert found == [("shop:a", "false"), ("shop:b", "true")]
 
 
+@pytest.mark.parametrize("push", [".matrix.v", "'{{ .matrix.v }}'", "true and .matrix.v"])
+def test_push_that_is_decided_during_the_run_is_true_for_the_same_values_as_when(push):
+    matrix = "{v: [v1.0, 1, 'True', 0, 'FALSE', false]}"
+    task = only_task(document(f"{{matrix: {matrix}, build: {{tags: shop, push: {push}}}}}"))
+    steps = [next(with_runtime_values(task, leg.task.values).steps()) for leg in resolve_task(task, ()).legs]
+    assert [step.build.push.value_in(step.env) for step in steps] == ["true"] * 3 + ["false"] * 3
+
+
 @pytest.mark.parametrize(
     ("push", "names"), [("push: .go", []), ("push: not .go", ["registry"]), ("push: false", ["registry"])]
 )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from pistage.core import limits
@@ -18,11 +18,14 @@ from pistage.core.definition.readers.secrets import SECRET_NAME_SCHEMA, secret_f
 from pistage.core.definition.templates.rendering import Renderer, SpecialValues
 from pistage.core.definition.templates.runtime_expressions import RuntimeString
 from pistage.core.definition.templates.scope import Scope
+from pistage.core.definition.templates.template import is_template
+from pistage.core.plans.build_options import checked_platform, checked_tag, entries_in, workspace_path
 from pistage.core.plans.builds import BUILD_OUTPUTS, Build, BuildLogin, BuildValue
 from pistage.core.plans.plan import StepSecret
 from pistage.core.plans.runtime_expressions import Output
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, is_null, is_true, shortened
 from pistage.core.values.scalars import ScalarKind
+from pistage.errors import PistageError
 from pistage.value import Mutable, field, replace
 
 _FROM_ENV: Final = level_of(
@@ -62,6 +65,14 @@ BUILD: Final = level_of(
         schemas.one_or_many(schemas.mapping(_LOGIN, "username", "password"), limits.BUILD_ENTRIES_MAX),
     ),
 )
+#: A relative path depends on the step's working directory, so only the agent checks it.
+_LITERAL_CHECKS: Final[dict[str, Callable[[str], object]]] = {
+    "tags": lambda text: [*map(checked_tag, entries_in(text))],
+    "cache": lambda text: [*map(checked_tag, entries_in(text))],
+    "platforms": lambda text: [*map(checked_platform, entries_in(text))],
+    "context": lambda text: text.startswith("/") and workspace_path("/", text),
+    "dockerfile": lambda text: text.startswith("/") and workspace_path("/", text),
+}
 #: Step keys that configure or select a container. The agent alone controls the container of a build.
 NOT_WITH_BUILD: Final = ("image", "from", "user", "volumes", "networks", "cache")
 
@@ -116,6 +127,7 @@ class BuildReader(Mutable, kw_only=False):
                 wrong_kind(self.report, node, "build", "true or a mapping", hint)
             return Build()
         check_keys(self.report, node, BUILD)
+        self._check_literals(node)
         default = Build()
         push = self._push(node.get("push")) or default.push
         cache = self._value(node.get("cache"), "cache") if node.get("cache") is not None else default.cache
@@ -139,6 +151,17 @@ class BuildReader(Mutable, kw_only=False):
             push=push,
             cache=cache,
         )
+
+    def _check_literals(self, build: MapNode) -> None:
+        """Report the strings that the agent would reject. A bad value of a template fails only its step."""
+        for key, check in () if self.scope.is_skipped else _LITERAL_CHECKS.items():
+            node = build.get(key)
+            for one in node.items if isinstance(node, ListNode) else (node,):
+                if isinstance(one, ScalarNode) and one.kind is ScalarKind.TEXT and not is_template(one.text):
+                    try:
+                        check(one.text)
+                    except PistageError as error:
+                        self.report.error(one, "bad-build", error.message, error.hint)
 
     def _value(self, node: Node | None, label: str, may_have: SpecialValues = SpecialValues.LATE) -> BuildValue:
         if isinstance(node, MapNode) and "from_env" in node.entries:

@@ -126,6 +126,11 @@ def test_build_outputs_are_required_unless_the_build_may_not_run():
         ("{build: {tags: [[a]]}}", "wrong-kind"),
         ("{build: {tags: {from_env: $TAG}}}", "bad-variable"),
         (f"{{build: {{tags: [{'a, ' * 101}]}}}}", "too-many-entries"),
+        ("{build: {tags: [shop, 'a:1, ghcr.io/Team/shop']}}", "bad-build"),
+        ("{build: {cache: 'type=gha'}}", "bad-build"),
+        ("{build: {platforms: linux arm64}}", "bad-build"),
+        ("{build: {context: /src}}", "bad-build"),
+        ("{build: {dockerfile: /workspace/../Dockerfile}}", "bad-build"),
         ("{build: {args: {A=B: c}}}", "bad-name"),
         ("{build: {secrets: {'a,src=/x': c}}}", "bad-name"),
         ("{build: {login: {username: a}}}", "bad-login"),
@@ -146,6 +151,20 @@ def test_build_outputs_are_required_unless_the_build_may_not_run():
 )
 def test_invalid_use_is_rejected(task, code):
     assert [one["code"] for one in refused(document(task), ACTIONS) if one["severity"] == "error"] == [code]
+
+
+@pytest.mark.parametrize(
+    "task",
+    [
+        "[{run: x}, {build: {tags: Shop}, when: false}]",
+        "{build: {tags: Shop}, when: false}",
+        "{build: {tags: 'shop:{{ .branch }}'}}",
+        "{build: {context: .., dockerfile: '/workspace/a,b'}, workdir: web}",
+    ],
+)
+def test_value_that_may_be_valid_or_unused_is_left_to_the_agent(task):
+    made = planned(document(task) + "  u: {run: x}", parameters={"branch": "feature/login"})
+    assert "bad-build" not in [one.code for one in made.findings]
 
 
 @pytest.mark.parametrize(

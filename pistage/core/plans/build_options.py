@@ -60,6 +60,11 @@ class BuildOptions(Frozen):
 
 def build_options(build: Build, workdir: str, env: Mapping[str, str]) -> BuildOptions:
     """Resolve a build's options. `env` has the step's variables and secrets."""
+    secrets = {name: env[variable] for name, variable in build.secrets}
+    logins = dict(_login(one, env) for one in build.logins)
+    # The caller of an action may supply a line of `args`, which must not turn a password into an argument.
+    private = {*dict(build.secrets).values(), *(one.password for one in build.logins)}
+    env = {name: value for name, value in env.items() if name not in private}
     context = workspace_path(workdir, _text(build.context, env))
     dockerfile, cache = _text(build.dockerfile, env), _text(build.cache, env).strip()
     options = BuildOptions(
@@ -70,8 +75,8 @@ def build_options(build: Build, workdir: str, env: Mapping[str, str]) -> BuildOp
         labels=dict(_pairs(build.labels, env)),
         tags=tuple(dict.fromkeys(checked_tag(one) for tag in build.tags for one in entries_in(_text(tag, env)))),
         platforms=tuple(checked_platform(one) for some in build.platforms for one in entries_in(_text(some, env))),
-        secrets={name: env[variable] for name, variable in build.secrets},
-        logins=dict(_login(one, env) for one in build.logins),
+        secrets=secrets,
+        logins=logins,
         pushes=_text(build.push, env) == "true",
         uses_cache=cache != "false",
         cache_image="" if cache in {"", "true", "false"} else checked_tag(cache),

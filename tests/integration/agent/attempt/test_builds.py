@@ -132,6 +132,13 @@ async def test_secrets_and_logins_are_only_in_secret_files_and_are_masked() -> N
     assert wanted <= {*flags_of(build)}
 
 
+async def test_no_argument_can_name_the_variable_of_a_password_or_a_build_secret() -> None:
+    build = {"args": [X], "login": {"username": "me", "password": "hub"}, "secrets": {"npm": "n"}}
+    (step,) = only_task(json.dumps({"name": "B", "build": build})).steps()
+    names = [use.variable for use in step.secrets]
+    assert len(names) == 2 and not (await prepared(build, {"X": "\n".join(names)})).options.args
+
+
 async def test_only_a_build_that_pushes_writes_the_registry_cache() -> None:
     cache = {"cache": "ghcr.io/team/app:cache"}
     read, write = (

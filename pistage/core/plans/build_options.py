@@ -84,7 +84,7 @@ def build_options(build: Build, workdir: str, env: Mapping[str, str]) -> BuildOp
     )
     if options.pushes and not options.tags:
         raise PistageError(Code.INVALID, "'push' needs a tag, but 'tags' is empty", hint="give one, or do not push")
-    if {options.cache_image, f"{options.cache_image}:latest"} & {*options.tags}:
+    if options.cache_image and _full_name(options.cache_image) in map(_full_name, options.tags):
         hint = "give the cache a tag of its own, such as NAME:cache"
         raise PistageError(Code.INVALID, f"the cache would overwrite the image {cache}", hint=hint)
     return options
@@ -131,6 +131,13 @@ def _may_push_to(task: Task, registry: str) -> bool:
     builds = (step.build for step in task.steps() if step.build and step.build.may_push and step.skip_reason is None)
     names = [name for build in builds for name in (*build.tags, build.cache) if name.text not in {"true", "false"}]
     return any(name.variable or registry in map(registry_of, entries_in(name.text)) for name in names)
+
+
+def _full_name(name: str) -> str:
+    """Spell out the default registry, namespace and tag of an image."""
+    registry, rest = registry_of(name), without_registry(name)
+    namespace = "library/" if registry == DOCKER_HUB and "/" not in rest else ""
+    return f"{registry}/{namespace}{rest}{'' if ':' in rest else ':latest'}"
 
 
 def _text(value: BuildValue, env: Mapping[str, str]) -> str:

@@ -98,6 +98,7 @@ async def test_a_string_in_a_list_holds_several_entries() -> None:
         ({"tags": X, "push": True}, " ,\n", "'push' needs a tag"),
         ({"cache": X}, "shop,type=local,src=/dev/shm", "not a valid image tag"),
         ({"cache": X, "tags": "shop:latest"}, "shop", "the cache would overwrite the image"),
+        ({"cache": X, "tags": "me/shop"}, "docker.io/me/shop:latest", "the cache would overwrite the image"),
         ({"platforms": X}, "linux arm", "not a valid platform"),
         ({"args": [X]}, "=1", "has no name"),
         ({"context": X}, "a/../../dev/shm", "'/dev/shm' is outside the workspace"),

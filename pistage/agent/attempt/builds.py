@@ -88,10 +88,10 @@ async def prepare_build(
         raise ExecutionError(FailureClass.FAILURE, str(error)) from None
     options = await _with_stored_logins(options, assign, fetch_login)
     note = ""
-    if assign.git is not None and assign.git.event is GitEvent.LOCAL and (registry := _without_login(options)):
+    if _is_of_working_tree(assign) and (registry := _without_login(options)):
         options = replace(options, pushes=False)
         remedy = f"to push from here, run `{_login_command(registry)} --server ''`"
-        note = f"not pushed: this is a run of a working tree, and there is no login for {registry}; {remedy}"
+        note = f"not pushed: this is a run of a working tree, and it has no login for {registry}; {remedy}"
     # Outputs are not confidential, and a tag may contain a user name that is stored as a secret.
     repository = next((name for name in map(_repository, options.tags) if not masks.secret_in(name)), "")
     if options.pushes and not repository:
@@ -107,9 +107,15 @@ async def _with_stored_logins(options: BuildOptions, assign: Assign, fetch_login
             if (login := await fetch_login(assign, PUSH_LOGIN + registry)) is not None:
                 logins[registry] = auth_of(registry, login)
         except PistageError as refusal:
+            if refusal.code is Code.FORBIDDEN and _is_of_working_tree(assign):
+                continue  # for example, the login is only for a repository's branch
             failure = FailureClass.LOST if refusal.code is Code.STALE_FENCE else FailureClass.REFUSED
             raise ExecutionError(failure, f"cannot push to {registry}: {refusal}") from None
     return replace(options, logins=logins)
+
+
+def _is_of_working_tree(assign: Assign) -> bool:
+    return assign.git is not None and assign.git.event is GitEvent.LOCAL
 
 
 def _without_login(options: BuildOptions) -> str:

@@ -160,6 +160,11 @@ async def test_a_working_tree_is_pushed_only_with_a_login_or_to_this_machine(tag
     assert (await prepared(PUSH | {"tags": tags})).options.pushes
 
 
+async def test_a_working_tree_is_built_without_a_login_that_it_may_not_use() -> None:
+    build = await prepared(PUSH | {"tags": "closed.io/a"}, local=True)
+    assert (build.options.pushes, "not pushed" in build.script) == (False, True)
+
+
 def test_a_working_tree_is_built_without_a_password_that_this_machine_lacks() -> None:
     logins = [{"registry": f"{name}.io", "username": "ci", "password": name} for name in ("known", "unknown")]
     text = json.dumps({"name": "B", "on": "push", "uses": {"image": {"build": PUSH | {"login": logins}}}})

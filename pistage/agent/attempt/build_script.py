@@ -44,6 +44,10 @@ done
 mkdir -p "$DOCKER_CONFIG"
 [ -z "${{LOGINS:-}}" ] || ln -sf "$LOGINS" "$DOCKER_CONFIG/config.json"
 """
+# COPY keeps modes. The original must stay writable for the users of other steps.
+_COPY_CONTEXT: Final = """\
+rm -rf /tmp/pistage-context; umask 022; cp -RP "$context/." /tmp/pistage-context; context=/tmp/pistage-context
+"""
 _READ_DIGEST: Final = r"""
 digest=$(sed -n 's/^ *"containerimage.digest": "\(sha256:[0-9a-f]*\)".*/\1/p' "$DOCKER_CONFIG/result")
 [ -n "$digest" ] || fail "the builder reported no digest"
@@ -57,10 +61,13 @@ printf 'image: %s\\n' "${image:-$digest}"
 """
 
 
-def build_script(options: BuildOptions, agent_env: Mapping[str, str], *, repository: str, note: str) -> str:
+def build_script(
+    options: BuildOptions, agent_env: Mapping[str, str], *, repository: str, note: str, is_open: bool
+) -> str:
     """Return the script of a build. It needs `agent_env`, `CLIENT_VARIABLES` and the `secret_files`.
 
     If the build pushes, the output `image` names `repository`, or is empty without one. `note` is printed at the end.
+    `is_open` tells that the checkout is world-writable, which the files in the image must not be.
     """
     words = [shlex.quote(flag) for flag in _flags(options, agent_env)]
     words += (shlex.quote(f"--secret=id={name},src=") + f'"$SECRET_{at}"' for at, name in enumerate(options.secrets))
@@ -68,6 +75,7 @@ def build_script(options: BuildOptions, agent_env: Mapping[str, str], *, reposit
     name_image = f"image={pushed}" if options.pushes else _TAG
     return (
         f"context={shlex.quote(options.context)} dockerfile={shlex.quote(options.dockerfile)}\n{_CHECKS}"
+        f"{_COPY_CONTEXT if is_open else ''}"
         f'docker buildx build {" ".join(words)} --metadata-file="$DOCKER_CONFIG/result" --file="$dockerfile" "$context"'
         f"{_READ_DIGEST}{name_image}{_OUTPUTS}{note and shlex.join(['echo', note])}"
     )

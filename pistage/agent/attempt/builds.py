@@ -76,8 +76,9 @@ async def prepare_build(
     *,
     fetch_login: FetchLogin,
     masks: Masks,
+    is_open: bool = False,
 ) -> PreparedBuild:
-    """Prepare the build of `step`, whose variables and secrets are `step_env`.
+    """Prepare the build of `step`, whose variables and secrets are `step_env`. See `build_script` for `is_open`.
 
     Raises ExecutionError if an option is invalid, or if the run may not use a stored login that the push needs.
     """
@@ -96,7 +97,7 @@ async def prepare_build(
     repository = next((name for name in map(_repository, options.tags) if not masks.secret_in(name)), "")
     if options.pushes and not repository:
         note = "the output 'image' is empty, because every tag contains a secret"
-    script = build_script(options, agent_env, repository=repository, note=note)
+    script = build_script(options, agent_env, repository=repository, note=note, is_open=is_open)
     return PreparedBuild(options=options, script=script, agent_env=agent_env)
 
 

@@ -222,11 +222,12 @@ class StepRunner:
         return self._with_hint(step, result, output)
 
     async def _prepare_build(self, step: Step, output: StepOutput, cases: Cases) -> None:
-        env = self._environment_of(step) | self._secrets.files(step)
+        env, defaults = self._environment_of(step) | self._secrets.files(step), self._defaults.under({}, {})
+        is_open = checkout.users_in(self._entry) is StepUsers.OTHERS
         # The log of a build that an earlier agent process started needs its masks even after a stop.
         async with nullcontext() if step.id in self._resumed else self._brake.scope(cases=cases):
             build = self._builds[step.id] = await prepare_build(
-                self._assign, step, env, self._defaults.under({}, {}), fetch_login=self._secrets.login, masks=self.masks
+                self._assign, step, env, defaults, fetch_login=self._secrets.login, masks=self.masks, is_open=is_open
             )
         output.tail_bytes = BUILD_TAIL_BYTES
         if build.passwords:

@@ -120,6 +120,24 @@ def test_the_guide_runs_in_a_working_tree_without_any_registry(
     subprocess.run(("docker", "-H", f"unix://{engine.socket}", "rmi", image, *tags), check=True, capture_output=True)
 
 
+@nightly
+def test_a_checkout_that_other_users_may_write_to_gives_the_image_its_usual_modes(
+    here: Here, registry: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    build = {"build": {"tags": f"{registry}/shop", "push": True}}
+    steps = [build, {"image": "busybox", "user": "7", "run": "echo more >>web/page"}]
+    files = {
+        ".pistage/ci.yaml": json.dumps({"name": "CI", "on": "push", "tasks": {"image": steps}}),
+        ".dockerignore": "shop\n",
+        "Dockerfile": "FROM busybox\nCOPY . /app\nRUN cd /app && ! test -e shop && stat -c '%n has %a' web web/page\n",
+        "web/page": "",
+    }
+    a_project(here, monkeypatch, files)
+    log_in(here, registry, "--push")
+    code, said = here.call("run", "--runtime", "docker")
+    assert (code, "web has 755" in said, "web/page has 644" in said) == (0, True, True), said
+
+
 # --- a cluster --------------------------------------------------------------------------------------------------------
 
 

@@ -40,7 +40,9 @@ async def users_of(task: Task, known_user: KnownUser) -> StepUsers:
     """
     if len(kinds := kinds_of_steps(task)) <= 1:
         return StepUsers.NOBODY
-    first, *later = [_identity(await known_user(step), image) for (_, image), step in kinds.items()]
+    first, *later = [
+        "0" if step.build else _identity(await known_user(step), image) for (_, image), step in kinds.items()
+    ]
     others = set(later) - {first}
     return StepUsers.OTHERS if others - {"0"} else StepUsers.ROOT if others else StepUsers.NOBODY
 

@@ -349,3 +349,9 @@ async def test_a_build_never_takes_a_file_of_an_earlier_one_with_the_same_size_a
     first, second = ({"context": f"{one}/app", "dockerfile": "Dockerfile", "args": {"WANT": one}} for one in "ab")
     await builder.log_in("--push")
     await builder.digest(dockerfile, PUSH | first, {"build": PUSH | second}, before=write)
+
+
+@nightly
+async def test_a_long_log_of_run_is_complete(builder: Builder) -> None:
+    result = await builder.run("FROM busybox\nRUN yes $(printf %0999d 0) | head -n 3000; false", {})
+    assert "clipped" not in result["log"] and result["log"].count("0" * 999) >= 3_000

@@ -102,6 +102,8 @@ fi
 mtu=$(cat /sys/class/net/eth0/mtu || echo 1500)
 set -- --mtu "$mtu" --default-network-opt "bridge=com.docker.network.driver.mtu=$mtu" "$@"
 cd {DATA}
+# By default, BuildKit drops the output of a RUN beyond 2 MiB or 200 KiB/s, even in the middle of a secret.
+export BUILDKIT_STEP_LOG_MAX_SIZE=268435456 BUILDKIT_STEP_LOG_MAX_SPEED=268435456
 
 start() {{
   rm -rf network plugins swarm volumes {SOCKET}

@@ -93,7 +93,8 @@ class RegistryHandlers(ClientHandlers, kw_only=False):
         asked = unpack_fields(RegistryLoginRequest, await http.read_body(request, bytes_max=limits.MIB))
         async with self.replica.reader.single() as snapshot, refusal_noted(request, snapshot, asked):
             attempt = await attempt_queries.requesting_attempt(snapshot, asked, request.get(AGENT))
-            if (name := asked.registry).startswith(PUSH_LOGIN):
+            # A machine may be named `push`, as in push:5000.
+            if (name := asked.registry).startswith(PUSH_LOGIN) and not name.removeprefix(PUSH_LOGIN).isdigit():
                 login = await push_login_for(self.secrets, snapshot, attempt, name)
             else:
                 login = await login_for(self.secrets, snapshot, asked, request.get(AGENT))

@@ -78,6 +78,12 @@ async def test_logins_for_pulls_and_pushes_do_not_replace_each_other(api: Api, a
     assert [one["name"] for one in listed["items"]] == ["push:ghcr.io"] and LOGIN not in str(listed)
 
 
+async def test_a_registry_on_a_machine_named_push_keeps_its_login_for_pulls(api: Api, agent: FakeAgent) -> None:
+    await api.call("PUT", "/api/v1/registries/push:5000", json={"username": "reader", "password": "only pulls"})
+    await api.submit("name: CI\nimage: push:5000/tool\nrun: x")
+    assert await given(api, agent, "push:5000") == "reader:only pulls"
+
+
 async def test_only_a_build_that_pushes_there_gets_the_login(api: Api, agent: FakeAgent) -> None:
     await store(api)
     for build, is_given in (

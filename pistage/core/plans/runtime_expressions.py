@@ -21,6 +21,11 @@ def _names_places(late: Mapping[str, object]) -> bool:
     return any(name.startswith(INSIDE) for name in late)
 
 
+def _reads_state(template: str) -> bool:
+    """Return whether a template reads `.needs.TASK.state`, which masters before command version 6 leave undefined."""
+    return re.search(r"needs\s*(?:\.\s*[\w-]+|\[[^]]{1,200}\])\s*(?:\.\s*|\[\W{1,9})state\b", template) is not None
+
+
 class LateText(Frozen):
     """A runtime expression: a template that is evaluated during the run, with the parameters that it reads.
 
@@ -32,7 +37,7 @@ class LateText(Frozen):
     - `late` holds the parameters that are runtime expressions themselves.
     """
 
-    template: str
+    template: Annotated[str, Since(6, _reads_state)]
     given: str = "{}"
     late: Annotated[Mapping[str, LateText], Since(4, _names_places)] = field(default_factory=dict)
 

@@ -10,6 +10,7 @@ from random import Random
 
 import pytest
 
+from pistage.core.commands import RaiseVersion, versions
 from pistage.core.definition.importers import github_results
 from pistage.core.plans.git import GitEvent
 from tests.support.core.definition import github_runs
@@ -25,6 +26,7 @@ NAMES = ["-".join(path) for depth in (1, 2, 3) for path in product("abcdef", rep
 def differences(seeds: range, seen: Counter[str]) -> Iterator[str]:
     """Yield each generated scenario in which other jobs run than on GitHub."""
     scenarios, results, cluster = [], [], Cluster()
+    cluster.apply(RaiseVersion(command_version=versions.NEWEST))
     cluster.register()
     for seed in seeds:
         files = github_runs.generate_files(random := Random(seed))

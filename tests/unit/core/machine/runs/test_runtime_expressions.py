@@ -10,6 +10,8 @@ import pytest
 from pistage.core import codec
 from pistage.core import commands as c
 from pistage.core import demand as demands
+from pistage.core.field_versions import versions_in
+from pistage.core.model import Result
 from pistage.core.plans.plan import Constraint, Plan, Task, When
 from pistage.core.plans.runtime_expressions import LateKind, LateText, LateValue, Output
 from pistage.errors import PistageError
@@ -147,3 +149,36 @@ def test_outputs_that_are_not_a_json_object_are_rejected() -> None:
     event = c.Finished(at=1, attempt_id="a", fence=1, result=DONE)
     with pytest.raises(PistageError, match="must be JSON objects"):
         codec.from_plain(c.Finished, codec.to_plain(c.Finished, event) | {"outputs": "[]"})
+
+
+@pytest.mark.parametrize(
+    ("version", "result", "may_fail", "state"),
+    [
+        (6, FAILED, False, "skipped"),
+        (6, FAILED, True, "queued"),
+        (6, DONE, False, "queued"),
+        (5, FAILED, False, "queued"),
+    ],
+)
+def test_task_that_its_condition_skips_does_not_hide_a_failure(
+    cluster: Cluster, version: int, result: Result, may_fail: bool, state: str
+) -> None:
+    plan = late_plan(a_task("deploy", needs=("two",)), when=When.ALWAYS)
+    assert cluster.apply(c.RaiseVersion(command_version=version)).error is None
+    cluster.register()
+    cluster.submit(replace(plan, tasks=(replace(plan.tasks[0], may_fail=may_fail), *plan.tasks[1:])))
+    cluster.run_to("one", result)
+    resolve(cluster, skip_reason="its condition is false")
+    assert cluster.states()["deploy"] == state
+
+
+@pytest.mark.parametrize(
+    ("template", "version"),
+    [
+        ("{{ .needs.a.state == 'failed' }}", 6),
+        ("{{ .needs['a-b']['state'] }}", 6),
+        ("{{ .needs.a.outputs.state }} {{ .needs.state.legs[0].state }}", 1),
+    ],
+)
+def test_plan_that_reads_the_state_of_a_task_waits_for_upgraded_masters(template: str, version: int) -> None:
+    assert max(versions_in(LateText(template="{{ .x }}", late={"x": LateText(template=template)}))) == version

@@ -12,14 +12,19 @@ from pistage.core.definition.importers.conversion import (
     KeyRule,
     as_mapping,
     as_text,
-    as_texts,
     both,
     report_conversion,
 )
 from pistage.core.definition.importers.github_contexts import REF, WorkflowContexts
-from pistage.core.definition.importers.github_events import IS_QUEUED, IS_TAG, events_in, set_events
+from pistage.core.definition.importers.github_events import (
+    IS_QUEUED,
+    IS_TAG,
+    events_in,
+    set_events,
+    without_spare_events,
+)
 from pistage.core.definition.importers.github_expressions import ExpressionScope, KnownTerm
-from pistage.core.definition.importers.github_housekeeping import is_housekeeping
+from pistage.core.definition.importers.github_housekeeping import without_housekeeping
 from pistage.core.definition.importers.github_jobs import WorkflowJobs, defaults_in, note_shared_secrets, set_variables
 from pistage.core.definition.importers.github_results import JobCondition, task_reference
 from pistage.core.definition.importers.github_tokens import TOKEN
@@ -33,7 +38,8 @@ def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
 
     If the workflow needs no pipeline, set `conversion.is_dropped` and return an empty draft.
     """
-    events, jobs = events_in(root.get("on")).keys(), _without_housekeeping(as_mapping(root.get("jobs")), conversion)
+    root = without_spare_events(root, conversion)
+    events, jobs = events_in(root.get("on")).keys(), without_housekeeping(as_mapping(root.get("jobs")), conversion)
     if events == {"workflow_call"}:
         conversion.drop(root, "the workflow only runs when it is called: its jobs become tasks of each caller")
     if events == {"workflow_call"} or (as_mapping(root.get("jobs")).entries and not jobs.entries):
@@ -93,17 +99,6 @@ def as_template(text: str) -> str | None:
     here = [translated(source).text for source in parts[1::2]]
     parts[1::2] = [f"{{{{ {expression} }}}}" for expression in here]
     return None if None in here else "".join(parts)
-
-
-def _without_housekeeping(jobs: MapNode, conversion: Conversion) -> MapNode:
-    """Drop the jobs that only maintain the project at GitHub, unless another job needs them."""
-    chores = {name for name, job in jobs.entries.items() if is_housekeeping(name, job)}
-    others = (job for name, job in jobs.entries.items() if name not in chores and isinstance(job, MapNode))
-    if any(not chores.isdisjoint(as_texts(job.get("needs"))) for job in others):
-        return jobs
-    for name in sorted(chores):
-        conversion.drop(jobs.keys[name], f"the job '{shortened(name)}': it only maintains the project at GitHub")
-    return jobs.without(*chores)
 
 
 def _start_of(events: frozenset[str], contexts: WorkflowContexts, jobs: WorkflowJobs) -> JobCondition:

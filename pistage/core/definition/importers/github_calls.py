@@ -6,16 +6,17 @@ import json
 import posixpath
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 
 from pistage.core.definition.importers.conversion import Conversion, NotConvertedError, as_mapping, as_text
 from pistage.core.definition.importers.github_contexts import WorkflowContexts
 from pistage.core.definition.importers.github_events import events_in
 from pistage.core.definition.importers.github_expressions import ExpressionScope, Term
-from pistage.core.definition.importers.github_inlining import expression_for, read_called, substituted
+from pistage.core.definition.importers.github_inlining import expression_for, node_of, read_called, substituted
 from pistage.core.definition.importers.github_matrix import Leg
 from pistage.core.definition.importers.github_results import ConvertedJob
 from pistage.core.definition.importers.github_syntax import OPERATIONS, text_of
-from pistage.core.values.nodes import MapNode, ScalarNode, text_values
+from pistage.core.values.nodes import MapNode, ScalarNode
 from pistage.value import replace
 
 _KEYS = ("name", "run-name", "on", "permissions", "env", "defaults", "concurrency", "jobs")
@@ -54,16 +55,22 @@ def called_workflow(
         inputs[name.lower()] = text
     is_inherited = isinstance(job.get("secrets"), ScalarNode)
     secrets = {name.lower(): as_text(one) for name, one in getattr(job.get("secrets"), "entries", {}).items()}
-    # A job with an environment also gets that environment's secrets.
-    has_others = is_inherited or "'environment': " in repr(text_values(root))
 
-    def resolve(reference: str) -> str | None:
+    def resolve(reference: str, *, has_others: bool = is_inherited) -> str | None:
         context, _, name = reference.partition(".")
         if context == "secrets" and name != "github_token":
             return secrets.get(name, None if has_others else "")
         return inputs.get(name, "") if context == "inputs" and name else None
 
-    return path, as_mapping(substituted(root, resolve, at=job), *_KEYS)
+    jobs = {}
+    for name, node in as_mapping(root.get("jobs")).entries.items():
+        # A job with an environment also gets that environment's secrets.
+        has_others = is_inherited or "environment" in as_mapping(node).entries
+        jobs[name] = as_mapping(substituted(node, partial(resolve, has_others=has_others), at=job))
+        if isinstance(jobs[name].get("secrets"), ScalarNode) and not is_inherited:  # it passes on only what it has
+            jobs[name] = node_of(jobs[name].entries | {"secrets": secrets}, job)
+    rest = as_mapping(substituted(root.without("jobs"), resolve, at=job), *_KEYS)
+    return path, node_of(rest.entries | {"jobs": jobs}, job)
 
 
 def outputs_in(

@@ -47,6 +47,7 @@ _NAMED: Final[Sequence[tuple[str, Term]]] = (
     ("event.ref", planned_text(f"'' if {_IS_PULL} else .git.ref")),
     ("ref_name", planned_text(_REF_NAME, "GITHUB_REF_NAME")),
     ("ref_type", planned_text("'tag' if .git.tag != '' else 'branch'", "GITHUB_REF_TYPE")),
+    ("event.after", planned_text(f".git.commit if {EVENT_NAMES['push']} or {_IS_PULL} else ''")),
     ("sha", planned_text(".git.commit", "GITHUB_SHA")),
     ("repository event.repository.full_name", planned_text(".git.repository", "GITHUB_REPOSITORY")),
     (
@@ -83,6 +84,8 @@ _FACTS: Final = {name: term for names, term in _NAMED for name in names.split()}
 _CONSTANTS: Final[Mapping[str, tuple[Any, str]]] = {
     "runner.os": ("Linux", ""),
     "runner.temp": ("/tmp", "RUNNER_TEMP"),
+    "runner.tool_cache": ("/opt/hostedtoolcache", ""),
+    "runner.debug": ("", ""),
     "github.workspace": ("/workspace", "GITHUB_WORKSPACE"),
     **{
         f"github.event.{name}": (False, "") for name in ("pull_request.draft", "pull_request.merged", "repository.fork")
@@ -119,6 +122,7 @@ class WorkflowContexts(Mutable):
     values: Mapping[str, Term] = field(default_factory=dict)  # inputs and other jobs' outputs, by their full names
     workflow: str = ""
     legs: Sequence[Mapping[str, Any]] = ({},)
+    positions: Sequence[int] = (0,)  # the index that each of `legs` has on GitHub, where other systems count too
     env: Mapping[str, tuple[str, str]] = field(default_factory=dict)  # names and values as written in the workflow
     # For a step, the contexts of its job; `env` then holds only the step's own variables.
     of_job: WorkflowContexts | None = None
@@ -165,7 +169,9 @@ class WorkflowContexts(Mutable):
                 return self.values["needs.json"]
             case ("join()", ("name", "needs", "*", "result"), *rest) if len(rest) < 2:
                 separator = scope.planned(scope.evaluate(rest[0] if rest else ("value", ","))).expression
-                return planned_text(f"{scope.planned(scope.evaluate(tree[1])).expression} | join({separator})")
+                results = scope.planned(scope.evaluate(tree[1]))
+                template = f"{{{{ {separator} }}}}".join(f"{{{{ {one.expression} }}}}" for one in results.items or ())
+                return replace(planned_text(f"{results.expression} | join({separator})"), template=template)
         raise NotConvertedError(f"the function {tree[0]} is not converted here: compute the value in a script")
 
     def _in_job(self, scope: ExpressionScope, path: Sequence[str]) -> Term | None:  # noqa: PLR0911 - one per context
@@ -175,6 +181,8 @@ class WorkflowContexts(Mutable):
                 return planned_text(f".vars.{name.upper()} | string")
             case ("runner", "arch"):
                 return running_variable("RUNNER_ARCH")
+            case ("strategy", "job-index"):
+                return KnownTerm({job: float(self.positions[job]) for job in scope.jobs})
             case ("inputs", _):
                 return scope.constant(None)
             case ("secrets", name) if re.fullmatch(r"[\w-]+", name, re.ASCII):
@@ -234,13 +242,15 @@ def converted_script(text: str, scope: ExpressionScope) -> str:
             made.append(part)
             continue
         quoting, found = next(places)
-        before, after = masked[max(0, found.start() - 200) : found.start()], masked[found.end() : found.end() + 1]
+        before, after = masked[max(0, found.start() - 200) : found.start()], masked[found.end() : found.end() + 2]
         made.append(_in_script(scope.evaluate(part), scope, quoting, before, after))
     return "".join(made)
 
 
 def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, after: str) -> str:
-    is_open = quoting != "closed" and not before.endswith(("$", "\\", "{")) and after != "="
+    is_open = quoting != "closed" and not before.endswith(("$", "\\", "{")) and after[:1] != "="
+    # Before an argument, a variable names a program. Alone, it may hold a whole script.
+    is_alone = not after[:1].strip() and not (isinstance(term, RunningTerm) and re.fullmatch(r" [\w+-]", after))
     if isinstance(term, KnownTerm):
         texts = term.texts
         plain = _OPTIONS if before[-1:].isspace() else _WORD
@@ -251,7 +261,7 @@ def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, af
             raise VariesError(texts)
     elif not is_open:
         raise NotConvertedError("the shell does not expand variables at this position: pass its value through 'env'")
-    elif quoting in {"", "("} and not after.strip() and re.search(r"(?:^|[;&|(]|(?<!\\)\n)[ \t]*\Z", before):
+    elif quoting in {"", "("} and is_alone and re.search(r"(?:^|[;&|(]|(?<!\\)\n)[ \t]*\Z", before):
         raise NotConvertedError("an expression is run as a command: pass it through 'env', and run that with eval")
     return f"'\"{scope.word(term)}\"'" if quoting == "'" else scope.word(term)
 

@@ -24,8 +24,10 @@ from pistage.core.definition.importers.github_expressions import (
     planned_condition,
     planned_text,
 )
+from pistage.core.definition.importers.github_inlining import node_of
 from pistage.core.definition.importers.github_patterns import patterns_in
-from pistage.core.values.nodes import MapNode, Node, shortened
+from pistage.core.values.nodes import MapNode, Node, ScalarNode, shortened, walk_nodes
+from pistage.value import replace
 
 IS_TAG: Final = ".git.event == 'tag'"
 IS_QUEUED: Final = ".git.event == 'pull_request' and .git.ref | starts_with('refs/heads/')"
@@ -34,6 +36,7 @@ _HINTS: Final = {
     "create": "write tag: true",
     "workflow_run": "write both workflows as tasks of one file, with 'needs'; without a checkout, 'after' also works",
 }
+_CONVERTED: Final = ("push", "pull_request", "schedule", "workflow_dispatch", "workflow_call", "merge_group")
 _FILTERS: Final = ("branches", "branches-ignore", "paths", "paths-ignore")
 _IS_MANUAL: Final = ".git.event in ['manual', 'local']"
 
@@ -41,6 +44,31 @@ _IS_MANUAL: Final = ".git.event in ['manual', 'local']"
 def events_in(node: Node | None) -> dict[str, Node]:
     """Return the events in `on` with their filters."""
     return node.entries if isinstance(node, MapNode) else dict.fromkeys(as_texts(node), as_mapping(None))
+
+
+def without_spare_events(workflow: MapNode, conversion: Conversion) -> MapNode:
+    """Drop the events without an equivalent that only repeat the jobs of a push or pull request.
+
+    An event is kept, and becomes a `todo`, if the workflow's other keys name it.
+    """
+    on, scalars = workflow.get("on"), (one for one in walk_nodes(workflow.without("on")) if isinstance(one, ScalarNode))
+    rest = " ".join(one.text for one in scalars).lower()
+    events = events_in(on)
+    if on is None or events.keys().isdisjoint({"push", "pull_request"}) or "github_event_" in rest:
+        return workflow
+    filters = getattr(events.get("push"), "entries", {}).keys()
+    has_tags = "push" in events and bool(filters & {"tags", "tags-ignore"} or not filters & set(_FILTERS[:2]))
+    is_spare = dict.fromkeys(_CONVERTED, False)
+    is_spare |= {"release": has_tags, "create": has_tags, "pull_request_target": "pull_request" in events}
+    spare = [
+        one
+        for one in events
+        if is_spare.get(one, True) and not re.search(rf"(?:['\"]|event\.){re.escape(one)}\b", rest)
+    ]
+    for one in spare:
+        conversion.drop(on, f"the event '{shortened(one)}': it has no equivalent, so only the other events start a run")
+    kept = node_of({name: one for name, one in events.items() if name not in spare}, on)
+    return replace(workflow, entries=workflow.entries | {"on": kept}) if spare else workflow
 
 
 def set_events(node: Node, scope: ExpressionScope, contexts: WorkflowContexts) -> None:

@@ -7,13 +7,14 @@ A value is known either during the import, for each matrix job (`KnownTerm`), or
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from pistage.core.definition.importers.conversion import (
     Conversion,
     Draft,
     NotConvertedError,
+    among,
     atom,
     both,
     either,
@@ -34,6 +35,8 @@ _TESTS: Final = {
     "startswith()": ("{} | starts_with({})", '[[ "{}" == "{}"* ]]'),
     "endswith()": ("{} | ends_with({})", '[[ "{}" == *"{}" ]]'),
 }
+_STATE_TEST: Final = re.compile(r"(\.needs\S+\.state) (==|in|!=) ('\w+'|\[[\w', ]+\])")
+_FINAL_STATES: Final = ("succeeded", "failed", "lost", "cancelled", "skipped")
 
 
 class KnownTerm(Frozen, kw_only=False):
@@ -117,6 +120,21 @@ def planned_choice(cases: Mapping[str, str], otherwise: str) -> PlannedTerm:
         cases, otherwise = {}, certain[0]
     expression = "".join(f"{literal(value)} if {when} else " for value, when in cases.items()) + literal(otherwise)
     return PlannedTerm(expression, "true", True, {**cases, otherwise: negated(either(cases.values()))})
+
+
+def either_state(conditions: Iterable[str]) -> str:
+    """Combine conditions with `or`. Tests of one task's state are merged, because an expression's length is limited."""
+    condition, states = either(conditions), dict[str, set[str]]()
+    for found in map(_STATE_TEST.fullmatch, condition.split(" or ")):
+        if found is None:
+            return condition
+        named = (one for one in _FINAL_STATES if (f"'{one}'" in found[3]) != (found[2] == "!="))
+        states.setdefault(found[1], set()).update(named)
+    tests = []
+    for name, some in states.items():
+        others = [one for one in _FINAL_STATES if one not in some]
+        tests.append(f"{name} != '{others[0]}'" if len(others) == 1 else among(name, sorted(some)))
+    return either(tests)
 
 
 def running_variable(name: str) -> RunningTerm:
@@ -257,7 +275,7 @@ class ExpressionScope(Frozen):
     def _tested(self, name: str, terms: Sequence[Term]) -> PlannedTerm:
         first, last = terms[0], terms[-1]
         if name == "contains()" and isinstance(first, PlannedTerm) and first.items is not None:
-            return planned_condition(either(self._tested("==", [one, last]).truth for one in first.items))
+            return planned_condition(either_state(self._tested("==", [one, last]).truth for one in first.items))
         if (
             name == "contains()"
             and isinstance(first, KnownTerm)
@@ -419,7 +437,7 @@ def _logic(name: str, left: PlannedTerm, right: PlannedTerm | None = None) -> Pl
     """
     if right is None:
         return planned_condition(negated(left.truth))
-    truth = (both if name == "&&" else either)([left.truth, right.truth])
+    truth = (both if name == "&&" else either_state)([left.truth, right.truth])
     if True in left.cases and True in right.cases:
         return planned_condition(truth)
     if name == "&&":

@@ -1,4 +1,4 @@
-"""Converts the GitHub actions that only decide which jobs run or pass: `dorny/paths-filter` and `alls-green`."""
+"""Converts the GitHub actions that only decide which jobs run or pass, such as `dorny/paths-filter`."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from pistage.core.definition.importers.github_inlining import InlinedStep, node_
 from pistage.core.values.nodes import MapNode, shortened, text_values
 
 _ON_OTHER_BRANCH: Final = ".git.event == 'push' and .git.branch != .git.default_branch"
+_SELECTING: Final = frozenset({"paths", "paths_filter"})  # with these inputs, skipping is more than an optimization
 _DEFAULT_BRANCH: Final = r"|main|master|\$\{\{ *github\.event\.repository\.default_branch *\}\}"
 
 
@@ -32,6 +33,9 @@ def gate_steps(
     action = as_text(step.get("uses")).partition("@")[0].lower()
     if action == "re-actors/alls-green":
         return [_all_green(step, needs)], {}
+    if action == "fkirc/skip-duplicate-actions" and not as_mapping(step.get("with")).entries.keys() & _SELECTING:
+        conversion.change(step, f"{action}: no run is skipped or cancelled; see 'paths' and 'concurrency'")
+        return [], {"should_skip": "false"}
     if action != "dorny/paths-filter":
         return None
     given = as_mapping(step.get("with"), "filters", "base", "token", "initial-fetch-depth", "list-files")

@@ -8,7 +8,8 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from pistage.core.values.nodes import Node, text_values
+from pistage.core.definition.importers.conversion import Conversion, as_texts
+from pistage.core.values.nodes import MapNode, Node, shortened, text_values
 
 _ACTIONS: Final = re.compile(
     r"actions/(?:stale|labeler|first-interaction|add-to-project|dependency-review-action)|github/codeql-action/analyze"
@@ -22,11 +23,26 @@ _NEUTRAL: Final = re.compile(
     r"|step-security/harden-runner"
 )
 _ISSUE_COMMAND: Final = re.compile(r"\bgh (?:issue|label|cache|pr (?:merge|review|edit|comment|close|view|list))\b")
-_SHELL_WORDS: Final = re.compile(r"(?:echo|printf|jq|grep|exit|set|true|for|done|fi|\[\[?|test)\b|[\[#]|$")
-_TESTS: Final = re.compile(r"(?i)(?<![a-z])(?:py)?test(?![a-z])|\b(?:check|verify|deploy|publish|push)\b")
+_SHELL_WORDS: Final = re.compile(r"(?:echo|printf|jq|grep|exit|set|true|for|done|fi|\[\[?|test)(?![^\s)])|$")
+# A comment, a line continuation, or a word that runs no command: a GitHub expression or a quoted string.
+_INERT: Final = re.compile(r"""(?<!\S)#.*|\\\n|(\$\{\{.*?\}\}|'[^']*'|"(?:[^"$`]|\$(?!\())*")""")
+_TESTS: Final = re.compile(
+    r"(?i)(?<![a-z])(?:(?:py|c|vi|unit)?tests?|\w*lint|rspec|phpunit|jest|tox)(?![a-z])|\b(?:check|verify|deploy|publish|push)\b"
+)
 
 
-def is_housekeeping(name: str, job: Node) -> bool:
+def without_housekeeping(jobs: MapNode, conversion: Conversion) -> MapNode:
+    """Drop the jobs that only maintain the project at GitHub, unless another job needs them."""
+    chores = {name for name, job in jobs.entries.items() if _is_housekeeping(name, job)}
+    others = (job for name, job in jobs.entries.items() if name not in chores and isinstance(job, MapNode))
+    if any(not chores.isdisjoint(as_texts(job.get("needs"))) for job in others):
+        return jobs
+    for name in sorted(chores):
+        conversion.drop(jobs.keys[name], f"the job '{shortened(name)}': it only maintains the project at GitHub")
+    return jobs.without(*chores)
+
+
+def _is_housekeeping(name: str, job: Node) -> bool:
     """Return whether a job only handles issues, labels, pull requests or GitHub's security dashboards."""
     keys = text_values(job)
     steps = keys.get("steps") if isinstance(keys, dict) and "environment" not in keys else None
@@ -47,7 +63,7 @@ def _is_chore(action: str, step: dict[str, Any]) -> bool:
         return re.search(r"\.(?:issues|pulls|reactions)\.|graphql", script) is not None and not is_active
     if action:
         return _ACTIONS.fullmatch(action) is not None and "'publish'" not in str(step.get("with"))
-    script = re.sub(r"""\$\{\{.*?\}\}|'[^']*'|"(?:[^"$`]|\$(?!\())*"|\\\n""", "", str(step.get("run")))
+    script = _INERT.sub(lambda found: "WORD" if found[1] else "", str(step.get("run")))
     commands = [
         re.sub(r"^(?:\s|!|\w+=\S*|(?:if|then|else|elif|do)\b)*", "", one) for one in re.split(r"[\n;&|`]|\$\(", script)
     ]

@@ -19,6 +19,7 @@ from pistage.core.definition.importers.conversion import (
     read_foreign,
 )
 from pistage.core.definition.importers.github_syntax import EXPRESSIONS, has_status_function
+from pistage.core.plans.compat import output_variable_of
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, shortened, text_values
 from pistage.core.values.scalars import ScalarKind
 from pistage.value import replace
@@ -126,6 +127,26 @@ def output_of(step: MapNode, text: str) -> str:
     if has_status_function(as_text(step.get("if"))):
         raise NotConvertedError("its outputs depend on whether an earlier step has failed: write its steps here")
     return f"${{{{ {_condition_of(step)} && {expression_for(_as_string(text))} || '' }}}}"
+
+
+def with_outcomes(job: MapNode, shell: str) -> MapNode:
+    """Let each script whose `outcome` or `conclusion` is read record it. `shell` is the job's default shell."""
+    source, steps, values = repr(text_values(job)).lower(), list(as_items(job.get("steps"))), dict[str, str]()
+    for at, step in enumerate(steps):
+        keys = {key: one.text for key, one in getattr(step, "entries", {}).items() if isinstance(one, ScalarNode)}
+        name = keys.get("id", "").lower()
+        names = ("outcome",) if "continue-on-error" in keys else ("outcome", "conclusion")
+        read = [reference for one in names if name and (reference := f"steps.{name}.{one}") in source]
+        # A step that times out may not pass on its variables.
+        if read and keys.get("run") and "timeout-minutes" not in keys and keys.get("shell", shell) != "python":
+            path, script = f'"$PISTAGE_ENV/{output_variable_of(name, "step_outcome")}"', keys["run"].rstrip()
+            run = f"echo failure >{path}\n(\n{script}\n)\n[ $? = 0 ] || exit 1\necho success >{path}\n"
+            steps[at] = node_of({"name": name} | as_mapping(step).entries | {"run": run}, step)
+            values |= dict.fromkeys(read, f"${{{{ steps.{name}.outputs.step_outcome || 'skipped' }}}}")
+    if not values:
+        return job
+    job = replace(job, entries=job.entries | {"steps": ListNode(items=tuple(steps))})
+    return as_mapping(substituted(job, values.get, at=None))
 
 
 def read_called(conversion: Conversion, paths: Sequence[str], chain: Sequence[str]) -> tuple[str, MapNode]:

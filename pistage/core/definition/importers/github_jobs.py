@@ -35,8 +35,9 @@ from pistage.core.definition.importers.github_expressions import (
     planned_text,
 )
 from pistage.core.definition.importers.github_gates import gate_steps
+from pistage.core.definition.importers.github_housekeeping import without_housekeeping
 from pistage.core.definition.importers.github_images import image_of_runner
-from pistage.core.definition.importers.github_inlining import PROBLEM, composite_steps, inlined_job
+from pistage.core.definition.importers.github_inlining import PROBLEM, composite_steps, inlined_job, with_outcomes
 from pistage.core.definition.importers.github_matrix import legs_in, row_of
 from pistage.core.definition.importers.github_results import (
     ConvertedJob,
@@ -176,7 +177,10 @@ class WorkflowJobs(Mutable):
                 caller=self._unique("-".join([name, *row_of(leg).values()])) if len(legs) > 1 else name,
                 chain=(*self.chain, path),
             )
-            done = inner._convert_jobs(as_mapping(called.get("jobs")), condition)
+            own = as_mapping(called.get("jobs"))
+            done = inner._convert_jobs(
+                own if name in self.needed else without_housekeeping(own, self.conversion), condition
+            )
             jobs += done.values()
             outputs = outputs_in(called, done, scope, inner.contexts) if len(legs) == 1 else {}
         return converted_call(condition, jobs, outputs)
@@ -188,6 +192,7 @@ class WorkflowJobs(Mutable):
         filters: dict[str, Draft] = {}
         node = inlined_job(node, partial(composite_steps, self.conversion, ()))
         node = inlined_job(node, partial(gate_steps, self.conversion, as_texts(node.get("needs")), filters))
+        node = with_outcomes(node, (self.defaults | defaults_in(as_mapping(node.get("defaults")))).get("shell", ""))
         gates = {
             key: self.add_gate(f"changed-{key}", _waiting({"changed": one}, condition)) for key, one in filters.items()
         }
@@ -204,10 +209,11 @@ class WorkflowJobs(Mutable):
         if env := self.workflow.get("env"):
             set_variables(env, scope, contexts)
         contexts.legs = legs_in(strategy.get("matrix"), scope)
+        contexts.positions = range(len(contexts.legs))
         runners = self._runners(name, node, replace(scope, jobs=range(len(contexts.legs))))
         if not runners:
             return {}
-        contexts.legs = [contexts.legs[job] for job in runners]
+        contexts.legs, contexts.positions = [contexts.legs[job] for job in runners], list(runners)
         scope = replace(scope, rows=MatrixRows([row_of(leg) for leg in contexts.legs]), jobs=range(len(runners)))
         job = JobDraft(
             name=name,

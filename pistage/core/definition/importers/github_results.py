@@ -55,7 +55,7 @@ class ConvertedJob(Frozen):
     """What later jobs need to know about a job, whether it became one task, several or none."""
 
     condition: JobCondition
-    results: Mapping[str, str]  # the exact condition for the results `success`, `failure` and `cancelled`
+    results: Mapping[str, str]  # the exact condition for each result; without `skipped`, that is the rest
     outputs: Mapping[str, Term] = field(default_factory=dict)
 
 
@@ -107,6 +107,7 @@ def condition_of(
 def converted_task(name: str, condition: JobCondition, *, may_fail: bool, outputs: Iterable[str]) -> ConvertedJob:
     """Describe a job that became the task `name`."""
     states = _STATES | ({"success": _STATES["success"] + _STATES["failure"], "failure": []} if may_fail else {})
+    states["skipped"] = ["skipped"]
     # The success of a task implies that of the tasks before it, unless it also runs after their failure.
     waits = (name,) if condition.keyword == "success" else (*condition.waits, name)
     return ConvertedJob(
@@ -158,19 +159,18 @@ def _tree_of(source: str) -> Tree:
 def _context_of(needs: Mapping[str, ConvertedJob], scope: ExpressionScope, *, is_green: bool) -> dict[str, Term]:
     values: dict[str, Term] = {}
     results: list[PlannedTerm] = []
+    objects: list[str] = []
     for name, job in needs.items():
         cases = {"success": both(job.condition.if_green)} if is_green else job.results
-        results.append(planned_choice(cases, "skipped"))
+        choice = planned_choice(cases, "skipped")
+        results.append(replace(choice, cases={**choice.cases, **cases}) if "skipped" in cases else choice)
         values[f"needs.{name}.result".lower()] = results[-1]
         values |= {f"needs.{name.lower()}.outputs.{key}": term for key, term in job.outputs.items()}
+        objects.append(f'"{name}": {{"result": "{{{{ {choice.expression} }}}}", "outputs": {{}} }}')
         scope.conversion.spend(len(values) + len(results[-1].expression) // 10)
     listed = f"[{', '.join(one.expression for one in results)}]"
     if not any(job.outputs for job in needs.values()):
-        parts = zip(needs, results, strict=True)
-        jobs = ", ".join(
-            f'"{name}": {{"result": "{{{{ {one.expression} }}}}", "outputs": {{}} }}' for name, one in parts
-        )
-        values["needs.json"] = PlannedTerm("", "true", template=f"{{ {jobs} }}")
+        values["needs.json"] = PlannedTerm("", "true", template=f"{{ {', '.join(objects)} }}")
     return values | {"needs.*.result": PlannedTerm(listed, "true", items=results)}
 
 

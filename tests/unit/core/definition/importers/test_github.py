@@ -168,7 +168,7 @@ def test_secrets_and_commit_text_reach_scripts_as_variables() -> None:
         (workflow(job="container: {image: a, options: --privileged},"), "'options'"),
         (workflow(job="strategy: {matrix: '${{ fromJSON(needs.b.outputs.c) }}'},"), "needs.b.outputs.c"),
         (workflow(job="runs-on: windows-latest,"), "none of the jobs can run"),
-        (workflow(top="on: [push, release]"), "'on.release'"),
+        (workflow("{run: x, if: github.event_name == 'release'}", top="on: [push, release]"), "'on.release'"),
         (workflow(top="on: {pull_request: {types: [closed]}}"), "'types'"),
         (workflow(top="on: {push: {tags: ['v1+']}}"), "matches different names"),
         (workflow(top="on: {schedule: [{cron: soon}]}"), "schedule"),

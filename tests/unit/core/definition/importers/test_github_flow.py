@@ -337,6 +337,10 @@ def test_workflow_that_calls_itself_is_a_todo() -> None:
         ("{run: make && gh pr comment 1}", False),
         ("{run: 'gh pr comment 1 --body \"$(./benchmark)\"'}", False),
         ("{run: gh release create v1}", False),
+        ("{run: test/all.sh; gh pr comment 1}", False),
+        ("{run: '\"$SUITE\"; gh pr comment 1'}", False),
+        ("{run: \"# don't\\nmake\\n# it's\\ngh pr comment 1\"}", False),
+        ("{run: npm run lint}, {uses: github/codeql-action/analyze@v3}", False),
         ("{uses: actions/labeler@v5}, {uses: acme/deploy@v1}", False),
         (
             "{uses: actions/github-script@v7, with: {script: api.repos.createRelease(api.issues.get())}}",
@@ -357,3 +361,74 @@ def test_build_that_is_also_scanned_is_not_dropped() -> None:
 def test_housekeeping_job_stays_if_a_deployment_needs_it() -> None:
     text = jobs(a="steps: [{uses: actions/dependency-review-action@v4}]", b="needs: a")
     assert "dependency-review-action" in said(text)
+
+
+def test_housekeeping_of_a_called_workflow_is_dropped_unless_a_job_needs_the_call() -> None:
+    files, call = {CALLED: jobs("on: workflow_call", x="steps: [{uses: actions/labeler@v5}]")}, f"uses: ./{CALLED}"
+    assert started(jobs(a=call, b=""), files=files) == "b"
+    assert "actions/labeler" in said(jobs(a=call, b="needs: a"), files=files)
+
+
+def test_secrets_that_were_not_passed_reach_only_a_called_job_with_an_environment() -> None:
+    step, inner = "steps: [{run: x, env: {A: '${{ secrets.a }}', B: '${{ secrets.b }}'}}]", ".github/workflows/y.yml"
+    files = {
+        CALLED: jobs("on: workflow_call", x=step, y=f"environment: e, {step}", z=f"uses: ./{inner}, secrets: inherit"),
+        inner: jobs("on: workflow_call", x=step),
+    }
+    tasks = written(jobs(a=f"uses: ./{CALLED}, secrets: {{a: '${{{{ secrets.own }}}}'}}"), files)["tasks"]
+    assert {name: task["steps"][0]["secrets"] for name, task in tasks.items()} == {
+        "a-x": {"A": "own"},
+        "a-y": {"A": "own", "B": "b"},
+        "a-z": {"A": "own"},
+    }
+
+
+@pytest.mark.parametrize("last", [State.SUCCEEDED, State.LOST, State.CANCELLED, State.SKIPPED])
+def test_gate_tests_the_results_of_many_jobs(last: State) -> None:
+    names = [f"test-{number}" for number in range(12)]
+    tests = [f"contains(needs.*.result, '{one}')" for one in ("failure", "cancelled", "skipped")]
+    steps = [{"run": "x", "env": {"A": "${{ join(needs.*.result) }}"}}]
+    steps += [{"run": f"y{count}", "if": " || ".join(tests[:count])} for count in (1, 2, 3)]
+    text = jobs(**dict.fromkeys(names, ""), gate=f"needs: {names}, if: always(), steps: {json.dumps(steps)}")
+    first, *failing = values_after(text, "gate", dict.fromkeys(names, State.SUCCEEDED) | {names[-1]: last})
+    result, count = {"succeeded": ("success", 0), "lost": ("failure", 3), "cancelled": (last, 2)}.get(last, (last, 1))
+    assert (first.env["A"], len(failing)) == ("success," * 11 + result, count)
+
+
+@pytest.mark.parametrize(
+    ("on", "condition", "todo"),
+    [
+        ("[push, workflow_run, release]", "true", ""),
+        ("[pull_request, pull_request_target]", "true", ""),
+        ("[push, pull_request_target]", "true", "on.pull_request_target"),
+        ("{push: {branches: [main]}, create: }", "true", "on.create"),
+        ("[push, issues]", "github.event_name == 'issues'", "on.issues"),
+        ("[workflow_dispatch, workflow_run]", "true", "on.workflow_run"),
+    ],
+)
+def test_event_that_only_repeats_the_jobs_of_another_is_dropped(on: str, condition: str, todo: str) -> None:
+    text = jobs(f"on: {on}", a="", b=f"if: {condition}")
+    assert said(text).partition(":")[0].strip("'") == todo
+    assert ("the event" in said(text, "dropped")) is not bool(todo)
+
+
+def test_job_of_a_dropped_event_is_reported() -> None:
+    text = jobs("on: [push, release]", a="", b="if: github.event_name != 'push'")
+    assert "'b' can never run" in said(text, "dropped") and started(text, **of_tag("v1")) == "a"
+
+
+def test_variable_can_name_a_program() -> None:
+    text = workflow("{run: echo CARGO=cross >>$GITHUB_ENV}, {run: '${{ env.CARGO }} test'}")
+    assert what_runs(text)["a"][1].script == "${CARGO-} test"
+
+
+def test_job_index_counts_the_matrix_jobs_of_other_systems() -> None:
+    job = "runs-on: '${{ matrix.os }}', strategy: {matrix: {os: [macos-15, ubuntu-24.04]}},"
+    assert "run: echo 1\n" in converted(workflow("{run: 'echo ${{ strategy.job-index }}'}", job)).text
+
+
+def test_duplicate_runs_are_not_skipped() -> None:
+    first = (
+        "outputs: {skip: '${{ steps.s.outputs.should_skip }}'}, steps: [{id: s, uses: fkirc/skip-duplicate-actions@v5}]"
+    )
+    assert started(jobs(a=first, b="needs: a, if: needs.a.outputs.skip != 'true'")) == "b"

@@ -5,6 +5,7 @@ The actions themselves are never run.
 
 from __future__ import annotations
 
+import posixpath
 import re
 from collections.abc import Mapping
 from functools import partial
@@ -16,7 +17,7 @@ from pistage.core.definition.importers.github_caches import CACHE_ACTIONS, cache
 from pistage.core.definition.importers.github_commands import COMMAND_ACTIONS, filled
 from pistage.core.definition.importers.github_docker import DOCKER_ACTIONS
 from pistage.core.definition.importers.github_drafts import ActionConverter, ActionStep
-from pistage.core.definition.importers.github_expressions import VariesError, running_variable
+from pistage.core.definition.importers.github_expressions import KnownTerm, VariesError, running_variable
 from pistage.core.definition.importers.github_images import image_of, version_in
 from pistage.core.definition.importers.github_toolchains import php_extensions
 from pistage.core.plans.compat import output_variable_of
@@ -28,8 +29,15 @@ _REASONS: Final = {
         " qltysh/qlty-action/coverage shogo82148/actions-goveralls"
     ),
     "it only uploads results; 'reports' shows them here": "codecov/test-results-action",
-    "it only uploads findings to GitHub": "github/codeql-action/upload-sarif",
-    "it only saves time": "actions/cache/save shivammathur/cache-extensions",
+    "it only reports findings to GitHub": " ".join(
+        f"github/codeql-action/{one}" for one in ("init", "autobuild", "analyze", "upload-sarif")
+    ),
+    "it only checks GitHub's workflow files": "zizmorcore/zizmor-action raven-actions/actionlint",
+    "it only writes a comment at GitHub": (
+        "marocchino/sticky-pull-request-comment thollander/actions-comment-pull-request"
+        " peter-evans/create-or-update-comment peter-evans/find-comment"
+    ),
+    "it only saves time": "actions/cache/save shivammathur/cache-extensions styfle/cancel-workflow-action",
     "it only frees disk space on the runner": "jlumbroso/free-disk-space easimon/maximize-build-space",
     "it only configures GitHub's runner; restrict the network of agents instead": "step-security/harden-runner",
     "only GitHub's runners can sign its attestations, so none is published": (
@@ -85,7 +93,8 @@ def _checkout(step: ActionStep) -> str:
     step.ignore("persist-credentials clean show-progress set-safe-directory filter")
     if not _is_own(step.given.get("repository", ""), _OWN_REPOSITORY):
         return _clone(step)
-    if not _is_own(step.source("ref"), _OWN_REF) or step.source("path") not in {"", ".", "./"}:
+    ref = "" if _is_own(ref := step.source("ref"), _OWN_REF) else ref
+    if step.source("path") not in {"", ".", "./"} or (ref and step.given.keys() & {"submodules", "lfs"}):
         raise NotConvertedError(
             "a task starts with the run's commit in /workspace: for another checkout, write dep: Clone Repository"
         )
@@ -100,7 +109,16 @@ def _checkout(step: ActionStep) -> str:
     )
     asked |= {key: True for key in ("submodules", "lfs") if step.text(key) not in {"", "false"}}
     step.job.has_checkout, step.job.task["checkout"] = True, step.job.task.get("checkout", {}) | asked
-    return ""
+    if not ref:
+        return ""
+    step.say("'ref' became git fetch, which has no credentials: for a private repository, write dep: Clone Repository")
+    return f'ref="{step.word(ref)}"\n[ "$ref" ] || exit 0\n{_fetch(depth, "$ref")}'
+
+
+def _fetch(depth: str, ref: str) -> str:
+    """Return the commands that check out `ref`, which is shell text."""
+    limit = "" if depth == "0" else f" --depth {depth or 1}"
+    return f'git fetch{limit} -- origin "{ref}"\ngit checkout -q FETCH_HEAD\n'
 
 
 def _is_own(source: str, names: str) -> bool:
@@ -111,13 +129,10 @@ def _is_own(source: str, names: str) -> bool:
 
 def _clone(step: ActionStep) -> str:
     repository, ref, path = (step.word(step.source(key)) for key in ("repository", "ref", "path"))
-    if path in {"", "."}:
+    if (path := path or ".") == "." and step.job.has_checkout:
         raise NotConvertedError("another repository needs its own directory: write dep: Clone Repository")
-    depth = step.text("fetch-depth") or "1"
-    return (
-        f'git init -q "{path}"; cd "{path}"\ngit remote add origin "https://github.com/{repository}"\n'
-        f'git fetch{"" if depth == "0" else f" --depth {depth}"} origin "{ref or "HEAD"}"\ngit checkout -q FETCH_HEAD\n'
-    )
+    fetch = _fetch(step.text("fetch-depth"), ref or "HEAD")
+    return f'git init -q "{path}"; cd "{path}"\ngit remote add origin "https://github.com/{repository}"\n{fetch}'
 
 
 def _take_image(step: ActionStep, toolchain: str, images: Mapping[int, str]) -> None:
@@ -137,7 +152,7 @@ def _take_program(step: ActionStep, name: str, key: str, image: str, *, only_exa
     images = {}
     for job, text in step.scope.texts(step.source(key)).items():
         version = re.sub(r"^[~> ]*v?|\.x$", "", text.strip())
-        version = "" if version in {"latest", "stable", "2" * only_exact} else version
+        version = "" if version in {"latest", "stable", "current", "2" * only_exact} else version
         if not re.fullmatch(r"|\d+\.\d+\.\d+" if only_exact else r"[\d.]*", version):
             raise NotConvertedError(f"no image is known for {name} '{shortened(text)}': write a step that installs it")
         images[job] = image.format(version) if version else re.sub(r"v?\{\}", "latest", image)
@@ -186,7 +201,16 @@ def _python(step: ActionStep) -> str:
     return f'python -V | cut -d" " -f2 >"$PISTAGE_ENV/{variable}"\n'
 
 
+def _go(step: ActionStep) -> str:
+    script = _set_up(step, "go")
+    # Like the image, version 6 of the action keeps Go from downloading the newer toolchain that a module asks for.
+    if re.match(r"v[1-5]\b", step.version) and not script and "gotoolchain" not in step.job.contexts.env:
+        step.job.task.setdefault("env", {})["GOTOOLCHAIN"] = "auto"
+    return script
+
+
 def _node(step: ActionStep) -> str:
+    step.ignore("always-auth")
     _set_up(step, "node")
     if not (registry := step.text("registry-url").rstrip("/")):
         return ""
@@ -194,7 +218,8 @@ def _node(step: ActionStep) -> str:
         raise NotConvertedError("write 'registry-url' to ~/.npmrc in a script")
     token = f"'{registry.partition(':')[2]}/:_authToken=${{NODE_AUTH_TOKEN}}'"
     # The variable must be set for npm to read the file. A step's own NODE_AUTH_TOKEN replaces this one.
-    return f"printf '%s\\n' registry={registry}/ {token} >>~/.npmrc\necho NODE_AUTH_TOKEN=unset >>\"$GITHUB_ENV\"\n"
+    default = '[ "$NODE_AUTH_TOKEN" ] || echo NODE_AUTH_TOKEN=unset >>"$GITHUB_ENV"'
+    return f"printf '%s\\n' registry={registry}/ {token} >>~/.npmrc\n{default}\n"
 
 
 def _java(step: ActionStep) -> None:
@@ -207,11 +232,16 @@ def _java(step: ActionStep) -> None:
 
 def _ruby(step: ActionStep) -> str:
     step.ignore("cache-version")
-    _set_up(step, "ruby", ".ruby-version", ".tool-versions")
+    directory = step.text("working-directory")
+    _set_up(step, "ruby", *(posixpath.join(directory, one) for one in (".ruby-version", ".tool-versions")))
+    if step.given.get("bundler") in {"default", "Gemfile.lock"}:  # Bundler switches to the locked version itself
+        step.source("bundler")
     if step.text("bundler-cache") != "true":
         return ""
     cache_downloads(step, "bundler")
-    return "bundle install"
+    script = directory and f'cd "{step.word(directory)}"\n'
+    # The action fails if the lock file is out of date.
+    return script + '[ ! -f "${BUNDLE_GEMFILE:-Gemfile}.lock" ] || export BUNDLE_FROZEN=true\nbundle install\n'
 
 
 def _php(step: ActionStep) -> str:
@@ -229,6 +259,8 @@ def _php(step: ActionStep) -> str:
         raise NotConvertedError(f"write the command that installs {shortened(strange[0])}")
     extensions = php_extensions([one for one in names if one not in off])
     lines = [f"install-php-extensions {extensions}"] if extensions else []
+    if (preset := step.text("ini-file")) in {"development", "production"}:
+        lines.append(f'cp "$PHP_INI_DIR/php.ini-{preset}" "$PHP_INI_DIR/php.ini"')
     settings = [*step.lines("ini-values", ",\n"), *(["xdebug.mode=coverage"] if "xdebug" in names else [])]
     lines += [f'echo "{step.word(one)}" >>"$PHP_INI_DIR/conf.d/runner.ini"' for one in settings]
     if packages := [_PHP_TOOLS[name] + (version and f":^{version.lstrip('v')}") for name, _, version in tools]:
@@ -254,7 +286,9 @@ def _beam(step: ActionStep) -> str:
 
 def _rust(step: ActionStep, default: str = "") -> str:
     toolchain = step.source("toolchain") or default or step.version
-    names = step.scope.texts(toolchain).values()
+    term = step.scope.term(toolchain)
+    names = term.texts.values() if isinstance(term, KnownTerm) else []  # rustup rejects any other unknown name
+    step.provide({"name": term} if step.is_unconditional else {})
     if not all(re.fullmatch(r"stable|beta|nightly[\d-]*|1\.[\d.]+", one) for one in names):
         raise NotConvertedError("this toolchain is not converted: install it with rustup in the image rust:1")
     _take_image(step, "rust", dict.fromkeys(step.scope.jobs, "rust:1"))
@@ -390,6 +424,19 @@ def _gradle(step: ActionStep) -> str:
     return filled(step, f"{'gradle' if has_own else './gradlew'} <arguments>") if "arguments" in step.given else ""
 
 
+def _composer(step: ActionStep) -> str:
+    step.ignore("ignore-cache custom-cache-key custom-cache-suffix")
+    commands = {"locked": "install", "highest": "update", "lowest": "update --prefer-lowest --prefer-stable"}
+    command = commands.get(step.text("dependency-versions"), "install")
+    return filled(step, f"<working-directory?cd >\ncomposer {command} --no-interaction <composer-options:>")
+
+
+def _never_skip(step: ActionStep) -> None:
+    step.ignore("concurrent_skipping skip_after_successful_duplicate do_not_skip cancel_others paths_ignore")
+    step.provide({"should_skip": step.scope.constant("false")})
+    step.say("no run is skipped as a duplicate")
+
+
 def _junit(step: ActionStep, key: str, default: str = "") -> None:
     step.ignore("check_name token github_token comment_mode", "the results appear in the run")
     paths = [step.scope.template(one) for one in step.lines(key)] or [default]
@@ -402,7 +449,7 @@ ACTIONS: Final[Mapping[str, ActionConverter]] = {
     "actions/setup-python": _python,
     "actions/setup-node": _node,
     "actions/setup-dotnet": partial(_set_up, language="dotnet"),
-    "actions/setup-go": partial(_set_up, language="go"),
+    "actions/setup-go": _go,
     "actions/setup-java": _java,
     "ruby/setup-ruby": _ruby,
     "shivammathur/setup-php": _php,
@@ -418,6 +465,8 @@ ACTIONS: Final[Mapping[str, ActionConverter]] = {
     "taiki-e/install-action": _install_crates,
     "astral-sh/setup-uv": _uv,
     "pnpm/action-setup": _pnpm,
+    "ramsey/composer-install": _composer,
+    "fkirc/skip-duplicate-actions": _never_skip,
     "golangci/golangci-lint-action": _golangci_lint,
     "goreleaser/goreleaser-action": _goreleaser,
     "golang/govulncheck-action": _govulncheck,
@@ -426,6 +475,7 @@ ACTIONS: Final[Mapping[str, ActionConverter]] = {
     "gradle/actions/setup-gradle": _gradle,
     "gradle/gradle-build-action": _gradle,
     "mikepenz/action-junit-report": partial(_junit, key="report_paths", default="**/junit-reports/TEST-*.xml"),
+    "test-summary/action": partial(_junit, key="paths"),
     "enricomi/publish-unit-test-result-action": partial(_junit, key="files"),
     **ARTIFACT_ACTIONS,
     **CACHE_ACTIONS,

@@ -66,6 +66,12 @@ def _upload(step: ActionStep) -> str:
     return script
 
 
+def _upload_pages(step: ActionStep) -> str:
+    step.given.update({"name": "github-pages", "path": "_site", "if-no-files-found": "error"} | step.given)
+    step.say("the artifact has the site's files instead of one archive")
+    return _upload(step)
+
+
 def _pattern_of(step: ActionStep, source: str) -> str:
     """Return a name with `*` for each expression whose value is not a constant."""
     terms = step.scope.terms(source)
@@ -190,7 +196,10 @@ _OF_RELEASE: Final = {
 def _release(step: ActionStep) -> None:
     step.ignore("token repo_token", "Publish Release requests its own token")
     step.ignore("fail_on_unmatched_files artifacterrorsfailbuild file_glob allowupdates replacesartifacts overwrite")
-    step.say("it became Publish Release, which updates an existing release, and fails if a pattern matches no file")
+    step.say(
+        "it became Publish Release, which updates an existing release, publishes an existing draft unless 'draft' is"
+        " set, and fails if a pattern matches no file"
+    )
     given: Draft = {}
     for name, keys in _OF_RELEASE.items():
         key = next(filter(step.given.__contains__, keys.split()), "")
@@ -208,6 +217,8 @@ def _release(step: ActionStep) -> None:
 
 ARTIFACT_ACTIONS: Final[Mapping[str, ActionConverter]] = {
     "actions/upload-artifact": _upload,
+    "actions/upload-pages-artifact": _upload_pages,
+    "actions/configure-pages": lambda step: step.say("it only reads the site's settings at GitHub, so no step runs"),
     "actions/download-artifact": _download,
     **dict.fromkeys(
         ("softprops/action-gh-release", "ncipollo/release-action", "svenstaro/upload-release-action"), _release

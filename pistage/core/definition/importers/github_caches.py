@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from pistage.core.definition.importers.conversion import Draft, NotConvertedError
+from pistage.core.definition.importers.github_docker import LOGIN
 from pistage.core.definition.importers.github_drafts import ActionConverter, ActionStep, JobDraft
 from pistage.core.values.nodes import shortened
 
@@ -54,10 +55,9 @@ def cache_downloads(step: ActionStep, tool: str, files_input: str = "") -> None:
 def with_caches(job: JobDraft, step: Draft) -> list[Draft]:
     """Give the pending caches to the script `step`, or to new steps before it. A step has only one cache."""
     caches, job.caches = [one | {"save": "task"} for one in job.caches], []
-    if caches and step.get("when") is None:
-        step["cache"] = cache = caches.pop()
-        for key in cache.keys() & {"paths", "files"} if step.get("workdir") else ():  # they are relative to `workdir`
-            cache[key] = [one if one[0] in "~/{" else f"/workspace/{one}" for one in cache[key]]
+    # The paths of a cache are relative to `workdir`, and a login step may be removed later.
+    if caches and step.get("when") is None and not step.get("workdir") and LOGIN not in step["run"]:
+        step["cache"] = caches.pop()
     return [*({"name": "Restore a cache", "cache": one, "run": "true"} for one in caches), step]
 
 
@@ -77,7 +77,8 @@ def _cache(step: ActionStep) -> None:
     step.ignore("save-always enablecrossosarchive upload-chunk-size")
     key, paths, may_be_older = step.source("key"), step.source("path"), step.source("restore-keys")
     of_run = r"[-|_]?\$\{\{\s*github\.(?:sha|run_id|run_number)\s*\}\}"
-    if re.search(r"github\.(?:sha|run_id|run_number)", key) and not may_be_older:
+    is_of_run = re.search(r"github\.(?:sha|run_id|run_number)", key)
+    if is_of_run and not may_be_older:
         raise NotConvertedError("this cache passes files between jobs: write 'artifacts' and 'files'")
     files = [one for call in re.findall(r"hashFiles\(([^()]*)\)", key) for one in re.findall(r"'([^']+)'", call)]
     try:
@@ -87,7 +88,8 @@ def _cache(step: ActionStep) -> None:
         )
     except NotConvertedError:
         made = []
-    is_safe = may_be_older or not files or all(map(_DOWNLOADS.match, made))
+    # After another job, GitHub would find this run's own files, whereas the newest cache may be of any commit.
+    is_safe = ((may_be_older or not files) and not (is_of_run and step.job.earlier)) or all(map(_DOWNLOADS.match, made))
     if made and is_safe and step.is_unconditional and not re.search(r"(?m)^\s*!|\.\.|buildx", paths):
         moved = [one.replace(old, new) for one in made for old, new in _MOVED.items() if one.startswith(old)]
         step.job.caches.append({"paths": [*made, *moved], "key": name} | ({"files": files} if files else {}))

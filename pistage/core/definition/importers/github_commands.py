@@ -12,7 +12,6 @@ from pistage.core.values.nodes import shortened
 
 #: A placeholder for an input: `<name>`, `<name:default>`, or `<name?text>` for text that precedes a given value.
 _INPUT: Final = re.compile(r"<([a-z_-]+)(?:([:?])([^>]*))?>")
-_CD: Final = "<working-directory?cd >\n"
 #: For each action: its script, and the inputs that do not change the result.
 _COMMANDS: Final = {
     "pre-commit/action": ("pip install pre-commit\npre-commit run --show-diff-on-failure <extra_args:--all-files>", ""),
@@ -54,7 +53,19 @@ _COMMANDS: Final = {
         "cargo install --locked cargo-deny\ncargo deny <arguments:--all-features> <command:check>",
         "log-level",
     ),
-    "ramsey/composer-install": (f"{_CD}composer install --no-interaction --no-progress <composer-options:>", ""),
+    "browser-actions/setup-chrome": ("google-chrome --version", "install-dependencies"),
+    "helm/kind-action": (
+        "kind create cluster --name <cluster_name:chart-testing> --wait <wait:60s><config? --config >"
+        "<node_image? --image >",
+        "verbosity",
+    ),
+    "gradle/actions/wrapper-validation gradle/wrapper-validation-action": (
+        "curl -fsSL https://services.gradle.org/versions/all -o /tmp/gradle-versions\n"
+        "find . -name gradle-wrapper.jar -exec sha256sum {} + >/tmp/gradle-wrappers; [ -s /tmp/gradle-wrappers ]\n"
+        'while read -r sum file; do\n  grep -q "$sum" /tmp/gradle-versions || { echo "unknown: $file"; exit 1; }\n'
+        "done </tmp/gradle-wrappers",
+        "",
+    ),
     "ludeeus/action-shellcheck": (
         "{ find <scandir:.> -type f -regex '.*\\.\\(ba\\|k\\|\\)sh'\n"
         "  find <scandir:.> -type f ! -name '*.*' -perm /111 -exec grep -lE '^#!.*[/ ][abk]*sh\\b' {} + || true\n"

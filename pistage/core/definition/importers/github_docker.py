@@ -70,8 +70,9 @@ def _login(step: ActionStep) -> str:
 
 
 def _build(step: ActionStep) -> None:
-    step.ignore("builder load pull github-token")
+    step.ignore("builder load pull github-token project")
     step.ignore("provenance sbom attests annotations", "the image gets no attestations or annotations")
+    step.disclose("tags")
     context, dockerfile = _context(step)
     tags, push = step.lines("tags"), step.source("push")
     tags, push = _with_output(step, tags, push)
@@ -232,6 +233,8 @@ DOCKER_ACTIONS: Final[Mapping[str, ActionConverter]] = {
     "docker/login-action": _login,
     "docker/metadata-action": metadata_script,
     "docker/build-push-action": _build,
+    "depot/setup-action": _setup,
+    "depot/build-push-action": _build,
     "docker/bake-action": _bake,
     "peter-evans/dockerhub-description": _description,
 }

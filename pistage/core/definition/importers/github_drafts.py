@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from pistage.core.definition.importers.conversion import Conversion, Draft, NotConvertedError
+from pistage.core.definition.importers.conversion import SECRET_LIKE, Conversion, Draft, NotConvertedError
 from pistage.core.definition.importers.github_contexts import WorkflowContexts
 from pistage.core.definition.importers.github_expressions import ExpressionScope, KnownTerm, RunningTerm, Term
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, SourcePosition
@@ -100,6 +100,13 @@ class ActionStep(Frozen):
             source = self.scope.text(source)
         entries = (one.strip() for one in re.findall(rf"(?:{EMBEDDED}|[^{separators}])+", source))
         return [one for one in entries if one and not one.startswith("#")]
+
+    def disclose(self, key: str) -> None:
+        """Treat the secrets in the input `key` as `vars`, because an image name is public. Credentials stay secret."""
+        for name in re.findall(r"\bsecrets\.(\w+)", self.given.get(key, "")):
+            if not SECRET_LIKE.search(name):
+                self.given[key] = re.sub(rf"\bsecrets\.{name}\b", f"vars.{name}", self.given[key])
+                self.say(f"an image name cannot contain a secret, so secrets.{name} became vars.{name}")
 
     def word(self, source: str) -> str:
         """Convert a string with expressions to shell text for use inside double quotes."""

@@ -105,6 +105,7 @@ def _flavor(step: ActionStep) -> dict[str, str]:
 
 
 def _images(step: ActionStep) -> str:
+    step.disclose("images")
     names = step.lines("images", ",\n")
     if not names or any(re.match(r"(?!name=)\w+=", one) for one in names):
         raise NotConvertedError("'images' is converted only as a list of names")
@@ -133,7 +134,7 @@ def _rule(step: ActionStep, rule: dict[str, str], flavor: Mapping[str, str]) -> 
     else:
         test, name, is_latest = _parts(step, kind, rule)
         command = add(name, is_latest)
-    if unknown := rule.keys() - {"priority"}:
+    if unknown := rule.keys() - {"priority", "format", "pattern"}:  # the action ignores those of other types
         raise NotConvertedError(f"'{shortened(min(unknown))}' of a tag rule is not converted")
     enabled = {"true": "", _GLOBALS["is_default_branch"]: _IS_DEFAULT}.get(enable, f'[ "{enable}" = true ]')
     return "".join(f"! {one} || " for one in (enabled, test) if one) + command
@@ -163,7 +164,8 @@ def _parts(step: ActionStep, kind: str, rule: dict[str, str]) -> tuple[str, str,
         and group.isdecimal()
         and re.fullmatch(r"(?:[\w.()^$-]|\[[\w-]+\]|\\\.|(?<![(*+?])[*+?])+", pattern)
     ):
-        return f'[[ "{_value(step, rule)}" =~ {pattern} ]]', f"${{BASH_REMATCH[{group}]}}", True
+        value = _value(step, rule)  # empty for a branch, which no pattern may match
+        return f'[[ "{value}" && "{value}" =~ {pattern} ]]', f"${{BASH_REMATCH[{group}]}}", True
     raise NotConvertedError(f"this rule of type '{kind}' is not converted: write the tags in 'build'")
 
 

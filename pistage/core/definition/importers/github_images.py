@@ -42,17 +42,18 @@ _PACKAGES: Final = {
     "net-tools": "netstat|ifconfig",
     "p7zip-full": "7z",
     "xvfb": "xvfb-run|Xvfb",
+    "xz-utils": "xz",
 } | {
     name: name
     for name in re.findall(
         r"\S+",
         "ant bc brotli clang-format clang-tidy gh git-lfs jq lsof parallel pigz rsync shellcheck skopeo sqlite3 sshpass"
-        " tree yamllint zip zstd",
+        " tree unzip yamllint zip zstd",
     )
 }
 #: Further packages for the images of PHP, Java and .NET, which are not based on `buildpack-deps`.
 _BASIC: Final = {"build-essential": "make|gcc", "openssh-client": "ssh|scp|ssh-keyscan"} | {
-    name: name for name in ("git", "python3", "unzip", "wget")
+    name: name for name in ("git", "python3", "wget")
 }
 #: Programs of GitHub's runners that Debian and Ubuntu do not package, with the URL of the executable.
 _DOWNLOADS: Final = {
@@ -60,6 +61,7 @@ _DOWNLOADS: Final = {
     "kind": "https://github.com/kubernetes-sigs/kind/releases/latest/download/kind-linux-ARCH",
     "yq": "https://github.com/mikefarah/yq/releases/latest/download/yq_linux_ARCH",
 }
+_CHROME: Final = "https://dl.google.com/linux/direct/google-chrome-stable_current_amd64.deb"
 _WORDS: Final[Mapping[str, Mapping[str, str]]] = {
     "python": {"": "3"},
     "node": dict.fromkeys(("", "lts/*"), "lts") | dict.fromkeys(("latest", "current", "node"), "latest"),
@@ -69,7 +71,7 @@ _WORDS: Final[Mapping[str, Mapping[str, str]]] = {
     "java": {"1.8": "3-eclipse-temurin-8"},
 }
 _PYTHON_RELEASED: Final = 14  # for `3.N-dev`, GitHub uses the newest release once 3.N is released
-_VERSION: Final = re.compile(r"(\^|~|>=|=|v|)\s*(\d{1,4}(?:\.\d{1,4}){0,2})(?:\.[x*]){0,2}", re.ASCII)
+_VERSION: Final = re.compile(r"(\^|~|>=|==?|v|)\s*(\d{1,4}(?:\.\d{1,4}){0,2})(?:\.[x*]){0,2}", re.ASCII)
 #: Patterns that find the version in these files. Any other version file contains only the version.
 _IN_FILES: Final = {
     "go.mod": r"(?ms)(?:.*^toolchain go|.*?^go )(\d+\.\d+)",
@@ -91,6 +93,7 @@ def image_of(language: str, version: str) -> str:
         return f"node:{named[1]}"
     if version in _WORDS.get(language, ()):
         return f"{name}:{_WORDS[language][version]}"
+    version = _newest_in(version)
     sign, number = found.groups() if (found := _VERSION.fullmatch(version.removeprefix("ruby-"))) else ("", "")
     number = number.partition(".")[0] if language == "java" else number
     if not number or (language == "java" and not re.fullmatch("8|11|17|2[1-6]", number)):
@@ -98,6 +101,16 @@ def image_of(language: str, version: str) -> str:
     parts = number.split(".")[: {"^": 1, ">=": 1, "~": 2}.get(sign, 3)]
     tags = {"java": f"3-eclipse-temurin-{number}", "dotnet": ".".join([*parts, "0"][: max(2, len(parts))])}
     return f"{name}:{default if sign == '>=' and language == 'node' else tags.get(language, '.'.join(parts))}"
+
+
+def _newest_in(version: str) -> str:
+    """Reduce a version range to its newest part, as in `20 || 22`, `>=3.9,<3.13` and `~=3.12.1`."""
+    version = version.rpartition("||")[2].strip()
+    if found := re.fullmatch(r"~= *([\d.]+)\.\d+", version):
+        return found[1]
+    if found := re.fullmatch(r">=? *[\d.]+[ ,]+< *((?:\d+\.)?)([1-9]\d{0,3})(?:\.0)*", version):
+        return f"{found[1]}{int(found[2]) - 1}"
+    return version
 
 
 def version_in(file: str, text: str | None, language: str = "") -> str:
@@ -146,12 +159,21 @@ def preparation_for(scripts: str, values: str, language: str = "") -> str:
     if needed:
         programs = " ".join(packages[package].partition("|")[0] for package in needed)
         lines.append(f"type {programs} || {{ sudo apt-get update && sudo apt-get install -y {' '.join(needed)}; }}")
-    if re.search(r"(?i)\ben_US\.UTF-?8", values + scripts):
+    if "locale-gen" in used:  # Debian's version ignores its arguments
+        lines.append("sudo apt-get update && sudo apt-get install -y locales locales-all")
+    elif re.search(r"(?i)\ben_US\.UTF-?8", values + scripts):
         lines.append("sudo apt-get update && sudo apt-get install -y locales")
         lines.append("sudo localedef -i en_US -f UTF-8 en_US.UTF-8")
     for name in sorted(used & _DOWNLOADS.keys()):
         url = _DOWNLOADS[name].replace("ARCH", "$(dpkg --print-architecture)")
         lines += [f'curl -fsSLo /usr/local/bin/{name} "{url}"', f"chmod +x /usr/local/bin/{name}"]
+    if "google-chrome" in scripts:
+        lines.append(f"curl -fsSLo /tmp/chrome.deb {_CHROME}")
+        lines.append("sudo apt-get update && sudo apt-get install -y /tmp/chrome.deb")
+    if "yarn" in used and "corepack" not in used:  # the images of Node.js 26 and newer lack it
+        lines.append("type yarn || npm install --global yarn")
+    if re.search(r"\bcargo (?:clippy|fmt)\b", scripts) and "--profile minimal" not in scripts:
+        lines.append("rustup set profile default; rustup component add clippy rustfmt")
     if re.search(r"\bimport yaml\b", scripts):
         install = "sudo apt-get update && sudo apt-get install -y python3-yaml"
         lines.append("pip install pyyaml" if language == "python" else install)

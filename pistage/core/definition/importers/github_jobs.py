@@ -446,6 +446,8 @@ def _options(text: str, health: str | None, job: JobDraft, at: Node) -> Draft:
             job.conversion.drop(at, "health check timings: a service has 120 s to become healthy")
         elif option in {"--name", "--label"}:
             job.conversion.drop(at, f"{option} of a service: a service is named by its key")
+        elif option == "--tmpfs":
+            job.conversion.drop(at, "--tmpfs of a service: it only saves time")
         elif option in _OF_SERVICE:
             made[_OF_SERVICE[option]] = value
         elif option:

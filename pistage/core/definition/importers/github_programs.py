@@ -18,6 +18,11 @@ _PLAIN: Final = re.compile(
 _TOOLS: Final = re.compile(r"docker|docker-compose|kubectl|helm|npm|pnpm|yarn|bun|make|just|task|pip3?|go|cargo|gh")
 _PREFIX: Final = re.compile(r"if|then|elif|else|do|while|until|!|\{|sudo|exec|time|env|-\w*|\w+=.*")
 _FILES_MAX: Final = 50
+_RECIPE_FILES: Final = {
+    "make": ("Makefile", "GNUmakefile"),
+    "just": ("justfile", "Justfile"),
+    "task": ("Taskfile.yml", "Taskfile.yaml"),
+}
 #: The dependency files of each language.
 _MANIFESTS: Final = {
     "java": "pom.xml build.gradle build.gradle.kts gradle/libs.versions.toml settings.gradle settings.gradle.kts",
@@ -75,12 +80,11 @@ def _called(words: list[str], directory: str, conversion: Conversion) -> Iterato
         conversion.spend(len(text := conversion.read(posixpath.normpath(posixpath.join(directory, name))) or "") // 500)
         return text
 
-    if words[0] == "make":
-        makefile = read("Makefile")
-        first = re.findall(r"(?m)^(\w[\w.-]*) *:(?!=)", makefile)[:1]
-        for target in [one for one in words[1:] if re.fullmatch(r"\w[\w./-]*", one)] or first:
-            for needs, recipe in re.findall(rf"(?m)^{re.escape(target)} *:(?!=)([^#\n]*).*((?:\n\t.*)*)", makefile):
-                yield recipe.replace("$(MAKE)", "make") + (f"\nmake {needs}" if needs.strip() else "")
+    if words[0] in _RECIPE_FILES:
+        below = words[words.index("-C") + 1] if "-C" in words[:-1] else ""
+        text = "".join(read(posixpath.join(below, one)) for one in _RECIPE_FILES[words[0]])
+        program = f"{words[0]} -C {below}" if below else words[0]
+        yield from _recipes(program, [one for one in words[1:] if one != below], text)
     elif words[0] in {"npm", "pnpm", "yarn", "bun"}:
         if name := next((one for one in words[1:] if one != "run" and not one.startswith("-")), ""):
             scripts = "".join(re.findall(r'"scripts"\s*:\s*\{((?:[^}"]|"(?:[^"\\]|\\.)*")*)', read("package.json")))
@@ -90,6 +94,18 @@ def _called(words: list[str], directory: str, conversion: Conversion) -> Iterato
             text = read(path)
             if not path.endswith(("gradlew", "mvnw")) and (path.endswith(".sh") or re.match(r"#!.*sh\b", text)):
                 yield text
+
+
+def _recipes(program: str, arguments: list[str], text: str) -> Iterator[str]:
+    """Yield the recipes that a command of Make, Just or Task runs, and commands for their prerequisites."""
+    variables = dict(re.findall(r"(?m)^(\w+)[ \t]*[:?]?=[ \t]*(.*)", text)) | {"MAKE": "make"}
+    first = re.findall(r"(?m)^(\w[\w.-]*) *:(?!=)", text)[:1] if program != "task" else ["default"]
+    for target in [one for one in arguments if re.fullmatch(r"\w[\w./:-]*", one)] or first:
+        rule = rf"(?m)^( *){re.escape(target)}(?: [^:=\n]*)?:(?!=)([^#\n]*).*((?:\n\1[ \t].*)*)"
+        for _, needs, recipe in re.findall(rule, text):
+            expanded = re.sub(r"\$[({](\w+)[)}]", lambda one: variables.get(one[1], "")[:200], recipe)
+            yield re.sub(r"\b(?:task|deps): (.*)", lambda one: "task " + re.sub(r"[][,]", " ", one[1]), expanded)
+            yield f"{program} {needs}" if needs.strip() else ""
 
 
 def engine_user(programs: set[str], languages: list[str], directories: list[str], conversion: Conversion) -> str:
@@ -103,7 +119,7 @@ def engine_user(programs: set[str], languages: list[str], directories: list[str]
     files = [posixpath.normpath(posixpath.join(directory, name)) for directory in directories for name in names]
     for file in files:
         conversion.spend(1 + len(text := conversion.read(file) or "") // 500)
-        if library := re.search(r"(?i)(testcontainers|dockertest|pytest-docker)(?!.*// indirect)", text):
+        if library := re.search(r"(?i)(testcontainers|dockertest|pytest-docker|tox-docker)(?!.*// indirect)", text):
             return f"{file} names {library[1]}"
         if file.endswith("pom.xml") or "settings.gradle" in file:
             own = ["pom.xml"] if file.endswith("pom.xml") else ["build.gradle", "build.gradle.kts"]

@@ -42,6 +42,7 @@ from pistage.value import replace
 _KEYS: Final = ("name", "id", "if", "env", "timeout-minutes", "continue-on-error")
 _COPIES_MAX: Final = 20
 _PLAIN: Final = re.compile(r"[\w./:@+,= -]*")  # such a value behaves the same in a variable as when it is pasted
+_MATCHERS: Final = re.compile(r"""(?:echo ["']?::(?:add|remove)-matcher[^\n;&|]*(?:\n|\Z))+""")
 _OF_STATES: Final = re.compile(r"\b(?:always|cancelled|failure|success)\(", re.IGNORECASE)
 
 
@@ -64,9 +65,12 @@ def _add_step(job: JobDraft, node: Node) -> None:
         if action in DROPPED:
             job.conversion.drop(node, f"{action}: {DROPPED[action]}")
             return
+        if _MATCHERS.fullmatch(as_text(step.get("run"))):
+            job.conversion.drop(node, "a problem matcher: it only marks lines of the log")
+            return
         as_mapping(step, *_KEYS, *(("uses", "with") if action else ("run", "shell", "working-directory")))
         job.task["steps"] += _steps_for(job, step)
-        if (name := as_text(step.get("id")).lower()) and action in {"", "actions/cache", "actions/cache/restore"}:
+        if name := as_text(step.get("id")).lower():
             job.contexts.steps[name] = not action
         if "GITHUB_ENV" in (script := as_text(step.get("run"))):
             job.contexts.env_scripts += f"{script}\n"
@@ -187,7 +191,10 @@ def _without_script(action: ActionStep, node: MapNode, when: str | None) -> list
     job, scope = action.job, action.scope
     if when is None or (action.state != "success" and when != "true"):
         raise NotConvertedError("only a script can test this condition: write the step with a 'when' of its own")
-    if node.get("env") is not None:
+    if env := as_mapping(node.get("env")).entries:
+        read = re.findall(r"(?:\$\{|'from_env': ')(\w+)", repr([action.preparation, scope.step]))
+        if unset := [name for name in read if name in env]:
+            raise NotConvertedError(f"write the expression of env.{shortened(unset[0])} in 'with', and import again")
         job.conversion.drop(node, f"'env' of {action.name}: the step does not read it")
     _set_options(node, scope, action.state if action.state != "success" else when)
     if not (script := action.preparation.get("run")):

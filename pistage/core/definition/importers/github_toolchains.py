@@ -62,7 +62,7 @@ _MISSING: Final = frozenset(
     re.findall(
         r"\S+",
         "ansible ansible-playbook aws az bazel brew buildah cabal chromedriver conda gcloud geckodriver ghc"
-        " google-chrome julia kotlinc kustomize minikube packer podman pulumi pwsh sam sbt swift vcpkg",
+        " julia kotlinc kustomize minikube packer podman pulumi pwsh sam sbt swift vcpkg",
     )
 )
 _PHP_EXTENSIONS: Final = """\
@@ -99,7 +99,9 @@ def finish_task(job: JobDraft, runners: list[str], node: MapNode) -> None:
     used = {*job.toolchains, *languages_in(scripts)}
     languages = [one for one in LANGUAGES if one in used]
     tested = languages or (list(LANGUAGES) if job.contexts.has_own_script else [])
-    add_engine(job, engine_user(programs, tested, directories, job.conversion), at)
+    clients = programs & {"cosign", "crane", "oras", "skopeo"} if job.logins else set()
+    reason = f"{min(clients)} reads Docker's login" if clients else ""
+    add_engine(job, reason or engine_user(programs, tested, directories, job.conversion), at)
     if not is_container:
         defaults = {one: LANGUAGES[one][0] for one in languages} | {
             one: image for one, image in _OF_RUNNER.items() if one in programs
@@ -117,7 +119,7 @@ def finish_task(job: JobDraft, runners: list[str], node: MapNode) -> None:
     task["steps"][:0] = [*copies, *first]
     if not task["steps"] or not all(one.keys() & {"build", "dep"} for one in task["steps"]):
         (first[0] if copies else task)["image"] = image
-    if copies and not job.has_checkout:
+    if (copies or any("dep" in one for one in task["steps"])) and not job.has_checkout:
         task["workspace"] = "shared"
     _leave_actions(job, image, at)
 
@@ -146,22 +148,30 @@ def _installations(job: JobDraft, scripts: str, language: str, at: SourcePositio
     values = repr([job.contexts.legs, job.contexts.env, job.task["steps"]])
     lines = preparation_for(scripts, values, language).splitlines()
     if language == "php":
-        required = re.findall(r'"ext-([\w-]+)"\s*:\s*"[*^~>\d]', job.conversion.read("composer.json") or "")
+        locked = re.findall(r'"require": \{[^}]*', job.conversion.read("composer.lock") or "")
+        needs = "".join([job.conversion.read("composer.json") or "", *locked])
+        required = re.findall(r'"ext-([\w-]+)"\s*:\s*"[*^~>\d]', needs)
         databases = [
             one
             for one, pattern in (("mysql", "mysql|mariadb"), ("pgsql", "postgres"))
             if re.search(pattern, repr(job.task.get("services")))
         ]
         lines.append(_PHP_EXTENSIONS.format(php_extensions(["zip", *required, *databases])))
-        said = "PHP has only the extensions of its image, and those that composer.json or the workflow name"
+        said = "PHP has only the extensions of its image, and those that Composer's files or the workflow name"
         job.conversion.change(at, f"'runs-on': {said}")
     if language == "java" and "mvnw" in scripts:  # the image's value makes the Maven wrapper fail
         lines.append('echo MAVEN_CONFIG= >>"$GITHUB_ENV"')
     installs = "\n".join(re.findall(r"(?m)^.*\b(?:install|curl|wget)\b.*", scripts))
-    if missing := [one for one in sorted(programs_in(scripts) & _MISSING) if one.partition("-")[0] not in installs]:
+    used = programs_in(scripts)
+    missing = [one for one in sorted(used & _MISSING) if not re.search(rf"\b{one.partition('-')[0]}", installs)]
+    if language not in {"", "java"}:  # the other images are based on Debian
+        missing += sorted(used & {"add-apt-repository", "apt-key"})
+    if missing:
         said = f"the runner had {', '.join(missing)}, and the image does not: add a step that installs it"
         job.conversion.todo(job.task, at, f"'runs-on': {said}")
     job.conversion.change(at, "'runs-on': steps run as root in a Linux image, which has fewer programs than a runner")
+    if "google-chrome" in scripts:
+        job.conversion.change(at, "'runs-on': as root, Chrome starts only with the option --no-sandbox")
     return lines
 
 

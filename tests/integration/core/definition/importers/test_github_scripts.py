@@ -55,6 +55,7 @@ def run(steps: list[Step], directory: Path, **facts: Any) -> dict[str, str]:
         ({"tags": "type=raw,value=latest,enable={{is_default_branch}}"}, of_tag("main"), ""),
         ({"tags": "a,enable=${{ startsWith(github.ref, 'refs/tags/') }}\nb"}, {"branch": "x"}, "b"),
         ({"tags": r"type=match,pattern=v(\d+.\d+),group=1"}, of_tag("p1/v1.2.3"), "1.2 latest"),
+        ({"tags": "type=match,pattern=.*,suffix=-a"}, {"branch": "main"}, ""),
         ({"flavor": "latest=true\nprefix=x-"}, {"branch": "$(false)*"}, "x--false- latest"),
     ],
 )
@@ -103,6 +104,18 @@ jobs:
         )
     run(jobs["use"], tmp_path / "use")
     assert sorted(str(one.relative_to(workspace)) for one in workspace.rglob("*") if one.is_file()) == expected.split()
+
+
+@pytest.mark.parametrize(("ref", "expected"), [("other", "second"), ("${{ github.base_ref }}", "first")])
+def test_checkout_of_another_ref_fetches_it_unless_it_is_empty(ref: str, expected: str, tmp_path: Path) -> None:
+    commit = "git -c user.name=a -c user.email=a@example.org commit -qm a"
+    make = (
+        f"git init -q ../origin; cd ../origin; echo first >a; git add a; {commit}; git clone -q . ../workspace;"
+        f" git checkout -qb other; echo second >a; git add a; {commit}"
+    )
+    steps = f"{{run: '{make}'}}, {{uses: actions/checkout@v4, with: {{ref: '{ref}'}}}}"
+    run(what_runs(workflow(steps))["a"], tmp_path)
+    assert (tmp_path / "workspace/a").read_text() == f"{expected}\n"
 
 
 def test_deprecated_set_output_command_still_sets_the_output(tmp_path: Path) -> None:

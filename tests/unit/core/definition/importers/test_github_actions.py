@@ -1,5 +1,6 @@
 """Tests of converting GitHub actions and the programs of a runner: builds, engines, toolchains, caches and releases."""
 
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ from pistage.core.plans.plan import Step, Task
 from tests.support.core.definition.commits import a_commit, of_pull_request, plan_at
 from tests.support.core.definition.imports import converted, said, what_runs, workflow
 
+ROOT = Path(__file__).parents[5]
 CHECKOUT = "{uses: actions/checkout@v4}"
 LOGIN = "{uses: docker/login-action@v3, with: {registry: r.example.org, username: ci, password: '${{ secrets.PASS }}'}}"
 
@@ -88,6 +90,10 @@ def test_login_before_a_script_uses_the_engine_even_if_the_script_hides_docker()
         ("ENGINE=docker; $ENGINE ps", {}, True),
         ("make test", {"Makefile": "test: up\n\tx\nup:\n\t@docker compose up\n"}, True),
         ("make lint", {"Makefile": "lint:\n\tx\nup:\n\t@docker compose up\n"}, False),
+        ("make -C e2e", {"e2e/Makefile": "COMPOSE ?= docker compose\nup:\n\t$(COMPOSE) up\n"}, True),
+        ("just test", {"justfile": "test *args: up\n    x\nup:\n    docker compose up\n"}, True),
+        ("task a", {"Taskfile.yml": "tasks:\n  a:\n    deps: [b]\n  b:\n    cmds:\n      - docker ps\n"}, True),
+        ("task a", {"Taskfile.yml": "tasks:\n  a:\n    cmds: [x]\n  b:\n    cmds:\n      - docker ps\n"}, False),
         ("bash ci/test.sh", {"ci/test.sh": "docker run a"}, True),
         ("npm run e2e", {"package.json": '{"scripts": {"a": "${b}", "e2e": "docker compose up"}}'}, True),
         ("mvn verify", {"pom.xml": "<module>db</module>", "db/pom.xml": "org.testcontainers"}, True),
@@ -122,7 +128,77 @@ def test_further_toolchains_are_copied_to_the_main_image(steps: str, images: lis
 
 def test_runner_programs_are_installed() -> None:
     text = scripts(what_runs(workflow("{run: 'if ! jq . a; then xargs zip b; fi; vendor/bin/phpunit'}"))["a"])
-    assert "install -y jq zip git unzip" in text and "install-php-extensions @composer" in text
+    assert "install -y jq unzip zip git" in text and "install-php-extensions @composer" in text
+
+
+@pytest.mark.parametrize(
+    ("steps", "command"),
+    [
+        ("{run: yarn test}", "npm install --global yarn"),
+        ("{run: locale-gen de_DE.utf8}", "locales-all"),
+        ("{uses: browser-actions/setup-chrome@v2}", "install -y /tmp/chrome.deb"),
+        ("{uses: actions/checkout@v4, with: {repository: a/b}}", 'git init -q "."'),
+        ("{run: cargo clippy}", "rustup component add clippy"),
+        ("{run: go test && unzip a}", "install -y unzip"),
+        ("{run: apt-get install google-chrome-stable}", "install -y /tmp/chrome.deb"),
+        ("{run: composer install}", "@composer zip gd\n"),
+        ("{uses: ruby/setup-ruby@v1, with: {ruby-version: 3, bundler-cache: true}}", "BUNDLE_FROZEN=true"),
+        ("{uses: ramsey/composer-install@v3, with: {dependency-versions: lowest}}", "update --prefer-lowest"),
+        (
+            "{id: r, uses: dtolnay/rust-toolchain@beta}, {run: 'cargo +${{ steps.r.outputs.name }} test'}",
+            "cargo +beta test",
+        ),
+    ],
+)
+def test_task_has_what_the_runner_or_the_action_provided(steps: str, command: str) -> None:
+    lock = '{"packages": [{"require": {"ext-gd": "*"}, "require-dev": {"ext-amqp": "*"}}]}'
+    assert command in scripts(list(task_of(steps, {"composer.lock": lock}).steps()))
+
+
+@pytest.mark.parametrize(("version", "expected"), [("v5", "auto"), ("v6", None)])
+def test_go_downloads_a_newer_toolchain_only_if_the_action_let_it(version: str, expected: str | None) -> None:
+    (step,) = task_of(f"{{uses: actions/setup-go@{version}}}, {{run: x}}").steps()
+    assert step.env.get("GOTOOLCHAIN") == expected
+
+
+def test_problem_matcher_is_dropped_only_if_the_step_does_nothing_else() -> None:
+    matcher = 'echo "::add-matcher::${{ runner.tool_cache }}/php.json"'
+    assert len(list(task_of(f"{{run: '{matcher}'}}, {{run: x}}").steps())) == 1
+    assert "tool_cache" in said(workflow(f"{{run: '{matcher}; x'}}"))
+
+
+def test_user_name_in_an_image_name_becomes_a_variable() -> None:
+    result = converted(workflow(build("tags: '${{ secrets.HUB_USER }}/a'")))
+    assert (result.variables, result.secrets, result.actions) == (("HUB_USER",), (), ())
+
+
+def test_site_for_github_pages_becomes_an_artifact() -> None:
+    task = task_of("{uses: actions/configure-pages@v5}, {run: x}, {uses: actions/upload-pages-artifact@v4}")
+    assert [(one.name, one.paths) for one in task.artifacts] == [("github-pages", ("_site",))]
+
+
+@pytest.mark.parametrize("last", [build("tags: a, context: ."), "{uses: softprops/action-gh-release@v2}, {run: y}"])
+def test_files_of_a_script_reach_later_containers_without_a_checkout(last: str) -> None:
+    release = {"Publish Release": (ROOT / "conf/actions/publish-release.yaml").read_text()}
+    (task,) = plan_at(a_commit(converted(workflow(f"{{run: x}}, {last}")).text), release).tasks
+    assert task.shares_workspace
+
+
+def test_login_stays_for_a_program_that_reads_it() -> None:
+    task = task_of(f"{LOGIN}, {build('tags: a, push: true')}, {{run: cosign sign a}}")
+    assert "docker login" in scripts(list(task.steps()))
+
+
+@pytest.mark.parametrize("following", [f"{LOGIN}, {build('tags: a')}, {{run: x}}", "{run: x, working-directory: web}"])
+def test_cache_does_not_depend_on_the_next_step(following: str) -> None:
+    task = task_of(f"{{uses: actions/cache@v4, with: {{path: a, key: k}}}}, {following}")
+    assert [(step.cache.paths, step.workdir) for step in task.steps() if step.cache] == [(("a",), "/workspace")]
+
+
+def test_files_of_an_earlier_job_never_come_from_the_cache_of_another_commit() -> None:
+    steps = "{uses: actions/cache@v4, with: {path: dist, key: 'k-${{ github.sha }}', restore-keys: k-}}, {run: x}"
+    text = workflow(steps) + f"  b: {{runs-on: ubuntu-latest, needs: a, steps: [{steps}]}}\n"
+    assert {name: one[0].cache is not None for name, one in what_runs(text).items()} == {"a": True, "b": False}
 
 
 def test_each_cache_spans_the_task() -> None:
@@ -164,7 +240,12 @@ def test_command_action_passes_lint_and_refuses_an_unknown_input(action: str) ->
     [
         (build("tags: a, network: host"), "'network' is not converted"),
         (build("outputs: 'type=local,dest=out'"), "only for an image"),
-        (build("tags: '${{ secrets.USER }}/a'"), "write that part literally"),
+        (build("tags: '${{ secrets.TOKEN }}/a'"), "write that part literally"),
+        (
+            "{id: v, run: x}, " + build("tags: 'a:${{ env.V }}'", "env: {V: '${{ steps.v.outputs.v }}'},"),
+            "expression of env.V",
+        ),
+        ("{run: sudo add-apt-repository ppa:a/b && go test}", "the runner had add-apt-repository"),
         (build("secrets: a=b"), "not a stored secret"),
         ("{id: v, run: x}, " + build("tags: a, push: '${{ steps.v.outputs.p }}'"), "write it as a condition"),
         ("{id: v, run: x}, " + build("tags: a", "if: steps.v.outputs.p,"), "only a script can test"),

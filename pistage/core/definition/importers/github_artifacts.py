@@ -205,7 +205,10 @@ def _release(step: ActionStep) -> None:
         key = next(filter(step.given.__contains__, keys.split()), "")
         source = "\n".join(step.lines(key, ",\n")) if name == "files" else step.source(key)
         source = re.sub(r"^\$\{\{\s*github\.ref\s*\}\}$", "", source) if name == "tag" else source
-        if name in {"tag", "name", "notes", "files"} and isinstance(step.scope.term(source), RunningTerm):
+        term = step.scope.term(source)
+        # `with` accepts no free text from the user who starts the run.
+        needs_script = isinstance(term, RunningTerm) or ("inputs." in source and not isinstance(term, KnownTerm))
+        if name in {"tag", "name", "notes", "files"} and needs_script:
             step.export(source, f"PUBLISH_RELEASE_{name.upper()}")
         elif name == "files":
             given[name] = [step.scope.template(one) for one in source.splitlines()]

@@ -12,7 +12,7 @@ from pistage.core.plans.plan import Step, Task
 from tests.support.core.definition.commits import a_commit, of_pull_request, plan_at
 from tests.support.core.definition.imports import converted, said, what_runs, workflow
 
-ROOT = Path(__file__).parents[5]
+RELEASE = {"Publish Release": (Path(__file__).parents[5] / "conf/actions/publish-release.yaml").read_text()}
 CHECKOUT = "{uses: actions/checkout@v4}"
 LOGIN = "{uses: docker/login-action@v3, with: {registry: r.example.org, username: ci, password: '${{ secrets.PASS }}'}}"
 
@@ -179,9 +179,15 @@ def test_site_for_github_pages_becomes_an_artifact() -> None:
 
 @pytest.mark.parametrize("last", [build("tags: a, context: ."), "{uses: softprops/action-gh-release@v2}, {run: y}"])
 def test_files_of_a_script_reach_later_containers_without_a_checkout(last: str) -> None:
-    release = {"Publish Release": (ROOT / "conf/actions/publish-release.yaml").read_text()}
-    (task,) = plan_at(a_commit(converted(workflow(f"{{run: x}}, {last}")).text), release).tasks
+    (task,) = plan_at(a_commit(converted(workflow(f"{{run: x}}, {last}")).text), RELEASE).tasks
     assert task.shares_workspace
+
+
+def test_release_gets_a_manual_input_through_a_variable() -> None:
+    step = "{uses: softprops/action-gh-release@v2, with: {tag_name: 'v${{ inputs.v }}'}}"
+    text = converted(workflow(step, top="on: {push: , workflow_dispatch: {inputs: {v: {}}}}")).text
+    (task,) = plan_at(a_commit(text), RELEASE).tasks
+    assert "PUBLISH_RELEASE_TAG" in (next(iter(task.steps())).script or "")
 
 
 def test_login_stays_for_a_program_that_reads_it() -> None:

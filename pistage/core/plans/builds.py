@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from pistage.core.runtimes import PullPolicy
-from pistage.value import Frozen
+from pistage.value import Frozen, Hidden
 
 #: The default image of private engines and of the containers of `build` steps. An agent can select another one.
 ENGINE_IMAGE: Final = "docker:28-dind"
@@ -39,7 +39,7 @@ class BuildLogin(Frozen):
 
     registry: BuildValue
     username: BuildValue
-    password: str
+    password: Hidden[str]
 
 
 class Build(Frozen):

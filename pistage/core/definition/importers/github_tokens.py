@@ -34,5 +34,6 @@ def request_tokens(task: Draft, permissions: Node | None, at: Node, conversion: 
             conversion.change(
                 at,
                 f"GITHUB_TOKEN became a 'provider_token' with {shortened(said, 200)}: to write, it needs"
-                " pistage repo add --token-write; forks cannot run such a step, and a local run skips it",
+                " pistage repo add REPOSITORY --token-write PERMISSION; forks cannot run such a step, and a local"
+                " run skips it",
             )

@@ -164,7 +164,7 @@ def test_go_downloads_a_newer_toolchain_only_if_the_action_let_it(version: str, 
 def test_problem_matcher_is_dropped_only_if_the_step_does_nothing_else() -> None:
     matcher = 'echo "::add-matcher::${{ runner.tool_cache }}/php.json"'
     assert len(list(task_of(f"{{run: '{matcher}'}}, {{run: x}}").steps())) == 1
-    assert "tool_cache" in said(workflow(f"{{run: '{matcher}; x'}}"))
+    assert len(list(task_of(f"{{run: '{matcher}; x'}}, {{run: x}}").steps())) == 2
 
 
 def test_user_name_in_an_image_name_becomes_a_variable() -> None:

@@ -593,7 +593,9 @@ class Plan(Frozen):
             # `repr` because these contain mappings, which are not hashable.
             about = (task.name, task.matrix, repr(late))
             steps = (step for step in task.steps() if step.skip_reason is None)
-            found |= {(about, one.id, one.script, one.command, one.program and one.program.text) for one in steps}
+            found |= {
+                (about, one.id, one.script, one.command, one.program and one.program.text, one.build) for one in steps
+            }
         return frozenset(found)
 
     def refused(self, refusal: str) -> Plan:

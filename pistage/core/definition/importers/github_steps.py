@@ -173,15 +173,13 @@ def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]
             job.conversion.drop(node, f"'{key}' of an action: the action became a task setting, so no step runs")
         return []
     step = scope.step
-    guards = [] if state == "success" or when == "true" else [f'[ "{scope.word(planned_condition(when))}" = true ]']
-    exports = _exports(env, replace(scope, look_up=job.contexts.look_up))
+    first = _exports(env, replace(scope, look_up=job.contexts.look_up))
     if isinstance(term, RunningTerm):
         if not (step.get("shell") or job.task.get("shell") or "bash").startswith("bash"):
             raise NotConvertedError("a condition with values of earlier steps needs bash: test it in the script")
-        guards.append(f"(shopt -s nocasematch; {scope.test(term)})")
-    lines = [*exports, *(f"{one} || exit 0" for one in guards), *lines]
-    step["run"] = escaped("".join(f"{line}\n" for line in lines) + script)
-    _set_options(node, scope, state if state != "success" else when)
+        first.append(f"(shopt -s nocasematch; {scope.test(term)}) || exit 0")
+    step["run"] = escaped("".join(f"{line}\n" for line in (*first, *lines)) + script)
+    _set_options(node, scope, state, when)
     _note_script(job, script, is_own=action is None)
     return with_caches(job, step)
 
@@ -189,14 +187,14 @@ def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]
 def _without_script(action: ActionStep, node: MapNode, when: str | None) -> list[Draft]:
     """Finish a step that became `build` or `dep`. `when` is None if only a script can evaluate the step's condition."""
     job, scope = action.job, action.scope
-    if when is None or (action.state != "success" and when != "true"):
+    if when is None:
         raise NotConvertedError("only a script can test this condition: write the step with a 'when' of its own")
     if env := as_mapping(node.get("env")).entries:
         read = re.findall(r"(?:\$\{|'from_env': ')(\w+)", repr([action.preparation, scope.step]))
         if unset := [name for name in read if name in env]:
             raise NotConvertedError(f"write the expression of env.{shortened(unset[0])} in 'with', and import again")
         job.conversion.drop(node, f"'env' of {action.name}: the step does not read it")
-    _set_options(node, scope, action.state if action.state != "success" else when)
+    _set_options(node, scope, action.state, when)
     if not (script := action.preparation.get("run")):
         return [scope.step]
     _note_script(job, script, is_own=False)
@@ -204,9 +202,10 @@ def _without_script(action: ActionStep, node: MapNode, when: str | None) -> list
     return [action.preparation | options, scope.step]
 
 
-def _set_options(node: MapNode, scope: ExpressionScope, when: str) -> None:
+def _set_options(node: MapNode, scope: ExpressionScope, state: str, when: str) -> None:
     step = scope.step
-    step["when"] = None if when == "true" else when
+    parts = [one for one in (state, when) if one not in {"success", "true"}]
+    step["when"] = parts if len(parts) == 2 else "".join(parts) or None
     step["timeout"] = minutes_in(node.get("timeout-minutes"), scope)
     step["may_fail"] = scope.text(as_text(node.get("continue-on-error"))) == "true" or None
     step["name"] = _name_of(node, scope)

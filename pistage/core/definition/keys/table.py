@@ -118,7 +118,7 @@ _OF_STRUCTURE: Final = (
         "When to run: `success`, `failure`, `always`, or a condition such as `.branch == 'main'`.",
         any_of(word() | {"pattern": r"\S", "examples": ["failure", "always"]}, list_of(word(), least=2, most=2)),
         PISTAGES,
-        more="A task can have both, as in `[always, .branch == 'main']`. See [conditions](#conditions).",
+        more="A task or step can have both, as in `[always, .branch == 'main']`. See [conditions](#conditions).",
     ),
     KeySpec(
         "may_fail",

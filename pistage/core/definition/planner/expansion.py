@@ -26,8 +26,8 @@ from pistage.core.definition.readers.builds import BuildReader
 from pistage.core.definition.readers.conditions import (
     ConditionResult,
     evaluate_effects,
-    evaluate_task_when,
     evaluate_when,
+    evaluate_when_list,
 )
 from pistage.core.definition.readers.deployments import deploys_field
 from pistage.core.definition.readers.failure_hooks import FailureHooks, parse_failure_hooks
@@ -148,7 +148,7 @@ class Expander(Mutable, kw_only=False):
             names = RuntimeNames(needs={}, matrix=names_in_matrix(group.matrix))
             task.matrix = matrix_of(group, use.scope, report, self.renderer)
             use, group = replace(use, scope=replace(use.scope, late=names)), replace(group, matrix=None)
-        verdict = (evaluate_task_when if use.is_root else evaluate_when)(group.when, use.scope, self.renderer, report)
+        verdict = (evaluate_when_list if use.is_root else evaluate_when)(group.when, use.scope, self.renderer, report)
         if verdict.skip_reason is not None:
             use = replace(
                 use, skip_reason=use.skip_reason or verdict.skip_reason, scope=replace(use.scope, is_skipped=True)
@@ -379,7 +379,7 @@ class Expander(Mutable, kw_only=False):
         return parse_failure_hooks(self.renderer.map(step.on, scope, report), report)
 
     def _verdict(self, use: CallSite, step: StepSource) -> ConditionResult:
-        return evaluate_when(step.node.get("when"), use.scope, self.renderer, use.definition.report)
+        return evaluate_when_list(step.node.get("when"), use.scope, self.renderer, use.definition.report)
 
     # --- steps that call an action ---
 

@@ -88,8 +88,8 @@ def evaluate_when(  # noqa: PLR0911  # one return for each form of `when`
             return ConditionResult()
 
 
-def evaluate_task_when(node: Node | None, scope: Scope, renderer: Renderer, report: DocumentReport) -> ConditionResult:
-    """Evaluate the `when` key of a task, which may also be a keyword with a condition: `[always, .x == 1]`."""
+def evaluate_when_list(node: Node | None, scope: Scope, renderer: Renderer, report: DocumentReport) -> ConditionResult:
+    """Evaluate the `when` key of a task or step, which may also be a keyword with a condition: `[always, .x == 1]`."""
     if not isinstance(node, ListNode):
         return evaluate_when(node, scope, renderer, report)
     words = [item.text if isinstance(item, ScalarNode) else "" for item in node.items]

@@ -125,6 +125,14 @@ def test_steps_read_the_results_of_earlier_jobs() -> None:
     }
 
 
+def test_step_with_a_status_function_keeps_its_condition_in_the_plan() -> None:
+    """The run of a push replaces that of a pull request unless the plans show that the latter has more steps."""
+    text = workflow("{run: make}, {if: always() && github.event_name == 'pull_request', run: check}")
+    push, pull_request = (plan_at(a_commit(converted(text).text, **facts)) for facts in ({}, of_pull_request()))
+    assert [step.when for step in pull_request.tasks[0].steps()] == ["success", "always"]
+    assert push.selected_steps < pull_request.selected_steps
+
+
 def test_alls_green_checks_each_result() -> None:
     step = (
         "{uses: re-actors/alls-green@v1, with: {jobs: '${{ toJSON(needs) }}', allowed-failures: b, allowed-skips: c}}"

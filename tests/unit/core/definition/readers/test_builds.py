@@ -230,3 +230,10 @@ def test_agent_needs_the_permission_and_a_second_one_for_untrusted_runs(task, fi
         missing = [one for one in (first, second)[: 1 + is_untrusted] if one not in allowed][:1]
         found = reasons(task, allowed, is_untrusted=is_untrusted)
         assert [reason.rpartition(" ")[2] for reason in found] == [f"(allow_{one})" for one in missing]
+
+
+def test_plans_whose_builds_differ_do_not_cover_each_other():
+    """Otherwise the run of a push would replace the run of a pull request that builds something else."""
+    text = document("{build: {target: '{{ .target }}'}}")
+    first, second = (plan_of(text, parameters={"target": one}).selected_steps for one in ("test", "runtime"))
+    assert first.isdisjoint(second)

@@ -228,6 +228,7 @@ class Assign(Tagged, tag="assign"):
     is_traced: bool = False  # whether the leader exports spans for the steps
     is_trusted: bool = False  # whether the run is known to be trusted; older masters never set it
     layer_cache: str = ""  # a digest of the cache owner, if the task's builds use a layer cache on the agent
+    image_owner: str = ""  # a digest of the project and the run's trust, if the task may make or use an unpushed image
 
 
 class UnknownAssign(Tagged, tag="assign"):

@@ -52,7 +52,7 @@ _READ_DIGEST: Final = r"""
 digest=$(sed -n 's/^ *"containerimage.digest": "\(sha256:[0-9a-f]*\)".*/\1/p' "$DOCKER_CONFIG/result")
 [ -n "$digest" ] || fail "the builder reported no digest"
 """
-_TAG: Final = f'image={BUILT_REPOSITORY}:${{digest#*:}}; docker image tag "$digest" "$image"'
+_TAG: Final = f'image={BUILT_REPOSITORY}:$IMAGE_OWNER${{digest#*:}}; docker image tag "$digest" "$image"'
 _OUTPUTS: Final = """
 put() { [ -z "$1" ] || printf %s "$3" >"$1/$2"; }
 put "$PISTAGE_OUTPUTS" image "$image"; put "$PISTAGE_OUTPUTS" digest "$digest"

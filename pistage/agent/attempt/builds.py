@@ -42,9 +42,9 @@ class PreparedBuild(Frozen):
     script: Hidden[str]
     agent_env: Hidden[Mapping[str, str]]
 
-    def command(self, key: str, *, has_secrets: bool) -> StepCommand:
+    def command(self, key: str, *, has_secrets: bool, image_owner: str = "") -> StepCommand:
         """Return the command of one try. `has_secrets` tells whether the step or the agent's variables have any."""
-        files, env = secret_files(self.options), {**self.agent_env, **CLIENT_VARIABLES}
+        files, env = secret_files(self.options), {**self.agent_env, **CLIENT_VARIABLES, "IMAGE_OWNER": image_owner}
         return StepCommand(
             key=key, script=self.script, env=env, user="0", has_secrets=has_secrets or bool(files), secret_files=files
         )

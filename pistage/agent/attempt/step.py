@@ -454,7 +454,7 @@ class StepRunner:
         has_secrets = bool(step.secrets or self._defaults.secrets)
         variables_of = step.id if self._assign.task.hands_on_variables else ""
         if step.build is not None:  # its container reaches the private engine, so it runs nothing else
-            build = self._builds[step.id].command(key, has_secrets=has_secrets)
+            build = self._builds[step.id].command(key, has_secrets=has_secrets, image_owner=self._assign.image_owner)
             return replace(build, is_resumed=step.id in self._resumed, variables_of=variables_of)
         env, files = self._environment_of(step), self._secrets.files(step)
         command = StepCommand(

@@ -15,8 +15,9 @@ ENGINE_IMAGE: Final = "docker:28-dind"
 ENGINE_HOST: Final = "docker"
 #: The outputs of a task with a `build` step.
 BUILD_OUTPUTS: Final = ("image", "digest")
-#: The repository in an agent's image store of the built images that were not pushed. The tag is the digest's hex.
+#: The repository in an agent's image store of the built images that were not pushed.
 BUILT_REPOSITORY: Final = "pistage-build"
+_BUILT: Final = re.compile(rf"(?:docker\.io/library/)?{BUILT_REPOSITORY}:([0-9a-f]*)([0-9a-f]{{64}})")
 
 
 class BuildValue(Frozen):
@@ -79,5 +80,12 @@ class Build(Frozen):
 
 def built_digest(image: str) -> str:
     """Return the digest in the name of a built image that was not pushed, or "" for any other name."""
-    found = re.fullmatch(rf"(?:docker\.io/library/)?{BUILT_REPOSITORY}:([0-9a-f]{{64}})", image)
-    return f"sha256:{found[1]}" if found else ""
+    return f"sha256:{found[2]}" if (found := _BUILT.fullmatch(image)) else ""
+
+
+def built_owner(image: str) -> str | None:
+    """Return the owner of a built image that was not pushed, or None for any other name.
+
+    The tag of such an image is its owner followed by the hex of its digest.
+    """
+    return found[1] if (found := _BUILT.fullmatch(image)) else None

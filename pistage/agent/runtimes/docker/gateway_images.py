@@ -16,6 +16,7 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.failures import translated_errors
 from pistage.agent.runtimes.docker.pulled_images import OwnImages
 from pistage.background import run_in_thread
+from pistage.core.plans.builds import built_owner
 
 
 class GatewayImages:
@@ -52,13 +53,14 @@ class GatewayImages:
 
     async def _archive(self, name: str, image: ImageContents) -> AsyncIterator[bytes]:
         """Yield an archive for `docker load` that can give the image no name but `name`."""
+        blobs = self._files.built_by(built_owner(name))
         members = {one: one.partition(":")[2] for one in (image.id, *(layer.digest for layer in image.layers))}
         layers = [members[layer.digest] for layer in image.layers]
         manifest = json.dumps([{"Config": members[image.id], "RepoTags": [name], "Layers": layers}]).encode()
         yield _header("manifest.json", len(manifest)) + manifest + _padding(len(manifest))
         for digest, member in members.items():
-            yield _header(member, size := self._files.built.size_of(digest) or 0)
-            async for chunk in self._files.built.chunks(digest):
+            yield _header(member, size := blobs.size_of(digest) or 0)
+            async for chunk in blobs.chunks(digest):
                 yield chunk
             yield _padding(size)
         yield bytes(2 * tarfile.BLOCKSIZE)

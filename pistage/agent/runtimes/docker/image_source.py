@@ -21,6 +21,7 @@ from pistage.agent.runtimes.docker.engine.resource_exhaustion import is_shortage
 from pistage.agent.runtimes.docker.failures import translated_errors
 from pistage.agent.runtimes.docker.pulled_images import OwnImages
 from pistage.config.services import AgentConfig
+from pistage.core.plans.builds import BUILT_REPOSITORY, built_digest
 from pistage.core.plans.plan import RegistryAuth
 from pistage.core.plans.registries import digest_in, with_digest
 
@@ -63,6 +64,10 @@ class EngineSource:
         with translated_errors():
             image = await self._images.engine.image(name)
         self._untraced.pop(name, None)
+        if image is not None and _is_alias_of_built(image, name):
+            raise failed_pull(
+                name, "it was built without a push, so only the output `image` can name it", None
+            )
         if image is None or digest_in(name):
             return "" if image is None else name
         digests = _digests_of(image, name)
@@ -155,6 +160,14 @@ def _as_registry_error() -> Iterator[None]:
         status = HTTPStatus.NOT_FOUND if _REFUSED.search(error.message) else 0
         is_limited = error.status == HTTPStatus.TOO_MANY_REQUESTS or _RATE_LIMITED.search(error.message)
         raise RegistryError(error.message, status=HTTPStatus.TOO_MANY_REQUESTS if is_limited else status) from None
+
+
+def _is_alias_of_built(image: Mapping[str, Any], name: str) -> bool:
+    """Return whether `name`, such as an image id, leads to an unpushed image without naming its owner."""
+    if built_digest(name) or not (tags := image.get("RepoTags")):
+        return False
+    is_pulled = BUILT_REPOSITORY not in name and bool(_digests_of(image, name))
+    return not is_pulled and all(built_digest(tag.rpartition("/")[2]) for tag in tags)
 
 
 def _digests_of(image: Mapping[str, Any], name: str) -> list[str]:

@@ -15,13 +15,12 @@ from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError,
 from pistage.agent.runtimes.common.private_engine import DOCKER_HOST
 from pistage.agent.runtimes.common.registry.documents import RegistryError
 from pistage.agent.runtimes.common.registry.image_files import WriteChunk
-from pistage.agent.runtimes.common.registry.logins import AttemptLogins
 from pistage.agent.runtimes.gateway.loopback import LoopbackRegistry, loopback_port
 from pistage.agent.runtimes.gateway.mirror import RegistryMirror
 from pistage.agent.runtimes.gateway.store import GatewayStore
 from pistage.agent.runtimes.gateway.tunnel import PortTunnel, ServeConnection
 from pistage.background import all_of, running
-from pistage.core.plans.builds import built_digest
+from pistage.core.plans.builds import built_owner
 from pistage.core.plans.plan import FailureClass
 from pistage.core.runtimes import PullPolicy
 from pistage.wire import Assign
@@ -63,7 +62,7 @@ class AttemptGateway:
     ) -> None:
         self._store, self._assign, self._notebook, self._start = store, assign, notebook, start
         self._remark, self._insecure = remark, insecure
-        self._mirror = RegistryMirror(store, AttemptLogins(assign, fetch_login), self._is_nested, remark)
+        self._mirror = RegistryMirror(store, assign, fetch_login, self._is_nested, remark)
         self._servers = {MIRROR_PORT: _server(self._mirror.handle)}
         for _, registry in notebook.notes(_EXPOSED):
             self._servers[loopback_port(registry)] = _server(LoopbackRegistry(registry).handle)
@@ -128,7 +127,7 @@ class AttemptGateway:
 
     async def keep(self, name: str, tags: Sequence[str]) -> None:
         """Copy the built image `name` from the engine to the agent. Raises ExecutionError on failure."""
-        if not built_digest(name):
+        if built_owner(name) != self._assign.image_owner:
             raise ExecutionError(FailureClass.FAILURE, f"{name[:100]!r} is not the name of a built image")
         tags = tags if self._store.settings.keep_build_tags and self._assign.is_trusted else ()
         save = partial(self._run, f"docker -H {DOCKER_HOST} image save {name}")

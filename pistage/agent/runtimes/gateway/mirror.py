@@ -17,7 +17,7 @@ from typing import Final
 
 from aiohttp import web
 
-from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin
 from pistage.agent.runtimes.common.registry.documents import (
     ImageLayer,
     ImageManifest,
@@ -31,12 +31,13 @@ from pistage.agent.runtimes.common.registry.references import ImageReference, pa
 from pistage.agent.runtimes.common.registry.repository import ImageRepository
 from pistage.agent.runtimes.common.registry.tags import TagResolver
 from pistage.agent.runtimes.gateway.store import INDEX_TYPE, MANIFEST_TYPE, GatewayStore
-from pistage.core.plans.builds import BUILT_REPOSITORY, built_digest
+from pistage.core.plans.builds import BUILT_REPOSITORY, built_digest, built_owner
 from pistage.core.plans.plan import RegistryAuth
 from pistage.core.plans.registries import DOCKER_HUB, digest_in, with_digest
 from pistage.core.runtimes import PullPolicy
 from pistage.validation import Model
 from pistage.value import field, replace
+from pistage.wire import Assign
 
 log = logging.getLogger(__name__)
 
@@ -58,11 +59,13 @@ class RegistryMirror:
     def __init__(
         self,
         store: GatewayStore,
-        logins: AttemptLogins,
+        assign: Assign,
+        fetch_login: FetchLogin,
         is_nested: Callable[[str], Awaitable[bool]],
         remark: Callable[[str], None],
     ) -> None:
-        self._store, self._logins, self._is_nested, self._remark = store, logins, is_nested, remark
+        self._store, self._is_nested, self._remark = store, is_nested, remark
+        self._logins, self._owner = AttemptLogins(assign, fetch_login), assign.image_owner
         self._own, self.policy = store.own, store.own.tags.default
         self._tags = TagResolver(self)
         self._tags.background = store.own.tags.background
@@ -113,6 +116,8 @@ class RegistryMirror:
         name, local = _familiar(reference), self._local_blobs(reference)
         if await self._is_nested(reference.registry):
             raise RegistryError("the name refers to a registry of the attempt")
+        if built_owner(name) not in {None, self._owner}:
+            raise RegistryError("it was built for another owner")
         if (digest := reference.digest or built_digest(name)) and local.size_of(digest) is not None:
             content = await local.read(digest)
         elif reference.digest:
@@ -203,7 +208,8 @@ class RegistryMirror:
         return repository
 
     def _local_blobs(self, reference: ImageReference) -> ScopedBlobs:
-        return self._store.files.scope(_familiar(replace(reference, tag="", digest="")))
+        files, name = self._store.files, _familiar(replace(reference, tag="", digest=""))
+        return files.built_by(self._owner) if name == BUILT_REPOSITORY else files.scope(name)
 
 
 def _familiar(reference: ImageReference) -> str:

@@ -26,7 +26,7 @@ from pistage.agent.runtimes.common.registry.known_digests import KnownDigests
 from pistage.agent.runtimes.common.registry.tags import TagResolver
 from pistage.background import run_in_thread
 from pistage.config.services import AgentConfig
-from pistage.core.plans.builds import built_digest
+from pistage.core.plans.builds import built_digest, built_owner
 from pistage.value import asdict
 
 INDEX_TYPE, MANIFEST_TYPE = MANIFEST_TYPES[:2]
@@ -45,7 +45,7 @@ class RuntimeImages(Protocol):
         """Provide an image as a part of an archive."""
 
     async def adopt(self, name: str, image: ImageContents, tags: Sequence[str]) -> None:
-        """Make a built image, whose blobs are in `ImageFiles.built`, available to steps under `name` and `tags`."""
+        """Make a built image, whose blobs are in `ImageFiles.built_by`, available under `name` and `tags`."""
 
 
 class GatewayStore:
@@ -86,20 +86,20 @@ class GatewayStore:
         `save` sends an OCI archive, and is called only if the image is missing. The archive is untrusted: only what
         the digest in `name` leads to is read from it, and all of that is verified.
         """
-        digest, blobs = built_digest(name), self.files.built
+        digest, blobs = built_digest(name), self.files.built_by(built_owner(name))
         async with self.lock_of(name):
             if await blobs.find_image(digest) is None:
                 with self.files.draft() as draft:
                     await self.files.download(draft, save)
-                    if not await self._extract(await run_in_thread(ImageArchive, draft), digest):
+                    if not await self._extract(await run_in_thread(ImageArchive, draft), digest, blobs):
                         return False
             if (image := await blobs.find_image(digest)) is None:
                 raise RegistryError("it is damaged, or larger than the agent's images_max")
             await self.own.adopt(name, image, tags)
         return True
 
-    async def _extract(self, archive: ImageArchive, digest: str) -> bool:
-        blobs, platform, documents = self.files.built, self.files.platform(), dict[str, bytes]()
+    async def _extract(self, archive: ImageArchive, digest: str, blobs: ScopedBlobs) -> bool:
+        platform, documents = self.files.platform(), dict[str, bytes]()
 
         async def fetch(wanted: str) -> bytes:
             return documents.setdefault(wanted, await archive.read_blob(wanted))

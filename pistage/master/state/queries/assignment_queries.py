@@ -19,6 +19,7 @@ from pistage.core.machine.access.project_isolation import ARE_PROJECTS_ISOLATED
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.model import AgentInfo, Feature, Result, State
+from pistage.core.plans.builds import built_digest
 from pistage.core.plans.external_names import ReservedNameError, with_external_names
 from pistage.core.plans.plan import FailureClass, Plan, Task
 from pistage.core.plans.registries import registries_of
@@ -188,7 +189,15 @@ def _assignment(row: Row) -> wire.Assign:
         shows_pulls=bool(row["has_service_logs"] and _has(row["info"], Feature.PULLS)),
         records_images=bool(row["has_digests"] and _has(row["info"], Feature.TAGS)),
         is_trusted=not row["is_untrusted"] and _has(row["info"], Feature.TRUST),
+        image_owner=_image_owner(row, task),
     )
+
+
+def _image_owner(row: Row, task: Task) -> str:
+    """Return the owner of the unpushed images that an attempt may use. Logs show digests, so those grant no access."""
+    if not (task.needs_engine or any(built_digest(one.image) for one in task.containers)):
+        return ""
+    return hashlib.sha256(json.dumps([row["project"], bool(row["is_untrusted"])]).encode()).hexdigest()[:32]
 
 
 def _registries_with_login(logins: str, task: Task) -> tuple[str, ...]:

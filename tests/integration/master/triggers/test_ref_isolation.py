@@ -242,6 +242,22 @@ async def test_layer_cache_belongs_to_one_ref_until_it_is_deleted(api: Api) -> N
     assert len(set(filter(None, names))) == 5
 
 
+async def test_fork_does_not_share_unpushed_images_with_trusted_runs(api: Api) -> None:
+    async def owner_of(git: GitFacts, keys: str = "build: true") -> str:
+        run_id = await a_run_of(api, git, f"name: CI\n{keys}\n")
+        if git.is_of_fork:
+            await decide(api, run_id, "approval")
+        assign = await agent.receive(wire.Assign)
+        await agent.accept(assign)
+        await agent.finish(assign)
+        return assign.image_owner
+
+    async with an_agent(api, features=tuple(Feature)) as (agent, _):
+        assert "" != (trusted := await owner_of(a_push())) != await owner_of(FORK) != ""
+        assert await owner_of(a_push("user"), f"image: pistage-build:{trusted}{'0' * 64}\nrun: x") == trusted
+        assert await owner_of(a_push("plain"), "image: busybox\nrun: x") == ""  # older agents reject the field
+
+
 async def test_branch_deleted_and_recreated_between_polls_loses_its_caches(api: Api) -> None:
     async with an_agent(api, features=tuple(Feature)) as (agent, _):
         await a_run_of(api, a_push("topic"), CACHED)

@@ -91,12 +91,14 @@ async def test_the_engine_runs_a_local_image_but_not_as_another_platform(
 
 @nightly
 async def test_an_unpushed_image_runs_in_later_tasks_and_takes_no_tag(master: FakeMaster, agent: AgentProcess) -> None:
-    word, cache = secrets.token_hex(8), {"layer_cache": secrets.token_hex(16)}
+    word, cache = secrets.token_hex(8), {"layer_cache": secrets.token_hex(16), "image_owner": "a"}
     work = building(f"FROM alpine:3\nRUN echo {word} >/built", "alpine:3")
     name = await output_of(master, work, "3", **cache)
     try:
-        assert await output_of(master, task(script("cat /built"), image=name)) == f"{word}\n"
-        assert await output_of(master, with_docker(f"docker run {name} cat /built")) == f"{word}\n"
+        assert await output_of(master, task(script("cat /built"), image=name), image_owner="a") == f"{word}\n"
+        assert await output_of(master, with_docker(f"docker run {name} cat /built"), image_owner="a") == f"{word}\n"
+        for other in (task(script("true"), image=name), with_docker(f"docker pull {name}")):
+            assert (await master.run(other, is_trusted=True, image_owner="b")).result.state is State.FAILED
         await output_of(master, task(script("test ! -e /built"), image="alpine:3"))
         again = await master.run(work, is_trusted=True, **cache)
         assert master.stdout(again.attempt_id, "3").decode() == name

@@ -14,7 +14,7 @@ from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError,
 from pistage.agent.runtimes.common.pulls import AttemptPulls
 from pistage.agent.runtimes.common.registry.logins import AttemptLogins
 from pistage.agent.runtimes.common.registry.tags import TagResolver
-from pistage.core.plans.builds import built_digest
+from pistage.core.plans.builds import built_digest, built_owner
 from pistage.core.plans.plan import FailureClass, RegistryAuth, Service
 from pistage.core.plans.registries import digest_in, policies_of, with_digest
 from pistage.core.runtimes import PullPolicy
@@ -82,6 +82,9 @@ class AttemptTags:
         self._pins[name] = pin
 
     async def _resolve(self, name: str, auth: RegistryAuth | None) -> str:
+        if built_owner(name) not in {None, self._assign.image_owner}:
+            reason = f"image {name} was built without a push by another project, or by a run with other trust"
+            raise ExecutionError(FailureClass.PULL, f"{reason}: set `push: true`")
         logins = AttemptLogins(self._assign, self._fetch_login)
         find_auth, is_remote = partial(logins.login_for, name, auth), self._resolver.source.is_remote
         try:

@@ -23,7 +23,7 @@ from pistage.agent.runtimes.common.registry.documents import (
 from pistage.background import run_in_thread
 from pistage.config.services import AgentConfig
 from pistage.core import limits
-from pistage.core.plans.builds import BUILT_REPOSITORY, built_digest
+from pistage.core.plans.builds import BUILT_REPOSITORY, built_digest, built_owner
 from pistage.wire import new_id
 
 #: Receives the next chunk of a blob. It must not raise OSError, which would be treated as a broken connection.
@@ -46,10 +46,13 @@ class ImageFiles:
         self.directory = settings.data_dir.absolute() / "image_files"
         self.platform = platform
         self._bytes_max, self._keep_s = settings.images_max, settings.images_keep
-        self.built = self.scope(BUILT_REPOSITORY)
 
     def scope(self, name: str) -> ScopedBlobs:
         return ScopedBlobs(self, name)
+
+    def built_by(self, owner: str | None) -> ScopedBlobs:
+        """Return the blobs of an owner's unpushed images."""
+        return self.scope(f"{BUILT_REPOSITORY} {owner}")
 
     @contextmanager
     def draft(self) -> Iterator[Path]:
@@ -93,8 +96,8 @@ class ImageFiles:
 
         async def list_unused() -> list[CachedItem]:
             started_ns = time.time_ns()
-            for digest in filter(None, map(built_digest, needed())):
-                await self.built.find_image(digest)  # marks its files as used
+            for name in filter(built_digest, needed()):
+                await self.built_by(built_owner(name)).find_image(built_digest(name))  # marks its files as used
             times = {path: facts.st_mtime_ns for path, facts in await run_in_thread(self._listed)}
             return [
                 CachedItem(name=f"blob={path.name[:12]}", used_ns=ns, evict=partial(run_in_thread, _evict, path, ns))

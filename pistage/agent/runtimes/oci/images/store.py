@@ -57,7 +57,7 @@ from pistage.agent.runtimes.oci.tools import ToolError, call_tool
 from pistage.background import run_concurrently, run_in_thread, wait_at_most
 from pistage.config.services import AgentConfig
 from pistage.core import limits
-from pistage.core.plans.builds import BUILT_REPOSITORY, built_digest
+from pistage.core.plans.builds import built_digest, built_owner
 from pistage.core.plans.plan import RegistryAuth
 from pistage.core.plans.registries import digest_in, with_digest
 from pistage.errors import Code, PistageError
@@ -219,7 +219,8 @@ class ImageStore:
     async def _find_packed(self, reference: ImageReference) -> tuple[ImageContents, LayerSource] | None:
         """Return an image that is in an image archive or was built on this agent, and the source of its layers."""
         if digest := built_digest(str(reference)):
-            return None if (built := await self._files.built.find_image(digest)) is None else (built, self._files.built)
+            blobs = self._files.built_by(built_owner(str(reference)))
+            return None if (built := await blobs.find_image(digest)) is None else (built, blobs)
         return await self._archives.find(reference)
 
     def _record_of(self, reference: ImageReference) -> NameRecord | None:
@@ -425,7 +426,8 @@ class ImageStore:
         too_large = RegistryError("it is larger than the agent's images_max")
         if sum(layer.size for layer in layers) > left_bytes:
             raise too_large
-        (progress := self.progress_of(reference)).begin(is_from_registry=source.origin not in {"", BUILT_REPOSITORY})
+        progress = self.progress_of(reference)
+        progress.begin(is_from_registry=bool(source.origin) and not built_digest(str(reference)))
         progress.sizes.update({layer.diff_id: layer.size for layer in layers})
 
         async def fetch(layer: ImageLayer) -> None:

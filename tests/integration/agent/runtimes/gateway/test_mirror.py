@@ -17,11 +17,11 @@ from pistage.agent.capacity import architecture
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.documents import RegistryError, digest_of
 from pistage.agent.runtimes.common.registry.image_files import SendBlob
-from pistage.agent.runtimes.common.registry.logins import AttemptLogins
 from pistage.agent.runtimes.gateway.mirror import RegistryMirror
 from pistage.agent.runtimes.oci.images.store import ImageStore
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.config.services import AgentConfig
+from pistage.value import replace
 from pistage.wire import Assign
 from pistage.wire.secrets import RegistryLogin
 from tests.support.agent.fake_master import script, task
@@ -67,7 +67,7 @@ async def registry() -> AsyncIterator[FakeRegistry]:
 async def pullers(tmp_path: Path, registry: FakeRegistry) -> AsyncIterator[Pullers]:
     """Yield a function that starts the same agent again, with one attempt whose stored login has `password`."""
 
-    async def start(password: str = "", *, is_nested: bool = False, **settings: Any) -> Puller:
+    async def start(password: str = "", *, is_nested: bool = False, owner: str = "", **settings: Any) -> Puller:
         async def fetch_login(*_: object) -> RegistryLogin | None:
             return RegistryLogin(username=USER, password=password) if password else None
 
@@ -81,7 +81,8 @@ async def pullers(tmp_path: Path, registry: FakeRegistry) -> AsyncIterator[Pulle
         ids = dict.fromkeys(("attempt_id", "run_id", "run_name", "cluster_id"), "a")
         assign = Assign(**ids, fence=1, run_number=1, number=1, task=task(script("")), registries=(registry.address,))
         remarks: list[str] = []
-        mirror = RegistryMirror(store.gateway, AttemptLogins(assign, fetch_login), nested, remarks.append)
+        assign = replace(assign, image_owner=owner)
+        mirror = RegistryMirror(store.gateway, assign, fetch_login, nested, remarks.append)
         return Puller(await stack.enter_async_context(TestClient(RawTestServer(mirror.handle))), store, remarks)
 
     async with AsyncExitStack() as stack, asyncio.TaskGroup() as background:
@@ -232,6 +233,17 @@ async def test_a_built_image_is_kept_once_under_its_digest_until_it_is_evicted(
     assert all([await item.evict() for item in await gateway.files.disk_cache(list).list_unused()])
     assert not await puller.store.find_local(name)
     assert await puller.layers("docker.io/library/pistage-build", name[-64:]) is None
+
+
+async def test_a_built_image_and_its_layers_are_served_only_to_its_owner(pullers: Pullers, tmp_path: Path) -> None:
+    (name, save), repository = built(tmp_path, BASE), "docker.io/library/pistage-build"
+    owner, other, digits = await pullers(owner="a"), await pullers(owner="b"), name[-64:]
+    await owner.store.gateway.keep(f"pistage-build:a{digits}", (), save)
+    assert await owner.layers(repository, f"a{digits}") == [BASE.blob]
+    for wanted in (f"a{digits}", f"b{digits}", digits, f"sha256:{digits}"):
+        assert await other.get(repository, f"manifests/{wanted}") is None
+    assert await other.get(repository, f"blobs/{BASE.digest}") is None
+    assert not await other.store.find_local(f"pistage-build:b{digits}")
 
 
 async def test_an_archive_that_does_not_match_the_name_is_refused(pullers: Pullers, tmp_path: Path) -> None:

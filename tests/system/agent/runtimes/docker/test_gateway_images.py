@@ -7,9 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from pistage.agent.runtimes.common.contract import ExecutionError, no_login
+from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.registry.documents import digest_of
 from pistage.agent.runtimes.docker.resources import DockerResources
 from pistage.config.services import AgentConfig
+from tests.support.agent.fake_master import an_assign, script, task
+from tests.support.agent.fake_notes import Notes
 from tests.support.engine import require_engine
 from tests.support.image_archives import CONFIG, LAYER, MANIFEST
 from tests.support.oci_images import Layer, entry, tar_of
@@ -41,6 +45,24 @@ def a_build(layer: Layer, architecture: str) -> tuple[str, bytes]:
     claim = [{"Config": config_file, "RepoTags": ["busybox:latest"], "Layers": [layer_file] * 2}]
     files = blobs | {"manifest.json": json.dumps(claim).encode()}
     return f"pistage-build:{str(top['digest'])[7:]}", tar_of(*(entry(*one) for one in files.items()))
+
+
+async def test_a_built_image_is_available_only_to_its_owner_and_not_by_id(resources: DockerResources) -> None:
+    name, archive = a_build(Layer.of(entry(secrets.token_hex(8))), resources.engine.architecture)
+    name = name.replace(":", ":a")
+
+    async def pin(image: str, owner: str) -> str:
+        assign = an_assign(task(script("true"), image=image), image_owner=owner)
+        return await AttemptTags(resources.tags, assign, Notes(), no_login).pin(image, None)
+
+    await resources.gateway.keep(name, (), lambda write: write(archive))
+    try:
+        image_id = await pin(name, "a")
+        for alias in (name, f"library/{name}", image_id, image_id[7:19]):
+            with pytest.raises(ExecutionError, match="built without a push"):
+                await pin(alias, "b")
+    finally:
+        await resources.engine.remove_image(name)
 
 
 async def test_a_built_image_is_loaded_under_its_own_names_saved_and_evicted(resources: DockerResources) -> None:

@@ -75,23 +75,30 @@ if [ "$has_docker" ]; then
 fi &
 copying=$!
 
-for tree in $(awk '$2 ~ "^/sys" && $4 ~ "^ro," {{print $2}}' /proc/mounts); do mount -o remount,bind,rw "$tree"; done
+for tree in $(awk '$2 ~ "^/sys" && $4 ~ "^ro," {{print $2}}' /proc/mounts); do
+  mount -o remount,bind,rw "$tree" || :  # a rootless engine cannot change some of them
+done
 own=$(sed -n 's/^0:://p' /proc/self/cgroup)
 if [ -e /sys/fs/cgroup/cgroup.controllers ] && cd "/sys/fs/cgroup$own" && mkdir -p init 2>/dev/null; then
-  # A cgroup v2 passes its controllers to children only if it has no processes of its own.
-  for _ in 1 2 3 4 5; do
+  # A cgroup v2 passes its controllers to children only if it has no processes of its own. The agent's health
+  # check may be entering it.
+  for _ in $(seq 100); do
     while read -r pid; do echo "$pid" >init/cgroup.procs || :; done <cgroup.procs
     sed 's/[^ ][^ ]*/+&/g' cgroup.controllers >cgroup.subtree_control && break
+    sleep 0.02
   done
   set -- --cgroup-parent "${{own%/}}/docker" "$@"
 fi
 mount --make-rshared / || :
-iptables -nL >/dev/null || PATH=/usr/local/sbin/.iptables-legacy:$PATH
+# If the network has legacy rules, the machine may lack the kernel modules that the nftables backend needs for NAT.
+if grep -qs . /proc/net/ip_tables_names || ! iptables -t nat -nL >/dev/null; then
+  PATH=/usr/local/sbin/.iptables-legacy:$PATH
+fi
 if grep -qx 'nameserver 127.0.0.11' /etc/resolv.conf; then
   # Containers cannot reach Docker's resolver on loopback, so the engine would give them a public name server.
   echo 1 >/proc/sys/net/ipv4/conf/default/route_localnet
   for protocol in udp tcp; do
-    port=$(awk '$2 ~ /^0B00007F:/ && $3 ~ /:0000$/ {{print substr($2, 10); exit}}' /proc/net/$protocol)
+    port=$(awk '$2 ~ /^(0B00007F|7F00000B):/ && $3 ~ /:0000$/ {{print substr($2, 10); exit}}' /proc/net/$protocol)
     for chain in PREROUTING OUTPUT; do
       iptables -t nat -I $chain -d {_RESOLVER} -p $protocol --dport 53 -j DNAT --to "127.0.0.11:$((0x$port))"
     done

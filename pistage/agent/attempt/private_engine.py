@@ -24,6 +24,7 @@ from pistage.core.plans.build_options import BuildOptions
 from pistage.core.plans.builds import ENGINE_HOST
 from pistage.core.plans.plan import Step
 from pistage.core.plans.registries import registry_of
+from pistage.core.runtimes import PullPolicy
 from pistage.value import replace
 from pistage.wire import Assign
 
@@ -42,6 +43,7 @@ class AttemptEngine:
         self._started: asyncio.Queue[RunningCommand] = asyncio.Queue(1)  # the engine starts once
         self._gateway: AttemptGateway | None = None
         self._has_gateway = asyncio.Event()
+        self._pulls: dict[str, PullPolicy | None] = {}  # the policies of the running builds, by step id
 
     @asynccontextmanager
     async def followed(self) -> AsyncIterator[None]:
@@ -80,12 +82,21 @@ class AttemptEngine:
             self._has_gateway.set()
             await self._gateway.connect()
 
-    async def before_build(self, options: BuildOptions) -> None:
-        """Give the engine access to a build's registries on the agent's loopback. Raises ExecutionError on failure."""
-        if self._gateway is not None:
-            self._gateway.use_policy(options.pull)
+    async def before_step(self, step: Step, options: BuildOptions | None) -> None:
+        """Set the engine's pull policy, and let it reach a build's loopback registries. Call `after_step` in any case.
+
+        The policy is that of the latest running build, or else the agent's. Raises ExecutionError on failure.
+        """
+        if self._gateway is None:
+            return
+        if options is not None:
+            self._pulls[step.id] = options.pull
             # Without a login, reading works through the mirror.
             await self._gateway.expose({*map(registry_of, options.pushed_names), *options.logins})
+        await self._gateway.use_policy(next(reversed(self._pulls.values()), None))
+
+    def after_step(self, step: Step) -> None:
+        self._pulls.pop(step.id, None)
 
     async def after_build(self, step: Step, options: BuildOptions) -> None:
         """Copy the image of a successful build to the agent, unless it was pushed. Raises ExecutionError on failure."""

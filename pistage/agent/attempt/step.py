@@ -418,11 +418,15 @@ class StepRunner:
             if ended.code != 0:
                 return ended
         key = f"{step.id}-retry{number}" if number else step.id
-        if (build := self._builds.get(step.id)) is not None:
-            with suppress(StoppedError):  # the stop is handled when the command starts
-                async with self._brake.scope(bounds.deadline, cases=bounds.cases):
-                    await self._engine.before_build(build.options)
-        ended = await self._command(step, self._command_of(step, key), output, bounds)
+        build = self._builds.get(step.id)
+        try:
+            if self._assign.task.needs_engine:
+                with suppress(StoppedError):  # the stop is handled when the command starts
+                    async with self._brake.scope(bounds.deadline, cases=bounds.cases):
+                        await self._engine.before_step(step, None if build is None else build.options)
+            ended = await self._command(step, self._command_of(step, key), output, bounds)
+        finally:
+            self._engine.after_step(step)
         if build is not None and ended.code == 0:
             async with self._brake.scope(bounds.deadline, cases=bounds.cases):
                 await self._engine.after_build(step, build.options)

@@ -65,9 +65,7 @@ class EngineSource:
             image = await self._images.engine.image(name)
         self._untraced.pop(name, None)
         if image is not None and _is_alias_of_built(image, name):
-            raise failed_pull(
-                name, "it was built without a push, so only the output `image` can name it", None
-            )
+            raise failed_pull(name, "it was built without a push, so only the output `image` can name it", None)
         if image is None or digest_in(name):
             return "" if image is None else name
         digests = _digests_of(image, name)

@@ -92,7 +92,7 @@ class AttemptGateway:
     async def connect(self) -> None:
         """Make the engine use the mirror, and wait until that works. Raises ExecutionError on failure."""
         # The first line stops the engine from pulling from the registry itself.
-        lines = ['capabilities = ["push"]'] if self._store.own.tags.default is PullPolicy.NEVER else []
+        lines = ['capabilities = ["push"]'] if self._mirror.policy is PullPolicy.NEVER else []
         lines += [f'[host."http://127.0.0.1:{MIRROR_PORT}"]', 'capabilities = ["pull", "resolve"]']
         directories = shlex.join(f"{_CONFIGURATION}/{one}" for one in ("_default", *self._insecure))
         script = f"mkdir -p {directories} && printf '%s\\n' {shlex.join(lines)} >{_CONFIGURATION}/_default/hosts.toml"
@@ -102,9 +102,11 @@ class AttemptGateway:
         except TimeoutError:
             raise _unreachable() from None
 
-    def use_policy(self, pull: PullPolicy | None) -> None:
-        """Resolve tags with the pull policy of a build from here on. None selects the agent's default."""
-        self._mirror.policy = pull or self._store.own.tags.default
+    async def use_policy(self, pull: PullPolicy | None) -> None:
+        """Apply a pull policy from here on, or the agent's default for None. Raises ExecutionError on failure."""
+        before, self._mirror.policy = self._mirror.policy, pull or self._store.own.tags.default
+        if (before is PullPolicy.NEVER) != (self._mirror.policy is PullPolicy.NEVER):
+            await self.connect()
 
     async def expose(self, registries: Iterable[str]) -> None:
         """Let the engine reach those of `registries` that are on the agent's loopback.

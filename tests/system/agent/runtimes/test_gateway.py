@@ -15,6 +15,7 @@ from pistage.core.attempt_events import Finished
 from pistage.core.model import State
 from pistage.core.plans.builds import BUILT_REPOSITORY, ENGINE_IMAGE, Build, BuildValue
 from pistage.core.plans.plan import FailureClass, Step, Task
+from pistage.core.runtimes import PullPolicy
 from tests.support import nightly as by_night
 from tests.support.agent.agent_process import AgentProcess, agent_process
 from tests.support.agent.fake_master import FakeMaster, info_of, script, task
@@ -137,6 +138,24 @@ async def test_each_platform_of_a_registry_image_has_its_own_content(
     text = f"""echo FROM {registry}/base:1 >Dockerfile; docker build --platform linux/amd64,linux/s390x -o out .
         cat out/*/name; docker pull {registry}/base:1 | grep -o ' sha256:.*'"""
     assert await output_of(master, with_docker(text)) == f"amd64s390x {digest}\n"
+
+
+@nightly
+async def test_the_pull_policy_of_a_build_binds_the_engine_until_the_build_ends(
+    master: FakeMaster, agent: AgentProcess, registry: str
+) -> None:
+    await output_of(master, building("FROM scratch\nCOPY Dockerfile /", f"{registry}/base:1", push=True))
+
+    def never_pulling(base: str) -> Task:
+        build = Step(id="2", name="2", context="c2", build=Build(pull=PullPolicy.NEVER))
+        first = script(f"printf 'FROM {base}\\nCOPY Dockerfile /' >Dockerfile")
+        last = script(f"docker pull {registry}/base:1", id="3")
+        return task(first, build, last, image=ENGINE_IMAGE, has_docker=True, shares_workspace=True, names_env=True)
+
+    end = await master.run(work := never_pulling(f"{registry}/base:1"), is_trusted=True)
+    assert end.result.state is State.FAILED
+    assert "not found" in (errors := errors_of(master, end, work)) and "dial tcp" not in errors
+    await output_of(master, never_pulling("scratch"))
 
 
 @nightly

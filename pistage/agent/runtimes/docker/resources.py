@@ -55,8 +55,8 @@ class DockerResources:
         self.images.on_pulled = partial(self.image_source.find_local, is_pulled=True)
         self.tags = TagResolver(self.image_source, settings.pull)
         files = ImageFiles(settings, lambda: ImagePlatform(architecture=self.engine.architecture))
-        own, registries = GatewayImages(self.engine, self.own_images, self.tags, files), RegistryClient(files=files)
-        self.gateway = GatewayStore(settings, own, files, registries)
+        own = GatewayImages(self.engine, self.own_images, self.tags, files)
+        self.gateway = GatewayStore(settings, own, files, RegistryClient(settings.registry_mirrors, files=files))
         self.shared_paths = SharedPaths(self.engine)
         self.objects = NetworksAndVolumes(self.engine, self.complete_call)
         self.binds = BindPolicy(

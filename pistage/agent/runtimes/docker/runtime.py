@@ -99,7 +99,7 @@ class DockerRuntime(DockerResources):
         self.log_driver = "json-file" if facts.is_podman else "local"  # Podman has no `local` driver
         self.has_cgroup_v2 = facts.has_cgroup_v2
         self.registry_flags = _registry_flags(facts.info)
-        self.gateway.registries.mirrors = {**_hub_mirror(facts.info), **self.gateway.settings.registry_mirrors}
+        self.gateway.registries.public_mirrors = _hub_mirror(facts.info)
         self.image_source.is_podman = facts.is_podman
         self.image_source.digests_prove_origin = not (facts.is_podman or has_containerd_store(facts.info))
         self.loses_newlines = self.log_driver == "local" and engine.api_version < _KEEPS_NEWLINES

@@ -58,7 +58,9 @@ class RegistryClient:
     def __init__(
         self, mirrors: Mapping[str, str] | None = None, *, timeout_s: float = 120.0, files: ImageFiles | None = None
     ) -> None:
-        self.mirrors, self._timeout_s, self._files = mirrors or {}, timeout_s, files
+        self._mirrors, self._timeout_s, self._files = mirrors or {}, timeout_s, files
+        #: Further mirrors, which are used only without credentials, because they may lack private images.
+        self.public_mirrors: Mapping[str, str] = {}
         self._session: aiohttp.ClientSession | None = None
         self._known: dict[tuple[ImageReference, ImagePlatform, bytes], _Known] = {}
 
@@ -120,8 +122,9 @@ class RegistryClient:
 
     def repository(self, reference: ImageReference, auth: RegistryAuth | None) -> ImageRepository:
         """Return a client for the repository of an image."""
+        mirrors = self._mirrors if auth and auth.username else {**self.public_mirrors, **self._mirrors}
         return ImageRepository(
-            self._client(), registry_url(reference.registry, self.mirrors), reference.repository, auth, self._files
+            self._client(), registry_url(reference.registry, mirrors), reference.repository, auth, self._files
         )
 
     async def _find(

@@ -157,6 +157,15 @@ async def test_a_private_image_needs_a_working_login_even_if_it_is_cached(
     assert registry.asked.count(("GET", BASE.digest)) == 1
 
 
+async def test_a_public_mirror_does_not_hide_private_images(pullers: Pullers, registry: FakeRegistry) -> None:
+    async with FakeRegistry.serving() as mirror:
+        mirror.push("shop", [TOP])
+        for password, repository, expected in (("", "shop", TOP), (PASSWORD, "private/shop", BASE)):
+            puller = await pullers(password)
+            puller.store.gateway.registries.public_mirrors = {registry.address: f"http://{mirror.address}"}
+            assert await puller.layers(registry.push(repository, [BASE])) == [expected.blob]
+
+
 async def test_a_registry_inside_the_attempt_is_not_shadowed(pullers: Pullers, registry: FakeRegistry) -> None:
     assert await (await pullers(is_nested=True)).layers(registry.push("shop", [BASE])) is None
 

@@ -9,6 +9,7 @@ import shlex
 from collections.abc import Callable, Mapping, Sequence
 from math import isnan
 
+from pistage.core import limits
 from pistage.core.definition.templates.pattern import InputPattern, PatternError
 from pistage.core.definition.templates.values import (
     Boolean,
@@ -23,7 +24,6 @@ from pistage.core.definition.templates.values import (
 from pistage.core.values.scalars import ScalarKind, kind_of
 
 Filter = Callable[..., Value]
-_COMPILING_BYTES = 5_000  # the charge for compiling a regular expression
 
 
 def _sized(fuel: Fuel, value: Value, name: str) -> str | Sequence[Value] | Mapping[str, Value]:
@@ -80,12 +80,19 @@ def _split(fuel: Fuel, value: Value, separator: Value = None) -> Value:
 
 
 def _matches(fuel: Fuel, value: Value, pattern: Value) -> Value:
+    """Search `value` for a regular expression, at a charge that follows RE2's worst case.
+
+    Parsing is slow for Unicode classes. A search may visit every instruction of the program for each byte.
+    """
     text, source = text_of(value, fuel), text_of(pattern, fuel)
-    fuel.burn(_COMPILING_BYTES + len(text) * (1 + len(source) // 20))
+    fuel.burn(2_000 + 100 * len(source) + 20_000 * source.lower().count("\\p"))
     try:
-        return InputPattern(source).matches(text)
+        compiled = InputPattern(source)
     except PatternError as error:
+        fuel.burn(limits.INPUT_PATTERN_MEMORY_BYTES_MAX)
         raise TemplateError(f"the pattern of the filter 'matches' {error.message}", error.hint) from None
+    fuel.burn(compiled.instructions * (30 + len(text.encode()) // 4))
+    return compiled.matches(text)
 
 
 def _number(fuel: Fuel, value: Value) -> int | float:

@@ -46,6 +46,11 @@ class InputPattern:
         finally:
             re2.purge()  # otherwise re2 caches the last 128 expressions and their memory
 
+    @property
+    def instructions(self) -> int:
+        """Return the size of the compiled program, in which repetitions are expanded."""
+        return int(self._expression.programsize)
+
     def matches(self, text: str) -> bool:
         """Return whether `text` contains a match."""
         return self._expression.search(text) is not None

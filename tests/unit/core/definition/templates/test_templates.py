@@ -208,6 +208,14 @@ def test_matches_searches_for_a_regular_expression() -> None:
         rendered("{{ .repo | matches('(') }}")
 
 
+@pytest.mark.parametrize(
+    ("pattern", "size", "calls"), [("a[ab]{1000}c", 100_000, 1), ("(?i)[" + r"\PL" * 300 + "]", 0, 3)]
+)
+def test_matches_is_charged_for_repetitions_and_unicode_classes(pattern: str, size: int, calls: int) -> None:
+    with pytest.raises(TemplateError, match="in total"):
+        render(parse_template("{{ .x | matches(.p) }}" * calls), {"x": "a" * size, "p": pattern}, Fuel())
+
+
 def test_template_work_without_output_is_limited() -> None:
     with pytest.raises(TemplateError, match="in total"):
         render(parse_template("{{ .x | upper | lower | length }}" * 1000), {"x": "x" * 2**17}, Fuel())

@@ -29,6 +29,7 @@ _FEATURES: Final = {
     Feature.VARIABLES: "$PISTAGE_ENV",
     Feature.MATRIX: "matrices, may_fail, retry.on of steps and cleanup_timeout",
     Feature.FILES: "artifacts and caches",
+    Feature.ORIGINAL_PATHS: "a list in files",
     Feature.PLUGINS: "plugin settings",
     Feature.STEP_SHELL: "the keys shell and compat",
     Feature.SECRETS: "secrets",
@@ -246,6 +247,8 @@ def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912 - one branch
         yield Feature.MATRIX
     if task.artifacts or task.files or task.reports or any(step.cache for step in task.steps()):
         yield Feature.FILES
+    if any(one.keeps_paths for one in task.files):
+        yield Feature.ORIGINAL_PATHS
     if any(step.is_plugin for step in task.steps()):
         yield Feature.PLUGINS
     if any(step.shell or step.compat for step in task.steps()):

@@ -76,6 +76,7 @@ class Feature(StrEnum):
     OUTPUTS = "outputs"  # values that are passed to later tasks
     MATRIX = "matrix"  # matrix jobs, and the pipeline keys for failure handling and cleanup
     FILES = "files"  # artifacts, caches and reports
+    ORIGINAL_PATHS = "original_paths"  # `files` as a list; an older agent would keep the files' old times
     PLUGINS = "plugins"  # the variables that plugin images of other CI tools read
     SECRETS = "secrets"
     KEPT_PASSWORDS = "kept_passwords"  # registry passwords that are referenced by secret name

@@ -59,7 +59,7 @@ def converted_pipeline(root: MapNode, conversion: Conversion) -> Draft:
     root = whole_document(root, conversion, draft)
     texts = texts_in(root)
     draft["on"] |= {"pull_request": True} if "merge_request" in texts.lower() else {}
-    draft["on"] |= {"manual": True} if re.search(r"\bweb\b(?![/.-])", texts) else {}
+    draft["on"] |= {"manual": True} if re.search(r"\bweb\b(?![/.-])|\bpushes\b|!= *.push\b", texts) else {}
     variables = JobVariables(conversion=conversion, written={})
     with conversion.attempt(draft, root.keys.get("variables", root), "variables"):
         variables = _global_variables(root, draft, conversion)
@@ -159,11 +159,11 @@ def _connect(job: GitLabJob, jobs: Sequence[GitLabJob]) -> list[GitLabJob]:
     """
     job.variables.conversion.spend(len(jobs))
     if job.node.get("needs") is None:
-        sources = sorted(
-            (one for one in jobs if one.stage < job.stage and not one.is_optional), key=lambda one: one.stage
-        )
-        last = max((one.stage for one in sources if _waits_for_stages(one)), default=0)
-        needed = [one for one in sources if one.stage >= last]
+        earlier = sorted((one for one in jobs if one.stage < job.stage), key=lambda one: one.stage)
+        last = max((one.stage for one in earlier if _waits_for_stages(one) and not one.is_optional), default=0)
+        needed = [one for one in earlier if one.stage >= last and not one.is_optional]
+        # People start manual jobs in order, so a manual job gets the artifacts of an optional one.
+        sources = [one for one in earlier if not one.is_optional or job.task.get("approve")]
     else:
         items = [
             as_mapping(one, "job", "artifacts", "optional") if isinstance(one, MapNode) else one
@@ -175,8 +175,12 @@ def _connect(job: GitLabJob, jobs: Sequence[GitLabJob]) -> list[GitLabJob]:
                 job.variables.conversion.todo(job.task, job.node, f"'needs': there is no task '{shortened(name)}'")
         needed = [one for one in jobs if one.origin in named]
         sources = [one for one in needed if not _says(named[one.origin], "artifacts", "false")]
-        for one in (one for one in needed if one.is_optional):
-            one.task["may_fail"] = None  # otherwise this job would run after a rejection
+        for one in needed:
+            _check_need(job, one, is_optional=_says(named[one.origin], "optional", "true"))
+            if one.is_optional:
+                one.task["may_fail"] = None  # otherwise this job would run after a rejection
+    if job.task.get("when") == "failure" and not needed:
+        job.variables.conversion.change(job.node, f"'{shortened(job.name)}' can never run: no job before it can fail")
     if (chosen := job.node.get("dependencies")) is not None:
         sources = [one for one in sources if one.origin in as_texts(chosen)]
     job.task["needs"] = list(dict.fromkeys(one.name for one in (*needed, *(s for s in sources if "outputs" in s.task))))
@@ -190,6 +194,17 @@ def _connect(job: GitLabJob, jobs: Sequence[GitLabJob]) -> list[GitLabJob]:
         given[name] = f"{output} if {output} != '' else {atom(other)}" if other else output
     job.variables = replace(job.variables, given=given)
     return sources
+
+
+def _check_need(job: GitLabJob, needed: GitLabJob, *, is_optional: bool) -> None:
+    """Report where `job` would run although `needed` did not. A skipped task blocks nothing, unlike a GitLab job."""
+    conversion, name, own, other = job.variables.conversion, shortened(needed.origin), job.rule, needed.rule
+    if needed.task.get("when") == "failure" and job.task.get("when") != "always":
+        conversion.todo(job.task, job.node, f"'needs': '{name}' runs only after a failure: make both jobs one task")
+    elif own and other and not is_optional:
+        is_implied = other.condition in {"true", own.condition, ".git.event != 'pull_request'"}
+        if not is_implied or other.paths not in {(), own.paths}:
+            conversion.change(job.node, f"tasks that need '{name}' run even if it is skipped, which GitLab refuses")
 
 
 def _take_artifacts(job: GitLabJob, sources: Sequence[GitLabJob]) -> None:

@@ -61,7 +61,7 @@ _ANY_RUNNER: Final = re.compile(r"docker|linux|shared|gitlab-org|saas-linux-\w+-
 _UNITS: Final = {"d": 86_400, "h": 3_600, "m": 60, "s": 1, "w": 604_800, "mo": 2_592_000, "y": 31_536_000}
 #: Variables that connect a job to its `dind` service.
 _OF_DIND: Final = re.compile(r"DOCKER_(?:HOST|TLS_CERTDIR|TLS_VERIFY|CERT_PATH|DRIVER)")
-_DIND_HOST: Final = re.compile(r"tcp://(?:docker|dind|docker-dind|thedockerhost|localhost|127\.0\.0\.1):237[56]/?")
+_DIND_HOSTS: Final = ("docker", "dind", "docker-dind", "thedockerhost", "localhost", "127.0.0.1")
 OF_REGISTRY: Final = {"CI_REGISTRY": ".registry", "CI_REGISTRY_IMAGE": ".registry ~ '/' ~ (.git.repository | lower)"}
 
 
@@ -99,7 +99,7 @@ def jobs_of(name: str, root: MapNode, variables: JobVariables, *, has_merges: bo
         with conversion.attempt(job.task, node, "parallel"):
             _set_matrix(job)
         with conversion.attempt(job.task, node.keys.get("rules", node), "rules" if node.get("rules") else "only"):
-            if said := node.get("rules"):
+            if (said := node.get("rules")) and as_items(said):
                 rules = rules_of(said, job.variables, usual=as_text(node.get("when")) or "on_success")
             else:
                 rules = [refs_rule_of(node, job.variables, has_workflow=not has_merges)]
@@ -292,9 +292,11 @@ def _add_step(job: GitLabJob, name: str, before: list[str], lines: list[str], **
     conversion, variables = job.variables.conversion, job.variables
     exports = list(job.exports.values())
     commands = [line.rstrip("\n") for line in (*exports, *before, *lines)]
+    conversion.spend(sum(len(line) // 10 + 20 * line.count("=") for line in commands))
     step: Draft = {"name": name, **keys}
     job.task.setdefault("steps", []).append(step)
     known = {*(variables.written.keys() - job.exports.keys()), *variables.matrix, *variables.given}
+    known |= {"DOCKER_HOST"} if job.task.get("docker") else set()
     for variable, kind, at in list(unset_variables(commands, known)):
         said = f"nothing in this file sets ${shortened(variable)}"
         if kind is UnsetVariable.SECRET:
@@ -316,7 +318,18 @@ def _add_step(job: GitLabJob, name: str, before: list[str], lines: list[str], **
 def _check_programs(job: GitLabJob, script: str) -> None:
     if has_command(script, "systemctl|snap"):
         raise NotConvertedError("containers have no systemd: use 'services'")
-    if not has_word(script, "docker|docker-compose") or job.task.get("docker") or _has_remote_engine(job):
+    if _has_remote_engine(job):
+        return
+    if found := re.search(r"\$\{?(DOCKER_(?:TLS_CERTDIR|TLS_VERIFY|CERT_PATH|DRIVER))\b", script):
+        raise NotConvertedError(
+            f"the engine of docker: true needs no TLS and no options: remove the use of ${found[1]}"
+        )
+    if job.task.get("docker"):
+        return
+    if not has_word(script, "docker|docker-compose"):
+        if job.variables.written.get("DOCKER_HOST"):
+            said = "DOCKER_HOST of jobs without 'dind': if they use the runner's engine, write docker: true"
+            job.variables.conversion.drop(job.node, said)
         return
     if not only_publishes_images(script):
         hint = "write docker: true if no image or container must outlast the task, and otherwise run it over SSH"
@@ -327,14 +340,14 @@ def _check_programs(job: GitLabJob, script: str) -> None:
 
 def _has_remote_engine(job: GitLabJob) -> bool:
     """Return whether the job's DOCKER_HOST names an engine other than a `dind` service."""
-    host = job.variables.written.get("DOCKER_HOST", "")
-    has_dind = "dind" in texts_in(job.node.get("services") or as_mapping(None))
-    return (
-        bool(host)
-        and not host.startswith("unix:")
-        and not _DIND_HOST.fullmatch(host)
-        and (not has_dind or "ssh:" in host)
-    )
+    if not job.variables.written.get("DOCKER_HOST"):
+        return False
+    address = job.variables.constant("$DOCKER_HOST") or ""
+    services = [texts_in(one) for one in as_items(job.node.get("services"))]
+    words = re.split(r"[\s,:]", " ".join(one for one in services if "dind" in one))
+    hosts = {*_DIND_HOSTS, *(word.replace("/", slash) for word in words for slash in ("-", "__"))}
+    found = re.fullmatch(r"tcp://([\w.-]+)(?::\d+)?/?", address)
+    return not (address.startswith("unix:") or (found and found[1] in hosts))
 
 
 def _set_image(job: GitLabJob, node: Node) -> None:
@@ -363,7 +376,7 @@ def _add_services(job: GitLabJob, node: Node) -> None:
     for item in as_items(node):
         known = ("name", "alias", "command", "variables", "pull_policy")
         if re.search(r"\bdind\b", as_text(item.get("name") if isinstance(item, MapNode) else item)):
-            job.task["docker"] = True
+            job.task["docker"] = not _has_remote_engine(job) or None
             if isinstance(item, MapNode) and (item.get("command") or as_text(item.get("alias")) not in {"", "docker"}):
                 job.variables.conversion.drop(item, "the options of 'dind': the engine's only host name is 'docker'")
             continue

@@ -14,13 +14,21 @@ from pistage.core.plans.compat import is_set_by
 from pistage.core.plans.plan import Compat
 from pistage.core.values.nodes import shortened
 
-#: Matches where a script sets a variable. `NAME=$NAME` and `NAME=$NAME/x` do not count, because they need an outside
-#: value. Neither does the argument of an option, which is the first group.
-_ASSIGNED: Final = re.compile(
-    r"""(?<![^\s;&|({])(-[\w-]{1,50} )?([A-Za-z_]\w{0,99})"""
-    r"""(?:\+=|=(?!"\$\{?\2\}?"|"?\$\{?\2\}?/|\$(?:\2\b|\{\2\})(?!:)))"""
+_VALUE: Final = r"""(?>(?:\$\([^)]*|`[^`]*`?|"(?:\\.|[^"\\])*"?|'[^']*'?|[^\s;&|][^\s;&|$`"']*)*)"""
+_ASSIGNMENT: Final = re.compile(rf"([A-Za-z_]\w{{0,99}})\+?=({_VALUE})")
+_COMMAND: Final = re.compile(
+    r"(?m)(?:^|[;&|(){`]|(?<![\w./-])(?:(?:if|while|until|then|do|else|let|export|readonly) |(?=for )))[ \t]*+(?=\w)"
 )
-_DECLARED: Final = re.compile(r"\bfor[ (]+(\w+)|\b(?:read|local|declare|getopts|mapfile|readarray) ([^\n;&|<=]*)")
+#: How a command sets variables: its assignments, and then the names that it declares. An argument that looks like an
+#: assignment, as in `make NAME=1`, sets nothing.
+_SETTING: Final = re.compile(
+    rf"(?P<assigned>(?:(?:(?:local|declare)(?: -\w+)? )?[A-Za-z_]\w{{0,99}}\+?={_VALUE}[ \t]*)*)"
+    r"(?P<declared>for +\w+ +in\b|(?:read|local|declare|getopts|mapfile|readarray) [^\n;&|<=]{0,200})?"
+)
+_SETTING_CHARS_MAX: Final = 500
+_DEFERS: Final = re.compile(r"\w ?\(\)\s{0,20}\{|\b(?:function|trap) ")  # code that runs later than it is written
+_DOCKER_COMMAND: Final = re.compile(r"\bdocker[ -][^\n;&|]*")
+_PASSED_ON: Final = re.compile(r"( (?:-e|--env|--build-arg)[ =])(?=[A-Z][A-Z0-9_]*(?!\S))")
 _READ: Final = re.compile(r'(?<!\\)(-[nz] "?)?\$(?:\{[#!]?([A-Za-z_]\w*)(:?[-=+?])?|([A-Za-z_]\w*))', re.ASCII)
 #: Text in which `$` has another meaning: comments, literal here-documents, and programs in other languages.
 _NOT_SHELL: Final = re.compile(
@@ -52,28 +60,58 @@ class UnsetVariable(Enum):
 
 
 def unset_variables(lines: Sequence[str], known: Collection[str]) -> Iterator[tuple[str, UnsetVariable, int]]:
-    """Yield each variable that the commands `lines` read, unless they set it or it is `known`.
+    """Yield each variable that the commands `lines` read before they set it, unless it is `known`.
 
     The number is the index of the first command that reads it.
     """
-    lines = [_NOT_SHELL.sub("", line) for line in lines]
-    script = "\n".join(lines)
-    assigned = {name for option, name in _ASSIGNED.findall(script) if not option}
-    assigned.update(*(f"{one} {more}".split() for one, more in _DECLARED.findall(script)))
+    lines = [_expansions_of(line) for line in lines]
+    script, start = "\n".join(lines), 0
+    settings = _first_settings(script)
+    deferred_at = found.start() if (found := _DEFERS.search(script)) else len(script)
     reads: dict[str, list[tuple[int, str]]] = {}
     for at, line in enumerate(lines):
         expanded = {one[2] or one[4] for one in _READ.finditer(_QUOTED.sub(r"\1", line))}
-        for test, braced, default, bare in _READ.findall(line):
+        for read in _READ.finditer(line):
+            name, position = read[2] or read[4], start + read.start()
+            value = settings.get(name)
+            if value is not None and (position >= value.stop or deferred_at < position < value.start):
+                continue
+            is_extended = value is not None and position in value and _extends(name, script[value.start : value.stop])
             # A name in single quotes may still be expanded, as in `sh -c`. A lowercase one is usually just text.
-            if (name := braced or bare).isupper() or name in expanded:
-                reads.setdefault(name, []).append((at, test or default))
+            if name.isupper() or name in expanded:
+                reads.setdefault(name, []).append((at, read[1] or read[3] or ("+=" if is_extended else "")))
+        start += len(line) + 1
     sourced_at = next((at for at, line in enumerate(lines) if _SOURCES.search(line)), len(lines))
     for name, places in reads.items():
-        if not (name in known or name in assigned or is_of_system(name) or is_set_by(Compat.GITLAB, name)):
+        if not (name in known or is_of_system(name) or is_set_by(Compat.GITLAB, name)):
             first, handling = places[0]
             is_handled = all(how for _, how in places) or handling.endswith("=") or handling[:2] in {"-n", "-z"}
             is_login = all(" login " in lines[at] for at, _ in places)
             yield name, _kind_of(name, is_handled=is_handled, is_sourced=sourced_at < first, is_login=is_login), first
+
+
+def _expansions_of(command: str) -> str:
+    """Return a command in which `$NAME` marks each use of a variable, including that of `docker run -e NAME`."""
+    command = _NOT_SHELL.sub("", command).replace("\\\n", " ")
+    return _DOCKER_COMMAND.sub(lambda one: _PASSED_ON.sub(r"\1$", one[0]), command)
+
+
+def _first_settings(script: str) -> dict[str, range]:
+    """Return, for each variable that a script sets, where the first value stands."""
+    found: dict[str, range] = {}
+    starts = (one.end() for one in _COMMAND.finditer(script))
+    for command in filter(None, (_SETTING.match(script, at, at + _SETTING_CHARS_MAX) for at in starts)):
+        for one in _ASSIGNMENT.finditer(script, *command.span("assigned")):
+            found.setdefault(one[1], range(*one.span(2)))
+        for name in (command["declared"] or "").split():
+            found.setdefault(name, range(command.end(), command.end()))
+    return found
+
+
+def _extends(name: str, value: str) -> bool:
+    """Return whether `value` adds to the list in the variable `name`, as `"$CFLAGS -O2"` does."""
+    items = re.split("[: ]" if name.endswith("PATH") else " ", value.strip('"'))
+    return len(items) > 1 and not re.search(r"\$\(|`", value) and bool({f"${name}", f"${{{name}}}"} & {*items})
 
 
 def _kind_of(name: str, *, is_handled: bool, is_sourced: bool, is_login: bool) -> UnsetVariable:

@@ -9,9 +9,11 @@ from typing import Any
 
 import pytest
 
+from pistage.core import demand
 from pistage.core.definition import lint
 from pistage.core.definition.importers.crontab import CronMachine
 from pistage.core.definition.planner.importing import import_foreign_file
+from pistage.core.model import Feature
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.plan import Task
 from pistage.core.repositories.commits import PushedChanges
@@ -27,6 +29,7 @@ MERGES = "\nmr: {script: x, only: [merge_requests]}"
     ("keys", "expected"),
     [
         ("", "main topic tag"),
+        ("rules: []", "main topic tag"),
         ("only: [tags, main]", "main tag"),
         ("only: {variables: [$A == 'b']}", "main topic tag"),
         ("only: ['/^v[0-9]+$/', '/^M.in$/i']", "main tag"),
@@ -126,6 +129,15 @@ def test_a_matrix_sets_variables() -> None:
         ("script: x, variables: {TARGET: $TARGET}", "nothing in this file sets $TARGET"),
         ("script: ['TARGET=$TARGET/x', 'rm -r $TARGET']", "nothing in this file sets $TARGET"),
         ("script: ['run -e TARGET=1', 'rm -r $TARGET']", "nothing in this file sets $TARGET"),
+        ("script: ['TARGET=$(realpath $TARGET)']", "nothing in this file sets $TARGET"),
+        ("script: ['export TARGET=https://$TARGET']", "nothing in this file sets $TARGET"),
+        ("script: x, variables: {TARGET: $TARGET-test}", "nothing in this file sets $TARGET"),
+        ("script: ['rm -r $TARGET/', 'TARGET=1']", "nothing in this file sets $TARGET"),
+        ("script: ['make all TARGET=1 --env TARGET=1', 'rm -r $TARGET/']", "nothing in this file sets $TARGET"),
+        ("script: ['echo waiting for TARGET, read TARGET', 'rm -r $TARGET/']", "nothing in this file sets $TARGET"),
+        ("script: docker run -e TARGET i, services: ['docker:dind']", "nothing in this file sets $TARGET"),
+        ("script: ls $DOCKER_CERT_PATH/, services: ['docker:dind'], variables: {DOCKER_CERT_PATH: /c}", "no TLS"),
+        ("script: x, needs: [r]}\nr: {script: x, when: on_failure", "'r' runs only after a failure"),
         ("script: echo $CI_JOB_TOKEN", "$CI_JOB_TOKEN"),
         ("script: 'if ! timeout 9 docker compose up -d; then x; fi'", "engine of the runner's machine"),
         ("script: x, rules: [{exists: ['*.py']}]", "'exists'"),
@@ -245,6 +257,10 @@ a: {image: 'i:$TARGET', script: echo $NOTE, services: [postgres], rules: [{if: $
         ("rules: [{if: $CI_PIPELINE_TRIGGERED}]", "'a' can never run"),
         ("variables: {SHIP: 'no'}, rules: [{if: $SHIP == 'yes'}]", "'a' can never run"),
         ("rules: [{exists: [Dockerfile]}]", "'a' can never run"),
+        ("when: on_failure", "'a' can never run"),
+        ("needs: [b]}\nb: {image: i, script: x, only: [main]", "need 'b' run even if it is skipped"),
+        ("needs: [b]}\nb: {image: i, script: x, only: {changes: [c]}", "need 'b' run even if it is skipped"),
+        ("before_script: ['export PYTHONPATH=$PYTHONPATH:src']", "treats it as optional"),
         ("only: [schedules]", "whether 'a' runs depends on a schedule"),
         ("variables: {V: 1.0.$CI_PIPELINE_IID}", "starts again at 1"),
     ],
@@ -265,7 +281,11 @@ def test_variable_that_an_image_could_set_is_guarded(name: str) -> None:
     [
         "for f in *; do read -r a b <$f; echo $a $b $HOME; done",
         "x | awk '{print $NF}'; echo '$text'  # plain\n# $NOTE",
-        "export PYTHONPATH=$PYTHONPATH:src; local n; n=1; echo $n",
+        "export PATH=$PATH:src; local n; n=1; echo $n",
+        'export A="a b" B=$(c | d) C=1; if x; then D=1; fi; case $A in a) E=1 ;; esac; echo $A $B $C $D $E',
+        "x | while IFS= read -r A; do echo $A; done; for ((I=0; I<3; I++)); do echo $I; done",
+        "ALL=$(for f in *; do N=1; echo $f $N; done); echo $ALL; sh -c 'for F in *; do echo $F; done'",
+        "f() { local -r A=1 B=2; echo $A $B $LATER; }\nLATER=1\nf",
         "cat <<'END'\nproxy_set_header Host $host;\nEND",
         'ssh h "cd app && docker compose up -d && systemctl restart x"; apk add docker; echo docker',
         "ssh h <<END\ndocker pull x\nEND",
@@ -330,9 +350,33 @@ a:
     assert "agent: [big]" in result.text
 
 
-def test_remote_docker_host_is_kept() -> None:
-    task = tasks_of("a: {image: i, variables: {DOCKER_HOST: 'ssh://live'}, script: docker compose up -d}")["a"]
-    assert not task.has_docker and next(task.steps()).env == {"DOCKER_HOST": "ssh://live"}
+@pytest.mark.parametrize("services", ["[]", "[{name: 'docker:dind', alias: engine}]"])
+@pytest.mark.parametrize("host", ["ssh://live", "tcp://live:2376"])
+def test_remote_docker_host_is_kept(host: str, services: str) -> None:
+    text = f"a: {{image: i, services: {services}, variables: {{DOCKER_HOST: '{host}'}}, script: docker compose up -d}}"
+    task = tasks_of(text)["a"]
+    assert not task.has_docker and next(task.steps()).env == {"DOCKER_HOST": host}
+
+
+def test_docker_host_that_names_the_alias_of_dind_is_replaced() -> None:
+    text = "a: {image: i, variables: {DOCKER_HOST: 'tcp://engine:2375'}, script: x $DOCKER_HOST, services: [SERVICE]}"
+    task = tasks_of(text.replace("SERVICE", "{name: 'docker:dind', alias: engine}"))["a"]
+    assert task.has_docker and not next(task.steps()).env
+    assert "write docker: true" in said(text.replace("SERVICE", "").replace("engine", "docker"), "dropped")
+
+
+def test_manual_job_gets_the_artifacts_of_an_optional_manual_job() -> None:
+    tasks = tasks_of("""
+image: i
+a: {stage: build, script: x, when: manual, artifacts: {paths: [dist]}}
+b: {script: x}
+c: {stage: deploy, script: x, when: manual}
+""")
+    assert (tasks["b"].needs, tasks["c"].needs, [one.task for one in tasks["c"].files]) == ((), ("b", "a"), ["a"])
+
+
+def test_job_that_excludes_pushes_can_be_started_by_hand() -> None:
+    assert "manual: true" in converted("a: {image: i, script: x, except: [pushes]}").text
 
 
 @pytest.mark.parametrize(("more", "is_build"), [("--build-arg A=b", True), ("--reproducible", False), ("&& x", False)])
@@ -368,6 +412,12 @@ c: {script: c, image: other}
         ("other", "shared", ["two", "c"]),
     ]
     assert [(one.task, one.keeps_paths) for one in tasks["b"].files] == [("a", True)]
+
+
+def test_artifacts_at_their_original_paths_need_a_recent_agent() -> None:
+    text = "image: i\na: {stage: build, script: x, artifacts: {paths: [dist]}}\nb: {script: x}"
+    demands = map(demand.from_json, demand.demands_of(plan_at(a_commit(converted(text).text))))
+    assert [Feature.ORIGINAL_PATHS in one.features for one in demands] == [False, True]
 
 
 def test_program_named_like_a_user_is_not_taken_for_a_user_field() -> None:

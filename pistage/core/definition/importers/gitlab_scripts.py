@@ -96,11 +96,21 @@ def _expansions_of(command: str) -> str:
     return _DOCKER_COMMAND.sub(lambda one: _PASSED_ON.sub(r"\1$", one[0]), command)
 
 
+def _is_for_one_command(setting: re.Match[str]) -> bool:
+    """Return whether assignments apply only to the command that follows them, as in `NAME=1 make`."""
+    script, text = setting.string, setting[0]
+    is_declaration = script.endswith(("export ", "readonly ", "let "), 0, setting.start()) or setting["declared"]
+    is_plain = not text.startswith(("local ", "declare ")) and "(" not in text and text.endswith((" ", "\t"))
+    return is_plain and not is_declaration and re.match(r"[\w./]", script[setting.end() :][:1]) is not None
+
+
 def _first_settings(script: str) -> dict[str, range]:
     """Return, for each variable that a script sets, where the first value stands."""
     found: dict[str, range] = {}
     starts = (one.end() for one in _COMMAND.finditer(script))
     for command in filter(None, (_SETTING.match(script, at, at + _SETTING_CHARS_MAX) for at in starts)):
+        if _is_for_one_command(command):
+            continue
         for one in _ASSIGNMENT.finditer(script, *command.span("assigned")):
             found.setdefault(one[1], range(*one.span(2)))
         for name in (command["declared"] or "").split():

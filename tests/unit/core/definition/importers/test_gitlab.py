@@ -126,6 +126,7 @@ def test_a_matrix_sets_variables() -> None:
         ("script: x, novel: 1", "'novel'"),
         ("script: echo $TARGET", "nothing in this file sets $TARGET"),
         ("script: make TARGET=$TARGET", "nothing in this file sets $TARGET"),
+        ("script: ['TARGET=1 make', 'rm -r $TARGET/']", "nothing in this file sets $TARGET"),
         ("script: x, variables: {TARGET: $TARGET}", "nothing in this file sets $TARGET"),
         ("script: ['TARGET=$TARGET/x', 'rm -r $TARGET']", "nothing in this file sets $TARGET"),
         ("script: ['run -e TARGET=1', 'rm -r $TARGET']", "nothing in this file sets $TARGET"),
@@ -163,7 +164,7 @@ def test_undefined_variable_with_a_secret_like_name_becomes_a_secret() -> None:
 
 
 def test_secret_passed_on_under_its_own_name_is_detected() -> None:
-    script = 'NPM_TOKEN="$NPM_TOKEN" A=${A:-1} B="$B -O2" f $A $B'
+    script = 'NPM_TOKEN="$NPM_TOKEN" A=${A:-1} B="$B -O2"; f $A $B'
     text = f"a: {{image: i, variables: {{API_TOKEN: $API_TOKEN}}, script: '{script}'}}"
     assert converted(text).secrets == ("api-token", "npm-token") and not said(text)
 

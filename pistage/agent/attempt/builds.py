@@ -11,7 +11,7 @@ from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin, StepCommand
 from pistage.agent.runtimes.common.registry.logins import auth_of
 from pistage.config.addresses import is_loopback
-from pistage.core.plans.build_options import BuildOptions, build_options
+from pistage.core.plans.build_options import BuildOptions, build_options, without_incomplete_names
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.plan import FailureClass, Step
 from pistage.core.plans.registries import registry_of
@@ -83,12 +83,16 @@ async def prepare_build(
     Raises ExecutionError if an option is invalid, or if the run may not use a stored login that the push needs.
     """
     assert step.build is not None
+    build, note = step.build, ""
     try:
-        options = build_options(step.build, step.workdir, step_env)
+        if _is_of_working_tree(assign):
+            build, removed = without_incomplete_names(build, step_env)
+            why = "a working tree has no repository name or Git tag, so nothing is pushed"
+            note = f"skipped the incomplete name {', '.join(removed)}: {why}" if removed else ""
+        options = build_options(build, step.workdir, step_env)
     except PistageError as error:
         raise ExecutionError(FailureClass.FAILURE, str(error)) from None
     options = await _with_stored_logins(options, assign, fetch_login)
-    note = ""
     if _is_of_working_tree(assign) and (registry := _without_login(options)):
         options = replace(options, pushes=False)
         remedy = f"to push from here, run `{_login_command(registry)} --server ''`"

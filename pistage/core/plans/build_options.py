@@ -25,10 +25,12 @@ from pistage.core.plans.secrets import PUSH_LOGIN
 from pistage.core.runtimes import PullPolicy
 from pistage.core.values.text import truncate_end
 from pistage.errors import Code, PistageError
-from pistage.value import Frozen, Hidden
+from pistage.value import Frozen, Hidden, replace
 
 _WORKSPACE: Final = "/workspace"
 _PLATFORM: Final = re.compile(r"[a-z0-9]+(?:/[a-z0-9_.-]+){0,2}")
+#: Finds where an empty value has left a gap in the name of an image, as in `ghcr.io/:main` or `shop:`.
+_GAP: Final = re.compile(r"(?:^|/)(?:$|[/:._-])|:(?:$|[.-])")
 
 
 class BuildOptions(Frozen):
@@ -88,6 +90,19 @@ def build_options(build: Build, workdir: str, env: Mapping[str, str]) -> BuildOp
         hint = "give the cache a tag of its own, such as NAME:cache"
         raise PistageError(Code.INVALID, f"the cache would overwrite the image {cache}", hint=hint)
     return options
+
+
+def without_incomplete_names(build: Build, env: Mapping[str, str]) -> tuple[Build, list[str]]:
+    """Remove the tags and the cache image that have an empty part. Return the build and the removed names.
+
+    A build that loses a name does not push.
+    """
+    tags, cache = [one for tag in build.tags for one in entries_in(_text(tag, env))], _text(build.cache, env).strip()
+    if not (removed := [name for name in (*tags, cache) if name and _GAP.search(name)]):
+        return build, []
+    kept = tuple(BuildValue(text=tag) for tag in tags if tag not in removed)
+    kept_cache = BuildValue() if cache in removed else build.cache
+    return replace(build, tags=kept, push=Build().push, cache=kept_cache), removed
 
 
 def push_logins_of(task: Task, secrets: Iterable[str]) -> list[str]:

@@ -174,6 +174,24 @@ def test_a_working_tree_is_built_without_a_password_that_this_machine_lacks() ->
     assert [login.registry.text for login in step.build.logins] == ["known.io"]
 
 
+@pytest.mark.parametrize(
+    "name", ["ghcr.io/:main", "ghcr.io//app:1", "ghcr.io/-web", "ghcr.io/", "/app", ":main", "shop:", "shop:-slim"]
+)
+async def test_a_working_tree_is_built_without_a_name_that_an_empty_value_left_incomplete(name: str) -> None:
+    kept = "localhost:5000/app:_1"
+    for keys in ({"tags": [X, kept]}, {"tags": kept, "cache": X}):
+        build = await prepared(keys | {"push": True}, {"X": name}, local=True)
+        assert (build.options.tags, build.options.cache_image, build.options.pushes) == ((kept,), "", False)
+        assert build.options.uses_cache and f"skipped the incomplete name {name}: " in build.script
+        with pytest.raises(ExecutionError, match="not a valid image tag"):
+            await prepared(keys, {"X": name})
+
+
+async def test_a_working_tree_fails_for_any_other_bad_tag() -> None:
+    with pytest.raises(ExecutionError, match="not a valid image tag"):
+        await prepared({"tags": X}, {"X": "ghcr.io/Shop:1"}, local=True)
+
+
 async def test_the_output_names_the_first_tag_without_a_secret() -> None:
     env = {"X": "secret-user/app:1"}
     for tags, line in (([X, "localhost:5000/app:1"], "image=localhost:5000/app@$digest"), ([X], "image=")):

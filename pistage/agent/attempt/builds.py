@@ -60,6 +60,8 @@ class PreparedBuild(Frozen):
         error = "".join(_ERROR.findall(last_words)[-1:])
         if self.options.platforms and "exec format error" in last_words:
             return _NO_EMULATION
+        if found := re.match(r"(\S+): failed to resolve source .*no match for platform", error):
+            return f"the base image {found[1]} lacks a platform of this build: change FROM or 'platforms'"
         registries = sorted(map(registry_of, self.options.pushed_names), key=lambda one: one not in error)
         if not (registries and _DENIED.match(error)):
             return truncate_end(error, _ERROR_CHARS_MAX)

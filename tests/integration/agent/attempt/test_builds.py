@@ -215,6 +215,12 @@ async def test_the_output_names_the_first_tag_without_a_secret() -> None:
             "ghcr.io refused the push: ",
         ),
         (PUSH, "ERROR: failed to solve: base:1: pull access denied", "base:1: pull access denied"),
+        (
+            {"platforms": "linux/arm64"},
+            "ERROR: base:1: failed to resolve source metadata for docker.io/library/base:1: no match for platform in "
+            "manifest: not found (did you mean base?)",
+            "the base image base:1 lacks a platform of this build",
+        ),
         ({"platforms": "linux/s390x"}, "exec /bin/sh: exec format error\nERROR: x", "the agent's machine has no emul"),
     ],
 )

@@ -13,7 +13,7 @@ from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.registry.logins import AttemptLogins, mask_password
 from pistage.background import run_concurrently
 from pistage.core.plans.plan import FailureClass, RegistryAuth
-from pistage.core.plans.registries import digest_in
+from pistage.core.plans.registries import digest_in, registry_of
 from pistage.wire import Assign
 
 Image_co = TypeVar("Image_co", covariant=True)
@@ -130,4 +130,6 @@ def failed_pull(name: str, why: str, auth: RegistryAuth | None, *, is_shortage: 
     of `pull`, since another agent may succeed.
     """
     failure = FailureClass.LOST if is_shortage else FailureClass.PULL
+    if auth is None and "no basic auth credentials" in why:
+        why += f"; pulls need a login of their own: `pistage registry login {registry_of(name)}`"
     return ExecutionError(failure, f"image {name} could not be pulled: {mask_password(why, auth)}")

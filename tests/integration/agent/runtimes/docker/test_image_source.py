@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
+from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages, failed_pull
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.resources import EngineImages
 from pistage.core.plans.plan import FailureClass, RegistryAuth
@@ -69,6 +69,14 @@ async def test_waiting_request_takes_over_a_cancelled_pull() -> None:
         await asyncio.sleep(0)
         first.cancel()
     assert second.result() == {"Id": "a"}
+
+
+def test_a_pull_without_a_login_names_the_command_that_stores_one() -> None:
+    why = 'Get "https://registry.example.org/v2/shop/manifests/1": no basic auth credentials'
+    assert failed_pull("registry.example.org/shop:1", why, None).reason.endswith(
+        "`pistage registry login registry.example.org`"
+    )
+    assert failed_pull("shop:1", "not found", None).reason.endswith("not found")
 
 
 async def test_a_failed_pull_shows_neither_the_password_nor_its_header() -> None:

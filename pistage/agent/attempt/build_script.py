@@ -103,9 +103,8 @@ def _flags(options: BuildOptions, agent_env: Mapping[str, str]) -> Iterator[str]
     if options.target:
         yield f"--target={options.target}"
     if options.pushes:
-        # The layers of a base image from the agent's own store arrive uncompressed. The engine unpacks the image if a
-        # step runs it; doing so here would take longer than the rest of a cached build.
-        yield "--output=type=image,push=true,force-compression=true,unpack=false"
+        # The layers of a base image from the agent's own store arrive uncompressed.
+        yield "--output=type=image,push=true,force-compression=true"
     if options.pull is PullPolicy.ALWAYS:  # otherwise an image that an earlier step has built takes precedence
         yield "--pull"
     if not options.uses_cache:

@@ -19,6 +19,7 @@ from pistage.core.definition.importers.github_docker import DOCKER_ACTIONS
 from pistage.core.definition.importers.github_drafts import ActionConverter, ActionStep
 from pistage.core.definition.importers.github_expressions import KnownTerm, VariesError, running_variable
 from pistage.core.definition.importers.github_images import image_of, version_in
+from pistage.core.definition.importers.github_publishing import PUBLISHING_ACTIONS
 from pistage.core.definition.importers.github_toolchains import php_extensions
 from pistage.core.plans.compat import output_variable_of
 from pistage.core.values.nodes import MapNode, shortened
@@ -481,4 +482,5 @@ ACTIONS: Final[Mapping[str, ActionConverter]] = {
     **CACHE_ACTIONS,
     **COMMAND_ACTIONS,
     **DOCKER_ACTIONS,
+    **PUBLISHING_ACTIONS,
 }

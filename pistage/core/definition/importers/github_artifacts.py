@@ -15,6 +15,7 @@ from typing import Final
 from pistage.core.definition.importers.conversion import Draft, NotConvertedError
 from pistage.core.definition.importers.github_drafts import EMBEDDED, ActionConverter, ActionStep, UploadedArtifact
 from pistage.core.definition.importers.github_expressions import KnownTerm, RunningTerm, VariesError
+from pistage.value import replace
 
 #: The directories of the workspace through which copied artifacts pass.
 _UPLOADS, DOWNLOADS = "_uploads", "_downloads"
@@ -191,6 +192,7 @@ _OF_RELEASE: Final = {
     "prerelease": "prerelease",
     "generate_notes": "generate_release_notes generatereleasenotes",
 }
+_OF_IDENTITY: Final = ("tag", "tag_name", "draft")  # a later upload to the same release repeats these inputs
 
 
 def _release(step: ActionStep) -> None:
@@ -200,7 +202,12 @@ def _release(step: ActionStep) -> None:
         "it became Publish Release, which updates an existing release, publishes an existing draft unless 'draft' is"
         " set, and fails if a pattern matches no file"
     )
+    step.ignore("make_latest=true makelatest=true", "GitHub marks a new release as the latest by default")
+    for key in ("commit", "commitish", "target_commitish"):
+        if re.fullmatch(r"\$\{\{\s*github\.sha\s*\}\}", step.given.get(key, "")):
+            step.source(key)
     given: Draft = {}
+    step.job.releases[step.id.lower()] = {key: one for key, one in step.given.items() if key in _OF_IDENTITY}
     for name, keys in _OF_RELEASE.items():
         key = next(filter(step.given.__contains__, keys.split()), "")
         source = "\n".join(step.lines(key, ",\n")) if name == "files" else step.source(key)
@@ -218,11 +225,37 @@ def _release(step: ActionStep) -> None:
     step.scope.step.update({"dep": "Publish Release", "with": {key: value for key, value in given.items() if value}})
 
 
+def _create_release(step: ActionStep) -> None:
+    for key in step.given.keys() & {"tag_name", "release_name"}:  # the action removes `refs/tags/` from both
+        step.given[key] = re.sub(r"\bgithub\.ref\b", "github.ref_name", step.given[key])
+    _release(step)
+
+
+def _release_asset(step: ActionStep) -> None:
+    """Convert an upload to the release that started the run, or to one that an earlier step of the job created."""
+    url = r"\$\{\{\s*(?:github\.event\.release|steps\.([\w-]+)\.outputs)\.upload_url\s*\}\}"
+    found = re.fullmatch(url, step.source("upload_url").lower())
+    if not found or (found[1] and found[1] not in step.job.releases):
+        raise NotConvertedError("its release is not from this job: write dep: Publish Release, with the release's tag")
+    step.ignore("github_token asset_content_type")
+    path, name = step.source("asset_path"), step.source("asset_name")
+    if name and name != posixpath.basename(path):
+        own = replace(step, scope=replace(step.scope, step=step.preparation))
+        step.prepare(f"mkdir -p {_UPLOADS}; echo '*' >{_UPLOADS}/.gitignore")
+        step.prepare(f'cp "{own.word(path)}" "{_UPLOADS}/{own.word(name)}"')
+        path = f"{_UPLOADS}/{name}"
+    step.given.update({"files": path, **(step.job.releases[found[1]] if found[1] else {})})
+    _release(step)
+
+
 ARTIFACT_ACTIONS: Final[Mapping[str, ActionConverter]] = {
     "actions/upload-artifact": _upload,
     "actions/upload-pages-artifact": _upload_pages,
     "actions/configure-pages": lambda step: step.say("it only reads the site's settings at GitHub, so no step runs"),
     "actions/download-artifact": _download,
+    "actions/create-release": _create_release,
+    "actions/upload-release-asset": _release_asset,
+    "shogo82148/actions-upload-release-asset": _release_asset,
     **dict.fromkeys(
         ("softprops/action-gh-release", "ncipollo/release-action", "svenstaro/upload-release-action"), _release
     ),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Mapping
 from typing import Final
 
@@ -10,8 +11,9 @@ from pistage.core.definition.importers.conversion import NotConvertedError
 from pistage.core.definition.importers.github_drafts import ActionConverter, ActionStep
 from pistage.core.values.nodes import shortened
 
-#: A placeholder for an input: `<name>`, `<name:default>`, or `<name?text>` for text that precedes a given value.
-_INPUT: Final = re.compile(r"<([a-z_-]+)(?:([:?])([^>]*))?>")
+#: A placeholder for an input: `<name>`, `<name:default>`, `<name?text>` for text that precedes a given value, or
+#: `<name!text>` for text that is written if the input is true.
+_INPUT: Final = re.compile(r"<([a-z_-]+)(?:([:?!])([^>]*))?>")
 #: For each action: its script, and the inputs that do not change the result.
 _COMMANDS: Final = {
     "pre-commit/action": ("pip install pre-commit\npre-commit run --show-diff-on-failure <extra_args:--all-files>", ""),
@@ -32,10 +34,32 @@ _COMMANDS: Final = {
         "installer-parallel",
     ),
     "abatilo/actions-poetry": ("pipx install poetry<poetry-version?==>", ""),
-    "pypa/gh-action-pypi-publish": (
-        "pip install twine\ntwine upload --non-interactive<repository-url? --repository-url > -u <user:__token__>"
-        ' -p "<password>" <packages-dir:dist>/*',
-        "verbose print-hash",
+    "ibiqlik/action-yamllint": (
+        "shopt -s globstar\nyamllint<config_file? -c ><strict! --strict><no_warnings! --no-warnings> <file_or_dir:.>",
+        "format",
+    ),
+    "dominikh/staticcheck-action": (
+        "GOTOOLCHAIN=auto go install honnef.co/go/tools/cmd/staticcheck@<version:latest>\n<working-directory?cd >\n"
+        '"$(go env GOPATH)/bin/staticcheck" -tags "<build-tags:>" -checks "<checks:inherit>"'
+        " -go <min-go-version:module> ./...",
+        "install-go=false use-cache cache-key",
+    ),
+    "lycheeverse/lychee-action": (
+        "mkdir -p /tmp/lychee lychee; file=lychee-$(uname -m)-unknown-linux-gnu.tar.gz\n"
+        'curl -fsSLo /tmp/lychee.tgz "https://github.com/lycheeverse/lychee/releases/latest/download/$file"\n'
+        "tar -xf /tmp/lychee.tgz -C /tmp/lychee\n"
+        '"$(find /tmp/lychee -type f -name lychee)" --format markdown --output lychee/out.md \\\n'
+        "  <args:--verbose --no-progress './**/*.md' './**/*.html' './**/*.rst'> || status=$?\n"
+        "cat lychee/out.md\n! grep -E 'Total +[|] +0' lychee/out.md || exit 1\nexit \"${status:-0}\"",
+        "fail=true failifempty=true format=markdown jobsummary debug",
+    ),
+    "thedoctor0/zip-release": (
+        '<directory?cd >\nzip -r "<filename:release.zip>" <path:.><exclusions? -x ><custom? >',
+        "type=zip",
+    ),
+    "superfly/flyctl-actions/setup-flyctl": (
+        "curl -fsSL https://fly.io/install.sh -o /tmp/fly.sh\nFLYCTL_INSTALL=/usr/local sh /tmp/fly.sh<version? >",
+        "",
     ),
     "rustsec/audit-check actions-rs/audit-check": ("cargo install --locked cargo-audit\ncargo audit", "token"),
     "anchore/sbom-action/download-syft": (
@@ -48,7 +72,7 @@ _COMMANDS: Final = {
         "chmod +x /usr/local/bin/cosign",
         "",
     ),
-    "actions-rs/cargo": ("cargo<toolchain? +> <command> <args:>", ""),
+    "actions-rs/clippy-check": ("cargo<toolchain? +> clippy <args:>", "token name use-cross=false"),
     "embarkstudios/cargo-deny-action": (
         "cargo install --locked cargo-deny\ncargo deny <arguments:--all-features> <command:check>",
         "log-level",
@@ -91,6 +115,8 @@ def filled(step: ActionStep, script: str) -> str:
 
     def value(found: re.Match[str]) -> str:
         name, sign, text = found.groups()
+        if sign == "!":
+            return text if step.text(name) == "true" else ""
         given = " ".join(step.lines(name))
         if name.endswith("version") and sign == "?":
             given = re.sub(r"^(?:latest|stable|\d+\.x)$|^v", "", step.scope.text(given))
@@ -112,6 +138,25 @@ def _command(script: str, ignored: str) -> ActionConverter:
     return convert
 
 
+def _cargo(step: ActionStep) -> str:
+    program = "cargo install --locked cross\ncross" if step.text("use-cross") == "true" else "cargo"
+    return filled(step, f"{program}<toolchain? +> <command> <args:>")
+
+
+def _code_climate(step: ActionStep) -> str:
+    step.ignore("coveragelocations prefix debug")
+    step.say("only 'coverageCommand' runs, and nothing is uploaded; 'reports' shows coverage here")
+    return filled(step, "<workingdirectory?cd >\n<coveragecommand:>")
+
+
+def _markdownlint(step: ActionStep) -> str:
+    globs = (step.text("globs") or "*.{md,markdown}").splitlines()
+    return filled(step, f"npx --yes markdownlint-cli2<config? --config ><fix! --fix> {shlex.join(filter(None, globs))}")
+
+
 COMMAND_ACTIONS: Final[Mapping[str, ActionConverter]] = {
-    name: _command(*entry) for names, entry in _COMMANDS.items() for name in names.split()
+    **{name: _command(*entry) for names, entry in _COMMANDS.items() for name in names.split()},
+    "actions-rs/cargo": _cargo,
+    "paambaati/codeclimate-action": _code_climate,
+    "davidanson/markdownlint-cli2-action": _markdownlint,
 }

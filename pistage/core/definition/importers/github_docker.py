@@ -42,12 +42,11 @@ def add_engine(job: JobDraft, reason: str, at: SourcePosition) -> None:
 
 def _setup(step: ActionStep) -> None:
     step.ignore("version install use cache-binary cache-image cleanup keep-state driver driver-opts image platforms")
-    step.ignore(
-        "buildkitd-flags buildkitd-config buildkitd-config-inline config-inline", "agents configure the builder"
-    )
+    options = "buildkitd-flags buildkitd-config buildkitd-config-inline config-inline buildx-version qemu-version"
+    step.ignore(options, "agents configure the builder")
     step.provide({"name": step.scope.constant("default")})
     step.job.has_docker_setup = True
-    if "qemu" in step.name:
+    if step.name.endswith(("qemu-action", "docker-buildx")):
         step.say("a build for another platform needs an agent on whose machine QEMU is installed")
 
 
@@ -137,11 +136,13 @@ def _description(step: ActionStep) -> str:
     names = {"username": "HUB_USER", "password": "HUB_PASSWORD", "short-description": "HUB_SUMMARY"}
     if not step.given.get("password"):
         raise NotConvertedError("it is converted only with 'password'")
-    exports = [step.scope.set_variable(name, step.source(key)) for key, name in names.items()]
+    if "github.event.repository.description" in step.given.get("short-description", ""):
+        step.ignore("short-description", "the repository's description is unknown here, so Docker Hub keeps its own")
+    exports = step.exports(names)
     readme = step.word(step.source("readme-filepath") or "README.md")
     repository = step.word(step.source("repository") or "${{ github.repository }}")
     step.scope.step["shell"] = "bash"
-    return "".join(f"export {one}\n" for one in exports if one) + _DESCRIPTION.format(readme, repository)
+    return exports + _DESCRIPTION.format(readme, repository)
 
 
 def _with_output(step: ActionStep, tags: list[str], push: str) -> tuple[list[str], str]:
@@ -232,6 +233,8 @@ DOCKER_ACTIONS: Final[Mapping[str, ActionConverter]] = {
     "docker/setup-compose-action": _setup,
     "docker/login-action": _login,
     "docker/metadata-action": metadata_script,
+    "crazy-max/ghaction-docker-meta": metadata_script,  # the former name
+    "crazy-max/ghaction-docker-buildx": _setup,
     "docker/build-push-action": _build,
     "depot/setup-action": _setup,
     "depot/build-push-action": _build,

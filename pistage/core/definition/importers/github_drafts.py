@@ -9,7 +9,7 @@ from typing import Final
 from pistage.core.definition.importers.conversion import SECRET_LIKE, Conversion, Draft, NotConvertedError
 from pistage.core.definition.importers.github_contexts import WorkflowContexts
 from pistage.core.definition.importers.github_expressions import ExpressionScope, KnownTerm, RunningTerm, Term
-from pistage.core.values.nodes import MapNode, Node, ScalarNode, SourcePosition
+from pistage.core.values.nodes import MapNode, Node, ScalarNode, SourcePosition, text_values
 from pistage.value import Frozen, Mutable, field, replace
 
 #: Matches a `${{ }}` expression.
@@ -48,8 +48,14 @@ class JobDraft(Mutable):
     scripts: list[str] = field(default_factory=list)  # the scripts converted so far
     later: tuple[Node, ...] = ()  # the steps after the current one
     logins: list[ActionStep] = field(default_factory=list)  # the registry logins so far
+    releases: dict[str, dict[str, str]] = field(default_factory=dict)  # `tag` and `draft` for each release step's ID
     has_checkout: bool = False
     has_docker_setup: bool = False  # an action has prepared Docker, so some step uses it
+
+    def is_read_later(self, text: str) -> bool:
+        """Return whether any key of a later step contains `text`, in any case."""
+        self.conversion.spend(len(written := repr([text_values(one) for one in self.later])) // 100)
+        return text.lower() in written.lower()
 
     def later_scripts(self) -> str:
         """Return the scripts of the steps after the current one, as they are written."""
@@ -141,10 +147,19 @@ class ActionStep(Frozen):
         self.job.contexts.values = {**self.job.contexts.values, **named}
 
     def ignore(self, keys: str, reason: str = "it does not change the result") -> None:
-        """Drop the inputs in the space-separated `keys`, which affect how the action works but not its result."""
-        for key in filter(self.given.__contains__, keys.split()):
-            del self.given[key]
-            self.job.conversion.drop(self.at, f"'{key}' of {self.name}: {reason}")
+        """Drop the inputs in the space-separated `keys`, which affect how the action works but not its result.
+
+        An entry `key=value` drops the input only if it has that value.
+        """
+        for key, _, value in (one.partition("=") for one in keys.split()):
+            if key in self.given and value in {"", self.given[key]}:
+                del self.given[key]
+                self.job.conversion.drop(self.at, f"'{key}' of {self.name}: {reason}")
+
+    def exports(self, variables: Mapping[str, str]) -> str:
+        """Pass inputs to the script in the variables that they map to. Return the commands that must precede it."""
+        assignments = (self.scope.set_variable(name, self.source(key)) for key, name in variables.items())
+        return "".join(f"export {one}\n" for one in assignments if one)
 
     def say(self, message: str) -> None:
         self.job.conversion.change(self.at, f"{self.name}: {message}")

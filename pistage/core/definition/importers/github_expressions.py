@@ -214,6 +214,9 @@ class ExpressionScope(Frozen):
 
     def evaluate(self, tree: Tree) -> Term:
         """Evaluate a parsed GitHub expression as far as possible."""
+        match tree:  # a label in the JSON output of docker/metadata-action
+            case ("[", ("[", ("fromjson()", ("name", "steps", *path)), ("value", "labels")), ("value", str(label))):
+                tree = ("name", "steps", *path, "labels", label)
         name, *operands = tree
         self.conversion.spend(len(self.jobs))
         if name == "value":

@@ -15,12 +15,15 @@ _ACTIONS: Final = re.compile(
     r"actions/(?:stale|labeler|first-interaction|add-to-project|dependency-review-action)|github/codeql-action/analyze"
     r"|ossf/scorecard-action|dependabot/fetch-metadata|release-drafter/.*|dessant/.*|github/ai-moderator"
     r"|amannn/action-semantic-pull-request|peter-evans/(?:close-issue|create-or-update-comment|find-comment)"
-    r"|contributor-assistant/github-action|actions-cool/issues-helper"
+    r"|contributor-assistant/github-action|actions-cool/issues-helper|peakoss/anti-slop|pierotofy/issuewhiz"
+    r"|klaasnicolaas/action-inactivity-lock|gcampbell-msft/fixed-pending-release|jamesives/github-sponsors-readme-action"
+    r"|determinatesystems/update-flake-lock|saadmk11/github-actions-version-updater|vrslev/pre-commit-autoupdate"
+    r"|actions/delete-package-versions|dataaxiom/ghcr-cleanup-action|stumpylog/image-cleaner-action/\w+"
     r"|.*/(?:.*[_-])?(?:stale|labell?er|labels?|auto-?merge|auto-approve|auto-assign|no-response|lock-threads)(?:[_-].*)?"
 )
 _NEUTRAL: Final = re.compile(
     r"actions/(?:checkout|cache|setup-\w+|upload-artifact|create-github-app-token)|github/codeql-action/(?!analyze).*"
-    r"|step-security/harden-runner"
+    r"|step-security/harden-runner|peter-evans/create-pull-request"
 )
 _ISSUE_COMMAND: Final = re.compile(r"\bgh (?:issue|label|cache|pr (?:merge|review|edit|comment|close|view|list))\b")
 _SHELL_WORDS: Final = re.compile(r"(?:echo|printf|jq|grep|exit|set|true|for|done|fi|\[\[?|test)(?![^\s)])|$")
@@ -43,7 +46,7 @@ def without_housekeeping(jobs: MapNode, conversion: Conversion) -> MapNode:
 
 
 def _is_housekeeping(name: str, job: Node) -> bool:
-    """Return whether a job only handles issues, labels, pull requests or GitHub's security dashboards."""
+    """Return whether a job only handles issues, labels, pull requests, old packages or GitHub's security dashboards."""
     keys = text_values(job)
     steps = keys.get("steps") if isinstance(keys, dict) and "environment" not in keys else None
     if not isinstance(steps, list) or not all(isinstance(step, dict) for step in steps):

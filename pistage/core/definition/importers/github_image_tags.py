@@ -48,6 +48,13 @@ for label in "title=${GITHUB_REPOSITORY##*/}" {url,source}="$PISTAGE_GIT_URL" "v
   "created=$(date -u +%FT%T.000Z)" "revision=$GITHUB_SHA"; do labels+=("org.opencontainers.image.$label"); done"""
 _OUTPUTS: Final = {"tags": '"${tags[@]}"', "labels": '"${labels[@]}"', "version": '"${names[0]}"'}
 _JSON: Final = r"""printf '%s\n' "${tags[@]}" | jq -Rnc '{tags: [inputs | select(. != "")]}'"""
+_LABELS: Final = ("title", "url", "source", "version", "created", "revision")
+_BAKE: Final = r"""jq -n --arg version "$names" --arg images "${images[*],,}" --arg tags "${tags[*]}" '
+  {target: {"docker-metadata-action": {
+    tags: ($tags | split(" ")),
+    labels: ($ARGS.positional | map(capture("(?<key>[^=]+)=(?<value>.*)")) | from_entries),
+    args: {DOCKER_META_IMAGES: ($images | split(" ") | join(",")), DOCKER_META_VERSION: $version}
+  }}}' --args "${labels[@]}" """
 
 
 def metadata_script(step: ActionStep) -> str:
@@ -70,10 +77,28 @@ def metadata_script(step: ActionStep) -> str:
             raise NotConvertedError(f"$DOCKER_METADATA_OUTPUT_{shortened(name)} is not set here")
         command = _JSON if name == "JSON" else f"printf '%s\\n' {_OUTPUTS[name.lower()]}"
         lines.append(f'{command} >"$PISTAGE_ENV/DOCKER_METADATA_OUTPUT_{name}"')
+    lines += _further_outputs(step)
     step.provide({name: running_variable(variable) for name, variable in variables.items()})
     step.say("it became a script, which sets no labels for the description and the license")
     step.scope.step["shell"] = "bash"
     return "".join(f"{line}\n" for line in lines)
+
+
+def _further_outputs(step: ActionStep) -> list[str]:
+    """Return the commands for the outputs that are set only on demand: the Bake file, and the labels in `json`."""
+    lines = []
+    if step.job.is_read_later(f"steps.{step.id}.outputs.bake-file"):
+        variable = output_variable_of(step.id, "bake-file")
+        file = f'"$RUNNER_TEMP/{variable.lower()}.json"'
+        lines += [f"{_BAKE}>{file}", f'echo {file} >"$PISTAGE_ENV/{variable}"']
+        step.provide({"bake-file": running_variable(variable)})
+    for name in _LABELS:
+        label, variable = f"org.opencontainers.image.{name}", output_variable_of(step.id, f"label-{name}")
+        if step.job.is_read_later(f"steps.{step.id}.outputs.json") and step.job.is_read_later(label):
+            value = f"""printf '%s\\n' "${{labels[@]}}" | sed -n 's/^{label}=//p' | tail -n 1"""
+            lines.append(f'{value} >"$PISTAGE_ENV/{variable}"')
+            step.provide({f"json.labels.{label}": running_variable(variable)})
+    return lines
 
 
 def _attributes(line: str) -> dict[str, str]:
@@ -134,7 +159,7 @@ def _rule(step: ActionStep, rule: dict[str, str], flavor: Mapping[str, str]) -> 
     else:
         test, name, is_latest = _parts(step, kind, rule)
         command = add(name, is_latest)
-    if unknown := rule.keys() - {"priority", "format", "pattern"}:  # the action ignores those of other types
+    if unknown := rule.keys() - {"priority", "format", "pattern", "event"}:  # the action ignores those of other types
         raise NotConvertedError(f"'{shortened(min(unknown))}' of a tag rule is not converted")
     enabled = {"true": "", _GLOBALS["is_default_branch"]: _IS_DEFAULT}.get(enable, f'[ "{enable}" = true ]')
     return "".join(f"! {one} || " for one in (enabled, test) if one) + command

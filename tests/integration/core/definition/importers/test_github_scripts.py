@@ -71,6 +71,38 @@ def test_image_tags_follow_the_rules_of_the_metadata_action(
     assert {"a=b c", f"org.opencontainers.image.revision={facts['commit']}"} < set(found["STEPS_M_LABELS"].split("\n"))
 
 
+def test_label_in_the_json_output_of_the_metadata_action_is_its_last_value(tmp_path: Path) -> None:
+    label = "org.opencontainers.image.version"
+    meta = f"{{id: m, uses: docker/metadata-action@v5, with: {{images: a, labels: {label}=own}}}}"
+    use = json.dumps(f"echo ${{{{ fromJSON(steps.m.outputs.json).labels['{label}'] }}}} >found")
+    run(what_runs(workflow(f"{meta}, {{run: {use}}}"))["a"], tmp_path)
+    assert (tmp_path / "workspace/found").read_text() == "own\n"
+
+
+@pytest.mark.skipif(not shutil.which("jq"), reason="jq is not installed")
+def test_bake_file_has_the_tags_and_labels(tmp_path: Path) -> None:
+    meta = "{id: m, uses: docker/metadata-action@v5, with: {images: 'A,b', labels: c=d=e}}"
+    use = "{run: 'cp ${{ steps.m.outputs.bake-file }} found'}"
+    run(what_runs(workflow(f"{meta}, {use}"))["a"][-2:], tmp_path, branch="x")
+    target = json.loads((tmp_path / "workspace/found").read_text())["target"]["docker-metadata-action"]
+    assert (target["tags"], target["labels"]["c"]) == (["a:x", "b:x"], "d=e")
+    assert target["args"] == {"DOCKER_META_IMAGES": "a,b", "DOCKER_META_VERSION": "x"}
+
+
+def test_site_replaces_the_files_of_the_pages_branch(tmp_path: Path) -> None:
+    remote = ["git", "--git-dir", str(tmp_path / "a/b")]
+    subprocess.run(["git", "init", "-q", "--bare", remote[2]], check=True)
+    inputs = "{personal_token: t, external_repository: a/b, cname: example.org}"
+    publish = f"{{uses: peaceiris/actions-gh-pages@v4, with: {inputs}}}"
+    facts = {"repository": "a/source", "url": f"{tmp_path}/a/source"}
+    for name in ("old", "new"):
+        make = f"{{run: 'mkdir -p public/.github; touch public/{name} public/.github/x'}}"
+        run(what_runs(workflow(f"{make}, {publish}"), **facts)["a"], tmp_path / name, **facts)
+    files = subprocess.check_output([*remote, "ls-tree", "-r", "--name-only", "gh-pages"], text=True)
+    assert files.split() == [".nojekyll", "CNAME", "new"]
+    assert subprocess.check_output([*remote, "rev-list", "--count", "gh-pages"], text=True) == "2\n"
+
+
 @pytest.mark.parametrize(
     ("path", "download", "expected"),
     [

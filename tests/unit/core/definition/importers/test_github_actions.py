@@ -138,6 +138,32 @@ def test_runner_programs_are_installed() -> None:
         ("{run: locale-gen de_DE.utf8}", "locales-all"),
         ("{uses: browser-actions/setup-chrome@v2}", "install -y /tmp/chrome.deb"),
         ("{uses: actions/checkout@v4, with: {repository: a/b}}", 'git init -q "."'),
+        ("{uses: actions-rs/clippy-check@v1, with: {token: t, args: --all}}", "cargo clippy --all\n"),
+        ("{uses: actions-rs/cargo@v1, with: {command: test, use-cross: true}}", "--locked cross\ncross test\n"),
+        ("{uses: actions-rs/cargo@v1, with: {command: test, use-cross: false}}", "cargo test\n"),
+        ("{uses: ibiqlik/action-yamllint@v3, with: {strict: true, no_warnings: false}}", "yamllint --strict .\n"),
+        ("{uses: dominikh/staticcheck-action@v1, with: {version: 2025.1}}", "staticcheck@2025.1\n"),
+        ("{uses: lycheeverse/lychee-action@v2, with: {args: a.md, fail: true}}", "a.md || status=$?"),
+        ("{uses: thedoctor0/zip-release@v1, with: {type: zip, exclusions: a b}}", '"release.zip" . -x a b\n'),
+        ("{uses: superfly/flyctl-actions/setup-flyctl@v1, with: {version: 0.3.1}}", "fly.sh 0.3.1\n"),
+        ("{uses: paambaati/codeclimate-action@v9, with: {coverageCommand: make cover}}", "make cover\n"),
+        ('{uses: DavidAnson/markdownlint-cli2-action@v20, with: {globs: "*.md\\n#a"}}', "cli2 '*.md' '#a'\n"),
+        (
+            "{uses: pypa/gh-action-pypi-publish@v1, with: {skip-existing: true}}",
+            '-existing -u __token__ -p "${SECRET_PYPI',
+        ),
+        (
+            "{uses: peter-evans/repository-dispatch@v3, with: {token: '${{ secrets.T }}', repository: a/b,"
+            " event-type: c}}",
+            "/repos/a/b/dispatches",
+        ),
+        (
+            "{uses: peter-evans/dockerhub-description@v4, with: {password: '${{ secrets.P }}',"
+            " short-description: '${{ github.event.repository.description }}'}}",
+            "-X PATCH",
+        ),
+        ("{uses: crazy-max/ghaction-docker-meta@v5, with: {images: a, tags: 'type=raw,value=b,event=x'}}", 'add "b"'),
+        ("{uses: crazy-max/ghaction-docker-buildx@v3, with: {qemu-version: latest}}, {run: make}", "make"),
         ("{run: cargo clippy}", "rustup component add clippy"),
         ("{run: go test && unzip a}", "install -y unzip"),
         ("{run: apt-get install google-chrome-stable}", "install -y /tmp/chrome.deb"),
@@ -152,7 +178,7 @@ def test_runner_programs_are_installed() -> None:
 )
 def test_task_has_what_the_runner_or_the_action_provided(steps: str, command: str) -> None:
     lock = '{"packages": [{"require": {"ext-gd": "*"}, "require-dev": {"ext-amqp": "*"}}]}'
-    assert command in scripts(list(task_of(steps, {"composer.lock": lock}).steps()))
+    assert command in scripts(list(task_of(steps, {"composer.lock": lock}).steps())) + "\n"
 
 
 @pytest.mark.parametrize(("version", "expected"), [("v5", "auto"), ("v6", None)])
@@ -232,9 +258,25 @@ def test_release_action_becomes_publish_release_and_later_scripts_return_to_thei
     assert all(one in result.text for one in ("RELEASE_TAG", "dep: Publish Release", "{files: [a/*, b], draft: true}"))
 
 
+@pytest.mark.parametrize(
+    ("action", "inputs"),
+    [
+        ("actions/create-release", "tag_name: v1, commitish: '${{ github.sha }}'"),
+        ("softprops/action-gh-release", "tag_name: v1, make_latest: true"),
+    ],
+)
+@pytest.mark.parametrize("owner", ["actions/", "shogo82148/actions-"])
+def test_asset_is_renamed_and_attached_to_the_earlier_draft(action: str, inputs: str, owner: str) -> None:
+    asset = "upload_url: '${{ steps.r.outputs.upload_url }}', asset_path: out/a, asset_name: b"
+    steps = f"{{id: r, uses: {action}@v1, with: {{{inputs}, draft: true}}}}"
+    text = converted(workflow(f"{steps}, {{uses: {owner}upload-release-asset@v1, with: {{{asset}}}}}")).text
+    assert lint(text, actions=None).errors == ()
+    assert 'cp "out/a" "_uploads/b"' in text and "{tag: v1, files: [_uploads/b], draft: true}" in text
+
+
 @pytest.mark.parametrize("action", COMMAND_ACTIONS)
 def test_command_action_passes_lint_and_refuses_an_unknown_input(action: str) -> None:
-    needed = {"pypa": "password: '${{ secrets.P }}',", "awalsh128": "packages: a,"}.get(action.partition("/")[0], "")
+    needed = {"paambaati": "coverageCommand: a,", "awalsh128": "packages: a,"}.get(action.partition("/")[0], "")
     needed += "command: test," if action == "actions-rs/cargo" else ""
     result = converted(workflow(f"{{uses: {action}@v1, with: {{{needed}}}}}"))
     assert lint(result.text, actions=None).errors == ()
@@ -260,6 +302,13 @@ def test_command_action_passes_lint_and_refuses_an_unknown_input(action: str) ->
         ("{uses: docker/metadata-action@v5, with: {images: a, tags: '{{base_ref}}'}}", "'base_ref' is not converted"),
         (build("secrets: 'a=${{ github.token }}'"), "not a stored secret"),
         ("{uses: erlef/setup-beam@v1, with: {elixir-version: 1.18, otp-version: latest}}", "version of OTP"),
+        ("{uses: thedoctor0/zip-release@v1, with: {type: tar}}", "'type' is not converted"),
+        ("{uses: softprops/action-gh-release@v2, with: {make_latest: false}}", "'make_latest' is not converted"),
+        ("{uses: ncipollo/release-action@v1, with: {commit: main}}", "'commit' is not converted"),
+        ("{uses: actions/upload-release-asset@v1, with: {upload_url: '${{ secrets.U }}'}}", "not from this job"),
+        ("{uses: pypa/gh-action-pypi-publish@v1, with: {repository-url: a}}", "only with 'password'"),
+        ("{uses: peter-evans/repository-dispatch@v3, with: {token: '${{ secrets.GITHUB_TOKEN }}'}}", "stored 'token'"),
+        ("{uses: peaceiris/actions-gh-pages@v4, with: {personal_token: t, keep_files: true}}", "'keep_files' is not"),
         ("{run: git push}", "no credentials"),
         ("{run: php a && ruby b}", "ruby cannot be copied"),
         ("{run: timeout 5 aws s3 ls}", "the runner had aws"),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Mapping
 from typing import Final
 
@@ -149,14 +148,8 @@ def _code_climate(step: ActionStep) -> str:
     return filled(step, "<workingdirectory?cd >\n<coveragecommand:>")
 
 
-def _markdownlint(step: ActionStep) -> str:
-    globs = (step.text("globs") or "*.{md,markdown}").splitlines()
-    return filled(step, f"npx --yes markdownlint-cli2<config? --config ><fix! --fix> {shlex.join(filter(None, globs))}")
-
-
 COMMAND_ACTIONS: Final[Mapping[str, ActionConverter]] = {
     **{name: _command(*entry) for names, entry in _COMMANDS.items() for name in names.split()},
     "actions-rs/cargo": _cargo,
     "paambaati/codeclimate-action": _code_climate,
-    "davidanson/markdownlint-cli2-action": _markdownlint,
 }

@@ -410,6 +410,8 @@ class ExpressionScope(Frozen):
         If the value can be computed only in the shell, return a `NAME="…"` assignment instead, which the caller must
         export in the script.
         """
+        if re.search(r"[\s=]", name):
+            raise NotConvertedError(f"'{shortened(name)}' is not a valid variable name: rename it")
         term = self.term(text)
         if not isinstance(term, RunningTerm):
             self.step.setdefault("env", {})[name] = self.template(text)

@@ -425,7 +425,10 @@ def _add_services(job: JobDraft, node: Node) -> None:
         for port in ports:
             job.contexts.ports[f"job.services.{name.lower()}.ports.{port.rpartition(':')[2]}"] = port.partition(":")[0]
         service |= _options(job.scope.text(as_text(said.get("options"))), health_of(service["image"]), job, said)
-        job.task.setdefault("services", {})[name] = service
+        host = name.lower().replace("_", "-")  # a job without a container reaches its services on localhost
+        if host in job.task.get("services", ()) or ("_" in name and job.language == "container"):
+            raise NotConvertedError(f"'{shortened(name)}' is not a host name: rename the service, and import again")
+        job.task.setdefault("services", {})[host] = service
 
 
 def _options(text: str, health: str | None, job: JobDraft, at: Node) -> Draft:

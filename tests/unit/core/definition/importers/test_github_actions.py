@@ -126,6 +126,12 @@ def test_further_toolchains_are_copied_to_the_main_image(steps: str, images: lis
     assert [one.image for one in task.contexts] == images and (task.shares_workspace or len(images) == 1)
 
 
+def test_service_with_an_underscore_is_renamed_only_if_no_container_uses_its_name() -> None:
+    text = "on: push\njobs: {a: {runs-on: ubuntu-latest, services: {my_db: {image: redis}}, steps: [{run: x}]}}"
+    assert "my-db:" in converted(text).text and lint(converted(text).text, actions=None).errors == ()
+    assert "not a host name" in said(text.replace("services", "container: i, services"))
+
+
 def test_runner_programs_are_installed() -> None:
     text = scripts(what_runs(workflow("{run: 'if ! jq . a; then xargs zip b; fi; vendor/bin/phpunit'}"))["a"])
     assert "install -y jq unzip zip git" in text and "install-php-extensions @composer" in text
@@ -147,7 +153,6 @@ def test_runner_programs_are_installed() -> None:
         ("{uses: thedoctor0/zip-release@v1, with: {type: zip, exclusions: a b}}", '"release.zip" . -x a b\n'),
         ("{uses: superfly/flyctl-actions/setup-flyctl@v1, with: {version: 0.3.1}}", "fly.sh 0.3.1\n"),
         ("{uses: paambaati/codeclimate-action@v9, with: {coverageCommand: make cover}}", "make cover\n"),
-        ('{uses: DavidAnson/markdownlint-cli2-action@v20, with: {globs: "*.md\\n#a"}}', "cli2 '*.md' '#a'\n"),
         (
             "{uses: pypa/gh-action-pypi-publish@v1, with: {skip-existing: true}}",
             '-existing -u __token__ -p "${SECRET_PYPI',
@@ -309,6 +314,7 @@ def test_command_action_passes_lint_and_refuses_an_unknown_input(action: str) ->
         ("{uses: pypa/gh-action-pypi-publish@v1, with: {repository-url: a}}", "only with 'password'"),
         ("{uses: peter-evans/repository-dispatch@v3, with: {token: '${{ secrets.GITHUB_TOKEN }}'}}", "stored 'token'"),
         ("{uses: peaceiris/actions-gh-pages@v4, with: {personal_token: t, keep_files: true}}", "'keep_files' is not"),
+        ("{run: x, env: {A B: c}}", "not a valid variable name"),
         ("{run: git push}", "no credentials"),
         ("{run: php a && ruby b}", "ruby cannot be copied"),
         ("{run: timeout 5 aws s3 ls}", "the runner had aws"),

@@ -142,7 +142,7 @@ async def remove_unused_volume(engine: Engine, name: str) -> bool:
 
 def is_engine(container: Mapping[str, Any]) -> bool:
     """Return whether a listed container is a private engine, which must be removed after those that use its network."""
-    return bool(container["Labels"].get("pistage.context") == ENGINE)
+    return bool((container.get("Labels") or {}).get("pistage.context") == ENGINE)
 
 
 def _owner_in(labels: Mapping[str, str]) -> WorkOwner:

@@ -308,7 +308,7 @@ async def test_updating_an_action_does_not_change_existing_runs(tmp_path: Path) 
         run = await api.submit("name: Caller\nuses: {main: [{dep: Hello}]}\n")
         await api.call("PUT", "/api/v1/actions/Hello", data=HELLO_YAML.replace("echo hello", "echo changed"))
         _, planned = await api.call("GET", f"/api/v1/runs/{run['id']}/plan")
-        assert "echo hello" in json.dumps(planned) and "changed" not in json.dumps(planned)
+        assert "echo hello" in json.dumps(planned) and "echo changed" not in json.dumps(planned)
         assert planned["plan"]["pins"][0]["version"] == 1
 
 

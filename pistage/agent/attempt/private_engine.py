@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
 
 from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.runtimes.common import private_engine
@@ -18,7 +18,6 @@ from pistage.agent.runtimes.common.contract import (
     refused,
 )
 from pistage.agent.runtimes.common.output_tail import OutputTail
-from pistage.agent.runtimes.gateway.attempt import AttemptGateway, GatewayHost
 from pistage.background import running
 from pistage.core.plans.build_options import BuildOptions
 from pistage.core.plans.builds import ENGINE_HOST
@@ -28,7 +27,18 @@ from pistage.core.runtimes import PullPolicy
 from pistage.value import replace
 from pistage.wire import Assign
 
+if TYPE_CHECKING:  # the gateway needs an HTTP server, which only some runtimes load
+    from pistage.agent.runtimes.gateway.attempt import AttemptGateway
+
 _CLEAR_S: Final = 20.0
+
+
+@runtime_checkable
+class GatewayHost(Protocol):
+    """An `Executor` whose private engine gets its images through the agent."""
+
+    def gateway(self) -> AttemptGateway:
+        """Create the attempt's gateway."""
 
 
 class AttemptEngine:

@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, Protocol, runtime_checkable
+from typing import Final
 
 from aiohttp import web
 
@@ -33,14 +33,6 @@ _ANSWER_S, _RECONNECT_S = 60.0, 1.0
 
 #: Starts a subcommand of the step supervisor as root in the engine's container. Raises ExecutionError on failure.
 StartInEngine = Callable[[Sequence[str]], Awaitable[ShellPipes]]
-
-
-@runtime_checkable
-class GatewayHost(Protocol):
-    """An `Executor` whose private engine gets its images through the agent."""
-
-    def gateway(self) -> AttemptGateway:
-        """Create the attempt's gateway."""
 
 
 class AttemptGateway:

@@ -83,17 +83,17 @@ def test_release_at_github_is_published_after_its_files(
 def test_variables_of_earlier_steps_supply_missing_inputs(machine: Machine, site: Site) -> None:
     api = "/api/v3/repos/shop/app"
     draft = {"id": 2, "tag_name": "v2", "draft": True, "assets": [], "upload_url": f"{site.url}/up"}
-    answers = dict.fromkeys((f"POST {api}/releases", "POST /up?name=a%20b.txt", f"PATCH {api}/releases/2"), draft)
+    answers = dict.fromkeys((f"POST {api}/releases", "POST /up?name=a%20b_c.txt", f"PATCH {api}/releases/2"), draft)
     at(
         machine,
         site,
         "/shop/app",
         {f"GET {api}": {"id": 1}, f"GET {api}/releases?per_page=100&limit=50": [], **answers},
     )
-    machine.env |= {"PUBLISH_RELEASE_TAG": "v2", "PUBLISH_RELEASE_NAME": "x", "PUBLISH_RELEASE_FILES": "\ndist/a b.*"}
+    machine.env |= {"PUBLISH_RELEASE_TAG": "v2", "PUBLISH_RELEASE_NAME": "x", "PUBLISH_RELEASE_FILES": "\ndist/a b_*"}
     machine.output(ACTION, name="Two")
     (_, created), (upload, _), _ = changes(site)
-    assert (created["tag_name"], created["name"], upload) == ("v2", "Two", "POST /up?name=a%20b.txt")
+    assert (created["tag_name"], created["name"], upload) == ("v2", "Two", "POST /up?name=a%20b_c.txt")
 
 
 @pytest.mark.parametrize("is_new", [True, False])

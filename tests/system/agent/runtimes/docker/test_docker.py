@@ -152,7 +152,7 @@ async def test_restarted_agent_removes_only_its_own_volumes(
             "belongs to another run",
         ),
         ({"mounts": (Mount(kind="bind", source="/etc", target="/e"),)}, {}, "bind_paths"),
-        ({"mounts": (Mount(kind="bind", source="/var/run/docker.sock", target="/s"),)}, {}, "'Build and Push Image'"),
+        ({"mounts": (Mount(kind="bind", source="/var/run/docker.sock", target="/s"),)}, {}, "a 'build' step"),
     ],
     ids=["host network", "another's network", "driver", "another run's volume", "bind", "socket"],
 )

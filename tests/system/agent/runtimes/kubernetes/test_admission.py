@@ -269,7 +269,8 @@ async def test_user_ids_assigned_by_the_namespace_are_used(
         assert master.stdout(end.attempt_id) == b"%d\n%d\n" % (ASSIGNED, ASSIGNED + 1), end.result
         assert '"runAsUser": 1000,' in json.dumps(await admitted(namespace, replace(PLAIN, name="demanding")))
         assert f"a pod is admitted, as user {ASSIGNED}" in await doctor(namespace)
-        assert (await doctor(namespace, kubernetes_user=1000))[-1].endswith("1000 is out of range")
+        (problem,) = (one for one in await doctor(namespace, kubernetes_user=1000) if one.startswith("BAD "))
+        assert problem.endswith("1000 is out of range")
 
 
 async def test_step_can_run_as_a_ten_digit_user_id(

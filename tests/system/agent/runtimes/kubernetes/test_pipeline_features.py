@@ -280,7 +280,7 @@ async def test_features_unsupported_in_pods_are_advertised_and_rejected(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace
 ) -> None:
     await start_agent(**settings_in(restricted))
-    assert info_of(master).refuses == ("binds", "networks", "shared_gpus", "same_ports", "users")
+    assert info_of(master).refuses == ("binds", "networks", "shared_gpus", "same_ports", "users", "private_engine")
     plain = task(script("true"))
     outside = {"networks": (Network(name="lan", is_external=True),)}
     anothers = {"volumes": (Volume(name="pistage-x-0", is_external=True),)}

@@ -48,6 +48,7 @@ INPUTS_MAX: Final = 100  # per pipeline file; a form with more inputs is unusabl
 INPUT_OPTIONS_MAX: Final = 200  # per input; more options would need a search box
 FILTER_PATTERNS_MAX: Final = 100  # in one list of branches, tags or paths
 FILTER_PATTERN_CHARS_MAX: Final = 256
+JOB_PATTERNS_MAX: Final = 10_000  # in all jobs of a matrix whose paths have matrix values
 CHECKOUT_DEPTH_MAX: Final = 1_000_000
 INPUT_PATTERN_BYTES_MAX: Final = 1_000
 INPUT_PATTERN_MEMORY_BYTES_MAX: Final = 256 * KIB  # size of the compiled pattern, which keeps compilation under 1 ms

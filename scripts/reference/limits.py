@@ -19,6 +19,7 @@ _LIMITS: Final = {
         "Template": "{TEMPLATE_BYTES_MAX}, or {TEMPLATE_OUTPUT_BYTES_MAX} when rendered",
         "Environment variable, or argument of `command`": "{WORD_BYTES_MAX}",
         "List of branches, tags or `paths`": "{FILTER_PATTERNS_MAX} patterns of {FILTER_PATTERN_CHARS_MAX} characters",
+        "`paths` or `reuse.paths` with matrix values": "{JOB_PATTERNS_MAX} patterns in all jobs",
         "Matrix": "{LEGS_MAX} jobs",
         "Services of a task": "{SERVICES_MAX}, each with {SERVICE_PORTS_MAX} ports",
         "`shm_size`": "{SHM_BYTES_MAX}",

@@ -10,11 +10,15 @@ from __future__ import annotations
 import sqlite3
 from typing import Final
 
+from pistage.core import limits
 from pistage.core.machine.outcome import TaskKey, Transaction
 
 #: A pseudo-ref for the latest success of a trusted run on any ref. Its record outlives a closed pull request.
 ANY_REF: Final = "*"
-# A matrix job counts for its task. `{key}` and `{task}` are SQL expressions.
+#: SQL expression: the name under which the passes of `task` with `reuse` are recorded. A matrix job counts for its
+#: matrix, `planned`, unless it has patterns of its own.
+REUSE_NAME: Final = "IIF(instr(json_extract(planned.spec, '$.reuse.paths'), '{{'), task.name, planned.name)"
+# `{key}` and `{task}` are SQL expressions.
 _RECORD: Final = """
 INSERT INTO last_pass (project, repository_id, ref, pipeline, task, key, run_id, commit_id, patterns)
 SELECT run.project, COALESCE(run.repository_id, ''), IIF(run.repository_id IS NULL, '', run.git_ref),
@@ -49,7 +53,7 @@ WHERE task.run_id = ? AND task.position = ? AND run.git_event IN ('push', 'pull_
 )
 _FOR_REUSE: Final = _RECORD.format(
     key="reuse.paths",
-    task="planned.name",
+    task=REUSE_NAME,
     commit="run.git_commit",
     patterns="task_key.patterns",
     source=f"""{_TASK} JOIN task_key ON task_key.run_id = task.run_id AND task_key.position = task.position
@@ -62,11 +66,22 @@ SELECT pass.project, pass.repository_id, '{ANY_REF}', pass.pipeline, pass.task, 
   pass.patterns
 FROM {_TASK} JOIN last_pass AS pass
 ON (pass.repository_id, pass.ref, pass.project, pass.pipeline)
- = (run.repository_id, run.git_ref, run.project, run.git_file) AND pass.task IN (planned.name, '')
+ = (run.repository_id, run.git_ref, run.project, run.git_file) AND pass.task IN (planned.name, task.name, '')
 WHERE task.run_id = ? AND task.position = ? AND pass.run_id = run.id AND run.is_untrusted IS NULL
 ON CONFLICT (repository_id, ref, project, pipeline, task, key) DO UPDATE
 SET run_id = excluded.run_id, commit_id = excluded.commit_id, patterns = excluded.patterns
 WHERE excluded.run_id > last_pass.run_id
+"""
+# The jobs of a dynamic matrix may have new names in every run, so only the newest records of a matrix are kept.
+_OLDEST_JOBS: Final = f"""
+DELETE FROM last_pass WHERE (repository_id, ref, project, pipeline, task, key) IN (
+  SELECT pass.repository_id, pass.ref, pass.project, pass.pipeline, pass.task, pass.key
+  FROM task JOIN run ON run.id = task.run_id CROSS JOIN last_pass AS pass
+  WHERE task.run_id = ?1 AND task.position = ?2 AND pass.repository_id = COALESCE(run.repository_id, '')
+  AND pass.ref = COALESCE(?3, IIF(run.repository_id IS NULL, '', run.git_ref)) AND pass.project = run.project
+  AND pass.pipeline = IIF(run.repository_id IS NULL, run.name, run.git_file)
+  AND pass.task > task.name || ':' AND pass.task < task.name || ';'
+  ORDER BY pass.run_id DESC, pass.task, pass.key LIMIT -1 OFFSET {2 * limits.LEGS_MAX})
 """
 _FROM_RESULTS: Final = """
 task_result AS result JOIN run ON run.id = result.run_id
@@ -99,6 +114,11 @@ def record(tx: Transaction, task: TaskKey) -> None:
     """
     if sum(tx.db.execute(statement, task.id).rowcount for statement in (_FOR_PATHS, _FOR_REUSE)):
         tx.db.execute(_FOR_ANY_REF, task.id)
+
+
+def trim(tx: Transaction, matrix: TaskKey) -> None:
+    """Delete the oldest records of a matrix's jobs, if there are far more than one run can have."""
+    tx.db.executemany(_OLDEST_JOBS, [(*matrix.id, None), (*matrix.id, ANY_REF)])
 
 
 def replace_earlier_results(db: sqlite3.Connection) -> None:

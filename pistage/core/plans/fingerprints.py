@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Annotated, Final
 
 from pistage.core.field_versions import Since
+from pistage.core.paths.matrix_values import has_matrix_values
 from pistage.value import Frozen
 
 #: The `task` value of the fingerprint for the pipeline-level `paths` in `on`.
@@ -24,7 +25,18 @@ class Fingerprint(Frozen):
     task: str
     definitions: tuple[str, ...]  # one digest for each task that the fingerprint covers
     # Empty for a task that is never skipped itself, but reads the outputs of tasks that can be skipped.
-    paths: tuple[str, ...] = ()
+    paths: Annotated[tuple[str, ...], Since(6, has_matrix_values)] = ()
     relies_on: str = ""  # for a skipped task, the ID of the run in which it passed
     selecting: Annotated[tuple[str, ...], Since(6)] = ()  # the patterns of `paths` that select files in the commit
     has_changed: Annotated[bool, Since(6)] = False  # the task has the key `changed`
+
+
+class UnchangedJobs(Frozen):
+    """The jobs of a matrix that `paths` skips while its other jobs run.
+
+    A job is skipped if its values turn `paths` into one of the lists in `patterns`.
+    """
+
+    paths: tuple[str, ...]
+    patterns: tuple[tuple[str, ...], ...]
+    passed_in: str  # the title of the run in which the matrix last passed

@@ -18,7 +18,7 @@ from pistage.core.plans.approvals import Approval
 from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, ReportPaths
 from pistage.core.plans.builds import Build
 from pistage.core.plans.captions import Caption
-from pistage.core.plans.fingerprints import Fingerprint
+from pistage.core.plans.fingerprints import Fingerprint, UnchangedJobs
 from pistage.core.plans.git import Checkout, GitFacts
 from pistage.core.plans.languages import Installer
 from pistage.core.plans.reuse import Reuse
@@ -407,6 +407,7 @@ class Task(Frozen):
     has_docker: Annotated[bool, Since(6)] = False  # `docker: true`: every step can use the task's private engine
     # For a task that `changed` skips: it is skipped instead of refused once it has passed at this commit or the run's.
     unchanged_since: Annotated[str, Since(6)] = ""
+    unchanged_jobs: Annotated[UnchangedJobs | None, Since(6)] = None
     checkout: Checkout | None = None  # only in a plan that has `git`
     names_env: Annotated[bool, Since(4)] = False  # one of the steps mentions $PISTAGE_ENV
     hold_s: Annotated[int, Since(4)] = (

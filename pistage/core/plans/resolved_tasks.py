@@ -27,7 +27,7 @@ def with_runtime_values(task: Task, values: Sequence[str]) -> Task:
     applied before the task was assigned to an agent.
     """
     if not values:
-        return task
+        return replace(task, unchanged_jobs=None) if task.unchanged_jobs else task
     known: dict[tuple[LateKind, str, str], str] = {}
     for one, value in zip(task.late, values, strict=True):
         place = (one.kind, one.at, one.name)
@@ -36,6 +36,8 @@ def with_runtime_values(task: Task, values: Sequence[str]) -> Task:
     return replace(
         task,
         late=(),
+        unchanged_jobs=None,
+        reuse=task.reuse and replace(task.reuse, paths=_patterns(task.reuse.paths, "", known, LateKind.REUSE_PATH)),
         contexts=tuple(
             replace(context, image=known.get((LateKind.IMAGE, context.id, ""), context.image))
             for context in task.contexts
@@ -97,8 +99,8 @@ def _cache(cache: Cache, at: str, known: _Values) -> Cache:
     return replace(cache, key=key, paths=_patterns(cache.paths, at, known), files=_patterns(cache.files, at, known))
 
 
-def _patterns(patterns: tuple[str, ...], at: str, known: _Values) -> tuple[str, ...]:
-    return tuple(known.get((LateKind.PATTERN, at, one), one) for one in patterns)
+def _patterns(patterns: tuple[str, ...], at: str, known: _Values, kind: LateKind = LateKind.PATTERN) -> tuple[str, ...]:
+    return tuple(known.get((kind, at, one), one) for one in patterns)
 
 
 def _filled(parameters: tuple[Parameter, ...], at: str, known: _Values) -> tuple[Parameter, ...]:

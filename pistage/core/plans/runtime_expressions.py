@@ -74,7 +74,12 @@ class LateKind(StrEnum):
     MATRIX = "matrix"  # the list `name` of the matrix, or its `include` or `exclude`
     CACHE = "cache"  # the cache key of the step `at`
     PATTERN = "pattern"  # the file glob `name`, in the cache of the step `at` or in the task's artifacts and reports
+    REUSE_PATH = "reuse_path"  # the pattern `name` in the task's `reuse.paths`
     MESSAGE = "message"  # the message of the task's approval
+
+
+def _is_reuse_path(kind: LateKind) -> bool:
+    return kind is LateKind.REUSE_PATH
 
 
 class LateValue(Frozen):
@@ -83,7 +88,7 @@ class LateValue(Frozen):
     Until the expression is evaluated, that part holds the unevaluated template.
     """
 
-    kind: LateKind
+    kind: Annotated[LateKind, Since(6, _is_reuse_path)]
     at: Annotated[str, Since(5, is_service_step)] = ""
     name: str = ""
     text: LateText

@@ -72,6 +72,7 @@ NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
         "skip_reason": "a skipped task has no key",
         "refusal": "a refused task has no key",
         "unchanged_since": "such a task never runs",
+        "unchanged_jobs": "a skipped job has no key",
         "late": "the resolved task has the values",
         "matrix": "a job has only its own values",
         "gang": "it only places tasks",

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from pistage.core.commands import versions
-from pistage.core.definition.planner.path_filters import commits_to_compare, skip_reason_of, with_skips
+from pistage.core.definition.planner.path_filters import commits_to_compare, filters_of, skip_reason_of, with_skips
 from pistage.core.plans.fingerprints import WHOLE_FILE
 from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import Plan
@@ -80,7 +80,8 @@ class PathFilter:
             return plan, {}
         self._files = self._files or await load_files(self._mirror.list_files(git.commit))
         stale = StalePatterns(self._mirror.list_earlier_files, git, passes)
-        failures = await stale.failures(self._files, {one.task: one.paths for one in plan.fingerprints if one.paths})
+        filters = await asyncio.to_thread(filters_of, plan, {one.task: one.paths for one in plan.fingerprints})
+        failures = await stale.failures(self._files, filters)
         marked = tuple(replace(one, selecting=stale.selecting.get(one.task, ())) for one in plan.fingerprints)
         return replace(with_failures(plan, failures) if failures else plan, fingerprints=marked), failures
 

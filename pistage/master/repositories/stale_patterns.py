@@ -8,6 +8,7 @@ means that a directory has moved. A task that discovers its tests would then pas
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from pistage.core.plans.fingerprints import WHOLE_FILE
@@ -70,23 +71,28 @@ class StalePatterns:
             return ""
         return f"{key} could not be checked for stale patterns: {_explained(key, problem)}"
 
-    async def failures(self, files: CommitFiles | PistageError, paths: Mapping[str, Sequence[str]]) -> dict[str, str]:
+    async def failures(
+        self, files: CommitFiles | PistageError, paths: Mapping[str, Sequence[Sequence[str]]]
+    ) -> dict[str, str]:
         """Check each task's `paths` for stale patterns, which used to match files but no longer do.
 
         Return an error message for each task that must fail.
 
-        `files` lists the files of the run's commit, or is the error that prevented listing them.
+        `files` lists the files of the run's commit, or is the error that prevented listing them. `paths` comes
+        from `filters_of`. A stale pattern of one matrix job fails the whole matrix.
         """
-        found = {}
-        for task, patterns in paths.items():
+        found: dict[str, str] = {}
+        selecting: defaultdict[str, dict[str, None]] = defaultdict(dict)
+        for task, patterns in ((task, one) for task, lists in paths.items() for one in lists):
             key = "on.paths" if task == WHOLE_FILE else "paths"
             try:
                 empty = await asyncio.to_thread(_unless_failed(files).empty_patterns, patterns)
             except PistageError as problem:
-                found[task] = self.failure_if_unknown(key, patterns, problem)
+                found[task] = found.get(task) or self.failure_if_unknown(key, patterns, problem)
             else:
-                self.selecting[task] = checked_patterns(patterns, without=empty)
-                found[task] = await self.failure(key, task, patterns, empty)
+                selecting[task] |= dict.fromkeys(checked_patterns(patterns, without=empty))
+                found[task] = found.get(task) or await self.failure(key, task, patterns, empty)
+        self.selecting = {task: tuple(patterns) for task, patterns in selecting.items()}
         return {task: failure for task, failure in found.items() if failure}
 
     async def _files_at(self, last: LastPass) -> CommitFiles:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 from typing import Final
 
+from pistage.core.definition.planner.path_filters import filters_of
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.plan import Plan
 from pistage.master.repositories.history import CommitHistory
@@ -33,4 +35,5 @@ async def check_paths(parts: PollContext, project: str, plan: Plan, paths: Mappi
     # The run of a tag is planned during a poll, which holds the mirror's lock.
     history = CommitHistory(parts, repository, may_fetch=git.event is not GitEvent.TAG)
     files = await load_files(history.list_files(git.commit))
-    return with_failures(plan, await StalePatterns(history.list_earlier_files, git, passes).failures(files, paths))
+    filters = await asyncio.to_thread(filters_of, plan, paths)
+    return with_failures(plan, await StalePatterns(history.list_earlier_files, git, passes).failures(files, filters))

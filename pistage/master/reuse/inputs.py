@@ -89,7 +89,7 @@ class KeyMaker:
             list_files = partial(contents.list_earlier_files, run.repository)
             self._stale = StalePatterns(list_files, run.git, run.last_passes, retry_of=run.retry_of)
 
-    async def check_patterns(self, task: Task, planned_name: str) -> tuple[Patterns, str]:
+    async def check_patterns(self, task: Task, pass_name: str) -> tuple[Patterns, str]:
         """Check whether a pattern in a task's `reuse.paths` used to match files but matches none in this run.
 
         Returns the patterns that do match files, and an error message with which the task must fail, or "" if all is
@@ -103,11 +103,11 @@ class KeyMaker:
         except PistageError as problem:
             return (), self._stale.failure_if_unknown(key, patterns, problem) if self._stale else ""
         if self._stale is not None:
-            return files.selecting, await self._stale.failure(key, planned_name, patterns, files.empty)
+            return files.selecting, await self._stale.failure(key, pass_name, patterns, files.empty)
         # `--fresh` skips this check, because a working tree may have switched to a branch that never had the files.
         empty = () if task.reuse.is_fresh else files.empty
-        for last, suspects in passes_to_compare(self._run.last_passes, planned_name, empty).items():
-            if failure := failure_for(key, planned_name, [one for one in suspects if one in last.patterns], last):
+        for last, suspects in passes_to_compare(self._run.last_passes, pass_name, empty).items():
+            if failure := failure_for(key, pass_name, [one for one in suspects if one in last.patterns], last):
                 return files.selecting, f"{failure}; --fresh accepts the working tree as it is"
         return files.selecting, ""
 

@@ -15,6 +15,7 @@ from typing import Final
 from pistage.core import codec
 from pistage.core.definition.planner.path_filters import mask_commit
 from pistage.core.definition.templates.runtime_expressions import NEEDS, paths_read_by
+from pistage.core.paths.matrix_values import has_matrix_values
 from pistage.core.plans.fingerprints import WHOLE_FILE
 from pistage.core.plans.plan import Plan, Task
 from pistage.core.plans.resolved_tasks import texts_of
@@ -76,7 +77,7 @@ async def _digests_of(replica: Replica, digests: ContentDigests, case: Deploymen
         )
         for row, job, stored in zip(rows, jobs, received, strict=True)
     ]
-    filters = {one.task: one.paths for one in plan.fingerprints}
+    filters = {one.task: _ALL if has_matrix_values(one.paths) else one.paths for one in plan.fingerprints}
     paths = filters.get(case.own.task) or filters.get(WHOLE_FILE)
     whole = watched = ""
     if case.stored is not None and (has_checkout or paths):

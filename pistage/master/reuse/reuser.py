@@ -108,7 +108,7 @@ class _Round:
         try:
             task = await asyncio.to_thread(resolved_task, due)
             if checks_patterns := self._replica.command_version >= versions.FAILED_ATTEMPTS_SINCE:
-                patterns, failure = await self._keys.check_patterns(task, due["planned_name"])
+                patterns, failure = await self._keys.check_patterns(task, due["pass_name"])
                 made = replace(made, patterns=patterns, failure=failure)
             keyed = await self._keys.keyed(due, task)
             made = replace(made, key=keyed.key.key, files=keyed.files)
@@ -167,7 +167,7 @@ async def _load_run(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> DueR
         last_passes=tuple(passes or ()),
         retry_of=await reuse_queries.first_run_id(snapshot, run_id) if row["retry_of"] else "",
         repository=repository,
-        patterns=tuple(await reuse_queries.patterns_of(snapshot, run_id)) if repository else (),
+        patterns=tuple(await reuse_queries.patterns_of(snapshot, run_id, due)) if repository else (),
         owners=await reuse_queries.owners_in(snapshot, run_id, due),
     )
 

@@ -12,9 +12,10 @@ from pistage.core import codec
 from pistage.core.bounded_cache import compile_regex
 from pistage.core.definition.planner.graph import Needs, all_upstream_of, with_needs_past_skipped
 from pistage.core.definition.repository.filters import ChangedFiles, NameFilter
+from pistage.core.definition.repository.job_paths import Patterns, patterns_of_jobs
 from pistage.core.definition.templates.runtime_expressions import NEEDS, paths_read_by
 from pistage.core.plans.deployment_tests import tests_of
-from pistage.core.plans.fingerprints import WHOLE_FILE, Fingerprint
+from pistage.core.plans.fingerprints import WHOLE_FILE, Fingerprint, UnchangedJobs
 from pistage.core.plans.plan import Network, Plan, Task, Volume, When
 from pistage.core.plans.runtime_expressions import LateKind, LateValue
 from pistage.core.repositories.commits import Commit
@@ -90,6 +91,12 @@ def commits_to_compare(plan: Plan, results: Mapping[str, LastResult]) -> list[st
     return sorted({last.commit for one in plan.fingerprints if (last := _of_same_definition(one, results))})
 
 
+def filters_of(plan: Plan, paths: Mapping[str, Patterns]) -> dict[str, tuple[Patterns, ...]]:
+    """Map each task that has `paths` to its lists of patterns: one list, or with matrix values one for each job."""
+    of_file = {WHOLE_FILE: (paths[WHOLE_FILE],)} if paths.get(WHOLE_FILE) else {}
+    return {one.name: patterns_of_jobs(one, paths[one.name]) for one in plan.tasks if paths.get(one.name)} | of_file
+
+
 def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str, Commit]) -> Plan:
     """Apply the `paths` filters to a plan: skip each task that passed earlier and whose files are unchanged.
 
@@ -99,8 +106,8 @@ def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str
     `results` holds the last result of each task. The keys of `since` are the earlier commits from `commits_to_compare`.
     Each value is the plan's commit, with the files that changed since that earlier commit.
     """
-    flow, filters = DataFlow.of(plan), {one.task: NameFilter(one.paths) for one in plan.fingerprints if one.paths}
-    holding = _holding(plan, flow, filters, results, since)
+    flow, filters = DataFlow.of(plan), filters_of(plan, {one.task: one.paths for one in plan.fingerprints})
+    holding, unchanged_jobs = _holding(plan, flow, filters, results, since)
     passed = {name for name in holding.keys() & filters.keys() if holding[name].has_passed}
     tests = _tests_by_deployment(flow.tasks)
     while True:  # a test that has to run may need another deployment, which has tests too
@@ -113,6 +120,9 @@ def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str
     fresh = {test for name in tests.keys() & skipped for test in tests[name]}
     tasks = [_without_reuse(one) if one.name in fresh else one for one in plan.tasks]
     tasks = [replace(one, skip_reason=reasons[one.name]) if one.name in reasons else one for one in tasks]
+    # Another task's data, a release and the test of a release all need every job of a matrix.
+    whole = flow.all_sources_of(flow.tasks).union(tests, *tests.values())
+    tasks = [one if one.name in whole else replace(one, unchanged_jobs=unchanged_jobs.get(one.name)) for one in tasks]
     marked = (
         replace(one, relies_on=skipped[one.task].run_id) if one.task in skipped else one for one in plan.fingerprints
     )
@@ -145,17 +155,17 @@ def skip_reason_of(fingerprint: Fingerprint, last: LastResult) -> str:
     """Return the message that explains why a `paths` filter skipped a task, naming the earlier run in which the task
     passed.
     """
-    return f"no changed file matches {NameFilter(fingerprint.paths)} since it passed in {last.title}"
+    return NameFilter(fingerprint.paths).unchanged_since(last.title)
 
 
 def _holding(
     plan: Plan,
     flow: DataFlow,
-    filters: Mapping[str, NameFilter],
+    filters: Mapping[str, Sequence[Patterns]],
     results: Mapping[str, LastResult],
     since: Mapping[str, Commit],
-) -> dict[str, LastResult]:
-    """Return the earlier results that are still valid for the plan's commit, keyed by task name.
+) -> tuple[dict[str, LastResult], dict[str, UnchangedJobs]]:
+    """Return the earlier results that are still valid for the plan's commit, and those valid only for some jobs.
 
     A `paths` filter can skip a task only if the task has such a result. A result is valid if it is not a failure, and
     if the task's definition and repository files are unchanged. The same must hold for every task from which the task
@@ -164,17 +174,9 @@ def _holding(
     changes = {commit: ChangedFiles(one) for commit, one in since.items()}
 
     @cache
-    def is_unchanged(commit: str, name: str) -> bool:
-        files = filters[name] if name in filters else _files_without_paths(flow.tasks[name])
-        return changes[commit].reason_to_skip(files) is not None
-
-    def compared_for(name: str) -> frozenset[str]:
-        """Return the tasks whose repository files must be unchanged for the task `name` to be skipped.
-
-        These are the tasks from which `name` gets data, plus `name` itself if it has a `paths` filter. A task without
-        `paths` always runs.
-        """
-        return flow.all_sources_of({name} - {WHOLE_FILE}) | ({name} & filters.keys())
+    def changed_lists(commit: str, name: str) -> frozenset[Patterns]:
+        lists = filters[name] if name in filters else _files_without_paths(flow.tasks[name])
+        return frozenset(one for one in lists if changes[commit].matches(NameFilter(one)) is not False)
 
     def required_for(name: str) -> frozenset[str]:
         """Return the other tasks that must have succeeded in an earlier run for that run to justify skipping `name`.
@@ -186,21 +188,25 @@ def _holding(
             return flow.all_sources_of(flow.tasks) | {task.name for task in flow.tasks.values() if task.deploys}
         return flow.all_sources_of({name})
 
-    return {
-        one.task: last
-        for one in plan.fingerprints
-        if (last := _of_same_definition(one, results))
-        and last.unsuccessful.isdisjoint(required_for(one.task))
-        and all(is_unchanged(last.commit, name) for name in sorted(compared_for(one.task)))
-    }
+    holding, of_jobs = {}, {}
+    for one in plan.fingerprints:
+        if not (last := _of_same_definition(one, results)) or not last.unsuccessful.isdisjoint(required_for(one.task)):
+            continue
+        if any(changed_lists(last.commit, name) for name in sorted(flow.all_sources_of({one.task} - {WHOLE_FILE}))):
+            continue
+        if not one.paths or not (changed := changed_lists(last.commit, one.task)):
+            holding[one.task] = last
+        elif last.has_passed and (unchanged := tuple(own for own in filters[one.task] if own not in changed)):
+            of_jobs[one.task] = UnchangedJobs(paths=one.paths, patterns=unchanged, passed_in=last.title)
+    return holding, of_jobs
 
 
-def _files_without_paths(task: Task) -> NameFilter:
-    """Return a filter for the repository files that can affect a task that has no `paths` key.
+def _files_without_paths(task: Task) -> list[Patterns]:
+    """Return the lists of patterns for the repository files that can affect a task that has no `paths` key.
 
     These are the files in its `reuse.paths` if it has `reuse`, and otherwise all files.
     """
-    return NameFilter() if task.reuse is None else NameFilter((*task.reuse.paths, *_READ_BY_GIT))
+    return [(*one, *_READ_BY_GIT) for one in patterns_of_jobs(task, task.reuse.paths)] if task.reuse else [("**",)]
 
 
 def _of_same_definition(fingerprint: Fingerprint, results: Mapping[str, LastResult]) -> LastResult | None:

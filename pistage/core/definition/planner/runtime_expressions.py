@@ -12,12 +12,15 @@ from pistage.core.definition.readers.images import can_be_image
 from pistage.core.definition.readers.matrix import is_valid_matrix_list, legs_of, problem_of_labels
 from pistage.core.definition.readers.outputs import with_defaults
 from pistage.core.definition.readers.runtime_expressions import RuntimeEvaluator
+from pistage.core.definition.repository.filters import NameFilter
 from pistage.core.definition.templates.runtime_expressions import MATRIX, paths_read_by
 from pistage.core.definition.templates.values import Fuel, TemplateError, Value, is_truthy, json_of, text_of
 from pistage.core.model import State
+from pistage.core.paths.matrix_values import pattern_for_job
 from pistage.core.paths.patterns import PathPatternError, clean_pattern
 from pistage.core.plans.env_vars import bytes_of
 from pistage.core.plans.plan import Constraint, Task
+from pistage.core.plans.resolved_tasks import texts_of
 from pistage.core.plans.runtime_expressions import LateKind, LateValue, Matrix, Output
 from pistage.core.plans.service_steps import is_service_step
 from pistage.core.values.nodes import shortened
@@ -79,7 +82,7 @@ def resolve_task(task: Task, needed: Sequence[NeededTask]) -> ResolvedTask:
     evaluation = RuntimeEvaluator({"needs": {one.name: _values_of(one) for one in needed}})
     if task.matrix is not None:
         return _with_legs(task, task.matrix, evaluation, needed)
-    return _resolved(task, evaluation, needed)
+    return _resolved(task, evaluation, needed, {})
 
 
 def _values_of(needed: NeededTask) -> Value:
@@ -113,9 +116,16 @@ def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed:
         return ResolvedTask(skip_reason="its matrix has no legs")
     made = []
     size = 0
+    unchanged = set(task.unchanged_jobs.patterns if task.unchanged_jobs else ())
     for leg in legs:
         own = replace(evaluation, values={**evaluation.values, "matrix": leg.values})
-        resolved_leg = _resolved(task, own, needed)
+        resolved_leg = _resolved(task, own, needed, texts := texts_of(leg.values))
+        if task.unchanged_jobs is not None and resolved_leg.skip_reason is None:
+            patterns = tuple(_for_job(one, texts) for one in task.unchanged_jobs.paths)
+            if patterns in unchanged:
+                resolved_leg = ResolvedTask(
+                    skip_reason=NameFilter(patterns).unchanged_since(task.unchanged_jobs.passed_in)
+                )
         size += sum(len(value) for value in resolved_leg.values)
         if size > limits.LATE_VALUES_BYTES_MAX:
             raise ResolutionError(f"the values from other tasks have more than {size} characters in all matrix jobs")
@@ -154,7 +164,9 @@ def _reasons_to_skip(
     return reasons
 
 
-def _resolved(task: Task, evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]) -> ResolvedTask:
+def _resolved(
+    task: Task, evaluation: RuntimeEvaluator, needed: Sequence[NeededTask], matrix: Mapping[str, str]
+) -> ResolvedTask:
     """Evaluate the templates that a task deferred until the run, such as those that read other tasks' outputs.
 
     Conditions are evaluated first, so that values needed only by skipped steps are never evaluated.
@@ -170,6 +182,8 @@ def _resolved(task: Task, evaluation: RuntimeEvaluator, needed: Sequence[NeededT
     for one in task.late:
         if one.kind is LateKind.WHEN:
             values.append(skipped.get(one.at, ""))
+        elif one.kind is LateKind.REUSE_PATH:
+            values.append(_for_job(one.name, matrix))
         elif one.kind is LateKind.IMAGE and one.at not in contexts and not is_service_step(one.at):
             values.append(shortened(one.text.template))
         elif one.kind is LateKind.MATRIX or one.at in skipped or (_is_shared_parameter(one) and not is_shared):
@@ -230,6 +244,13 @@ def _constraints(one: LateValue, text: str) -> list[Constraint]:
     if None in found:
         raise ResolutionError(f"{shortened(text)!r} is not a valid agent label selector, such as gpu=true")
     return [constraint for constraint in found if constraint is not None]
+
+
+def _for_job(pattern: str, matrix: Mapping[str, str]) -> str:
+    try:
+        return pattern_for_job(pattern, matrix)
+    except PathPatternError as error:
+        raise ResolutionError(f"the pattern {shortened(pattern)!r} {error}; {error.hint}") from None
 
 
 def _pattern(text: str, *, may_be_anywhere: bool) -> str:

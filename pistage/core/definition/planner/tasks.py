@@ -40,12 +40,14 @@ from pistage.core.definition.repository.changes import UNKNOWN_CHANGES, PushMatc
 from pistage.core.definition.repository.checkouts import checkout_field
 from pistage.core.definition.repository.files import run_name
 from pistage.core.definition.repository.filters import ChangedFiles, NameFilter
+from pistage.core.definition.repository.job_paths import check_job_paths
 from pistage.core.definition.repository.reuse import with_reuse
 from pistage.core.definition.source.library import Library
 from pistage.core.definition.source.parsing import Definition, TaskSource
 from pistage.core.definition.templates.rendering import Renderer, SpecialValues
 from pistage.core.definition.templates.runtime_expressions import LATE_NAMES, RuntimeNames, names_of_group
 from pistage.core.definition.templates.scope import Scope
+from pistage.core.paths.matrix_values import has_matrix_values
 from pistage.core.plans.dependents import dependents_of
 from pistage.core.plans.env_files import names_env
 from pistage.core.plans.fingerprints import WHOLE_FILE
@@ -150,7 +152,8 @@ def _with_action(group: TaskSource, library: Library, report: DocumentReport) ->
 
 
 def _unless_unchanged(use: CallSite, group: TaskSource, changed: ChangedFiles) -> CallSite:
-    reason = use.skip_reason or changed.reason_to_skip(group.paths)
+    paths = None if group.paths is None or has_matrix_values(group.paths.patterns) else group.paths
+    reason = use.skip_reason or changed.reason_to_skip(paths)
     return use if reason is None else _skipped(use, reason)
 
 
@@ -301,7 +304,17 @@ def _task(
     )
     task = with_engine(task, settings.workspace, use.definition.report, group.node)
     _check_containers(task, group, expanded.image, expander.renderer, use.definition.report)
-    return with_reuse(task, group.reuse, use.definition.report, actions_with_effects=builder.actions_with_effects)
+    return _with_files(task, group, expander, use.definition.report, builder.actions_with_effects)
+
+
+def _with_files(
+    task: Task, group: TaskSource, expander: Expander, report: DocumentReport, effects: Sequence[str]
+) -> Task:
+    """Check the task's `paths`, and read its `reuse`. Both may use the values of its matrix."""
+    knows_matrix = expander.renderer.is_strict or not (expander.renderer.needed or expander.library.missing)
+    if group.paths is not None and knows_matrix:
+        check_job_paths(task, group.paths.patterns, "paths", group.node, report)
+    return with_reuse(task, group.reuse, report, actions_with_effects=effects, knows_matrix=knows_matrix)
 
 
 def _check_containers(

@@ -9,7 +9,8 @@ from typing import Final
 
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.repository.events import Events
-from pistage.core.definition.repository.filters import NameFilter
+from pistage.core.definition.repository.filters import CHARACTER_CLASS, NameFilter
+from pistage.core.paths.matrix_values import MATRIX_VALUE
 from pistage.core.paths.selection import expression_of
 from pistage.core.plans.git import GitEvent
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, is_true, shortened
@@ -22,7 +23,6 @@ NEVER_MATCHES: Final = "never-matches"
 _Rule = tuple[str, str, str]
 
 _NOT: Final = "!"
-_CLASS: Final = re.compile(r"\[!?\]?[^\]/]*\]")
 _SEPARATORS: Final = re.compile(r"[,;\s]+")
 _RARE: Final = "\ue000"  # a character that no pattern contains
 _VARIABLE: Final[_Rule] = (r".*\$[\w{(].*", "has a variable, which is not expanded", "write the name itself")
@@ -125,9 +125,9 @@ def check_paths(
 
 def _check_patterns(report: DocumentReport, node: Node, names: NameFilter, key: str, label: str) -> None:
     for item, pattern in _written(node, names):
-        text = pattern.removeprefix(_NOT)
+        text = MATRIX_VALUE.sub("NAME", pattern.removeprefix(_NOT))
         # These are literal inside a character class.
-        plain = _CLASS.sub(lambda found: re.sub(r"[,;\s$()]", "_", found[0]), text)
+        plain = CHARACTER_CLASS.sub(lambda found: re.sub(r"[,;\s$()]", "_", found[0]), text)
         for expression, message, hint in _RULES[key]:
             if found := re.fullmatch(expression, plain):
                 parts = [one for one in _SEPARATORS.split(item.text) if one not in {"", "-"}]
@@ -167,7 +167,7 @@ def _samples_of(pattern: str) -> Iterator[str]:
     They are used to detect a pattern that has no effect: if later `!` patterns exclude every example, they are assumed
     to exclude every match.
     """
-    rules = {one: expression_of(one, is_whole=True) for one in _CLASS.findall(pattern)}
+    rules = {one: expression_of(one, is_whole=True) for one in CHARACTER_CLASS.findall(pattern)}
     members = {
         one: [char for char in printable + one if rule.fullmatch(char)] or [_RARE] for one, rule in rules.items()
     }
@@ -183,7 +183,7 @@ def _with_members(pattern: str, members: dict[str, list[str]], pick: int) -> str
 
     `pick` selects the character, from 0 for the first to 3 for the last.
     """
-    return _CLASS.sub(lambda found: members[found[0]][(len(members[found[0]]) - 1) * pick // 3], pattern)
+    return CHARACTER_CLASS.sub(lambda found: members[found[0]][(len(members[found[0]]) - 1) * pick // 3], pattern)
 
 
 def _written(node: Node, names: NameFilter) -> list[tuple[ScalarNode, str]]:

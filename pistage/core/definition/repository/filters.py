@@ -13,6 +13,7 @@ from pistage.core.definition.document.fields import describe_node
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.templates.template import is_template
 from pistage.core.paths.filters import NOT, expression_of_list, reached_submodules
+from pistage.core.paths.matrix_values import MATRIX_VALUE
 from pistage.core.paths.patterns import PathPatternError, clean_pattern
 from pistage.core.plans.git import BRANCHES, TAGS, GitEvent
 from pistage.core.repositories.commits import Commit
@@ -20,6 +21,7 @@ from pistage.core.values.nodes import ListNode, Node, ScalarNode, shortened
 from pistage.core.values.scalars import ScalarKind
 from pistage.value import Frozen
 
+CHARACTER_CLASS: Final = re.compile(r"\[!?\]?[^\]/]*\]")
 _NOT_IN_NAMES: Final = re.compile(r"[\x00-\x20\x7f~^:\\]|\.\.|//|^/|/$")  # see git-check-ref-format(1)
 _OF_EXPRESSIONS: Final = re.compile(r"^\^|\$$|\]\+|\\|\|")
 # Limit on the matching work per pipeline file, in pattern characters times path characters. It takes about a second at
@@ -50,6 +52,10 @@ class NameFilter(Frozen, kw_only=False):
             return True
         passes = expression_of_list(self.patterns).fullmatch
         return any(passes(path.removesuffix("/")) for path in paths)
+
+    def unchanged_since(self, title: str) -> str:
+        """Return the reason for skipping a task that passed in the run `title`."""
+        return f"no changed file matches {self} since it passed in {title}"
 
     def __str__(self) -> str:
         return shortened(", ".join(self.patterns), 100)
@@ -87,6 +93,11 @@ def paths_field(report: DocumentReport, node: Node | None, label: str = "paths")
     return None if node is None else _filter(report, node, label, _path_pattern)
 
 
+def task_paths_field(report: DocumentReport, node: Node | None, label: str = "paths") -> NameFilter | None:
+    """Read a filter for a task's files, which may contain matrix values. Return None if it is absent or invalid."""
+    return None if node is None else _filter(report, node, label, _task_path_pattern)
+
+
 def refs_field(report: DocumentReport, node: Node, label: str) -> NameFilter | None:
     """Read a filter for branches or tags. Return None if it is invalid."""
     return _filter(report, node, label, _ref_pattern)
@@ -109,7 +120,7 @@ def _pattern(report: DocumentReport, node: Node, label: str, clean: Callable[[st
         return None
     sign = NOT if node.text.startswith(NOT) else ""
     try:
-        return sign + clean(_with_known_signs(node.text.removeprefix(sign)))
+        return sign + clean(node.text.removeprefix(sign))
     except PathPatternError as error:
         report.slip(node, "bad-pattern", f"'{shortened(node.text)}' in {label} {error}", error.hint)
         return None
@@ -128,13 +139,18 @@ def _with_known_signs(text: str) -> str:
         raise PathPatternError("contains several patterns", "write a list, with a pattern for each")
     if text.count("[") > text.count("]"):
         raise PathPatternError("has an unclosed '['", "close it, or write [[] for a literal '['")
-    text = re.sub(r"(?<![^/])\*\*(?=[^/*])", "**/*", text)
+    text = _with_split_stars(text)
     if any("**" in part and part != "**" for part in text.split("/")):
         raise PathPatternError("has '**' within a name", "write '*' for a part of a name, and '/**' for all below it")
     return text
 
 
+def _with_split_stars(text: str) -> str:
+    return re.sub(r"(?<![^/])\*\*(?=[^/*])", "**/*", text)
+
+
 def _ref_pattern(text: str) -> str:
+    text = _with_known_signs(text)
     for prefix, key in ((BRANCHES, "push"), (TAGS, "tag")):
         if text.startswith(prefix):
             name = shortened(text.removeprefix(prefix))
@@ -144,7 +160,19 @@ def _ref_pattern(text: str) -> str:
     return text
 
 
+def _task_path_pattern(text: str) -> str:
+    if is_template(plain := MATRIX_VALUE.sub("x", text)):
+        raise PathPatternError("has a template", "only a matrix value can be inserted, as in 'src/{{ .matrix.name }}'")
+    if any(MATRIX_VALUE.search(one) for one in CHARACTER_CLASS.findall(text)):
+        raise PathPatternError("has a matrix value between '[' and ']'", "write [[] for a literal '['")
+    if plain == text:
+        return _path_pattern(text)
+    _path_pattern(plain)
+    return clean_pattern(_with_split_stars(text), may_be_anywhere=True)
+
+
 def _path_pattern(text: str) -> str:
+    text = _with_known_signs(text)
     if text.startswith("/"):
         hint = f"write it from the root of the repository: '{shortened(text.lstrip('/')) or '**'}'"
         raise PathPatternError("is absolute", hint)

@@ -15,12 +15,15 @@ from pistage.core.definition.document.fields import check_keys, wrong_kind
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.readers.artifacts_and_caches import retention_field
 from pistage.core.definition.repository.filter_warnings import check_paths
-from pistage.core.definition.repository.filters import paths_field, patterns_schema
+from pistage.core.definition.repository.filters import patterns_schema, task_paths_field
+from pistage.core.definition.repository.job_paths import check_job_paths
 from pistage.core.definition.templates.template import is_template
 from pistage.core.paths.filters import expression_of_list
+from pistage.core.paths.matrix_values import MATRIX_VALUE, has_matrix_values
 from pistage.core.paths.selection import root_of
 from pistage.core.plans.plan import Task
 from pistage.core.plans.reuse import Reuse
+from pistage.core.plans.runtime_expressions import LateKind, LateText, LateValue
 from pistage.core.reuse.obstacles import absent_variables, obstacle_of_action, obstacles_of
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, is_true, shortened
 from pistage.core.values.scalars import ScalarKind
@@ -39,11 +42,17 @@ def reuse_schema() -> Schema:
 
 
 def with_reuse(
-    task: Task, node: Node | None, report: DocumentReport, *, actions_with_effects: Sequence[str] = ()
+    task: Task,
+    node: Node | None,
+    report: DocumentReport,
+    *,
+    actions_with_effects: Sequence[str] = (),
+    knows_matrix: bool = True,
 ) -> Task:
     """Return `task` with its `reuse` setting, which lets a run use an earlier result instead of running the task.
 
-    `node` is the value of the `reuse` key. Report an error if the task is not suitable for reuse.
+    `node` is the value of the `reuse` key. Report an error if the task is not suitable for reuse. In lint,
+    `knows_matrix` is false if the matrix may depend on a parameter or an action that is missing.
     """
     if node is None or (reuse := _reuse_field(report, node)) is None:
         return task
@@ -61,7 +70,11 @@ def with_reuse(
         report.error(node, "not-reusable", message, _PASS_IN)
     if isinstance(node, MapNode) and (paths := node.get("paths")) is not None:
         _check_files(task, reuse, paths, report)
-    return replace(task, reuse=reuse)
+        if knows_matrix:
+            check_job_paths(task, reuse.paths, "reuse.paths", paths, report)
+    per_job = (one for one in dict.fromkeys(reuse.paths) if task.skip_reason is None and has_matrix_values([one]))
+    late = (LateValue(kind=LateKind.REUSE_PATH, name=one, text=LateText(template=one)) for one in per_job)
+    return replace(task, reuse=reuse, late=(*task.late, *late))
 
 
 def _check_files(task: Task, reuse: Reuse, at: Node, report: DocumentReport) -> None:
@@ -70,7 +83,7 @@ def _check_files(task: Task, reuse: Reuse, at: Node, report: DocumentReport) -> 
         message = "reuse.paths has no effect without a checkout: file changes never rerun this task"
         report.warn(at, "no-effect", message, "write reuse: true, or put the file in .pistage/ of a repository")
         return
-    passes = expression_of_list(reuse.paths).fullmatch
+    passes = expression_of_list([MATRIX_VALUE.sub("*", one) for one in reuse.paths]).fullmatch
     named = (posixpath.join(step.workdir, one) for step in task.steps() if step.cache for one in step.cache.files)
     for path in dict.fromkeys(posixpath.normpath(one) for one in named if root_of(one) == one and not is_template(one)):
         if (name := path.removeprefix("/workspace/")) != path and name[0] != "~" and not passes(name):
@@ -87,6 +100,6 @@ def _reuse_field(report: DocumentReport, node: Node) -> Reuse | None:
         wrong_kind(report, node, "reuse", expected, "for example, write reuse: {paths: [src, go.sum]}")
         return None
     check_keys(report, node, REUSE)
-    paths = check_paths(report, node.get("paths"), paths_field(report, node.get("paths"), "reuse.paths"))
+    paths = check_paths(report, node.get("paths"), task_paths_field(report, node.get("paths"), "reuse.paths"))
     for_s = retention_field(report, node.get("for"), "reuse.for")
     return Reuse(paths=usual.paths if paths is None else paths.patterns, for_s=for_s or usual.for_s)

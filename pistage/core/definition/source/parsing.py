@@ -35,7 +35,7 @@ from pistage.core.definition.repository.changes import ChangeCondition, changed_
 from pistage.core.definition.repository.events import Events, events_field, parts_of_on
 from pistage.core.definition.repository.files import names_a_file, normalize_file_dep
 from pistage.core.definition.repository.filter_warnings import check_events, check_paths
-from pistage.core.definition.repository.filters import NameFilter, paths_field
+from pistage.core.definition.repository.filters import NameFilter, task_paths_field
 from pistage.core.definition.source.shell_warnings import check_shell_text
 from pistage.core.plans.runtime_expressions import Output
 from pistage.core.values.nodes import (
@@ -301,7 +301,7 @@ def _group_with(
         approve=keys.get("approve"),
         deploys=keys.get("deploys"),
         reuse=keys.get("reuse"),
-        paths=check_paths(report, keys.get("paths"), paths_field(report, keys.get("paths"))),
+        paths=check_paths(report, keys.get("paths"), task_paths_field(report, keys.get("paths"))),
         changed=_changed(keys.get("changed"), report),
         checkout=keys.get("checkout"),
     )

@@ -12,6 +12,7 @@ from typing import Final
 from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core import demand as demands
+from pistage.core.machine import last_passes
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.model import State
 from pistage.core.plans.plan import Constraint, Task
@@ -103,6 +104,7 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
         values.append((key.run_id, position, codec.canonical_json(leg.values), leg.matrix))
     tx.db.executemany(_MAKE, rows)
     tx.db.executemany(_KEEP_VALUES, values)
+    last_passes.trim(tx, key)
     tx.record(key.run_id, "legs_made", task=key.name, count=len(legs))
     return None
 

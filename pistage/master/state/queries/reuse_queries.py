@@ -12,9 +12,13 @@ from typing import Final
 
 from pistage.api_types.explanations import TaskReuse
 from pistage.core.machine.deployment_tests import IS_TEST
+from pistage.core.machine.last_passes import REUSE_NAME
 from pistage.core.machine.runs.cache_owners import OWNER_OF_TASK, CacheOwner, cache_owner
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.task_results import HAS_FAILED_STEP, IS_READABLE, REUSABLE
+from pistage.core.paths.matrix_values import has_matrix_values, pattern_for_job
+from pistage.core.plans.resolved_tasks import texts_of
+from pistage.core.values.parameters import loads
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.history_queries import reads_details
 
@@ -35,8 +39,9 @@ SELECT id, {IS_HELD} FROM run WHERE id IN (SELECT run_id FROM task INDEXED BY ta
 """
 _DUE_TASKS: Final = f"""
 SELECT task.position, task.name, task.demand, {SPEC} AS spec, task_values.late, task_values.matrix,
-  (SELECT name FROM task AS planned WHERE planned.run_id = task.run_id
-   AND planned.position = COALESCE(task.leg_of, task.position)) AS planned_name,
+  (SELECT {REUSE_NAME} FROM task AS planned WHERE planned.run_id = task.run_id
+   AND planned.position = COALESCE(task.leg_of, task.position)) AS pass_name,
+  json_extract({SPEC}, '$.reuse.paths') AS paths,
   EXISTS (SELECT 1 FROM deployment WHERE {IS_TEST}) AS is_test
 FROM task INDEXED BY task_key_due LEFT JOIN task_values USING (run_id, position)
 WHERE task.run_id = ? AND {_IS_DUE} ORDER BY task.position LIMIT ?
@@ -120,12 +125,15 @@ async def run(snapshot: Snapshot, run_id: str) -> Row:
     return row
 
 
-async def patterns_of(snapshot: Snapshot, run_id: str) -> list[tuple[str, ...]]:
+async def patterns_of(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> list[tuple[str, ...]]:
     """Return the distinct `reuse.paths` lists of a run's unfinished tasks.
 
-    Each list has the patterns of the files that must be unchanged for a task to reuse an earlier result.
+    Lists with matrix values are returned only for the jobs in `due`, with each job's values.
     """
-    return [tuple(json.loads(paths)) for (paths,) in await snapshot.rows(_PATTERNS, (run_id,))]
+    planned = [tuple(json.loads(paths)) for (paths,) in await snapshot.rows(_PATTERNS, (run_id,))]
+    jobs = ((json.loads(row["paths"]), texts_of(loads(row["matrix"]))) for row in due if row["matrix"])
+    of_jobs = (tuple(pattern_for_job(one, texts) for one in paths) for paths, texts in jobs)
+    return list(dict.fromkeys([*(one for one in planned if not has_matrix_values(one)), *of_jobs]))
 
 
 async def owners_in(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> dict[int, CacheOwner]:

@@ -14,6 +14,7 @@ import pytest
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, ReportPaths
 from pistage.core.plans.builds import Build
+from pistage.core.plans.fingerprints import UnchangedJobs
 from pistage.core.plans.git import Checkout
 from pistage.core.plans.languages import DEFAULTS
 from pistage.core.plans.plan import (
@@ -130,6 +131,7 @@ TASK = Task(
     approval=Approval(by=("ada",), inputs="{}"),
     deploys="production",
     reuse=Reuse(),
+    unchanged_jobs=UnchangedJobs(paths=("p",), patterns=(("p",),), passed_in="CI#1"),
     checkout=Checkout(),
 )
 INPUTS = TaskInputs(

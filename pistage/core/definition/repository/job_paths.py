@@ -1,0 +1,69 @@
+"""The patterns that each matrix job gets from a `paths` or `reuse.paths` with matrix values, and their checks."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.readers.matrix import legs_of
+from pistage.core.paths.matrix_values import MATRIX_VALUE, has_matrix_values, pattern_for_job
+from pistage.core.paths.patterns import PathPatternError
+from pistage.core.plans.plan import Task
+from pistage.core.plans.resolved_tasks import texts_of
+from pistage.core.plans.runtime_expressions import LateKind
+from pistage.core.values.nodes import SourcePosition, shortened
+from pistage.core.values.parameters import loads
+
+Patterns = tuple[str, ...]
+_ALL: Final = (("**",),)
+
+
+def patterns_of_jobs(task: Task, patterns: Patterns) -> tuple[Patterns, ...]:
+    """Return the distinct lists that `patterns` gives the jobs of a planned task.
+
+    If the jobs are unknown before the run, or invalid, the only list selects every file.
+    """
+    if not has_matrix_values(patterns):
+        return (patterns,)
+    try:
+        return _lists_of(patterns, _known_jobs(task)) or _ALL
+    except PathPatternError:
+        return _ALL
+
+
+def check_job_paths(task: Task, patterns: Patterns, label: str, at: SourcePosition, report: DocumentReport) -> None:
+    """Report matrix values in `patterns` that the task's matrix lacks, or that do not give a valid path."""
+    if task.skip_reason is not None or not has_matrix_values(patterns):
+        return
+    rows = loads(task.matrix.include) if task.matrix else ()
+    names = {*(dict(task.matrix.lists) if task.matrix else ()), *(name for row in rows for name in row)}
+    if unknown := {found[1] for one in patterns for found in MATRIX_VALUE.finditer(one)} - names:
+        message = f"{label} reads .matrix.{shortened(min(unknown), 40)}, which the task does not have"
+        report.error(at, "unknown-name", message, "add it to the task's 'matrix'")
+    elif label == "paths" and _is_dynamic(task):
+        message = "the matrix is computed during the run, so a change to any file runs all of its jobs"
+        report.warn(at, "no-effect", message, "use reuse.paths, which is checked when the jobs are known")
+    else:
+        try:
+            _lists_of(patterns, _known_jobs(task))
+        except PathPatternError as error:
+            report.error(at, "bad-pattern", f"a pattern in {label} {error}", error.hint)
+
+
+def _is_dynamic(task: Task) -> bool:
+    return any(one.kind is LateKind.MATRIX for one in task.late)
+
+
+def _known_jobs(task: Task) -> list[Mapping[str, str]]:
+    if task.matrix is None or task.skip_reason is not None or _is_dynamic(task):
+        return []
+    return [texts_of(job.values) for job in legs_of(task.matrix, {})[0]]
+
+
+def _lists_of(patterns: Patterns, jobs: Sequence[Mapping[str, str]]) -> tuple[Patterns, ...]:
+    if len(jobs) * len(patterns) > limits.JOB_PATTERNS_MAX:
+        problem = f"is repeated for each job, which gives more than {limits.JOB_PATTERNS_MAX:,} patterns"
+        raise PathPatternError(problem, "list directories instead of single files")
+    return tuple(dict.fromkeys(tuple(pattern_for_job(one, texts) for one in patterns) for texts in jobs))

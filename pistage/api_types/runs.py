@@ -158,6 +158,14 @@ class TestCounts(TypedDict, total=False):
     is_incomplete: bool  # present and true if a report is missing, has no tests, or was not read completely
 
 
+class TaskPhase(TypedDict, total=False):
+    """A part of a task's time, such as `waiting`, `checkout`, `cache_restore` or one `step`."""
+
+    name: str
+    duration_s: float
+    step: NotRequired[str]  # the id of the step
+
+
 class Task(TypedDict, total=False):
     """A task of a run, with its state, attempts and outputs."""
 
@@ -179,6 +187,7 @@ class Task(TypedDict, total=False):
     needs: list[str]
     started_at: str | None
     finished_at: str | None
+    phases: list[TaskPhase]  # once finished: consecutive, from the end of its dependencies to `finished_at`
     attempts: list[Attempt]
     steps: list[PlannedStep]
     outputs: dict[str, Any]  # values that the steps produced for later tasks, by name
@@ -233,6 +242,7 @@ class Run(RunHead, total=False):
     """A run with its tasks and notifications. Run lists omit `tasks`."""
 
     tasks: list[Task]
+    critical_path: list[str]  # once finished: the chain of tasks that determined the run's duration
     notices: list[NoticeOfRun]
     warnings: NotRequired[list[Finding]]  # warnings about the pipeline file; the response to a submission has more
     applied_index: int

@@ -60,6 +60,7 @@ class TaskTrend(Figures, total=False):
     """The statistics of a task, with its results in recent runs, newest first."""
 
     runs: list[TaskInRun]
+    phases_s: dict[str, float]  # the mean duration of each phase in the newest runs that executed the task
     reuse: ReuseCounts | None  # None if the task has no `reuse`
 
 

@@ -12,7 +12,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from pistage.core.field_versions import Since
-from pistage.core.limits import HOLDS_MAX
+from pistage.core.limits import HOLDS_MAX, PHASES_PER_EVENT_MAX
 from pistage.core.model import Count, HoldOutcome, Instant, Result, State, StreamEnd
 from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.usage import StepUsage
@@ -23,6 +23,12 @@ from pistage.value import Tagged
 Ended = Result  # a result with a terminal state
 AttemptEnded = Result  # a result with a terminal state other than skipped
 OutputsText = str  # a JSON object, or ""
+#: The intervals that an agent has measured since its last report of them. Each has the name of a `Phase`, the
+#: milliseconds from `Accepted.at` to its start, and its duration in milliseconds.
+ReportedPhases = Annotated[
+    tuple[tuple[Annotated[str, Meta(pattern=r"^[a-z_]{1,20}$")], Count, Count], ...],
+    Meta(max_length=PHASES_PER_EVENT_MAX),
+]
 
 
 def _check_ended(result: Result) -> None:
@@ -84,6 +90,7 @@ class StepStarted(Tagged, tag="step_started"):
     step: str
     container: str = ""
     note: str = ""
+    phases: Annotated[ReportedPhases, Since(6)] = ()
 
 
 #: The number of a debugging pause ("hold") within an attempt. Pauses are counted from 1, across all steps.
@@ -164,6 +171,7 @@ class Finished(Tagged, tag="finished"):
     observed: Annotated[ObservedInputs | None, Since(5)] = None
     # The agent gives the task back before any step has started, so it can move to another agent.
     is_returned: Annotated[bool, Since(5)] = False
+    phases: Annotated[ReportedPhases, Since(6)] = ()
 
     def __post_init__(self) -> None:
         _check_ended(self.result)

@@ -69,6 +69,7 @@ TASK_TIMEOUT_DEFAULT_S: Final = 3_600.0
 TASK_TIMEOUT_MAX_S: Final = 7 * 24 * 3_600
 HOLD_MAX_S: Final = 24 * 3_600  # how long a paused step keeps its container and its reserved resources
 HOLDS_MAX: Final = 100  # debugging pauses per attempt
+PHASES_PER_EVENT_MAX: Final = 50  # measured intervals in one event of an attempt
 CLEANUP_S: Final = 300.0  # time for cleanup steps after a cancellation or timeout, while other runs may be waiting
 RETRY_MAX: Final = 100
 STEP_RETRY_MAX: Final = 100

@@ -34,6 +34,7 @@ ADDED[6] |= {f"events[image_resolved].{name}" for name in ("at", "attempt_id", "
 ADDED[6] |= {"scheduled.cron", "scheduled.day", "fires.is_covered", "backfill.stops_on_failure", "backfill.resumed_at"}
 ADDED[6] |= {"plan.warnings", "plans.warnings", "plan.must_run_steps", "plans.must_run_steps"}
 ADDED[6] |= {"files.keeps_paths"}
+ADDED[6] |= {"events[step_started].phases", "events[finished].phases"}
 ADDED[6] |= {"fingerprints.selecting", "fingerprint.selecting", "fingerprints.has_changed", "fingerprint.has_changed"}
 ADDED[6] |= {"rule.approved_by", "rule.owns_subject", "put_environment.is_shared"}
 ADDED[6] |= {"put_environment.repository", "delete_environment.repository"}

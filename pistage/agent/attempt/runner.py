@@ -17,6 +17,7 @@ from pistage.agent.attempt.holds import AttemptHolds
 from pistage.agent.attempt.image_reports import ImageReports
 from pistage.agent.attempt.masked_events import masked
 from pistage.agent.attempt.outputs import AttemptOutputs
+from pistage.agent.attempt.phases import PhaseTimer
 from pistage.agent.attempt.private_engine import AttemptEngine
 from pistage.agent.attempt.report_files import ReportFiles
 from pistage.agent.attempt.reuse_inputs import InputObserver
@@ -41,8 +42,18 @@ from pistage.agent.step_defaults import AgentDefaults
 from pistage.background import all_of, running
 from pistage.core import limits
 from pistage.core.approvals import APPROVED_BY
-from pistage.core.attempt_events import Accepted, AttemptEvent, AttemptWaits, Finished, HoldEnded, ShellOpened, StepHeld
+from pistage.core.attempt_events import (
+    Accepted,
+    AttemptEvent,
+    AttemptWaits,
+    Finished,
+    HoldEnded,
+    ShellOpened,
+    StepHeld,
+    StepStarted,
+)
 from pistage.core.model import Result, State
+from pistage.core.phases import Phase
 from pistage.core.plans.engine_strings import problems_of
 from pistage.core.plans.plan import FailureClass, When
 from pistage.core.runtimes import WITH_IMAGES
@@ -100,6 +111,8 @@ class Runner:
         self._remarks = AttemptWarnings(entry)
         self.images = ImageReports(entry.assign, self._report)
         self._executor.pulls.record, self._executor.pulls.remark = self.images.record, self._remarks.add
+        self._phases = PhaseTimer()
+        self._executor.pulls.timed = partial(self._phases.timed, Phase.PULL)
         self._reports = ReportFiles(entry, self._executor, self._remarks)
         self._checkout = AttemptCheckout(entry, self._executor, checkouts, self._remarks)
         self._inputs = InputObserver(entry, runtime)
@@ -123,6 +136,7 @@ class Runner:
             defaults=self._defaults,
             files=self._checkout,
             engine=self._engine,
+            phases=self._phases,
             agent_name=agent_name,
             grace_s=grace_s,
             report=self._report,
@@ -265,21 +279,22 @@ class Runner:
                     )
                 )
             async with self._services.followed(), self._engine.followed():
-                result = await self._execute()
-                is_lost, has_failed = result.state is State.LOST, result.state is State.FAILED
-                result = await self._lost_if_crowded_out(result)
-                complaints = [*await self._engine.stop(is_lost=is_lost), *await self._services.stop(is_lost=is_lost)]
-                result = results.with_complaints(result, complaints)
-            result, outputs = await self._outputs.with_values(result)
-            reports = await self._reports.summary(result)
-            result = await self._files.store(result)
+                with self._phases.timed(Phase.SETUP):  # the steps and all other phases take precedence
+                    result = await self._execute()
+                has_failed = result.state is State.FAILED
+                result = await self._stop_services(result)
+            with self._phases.timed(Phase.UPLOADS):
+                result, outputs = await self._outputs.with_values(result)
+                reports = await self._reports.summary(result)
+                result = await self._files.store(result)
             # After a success only idle containers are left, so they can be removed after the result is reported. After
             # any other result a retry may start immediately, so this attempt's resources must be removed first. A lost
             # attempt is the exception, since its engine may be unavailable: its resources are removed later. The
             # exception does not apply if the attempt was stopped on request or only ran out of disk space.
             can_be_proven_gone = result.state is not State.LOST or self._is_ordered or has_failed
             if result.state is not State.SUCCEEDED and can_be_proven_gone:
-                await self._remove()
+                with self._phases.timed(Phase.CLEANUP):
+                    await self._remove()
             await self._report(
                 Finished(
                     at=now_ms(),
@@ -297,6 +312,14 @@ class Runner:
             reason = results.masked(result, self._masks).reason
             log.info("attempt=%s task=%s %s %s", self.attempt_id, self._assign.task.name, result.state, reason)
         await self._remove()
+
+    async def _stop_services(self, result: Result) -> Result:
+        """Stop the services and the private engine after the steps, and return `result` with their failures."""
+        is_lost = result.state is State.LOST
+        with self._phases.timed(Phase.CLEANUP):
+            result = await self._lost_if_crowded_out(result)
+            complaints = [*await self._engine.stop(is_lost=is_lost), *await self._services.stop(is_lost=is_lost)]
+        return results.with_complaints(result, complaints)
 
     async def _open_secrets(self) -> None:
         """Fetch the attempt's secrets from the masters, and fail the attempt if they cannot be fetched.
@@ -387,6 +410,8 @@ class Runner:
         """
         if self.is_abandoned:
             return
+        if isinstance(event, StepStarted | Finished):
+            event = replace(event, phases=self._phases.take(self._accepted_at()))
         event = masked(event, self._masks)
         self._entry.add_event(event)
         self._publish(event)
@@ -506,6 +531,8 @@ class Runner:
     async def _tell_waiting(self, reason: str, *, is_pull: bool = False) -> None:
         reason = reason[: limits.REASON_CHARS_MAX]
         self._is_unplaced = bool(reason) and not is_pull
+        # Kubernetes reveals a pull only in the text of a pod's events, among other kinds of progress.
+        self._phases.switch(Phase.CAPACITY if self._is_unplaced else Phase.PULL if "Pulling" in reason else None)
         if reason != self._waits_for() and self.finished is None:
             waits = AttemptWaits(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, reason=reason)
             await self._report(replace(waits, is_pull=is_pull))
@@ -522,7 +549,7 @@ class Runner:
                 await self._executor.prepare()
                 is_new = not self._steps.has_begun(self._assign.task.body)
                 if self._assign.task.needs_engine and not self._steps.has_ended(self._assign.task.body):
-                    await all_of((self._provide(is_new=is_new), self._engine.start(is_new=is_new)))
+                    await all_of((self._provide(is_new=is_new), self._start_engine(is_new=is_new)))
                 else:
                     await self._provide(is_new=is_new)
         except StoppedError:
@@ -534,6 +561,13 @@ class Runner:
         """Put the task's files into the workspace, and start its services."""
         if is_new:
             await self._inputs.begin()
-            await self._checkout.put()
-            await self._files.put_at_start()
-        await self._services.start(is_new=is_new)
+            with self._phases.timed(Phase.CHECKOUT, applies=self._assign.task.checkout):
+                await self._checkout.put()
+            with self._phases.timed(Phase.DOWNLOADS, applies=self._assign.files):
+                await self._files.put_at_start()
+        with self._phases.timed(Phase.SERVICES, applies=self._assign.task.services):
+            await self._services.start(is_new=is_new)
+
+    async def _start_engine(self, *, is_new: bool) -> None:
+        with self._phases.timed(Phase.ENGINE):
+            await self._engine.start(is_new=is_new)

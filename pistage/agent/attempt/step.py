@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
@@ -14,6 +15,7 @@ from pistage.agent.attempt.cancellation import NO_CASES, Cases, Stop, StopCondit
 from pistage.agent.attempt.env_files import ExportedVariables
 from pistage.agent.attempt.holds import AttemptHolds, StepHold
 from pistage.agent.attempt.outputs import AttemptOutputs
+from pistage.agent.attempt.phases import PhaseTimer
 from pistage.agent.attempt.private_engine import AttemptEngine
 from pistage.agent.attempt.reuse_inputs import note_failed_try
 from pistage.agent.attempt.secrets import AttemptSecrets
@@ -30,6 +32,7 @@ from pistage.core import codec
 from pistage.core.attempt_events import AttemptEvent, StepFinished, StepStarted
 from pistage.core.model import HoldOutcome, Result, State, StreamEnd
 from pistage.core.nested_secrets import with_inner_secrets
+from pistage.core.phases import Phase
 from pistage.core.plans.compat import script_of
 from pistage.core.plans.plan import Block, Context, FailureClass, Node, Step, When
 from pistage.core.usage import StepUsage
@@ -59,6 +62,7 @@ class StepRunner:
         defaults: AttemptDefaults,
         files: checkout.AttemptCheckout,
         engine: AttemptEngine,
+        phases: PhaseTimer,
         agent_name: str,
         grace_s: float,
         report: Callable[[AttemptEvent], Awaitable[None]],
@@ -71,6 +75,8 @@ class StepRunner:
         self._caches = caches
         self._checkout = files
         self._engine = engine
+        self._phases = phases
+        self._restored_s: dict[str, float] = {}  # how long each step's cache took to restore
         self._secrets = secrets
         self._defaults = defaults
         self._outbox = outbox
@@ -173,19 +179,15 @@ class StepRunner:
             await self._finish(step, results.skipped(self.note_stop().result(cases).reason), None)
             return False
         is_new = step.id not in self._started
-        if is_new:
-            with suppress(StoppedError):  # the stop is handled when the command starts
-                async with self._brake.scope(cases=cases):
-                    await self._caches.put_back(step, self._home_of(step))
+        if is_new and step.cache is not None:
+            await self._restore_cache(step, cases)
         output = self._outputs[step.id] = StepOutput(
             self._outbox, self._assign.attempt_id, step.id, is_new=is_new, masks=self.masks
         )
         try:
             result = await self._outcome(step, output, cases)
             result = await self._with_outputs(step, result)
-            if result.state is State.SUCCEEDED and step.cache is not None and not step.cache.spans_task:
-                await self._store_cache(step, cases)
-            return await self._finish(step, result, output.ends())
+            return await self._finish(step, result, output.ends(), cases)
         finally:
             del self._outputs[step.id]
             self._builds.pop(step.id, None)
@@ -277,7 +279,9 @@ class StepRunner:
             self._entry.write(_STOP, [codec.to_jsonable(Stop, stop), now_ms() / 1000 + self._brake.cleanup_left_s])
         return stop
 
-    async def _finish(self, step: Step, result: Result, ends: tuple[StreamEnd, StreamEnd] | None) -> bool:
+    async def _finish(
+        self, step: Step, result: Result, ends: tuple[StreamEnd, StreamEnd] | None, cases: Cases = NO_CASES
+    ) -> bool:
         stdout, stderr = ends or (None, None)
         await self._report(
             StepFinished(
@@ -292,6 +296,8 @@ class StepRunner:
             )
         )
         await self.holds.note_finished(step)
+        if result.state is State.SUCCEEDED and step.cache is not None and not step.cache.spans_task:
+            await self._store_cache(step, cases)
         self._left[step.context] -= 1
         is_ok = self._note(step, result)
         if not self._left[step.context]:
@@ -305,11 +311,19 @@ class StepRunner:
     def _home_of(self, step: Step) -> str:
         return {**step.env, **self._variables.for_step(step)}.get("HOME", "")
 
+    async def _restore_cache(self, step: Step, cases: Cases) -> None:
+        began = time.monotonic()
+        # A stop is handled when the command starts.
+        with suppress(StoppedError), self._phases.timed(Phase.CACHE_RESTORE):
+            async with self._brake.scope(cases=cases):
+                await self._caches.put_back(step, self._home_of(step))
+        self._restored_s[step.id] = time.monotonic() - began
+
     async def _store_cache(self, step: Step, cases: Cases) -> None:
         # Do not store caches after the user's edits were copied into the workspace, because the cache keys may have
         # been computed before the edits.
         if not checkout.has_edits(self._entry):
-            with suppress(StoppedError):  # the next step handles the stop
+            with suppress(StoppedError), self._phases.timed(Phase.CACHE_SAVE):  # the next step handles the stop
                 async with self._brake.scope(cases=cases):
                     await self._caches.store(step, self._home_of(step))
 
@@ -582,7 +596,9 @@ class StepRunner:
         return started
 
     async def _report_started(self, step: Step, running: RunningCommand) -> None:
-        notes = ("" if self._started else checkout.note_of(self._entry), self._caches.note_of(step))
+        cache = self._caches.note_of(step)
+        cache = cache and f"{cache}, {self._restored_s.pop(step.id):.1f} s"
+        notes = ("" if self._started else checkout.note_of(self._entry), cache)
         started = StepStarted(
             at=now_ms(),
             attempt_id=self._assign.attempt_id,

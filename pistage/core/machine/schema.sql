@@ -570,7 +570,8 @@ CREATE TABLE attempt (
   started_at INTEGER,
   finished_at INTEGER,
   placed_at INTEGER, -- when it stopped waiting for capacity on the agent; NULL if it did not wait
-  images TEXT -- JSON: image name -> [digest, whether the jobs of its matrix share it]
+  images TEXT, -- JSON: image name -> [digest, whether the jobs of its matrix share it]
+  phases TEXT -- the items of a JSON list, without its brackets: all `ReportedPhases` of the attempt
 ) WITHOUT ROWID;
 CREATE INDEX attempt_by_run ON attempt (run_id, position, number);
 CREATE INDEX attempt_by_agent ON attempt (agent_id, state);

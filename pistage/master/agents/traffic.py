@@ -12,7 +12,7 @@ from functools import partial
 from aiohttp import WSMsgType, web
 
 from pistage import wire
-from pistage.core.commands import AttemptEvent, Finished, RecordEvents, versions
+from pistage.core.commands import AttemptEvent, Finished, RecordEvents, StepStarted, versions
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import Code, PistageError
 from pistage.master.agents.credentials import InvitedAgent
@@ -167,6 +167,8 @@ class SessionTraffic:
             report = await self._reports.get()
             foreign = [e.attempt_id for e in report.events if not await self._is_own(e.attempt_id)]
             own = tuple([await self._checked_return(one) for one in report.events if one.attempt_id not in foreign])
+            if self._replica.command_version < versions.PHASES_SINCE:
+                own = tuple(replace(one, phases=()) if isinstance(one, StepStarted | Finished) else one for one in own)
             refused = list(foreign)
             digests: tuple[tuple[str, str, str], ...] = ()
             if self._session.invited is not None and self._own_files is not None:

@@ -66,6 +66,7 @@ _TASK: Final = _only(
     outputs has_more_outputs leg_of matrix may_fail tests""",
     _REASON | {"cancel_reason": None, "waiting": "", "background_steps": []},
     reuse=_only("is_hit saved_s", _REASON),
+    phases=_only("name duration_s step"),
     steps=_steps,
     holds=_HOLD,
     attempts=_only(
@@ -82,7 +83,7 @@ _TASK: Final = _only(
 RUN: Final = _only(
     f"""id number name project owner is_untrusted debugged state is_cancelling awaits_approval held priority queue
     retry_of retry_of_number is_pinned output_bytes output_dropped_at {_TIMES} task_counts applied_index
-    scheduled_at awaits_person idle_s idle_since is_undeployed""",
+    scheduled_at awaits_person idle_s idle_since is_undeployed critical_path""",
     _REASON | _CAPTION | {"concurrency": None, "notes": [], "warnings": [], "output_dropped_reason": "", "notices": []},
     started_by=_only("kind name nominal run"),
     git=_only(
@@ -102,7 +103,7 @@ _PIPELINE: Final = _only(
     f"{_FIGURES} branch usual_with_hits_s usual_wait_s waiting_runs more_tasks applied_index",
     {"next_at": None},
     runs=_only(f"id number state is_debugged has_hits {_TIMES} idle_s awaits_person is_undeployed"),
-    tasks=_only(_FIGURES, runs=_only("id state took_s is_hit"), reuse=_REUSE_COUNTS),
+    tasks=_only(f"{_FIGURES} phases_s", runs=_only("id state took_s is_hit"), reuse=_REUSE_COUNTS),
     reuse=_REUSE_COUNTS,
     slowest_steps=_only("task usual_s cpu_s memory_bytes", {"name": "a step"}),
     flaky_tests=_only("name runs last_run"),

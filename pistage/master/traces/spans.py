@@ -14,11 +14,12 @@ from yarl import URL
 
 from pistage.core.definition.planner.expansion import default_name
 from pistage.core.model import State
+from pistage.core.phases import Phase, PhaseInterval, totals_ms
 from pistage.core.plans.plan import FailureClass, Task
 from pistage.core.plans.resolved_tasks import texts_of
 from pistage.core.values.parameters import loads
 from pistage.master.state.database import Reader
-from pistage.master.state.queries import trace_queries
+from pistage.master.state.queries import phase_queries, trace_queries
 from pistage.master.traces.otlp import Attributes, TraceSpan
 from pistage.wire.trace_ids import span_id_of, trace_id_of
 
@@ -33,6 +34,7 @@ _FAILURES: Final[Mapping[str, str]] = {
     FailureClass.OOM: "failure",
     FailureClass.TIMEOUT: "timeout",
 }
+_PHASE_MIN_MS: Final = 100  # shorter phases appear only in the attributes of their task
 
 
 async def load_spans(reader: Reader, run_id: str, url_of_run: Callable[[str, str], str]) -> AsyncIterator[TraceSpan]:
@@ -42,6 +44,7 @@ async def load_spans(reader: Reader, run_id: str, url_of_run: Callable[[str, str
     """
     async with reader.snapshot() as snapshot:
         run, tasks = await trace_queries.run_with_tasks(snapshot, run_id)
+        times = await phase_queries.load_times(snapshot, run_id)
     if run is None:
         return
     url = URL(url_of_run(run["project"], run_id))
@@ -56,6 +59,7 @@ async def load_spans(reader: Reader, run_id: str, url_of_run: Callable[[str, str
             if attempts and names_from != planned_at:
                 step_names = _step_names(await trace_queries.plan_of_task(snapshot, run_id, planned_at))
                 names_from = planned_at
+        phases = times.phases_of(task["name"])
         about = {
             "cicd.pipeline.task.name": name,
             "cicd.pipeline.task.run.id": f"{run_id}/{position}",
@@ -63,11 +67,27 @@ async def load_spans(reader: Reader, run_id: str, url_of_run: Callable[[str, str
             **_outcome("cicd.pipeline.task.run.result", task["state"], task["failure"]),
             **(_placement(attempts[-1]) if attempts else {}),
             "pistage.task.reused_from": task["kept_from"],
+            **{f"pistage.phase.{phase}_ms": ms for phase, ms in totals_ms(phases).items()},
         }
         parents[position] = _child(parent, span_id_of(run_id, position), name, task, about)
         yield parents[position]
         async for span in _below_task(reader, parents[position], attempts, step_names):
             yield span
+        for span in _phase_spans(parents[position], phases if attempts else (), outer=parent):
+            yield span
+
+
+def _phase_spans(task: TraceSpan, phases: Sequence[PhaseInterval], *, outer: TraceSpan) -> Iterator[TraceSpan]:
+    """Yield a span for each notable phase that is not a step.
+
+    The span of a task starts with its first assignment, so an earlier wait becomes a child of `outer`.
+    """
+    for number, one in enumerate(phases):
+        if one.phase is not Phase.STEP and one.end - one.start >= _PHASE_MIN_MS:
+            parent = outer if one.start < task.start else task
+            times = {"started_at": one.start, "finished_at": one.end}
+            about = {"pistage.phase": one.phase.value, "pistage.task": task.name}
+            yield _child(parent, span_id_of(task.id, number), one.phase.replace("_", " "), times, about)
 
 
 async def _below_task(
@@ -120,7 +140,9 @@ def _run_span(run: Row, url: URL) -> TraceSpan:
     )
 
 
-def _child(parent: TraceSpan, span_id: str, name: str, row: Row, attributes: Attributes) -> TraceSpan:
+def _child(
+    parent: TraceSpan, span_id: str, name: str, row: Row | Mapping[str, int], attributes: Attributes
+) -> TraceSpan:
     """Return a child span, clamped to its parent's time range in case an agent's clock was wrong.
 
     Work that never started gets a duration of zero.

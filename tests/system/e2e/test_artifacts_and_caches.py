@@ -124,7 +124,8 @@ async def test_cache_from_a_failed_run_is_restored_in_the_next_run(fleet: tuple[
         ends.append(run["state"])
         assert await output_of(api, run["id"]) == said
         assert not run["notes"] or runtime == "host"
-        assert [step["note"] for step in attempts_of(run)[0]["steps"]] == [None, note, None]
+        notes = [step["note"] for step in attempts_of(run)[0]["steps"]]
+        assert [one and one.rpartition(", ")[0] for one in notes] == [None, note, None]  # without the duration
     assert ends == ["failed", "succeeded"]
     for verb in ("watch", "logs", "show") if runtime == "host" else ():
         told = await asyncio.to_thread(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from typing import Final
 
 from pistage.background import running
@@ -41,16 +41,17 @@ class PullProgress:
 class AttemptPulls:
     """Tracks the image pulls of one attempt, and reports their progress and results.
 
-    The reports go to three optional callbacks, which the caller sets as attributes. `tell` periodically receives a
+    The reports go to optional callbacks, which the caller sets as attributes. `tell` periodically receives a
     progress message, and "" when pulling ends. `remark` receives warnings to display with the run. `record` receives a
     resolved image's name, the digest, and whether all jobs of a matrix must use the same image. `record` returns the
-    digest that the attempt must use.
+    digest that the attempt must use. `timed` measures a block in which the attempt cannot go on without an image.
     """
 
     def __init__(self) -> None:
         self.tell: Callable[[str], Awaitable[None]] | None = None
         self.remark: Callable[[str], None] = lambda _: None
         self.record: Callable[[str, str, bool], Awaitable[str]] = _unrecorded
+        self.timed: Callable[[], AbstractContextManager[None]] = nullcontext
         self._awaited: list[tuple[str, PullProgress]] = []
         self._notes: dict[str, str] = {}
 

@@ -14,7 +14,7 @@ from pistage.cli import completion, references
 from pistage.cli.arguments import options, timestamps
 from pistage.cli.arguments.suggested_commands import with_project
 from pistage.cli.connection import call_cluster, connected
-from pistage.cli.screen import captions, commits, findings, holds, stdio, terminal
+from pistage.cli.screen import captions, commits, findings, holds, phases, stdio, terminal
 from pistage.cli.screen.approvals import approval_lines, awaited_approvals
 from pistage.cli.screen.artifacts_and_caches import lines_of_report
 from pistage.cli.screen.progress import (
@@ -102,7 +102,7 @@ def ps_verb(
 
 @click.command(
     "show",
-    help="""Show the tasks, attempts and steps of a run, its failed tests and its coverage.
+    help="""Show the tasks, attempts and steps of a run, where its time went, its failed tests and its coverage.
 
     RUN is NAME#NUMBER, an ID or a unique ID prefix. A pipeline name selects its newest run.
     """,
@@ -267,6 +267,7 @@ def _described(run: Run, reports: Sequence[Any] = ()) -> Iterator[str]:
     if tested := _tests_of(run):
         yield f"  tests    {tested}"
     yield from _hit_lines(run)
+    yield from (f"  {line}" for line in phases.critical_path_lines(run))
     for note in run.get("notes") or []:
         yield terminal.styled(f"  note     {with_project(terminal.one_line(note))}", fg="yellow", bold=True)
     yield from findings.warning_lines(run)
@@ -360,6 +361,7 @@ def _task_lines(task: Task, title: str) -> Iterator[str]:
             yield _line(where, state, stdio.elapsed_of(attempt), attempt.get("reason") or "")
         if not attempt.get("is_returned"):
             yield from _step_lines(attempt, "      " if len(attempts) > 1 else "    ")
+    yield from (f"    {line}" for line in phases.phase_lines(task))
     if task.get("holds"):
         yield from (f"    {line}" for line in holds.command_lines(title, task["name"]))
     if task.get("has_more_outputs"):

@@ -10,7 +10,7 @@ import click
 from pistage.cli import completion
 from pistage.cli.arguments import options, timestamps
 from pistage.cli.connection import call_cluster
-from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen import phases, stdio, terminal
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -27,7 +27,7 @@ _MARKS_MAX: Final = 10
 @click.command(
     "stats",
     help="""List pipelines with their success rate, median duration, wait time and next scheduled run. With PIPELINE,
-    also show task trends, the slowest steps, flaky tests, and the hits of `reuse` with the time that they saved.
+    also show task trends and phases, the slowest steps, flaky tests, and the hits of `reuse` with the time saved.
 
     The statistics cover the latest runs; for a repository, those of the default branch. RUNS shows the newest run on
     the right: + succeeded, x failed, - cancelled, d debugged, ? waits for a person, . unfinished, = reused. TREND
@@ -70,6 +70,7 @@ def _print_details(pipeline: PipelineDetails) -> None:
     stdio.print_items([pipeline], _used(_PIPELINE, [pipeline]), fmt="table")
     for items, columns in (
         (pipeline["tasks"], _used(_TASK, pipeline["tasks"])),
+        ([task for task in pipeline["tasks"] if task.get("phases_s")], _PHASES),
         (pipeline["slowest_steps"], _STEP),
         (pipeline["flaky_tests"], _TEST),
     ):
@@ -111,6 +112,10 @@ _PIPELINE: Final[dict[str, stdio.Cell]] = {
     "NEXT": _cell("next_at", timestamps.format_timestamp),
 }
 _TASK: Final[dict[str, stdio.Cell]] = {"TASK": _cell("name", str), **_FIGURES, **_REUSE}
+_PHASES: Final[dict[str, stdio.Cell]] = {
+    "TASK": _cell("name", str),
+    "MEAN TIME BY PHASE": _cell("phases_s", phases.format_phases),
+}
 _STEP: Final[dict[str, stdio.Cell]] = {
     "MEDIAN": _cell("usual_s", stdio.duration),
     "CPU": _cell("cpu_s", stdio.duration),

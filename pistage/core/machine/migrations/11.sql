@@ -30,6 +30,7 @@ CREATE TABLE last_pass (
   PRIMARY KEY (repository_id, ref, project, pipeline, task, key)
 );
 ALTER TABLE attempt ADD COLUMN images TEXT;
+ALTER TABLE attempt ADD COLUMN phases TEXT;
 ALTER TABLE schedule ADD COLUMN retimed_at INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE time_result ADD COLUMN since INTEGER;
 ALTER TABLE time_result ADD COLUMN day TEXT;

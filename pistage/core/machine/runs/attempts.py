@@ -143,8 +143,15 @@ def _start_step(tx: Transaction, event: c.StepStarted, run_id: str, task: str) -
         (event.attempt_id, event.step, event.container, note, event.at),
     )
     if added.rowcount:
+        _add_phases(tx, event)
         more = {"note": note} if note else {}
         tx.record(run_id, "step_started", task=task, attempt=event.attempt_id, step=event.step, **more)
+
+
+def _add_phases(tx: Transaction, event: c.StepStarted | c.Finished) -> None:
+    if event.phases:
+        sql = "UPDATE attempt SET phases = COALESCE(phases || ',', '') || ? WHERE id = ?"
+        tx.db.execute(sql, (codec.canonical_json(event.phases)[1:-1], event.attempt_id))
 
 
 def _finish_step(tx: Transaction, event: c.StepFinished, run_id: str, task: str) -> None:
@@ -185,6 +192,7 @@ def _finish(tx: Transaction, event: c.Finished, run_id: str, task: str) -> None:
     add_notes(tx, run_id, event.notes)
     if event.notes and command_version(tx.db) >= 4:  # older masters would assign different ids to later events
         tx.record(run_id, "attempt_noted", task=task, attempt=event.attempt_id, notes=list(event.notes))
+    _add_phases(tx, event)
     if event.reports:
         tx.db.execute(_KEEP_REPORT, (event.reports, event.attempt_id))
     end(

@@ -17,6 +17,7 @@ from pistage.master.api.pagination import limit_in
 from pistage.master.api.views import statistics as views
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import statistics_queries as queries
+from pistage.master.state.queries.phase_queries import load_times
 from pistage.master.state.queries.run_list_queries import waiting_by_pipeline
 from pistage.master.state.queries.run_queries import name_last_run
 from pistage.master.web import http
@@ -92,6 +93,8 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
             tasks, specs = await queries.tasks_of(snapshot, run_ids), await queries.specs_of(snapshot, run_ids)
             with_steps = await snapshot.of_runs({task["run_id"] for task in specs})
             steps = await queries.steps_of(with_steps, [task["attempt_id"] for task in specs])
+            executed = [(task["run_id"], task["name"]) for task in specs]
+            times = {run_id: await load_times(snapshot, run_id) for run_id in dict(executed)}
             reports = await queries.reports_of(snapshot, run_ids)
             waiting = await waiting_by_pipeline(snapshot, project)
             applied_index = await snapshot.applied_index()
@@ -100,7 +103,7 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
             next_at = views.next_by_pipeline(schedules, wire.now_ms()).get(name)
             return {
                 **views.pipeline_view(name, branch, runs, next_at, waiting.get(name, 0)),
-                **views.task_trends(tasks),
+                **views.task_trends(tasks, [(name, times[run_id].phases_of(name)) for run_id, name in executed]),
                 "slowest_steps": views.slowest_steps(specs, steps),
                 "flaky_tests": views.flaky_tests(runs, reports),
                 "applied_index": applied_index,

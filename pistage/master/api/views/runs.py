@@ -22,6 +22,7 @@ from pistage.api_types.runs import (
     ShownUsage,
     StartedBy,
     Step,
+    TaskPhase,
 )
 from pistage.api_types.runs import Task as TaskAnswer
 from pistage.core import codec
@@ -30,6 +31,7 @@ from pistage.core.definition import Finding as DefinitionFinding
 from pistage.core.definition.readers.captions import supplied_parameters
 from pistage.core.model import State, Trigger
 from pistage.core.notices import Notify, redacted_url
+from pistage.core.phases import PhaseInterval
 from pistage.core.plans.captions import Caption, caption_of
 from pistage.core.plans.plan import Plan, PlanWarning, Resources, Service, Task
 from pistage.core.plans.resolved_tasks import with_runtime_values
@@ -47,6 +49,7 @@ from pistage.master.state.queries import (
     approval_queries,
     hold_queries,
     notice_queries,
+    phase_queries,
     reuse_queries,
     run_queries,
     task_queries,
@@ -137,7 +140,10 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
     tests = await counts_of_tests(snapshot, run_id) if attempts else {}
     approvals = await approvals_of(snapshot, run_id) if any(row["is_late"] for row in rows) else {}
     reuses = await reuse_queries.of_run(snapshot, run_id) if any(row["reuse_state"] for row in rows) else {}
+    has_ends = any(row["finished_at"] for row in rows)
+    times = await phase_queries.load_times(snapshot, run_id, task_name) if has_ends else phase_queries.RunTimes(())
     for task, row_of_task in zip(tasks, rows, strict=True):
+        task["phases"] = [_phase(one) for one in times.phases_of(task["name"])]
         task["reuse"] = reuses.get(row_of_task["position"])
         task["approval"] = approvals.get(row_of_task["position"])
         task["reason"] = approval_queries.with_shortage(task["reason"], task["approval"])
@@ -150,6 +156,7 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
     may_ask = task_name is not None or any(one["is_late"] for one in rows)  # a task with `approve` is a late task
     warnings = await warnings_of(snapshot, row) if may_ask else warnings_view(row)
     body = Run(tasks=tasks, notices=notices, warnings=warnings, applied_index=row["applied_index"])
+    body["critical_path"] = times.graph.critical_path()
     caption = run_queries.caption_view(row, _former_caption(rows) if row["caption"] is None else None)
     return {**run_head(row), **caption, "git": git_view(row["git"], with_message=True), **body}
 
@@ -280,6 +287,11 @@ def _task(
         "matrix": json.loads(row["matrix"] or "{}"),
         "may_fail": bool(row["may_fail"]),
     }
+
+
+def _phase(interval: PhaseInterval) -> TaskPhase:
+    shown = TaskPhase(name=interval.phase, duration_s=(interval.end - interval.start) / 1000)
+    return {**shown, "step": interval.step} if interval.step else shown
 
 
 def _cleanup_until(row: Row, spec: Task) -> int | None:

@@ -21,6 +21,7 @@ from pistage.api_types.statistics import (
 from pistage.core import codec, statistics
 from pistage.core.cron import Schedule
 from pistage.core.model import State
+from pistage.core.phases import PhaseInterval, totals_ms
 from pistage.core.plans.plan import Task
 from pistage.core.statistics import ReportOfRun, Timing
 from pistage.master.api.views.triggers import next_times
@@ -82,11 +83,11 @@ def next_by_pipeline(schedules: Sequence[Row], now: int) -> dict[str, str]:
     return found
 
 
-def task_trends(tasks: Sequence[Row]) -> PipelineDetails:
+def task_trends(tasks: Sequence[Row], phases: Sequence[tuple[str, Sequence[PhaseInterval]]] = ()) -> PipelineDetails:
     """Compute the per-task part of a pipeline's statistics from the task rows of its recent runs.
 
     The result has the slowest tasks in descending order (`tasks`), the number of tasks omitted (`more_tasks`), and how
-    often results were reused (`reuse`).
+    often results were reused (`reuse`). `phases` has the task name and the phases of each recent execution.
     """
     by_name: dict[str, list[Row]] = defaultdict(list)
     for task in tasks:
@@ -110,6 +111,7 @@ def task_trends(tasks: Sequence[Row]) -> PipelineDetails:
             "name": name,
             **_figures(timings[name]),
             "runs": [_task_in_run(row) for row in by_name[name]],
+            "phases_s": _mean_phases_s([parts for task, parts in phases if task == name]),
             "reuse": _reuse_counts(by_name[name]),
         }
         for name in slowest[:_TASKS_SHOWN]
@@ -169,6 +171,12 @@ def _figures(timings: Sequence[Timing]) -> Figures:
         "usual_s": statistics.typical_duration_s(timings),
         "change": statistics.change(timings),
     }
+
+
+def _mean_phases_s(executions: Sequence[Sequence[PhaseInterval]]) -> dict[str, float]:
+    """Return the mean duration of each phase. Medians would not add up to the task's."""
+    totals = totals_ms(part for parts in executions for part in parts)
+    return {phase: round(ms / len(executions)) / 1000 for phase, ms in totals.items()}
 
 
 def _task_in_run(task: Row) -> TaskInRun:

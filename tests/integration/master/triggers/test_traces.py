@@ -25,7 +25,7 @@ from pistage.errors import PistageError
 from pistage.master.agents.history_compactor import HistoryCompactor
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.state.queries import trace_queries
-from pistage.master.traces import exporter, otlp
+from pistage.master.traces import exporter, otlp, spans
 from pistage.master.traces.otlp import ExportResult, OtlpEndpoint, TraceSpan
 from pistage.wire.trace_ids import traceparent_of
 from tests.support import nightly
@@ -57,6 +57,7 @@ connection.getresponse()
 async def collector(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FakeReceiver]:
     monkeypatch.setattr(exporter, "_POLL_S", 0.01)
     monkeypatch.setattr(limits, "NOTICE_WAIT_MIN_MS", 2)
+    monkeypatch.setattr(spans, "_PHASE_MIN_MS", INSTANT_MAX)  # otherwise the number of spans would depend on timing
     async with a_receiver() as receiver:
         yield receiver
 

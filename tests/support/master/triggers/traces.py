@@ -16,10 +16,11 @@ from tests.support.master.fakes import Api
 
 @dataclass
 class Tree:
-    """A span with its child spans."""
+    """A span with its child spans. Those of phases are kept apart, because their presence depends on timing."""
 
     span: Span
     children: list["Tree"] = field(default_factory=list)
+    phases: list["Tree"] = field(default_factory=list)
 
     def __truediv__(self, name: str) -> "Tree":
         (child,) = (one for one in self.children if one.span.name == name)
@@ -69,7 +70,7 @@ def traces_of(collector: FakeReceiver) -> dict[str, Tree]:
     trees = {(span.trace_id, span.span_id): Tree(span) for got in collector.got for span in spans_in(got.body)}
     for tree in trees.values():
         if parent := trees.get((tree.span.trace_id, tree.span.parent_span_id)):
-            parent.children.append(tree)
+            (parent.phases if "pistage.phase" in tree.about else parent.children).append(tree)
     return {tree.about["cicd.pipeline.run.id"]: tree for tree in trees.values() if not tree.span.parent_span_id}
 
 

@@ -287,7 +287,9 @@ async def test_cache_restores_only_its_own_paths(master: FakeMaster) -> None:
         )
         end = await master.run(task(script(f"echo {version} >src; mkdir build; : >build/app"), cached))
         [*_, started] = (event for event in master.events if isinstance(event, StepStarted))
-        return master.stdout(end.attempt_id, "2") + master.stderr(end.attempt_id, "2"), started.note
+        note, _, duration = started.note.rpartition(", ")
+        assert duration.endswith(" s")
+        return master.stdout(end.attempt_id, "2") + master.stderr(end.attempt_id, "2"), note
 
     assert await built("old", ".") == (b"old\n", "cache k: miss")
     assert await built("new", "build") == (b"new\n", "cache k: miss")

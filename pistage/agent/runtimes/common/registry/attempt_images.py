@@ -89,10 +89,11 @@ class AttemptImages(Generic[Image_co]):
         If `auth` contains no credentials, those that the masters store for the registry are used.
         """
         require_image(name)
-        if self._tags is not None and not self._tags.pin_of(name):
-            self._images.forget(name)
-            await self._tags.pin(name, auth, partial(self._ensure, name, name, auth))
-        return await self._ensure(name, self.reference_of(name), auth)
+        with self.pulls.timed():
+            if self._tags is not None and not self._tags.pin_of(name):
+                self._images.forget(name)
+                await self._tags.pin(name, auth, partial(self._ensure, name, name, auth))
+            return await self._ensure(name, self.reference_of(name), auth)
 
     def reference_of(self, name: str) -> str:
         """Return the digest reference, id or name with which to create a container from the image `name`.

@@ -1,0 +1,50 @@
+"""Measures the phases of an attempt outside its steps, such as the checkout. `pistage.core.phases` adds them up."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from heapq import nlargest
+
+from pistage.core import limits
+from pistage.core.attempt_events import ReportedPhases
+from pistage.core.phases import Phase
+from pistage.wire import now_ms
+
+
+class PhaseTimer:
+    """Collects intervals until the attempt's next event takes them along. Intervals may nest and overlap.
+
+    The times come from the same clock as those of the steps. A restart of the agent loses the unreported intervals.
+    """
+
+    def __init__(self) -> None:
+        self._ended: list[tuple[Phase, int, int]] = []  # phase, start, duration
+        self._status: tuple[Phase, int] | None = None
+
+    @contextmanager
+    def timed(self, phase: Phase, *, applies: object = True) -> Iterator[None]:
+        """Count the time in the `with` block as `phase`, unless `applies` is false."""
+        start = now_ms()
+        try:
+            yield
+        finally:
+            if applies:
+                self._end(phase, start)
+
+    def switch(self, phase: Phase | None) -> None:
+        """Count the time until the next call as `phase`. This suits a status that a runtime reports now and then."""
+        if self._status is not None and self._status[0] is not phase:
+            self._end(*self._status)
+            self._status = None
+        if self._status is None and phase is not None:
+            self._status = (phase, now_ms())
+
+    def take(self, accepted_at: int) -> ReportedPhases:
+        """Return and forget the intervals that have ended. If there are too many, return the longest."""
+        longest, self._ended = nlargest(limits.PHASES_PER_EVENT_MAX, self._ended, key=lambda one: one[2]), []
+        return tuple((phase.value, max(0, start - accepted_at), ms) for phase, start, ms in longest)
+
+    def _end(self, phase: Phase, start: int) -> None:
+        if (ms := now_ms() - start) > 1:  # an instant can straddle a tick of the clock
+            self._ended.append((phase, start, ms))

@@ -1,5 +1,5 @@
 /* attend: execute the agent's requests ("orders") from standard input and respond on standard output. This is the
- * agent's only way into a container of a pod.
+ * agent's only way into a container of a pod, and its way to write files into any container.
  *
  * A Kubernetes exec accepts no environment variables, user or directory, puts its arguments in a URL, and drops the
  * last output of its process. So all parameters arrive on standard input, and this process exits only when asked to.
@@ -34,6 +34,11 @@ static int is_told;             /* whether the end of the output has been report
 static int file = -1;           /* the file that is being uploaded */
 static char file_path[PATH_MAX];
 
+static struct {                 /* requests that were read ahead */
+    char bytes[262144];
+    size_t begin, end;
+} input;
+
 static void send(char kind, size_t length) {
     answer[0] = kind;
     for (int at = 1; at < HEAD; at++) answer[at] = length >> 8 * (HEAD - 1 - at);
@@ -52,10 +57,31 @@ void tell_begun(void) {
     write_all(1, "B\0\0\0\0", HEAD);
 }
 
-static void take(char *bytes, size_t count) {
+static size_t receive(char *bytes, size_t most) {
     struct pollfd wait = {0, POLLIN, 0};
-    for (long more; count; bytes += more, count -= more)
-        if (!poll(&wait, 1, is_kept ? -1 : 100 * IDLE_TENTHS) || (more = read(0, bytes, count)) <= 0) leave(0);
+    long count = poll(&wait, 1, is_kept ? -1 : 100 * IDLE_TENTHS) ? read(0, bytes, most) : 0;
+    if (count <= 0) leave(0);
+    return count;
+}
+
+/* Wait for input, and return how many of the next `most` bytes are in the buffer. */
+static size_t buffered(size_t most) {
+    if (input.begin == input.end) input.begin = 0, input.end = receive(input.bytes, sizeof input.bytes);
+    return input.end - input.begin < most ? input.end - input.begin : most;
+}
+
+/* Read `count` bytes. Input is read ahead only once files are being written: otherwise the bytes after a request may
+ * be meant for the command that it starts. */
+static void take(char *bytes, size_t count) {
+    for (size_t more; count; bytes += more, count -= more) {
+        if (file < 0) {
+            more = receive(bytes, count);
+            continue;
+        }
+        more = buffered(count);
+        memcpy(bytes, input.bytes + input.begin, more);
+        input.begin += more;
+    }
 }
 
 /* Report an error and exit. Later requests are read and discarded, so that the agent can go on to read the error. */
@@ -184,6 +210,14 @@ static _Noreturn void turn_to_verb(size_t count, char **words) {
     leave(0);
 }
 
+/* Use the descriptor of the file that was just written, which saves two path lookups. Never follow a link. */
+static void set_mode_and_time(const char *path, unsigned mode, long seconds, long nanoseconds) {
+    struct file found;
+    if (is_same(path, file_path)) change_open_mode_and_time(file, mode, seconds, nanoseconds);
+    else if (!describe(HERE, path, &found) && (found.mode & 0170000) != 0120000)
+        change_mode(path, mode), change_time(path, seconds, nanoseconds);
+}
+
 static void carry_out(char kind, size_t count, char **words) {
     char digits[12];
     const char *why;
@@ -203,18 +237,27 @@ static void carry_out(char kind, size_t count, char **words) {
     case 'T': signal_command(words); break;
     case 'V': turn_to_verb(count, words);
     case 'D': checked(put_directory(words[0]), words[0]); break;
-    case 'Y': checked(put_link(words[0], words[1]), words[0]); break;
+    case 'O': if (choose_owner(words[0])) fail(words[0], "its image has no such user or group"); break;
+    case 'Y':
+        checked(put_link(words[0], words[1]), words[0]);
+        if (count > 2) change_time(words[0], number_in(words[2]), number_in(words[3]));
+        break;
     case 'X': checked(remove_all(HERE, words[0], 0), words[0]); break;
     case 'W':
         close(file);
         JOIN(file_path, words[0]);
         file = checked(put_file(file_path), file_path);
         break;
-    case 'M':
-        change_mode(words[0], number_in(words[1]));
-        change_time(words[0], number_in(words[2]), number_in(words[3]));
-        break;
+    case 'M': set_mode_and_time(words[0], number_in(words[1]), number_in(words[2]), number_in(words[3])); break;
     default: leave(0);
+    }
+}
+
+/* Copy `count` bytes of input to the file that is being uploaded. */
+static void append(size_t count) {
+    for (size_t more; count; input.begin += more, count -= more) {
+        more = buffered(count);
+        checked(write_all(file, input.bytes + input.begin, more), file_path);
     }
 }
 
@@ -224,11 +267,11 @@ static void take_order(void) {
     take((char *)head, HEAD);
     for (int at = 1; at < HEAD; at++) length = length << 8 | head[at];
     if (length > ORDER_BYTES_MAX) fail("a command", error_text(7));
-    take(order, length);
     if (*head == 'A') {
-        checked(write_all(file, order, length), file_path);
+        append(length);
         return;
     }
+    take(order, length);
     for (size_t at = 0; at < length; at++) count += !order[at];
     char *words[count + 5], *word = order;
     for (size_t at = 0; at < count; at++) words[at] = word, word += length_of(word) + 1;
@@ -254,7 +297,10 @@ int attend(int count, char **words) {
     unsigned heard_at = tenths_since_boot();
     for (int wait_ms = 0; tenths_since_boot() - heard_at < IDLE_TENTHS;) {
         int is_busy = poll(&wait, 1, wait_ms) > 0;
-        if (is_busy) take_order(), heard_at = tenths_since_boot();
+        if (is_busy) {
+            do take_order(); while (input.begin < input.end);
+            heard_at = tenths_since_boot();
+        }
         is_busy |= has_told_more();
         wait_ms = is_busy ? 0 : wait_ms < WAIT_MS_MAX ? wait_ms + 1 + wait_ms / 4 : wait_ms;
         reap(NULL);

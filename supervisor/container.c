@@ -32,7 +32,7 @@ static int is_number(const char *text) {
 }
 
 /* Resolve USER[:GROUP] in this image, as container engines do. Returns 0 if the user or group does not exist. */
-static int has_found(const char *name, unsigned *user, unsigned *group) {
+int has_found(const char *name, unsigned *user, unsigned *group) {
     char text[64];
     const char *id;
     JOIN(text, name);

@@ -74,6 +74,7 @@ enum {
     MKDIRAT = PICK(258, 296, 323, 34, 287, 289),
     NEWFSTATAT = PICK(262, 300, 327, 79, 291, 293), /* fstatat64 on 32-bit architectures */
     FCHOWNAT = PICK(260, 298, 325, 54, 289, 291),
+    FCHMOD = PICK(91, 94, 94, 52, 94, 94),
     FCHMODAT = PICK(268, 306, 333, 53, 297, 299),
     UNLINKAT = PICK(263, 301, 328, 35, 292, 294),
     READLINKAT = PICK(267, 305, 332, 78, 296, 298),
@@ -165,6 +166,11 @@ static long call_kernel(long number, long a, long b, long c, long d, long e) {
 /* --- files ------------------------------------------------------------------------------------------------ */
 
 int open(const char *path, int flags) { return ask(OPENAT, AT_FDCWD, path, flags | O_LARGEFILE, 0644); }
+
+int create_private(const char *path) {
+    return ask(OPENAT, AT_FDCWD, path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC | O_LARGEFILE, 0600);
+}
+
 long read(int fd, void *bytes, size_t count) { return ask(READ, fd, bytes, count); }
 long write(int fd, const void *bytes, size_t count) { return ask(WRITE, fd, bytes, count); }
 int close(int fd) { return ask(CLOSE, fd); }
@@ -244,6 +250,18 @@ int make_link(const char *path, const char *target) { return ask(SYMLINKAT, targ
 void change_time(const char *path, long seconds, long nanoseconds) {
     long times[4] = {seconds, nanoseconds, seconds, nanoseconds}; /* access time, modification time */
     ask(UTIMENSAT, AT_FDCWD, path, times, AT_SYMLINK_NOFOLLOW);
+}
+
+void change_link_owner(const char *path, unsigned user, unsigned group) {
+    ask(FCHOWNAT, AT_FDCWD, path, user, group, AT_SYMLINK_NOFOLLOW);
+}
+
+void change_open_owner(int fd, unsigned user, unsigned group) { ask(FCHOWNAT, fd, "", user, group, AT_EMPTY_PATH); }
+
+void change_open_mode_and_time(int fd, unsigned mode, long seconds, long nanoseconds) {
+    long times[4] = {seconds, nanoseconds, seconds, nanoseconds};
+    ask(FCHMOD, fd, mode);
+    ask(UTIMENSAT, fd, NULL, times);
 }
 
 /* --- TCP -------------------------------------------------------------------------------------------------- */

@@ -54,6 +54,7 @@ extern char **environ;
 
 /* files */
 int open(const char *path, int flags);                  /* creates files with mode 0644, minus the umask */
+int create_private(const char *path);                   /* a new file with mode 0600; fails if the name exists */
 long read(int fd, void *bytes, size_t count);
 long write(int fd, const void *bytes, size_t count);
 int close(int fd);
@@ -70,6 +71,7 @@ int is_there(const char *path);
 int make_directory(const char *path);
 int owner_and_mode(const char *path, unsigned *owner, unsigned *mode);
 void change_owner(const char *path, unsigned user, unsigned group);
+void change_link_owner(const char *path, unsigned user, unsigned group);        /* does not follow a symbolic link */
 void change_mode(const char *path, unsigned mode);
 void set_umask(unsigned mask);
 int change_directory(const char *path);
@@ -81,6 +83,8 @@ void remove_file(const char *path);
 int remove_below(int directory, const char *name, int is_directory);
 int make_link(const char *path, const char *target);
 void change_time(const char *path, long seconds, long nanoseconds);     /* does not follow a symbolic link */
+void change_open_owner(int fd, unsigned user, unsigned group);
+void change_open_mode_and_time(int fd, unsigned mode, long seconds, long nanoseconds);
 
 /* TCP */
 int listen_on_loopback(unsigned port, int is_six);      /* a non-blocking socket on 127.0.0.1 or ::1 */

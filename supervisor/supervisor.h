@@ -52,6 +52,7 @@ const char *usage_text(void);
 
 /* container.c */
 int is_ready(void);
+int has_found(const char *name, unsigned *user, unsigned *group);
 int has_made(const char *directory);
 void make_directories(int count, char **words);
 pid_t wrapper_of(const char *key);
@@ -77,6 +78,7 @@ int has_lease(void);
 void extend_lease(unsigned until);
 
 /* unpack.c: each function returns 0 or the negated error number. */
+int choose_owner(const char *name);
 int put_directory(const char *path);
 int put_link(const char *path, const char *target);
 int put_file(const char *path);         /* returns a descriptor instead of 0 */

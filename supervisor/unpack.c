@@ -1,8 +1,27 @@
-/* Writing files into a container of a pod, where no engine can unpack an archive. Existing files are replaced. */
+/* Writing files into a container. Existing files are replaced, and no write follows a symbolic link at the end of its
+ * path. Each function first tries to create its file, because the parent usually exists and the file does not. */
 
 #include "supervisor.h"
 
 #define DEPTH_MAX 100           /* each level keeps a descriptor open */
+
+static struct {
+    int is_chosen;              /* otherwise, files belong to the user of this process */
+    unsigned user, group;
+} owner;
+
+/* Give the files that are written from now on to USER[:GROUP] of this image. */
+int choose_owner(const char *name) {
+    if (!has_found(name, &owner.user, &owner.group)) return -ENOENT;
+    owner.is_chosen = owner.user != getuid() || owner.group != getgid();
+    return 0;
+}
+
+/* Give a path to the chosen owner, unless its creation failed with `error`. Returns `error`. */
+static int hand_over(const char *path, int error) {
+    if (!error && owner.is_chosen) change_link_owner(path, owner.user, owner.group);
+    return error;
+}
 
 static int is_directory(int directory, const char *name) {
     struct file file;
@@ -23,38 +42,38 @@ int remove_all(int directory, const char *name, int depth) {
     return error == -ENOENT ? 0 : error;
 }
 
-/* Create the parent directories of a path. */
-static void make_way(const char *path) {
+/* Prepare a second try after creating a path failed with `error`: remove what is there, or create its parents. */
+static int make_way(const char *path, int error) {
     char above[PATH_MAX];
-    size_t length = JOIN(above, path);
-    while (length && above[length] != '/') length--;
-    above[length] = 0;
-    if (length && !is_there(above)) has_made(above);
+    if (error != -ENOENT) return error == -EEXIST ? remove_all(HERE, path, 0) : error;
+    JOIN(above, path);
+    for (char *at = above + 1; *above && *at; at++) {
+        if (*at != '/') continue;
+        *at = 0;
+        hand_over(above, make_directory(above));
+        *at = '/';
+    }
+    return 0;
 }
 
 /* Create a directory that its owner can write to. Its final mode is set later. */
 int put_directory(const char *path) {
-    if (is_directory(HERE, path)) {
-        change_mode(path, 0755);
-        return 0;
-    }
-    make_way(path);
-    int error = remove_all(HERE, path, 0);
-    return error ? error : make_directory(path);
+    int error = make_directory(path);
+    if (error && is_directory(HERE, path)) change_mode(path, 0755), error = 0;
+    if (error && !(error = make_way(path, error))) error = make_directory(path);
+    return hand_over(path, error);
 }
 
 int put_link(const char *path, const char *target) {
-    make_way(path);
-    int error = remove_all(HERE, path, 0);
-    return error ? error : make_link(path, target);
+    int error = make_link(path, target);
+    if (error && !(error = make_way(path, error))) error = make_link(path, target);
+    return hand_over(path, error);
 }
 
 /* Create and open a file that only its owner can read. Its final mode is set later. */
 int put_file(const char *path) {
-    make_way(path);
-    int file = remove_all(HERE, path, 0);
-    set_umask(077);
-    if (!file) file = open(path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC);
-    set_umask(022);
+    int file = create_private(path);
+    if (file < 0 && !(file = make_way(path, file))) file = create_private(path);
+    if (file >= 0 && owner.is_chosen) change_open_owner(file, owner.user, owner.group);
     return file;
 }

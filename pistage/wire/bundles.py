@@ -11,7 +11,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
 from hashlib import sha256
-from typing import Any, Final
+from typing import Annotated, Any, Final
+
+import msgspec
 
 from pistage.core import limits
 from pistage.core.paths.containment import is_clean
@@ -58,6 +60,20 @@ class BundleEntry(Frozen, not_compared="inode"):
     target: str = ""  # the target of a symlink
     is_growing: bool = False  # the file may still grow, so read only its first `size` bytes; this flag is not stored
     inode: Inode | None = None  # set for files found in a file tree; not stored
+
+
+class _Row(Frozen, kw_only=False, array_like=True):
+    """A `BundleEntry` as it is stored."""
+
+    path: bytes
+    kind: FileKind
+    mode: int
+    mtime_ns: int
+    size: Annotated[int, msgspec.Meta(ge=0)]
+    target: bytes = b""
+
+
+_ROWS: Final = msgspec.msgpack.Decoder(list[_Row])
 
 
 class FileBlock(Frozen, kw_only=False):
@@ -142,21 +158,21 @@ def unpack_entries(blocks: Iterable[bytes]) -> list[BundleEntry]:
     Every path must be relative, normalized and unique, and must not pass through a symlink. Raise `PistageError`
     (`invalid`) otherwise.
     """
-    found: dict[str, BundleEntry] = {}
+    entries: list[BundleEntry] = []
     for packed in blocks:
-        rows = _value(packed)
-        for row in rows if isinstance(rows, list) else [None]:
-            entry = _entry(row)
-            if entry.path in found or len(found) >= limits.BUNDLE_FILES_MAX:
-                raise _damaged()
-            found[entry.path] = entry
-    for path in found:
-        parent = path
-        while parent := parent.rpartition("/")[0]:
-            above = found.get(parent)
-            if above is not None and above.kind is not FileKind.DIRECTORY:
-                raise _damaged()
-    return list(found.values())
+        entries += _entries_in(packed)
+        if len(entries) > limits.BUNDLE_FILES_MAX:
+            raise _damaged()
+    paths = {entry.path for entry in entries}
+    if len(paths) < len(entries) or (paths and not is_clean("/".join(paths))):
+        raise _damaged()
+    leaves = {entry.path for entry in entries if entry.kind is not FileKind.DIRECTORY}
+    parents = {""}
+    while paths := {path.rpartition("/")[0] for path in paths} - parents:
+        parents |= paths
+    if not leaves.isdisjoint(parents):
+        raise _damaged()
+    return entries
 
 
 def _row(entry: BundleEntry) -> list[Any]:
@@ -165,21 +181,26 @@ def _row(entry: BundleEntry) -> list[Any]:
     return [*row, _bytes(entry.target)] if entry.kind is FileKind.LINK else row
 
 
-def _entry(row: object) -> BundleEntry:
-    match row:
-        case [bytes(path), 0 | 1 | 2 as kind, int(mode), int(mtime_ns), int(size), *rest]:
-            entry = BundleEntry(
-                path=_text(path),
-                kind=FileKind(kind),
-                mode=mode & 0o7777,
-                mtime_ns=mtime_ns,
-                size=size,
-                target=_text(rest[0]) if rest and isinstance(rest[0], bytes) else "",
-            )
-            is_sound = is_clean(entry.path) and size >= 0 and (size == 0 or entry.kind is FileKind.FILE)
-            if is_sound and bool(entry.target) is (entry.kind is FileKind.LINK) and "\0" not in entry.target:
-                return entry
-    raise _damaged()
+def _entries_in(packed: bytes) -> list[BundleEntry]:
+    try:
+        rows = _ROWS.decode(packed)
+    except (msgspec.DecodeError, RecursionError):
+        raise _damaged() from None
+    for row in rows:
+        is_link = row.kind is FileKind.LINK
+        if (row.size and row.kind is not FileKind.FILE) or bool(row.target) is not is_link or 0 in row.target:
+            raise _damaged()
+    return [
+        BundleEntry(
+            path=row.path.decode("utf-8", "surrogateescape"),
+            kind=row.kind,
+            mode=row.mode & 0o7777,
+            mtime_ns=row.mtime_ns,
+            size=row.size,
+            target=_text(row.target) if row.target else "",
+        )
+        for row in rows
+    ]
 
 
 def _blocks(rows: list[Any]) -> tuple[FileBlock, ...]:

@@ -5,7 +5,8 @@ from __future__ import annotations
 
 def is_clean(path: str) -> bool:
     """Return whether `path` is a normalized relative path, without empty, `.` or `..` components or NUL bytes."""
-    return "\0" not in path and all(part not in {"", ".", ".."} for part in path.split("/"))
+    enclosed = f"/{path}/"
+    return not any(part in enclosed for part in ("\0", "//", "/./", "/../"))
 
 
 def stays_inside(path: str, target: str) -> bool:

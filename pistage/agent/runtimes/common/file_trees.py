@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+import hashlib
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from pathlib import Path
 from typing import Protocol
 
 from pistage.core.paths.selection import Selection
 from pistage.value import Frozen
-from pistage.wire.bundles import BundleEntry
+from pistage.wire.bundles import BundleEntry, FileKind
 
 #: A chunk of content: either bytes, or a local file that contains them.
 ContentChunk = bytes | bytearray | Path
@@ -42,6 +43,9 @@ class FileTree(Protocol):
     async def find(self, selection: Selection) -> FoundFiles:
         """List the files, directories and links that match the path patterns in `selection`."""
 
+    async def fingerprint(self, selection: Selection) -> str:
+        """Return `fingerprint_of` the entries that `find` would list, which may be much faster than listing them."""
+
     async def look_at(self, paths: Sequence[str]) -> Sequence[BundleEntry]:
         """Return the metadata of the file, directory or link at each of `paths`.
 
@@ -61,6 +65,24 @@ class FileTree(Protocol):
 
         `contents` yields the concatenated contents of the files.
         """
+
+
+def fingerprint_of(entries: Iterable[BundleEntry]) -> str:
+    """Hash the paths, modes, sizes and times of files, and the targets of links. Directories are ignored."""
+    return fingerprint_of_lines(
+        [
+            f"{one.path}\0\0{one.target}"
+            if one.kind is FileKind.LINK
+            else "%s\0%03x %x %x %x" % (one.path, one.mode, one.size, *divmod(one.mtime_ns, 1_000_000_000))  # noqa: UP031 - faster
+            for one in entries
+            if one.kind is not FileKind.DIRECTORY
+        ]
+    )
+
+
+def fingerprint_of_lines(lines: Iterable[str]) -> str:
+    """Hash one line for each file, in any order."""
+    return hashlib.sha256("\0".join(sorted(lines)).encode("utf-8", "surrogateescape")).hexdigest()
 
 
 def display_path(path: str) -> str:

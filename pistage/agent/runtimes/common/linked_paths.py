@@ -20,6 +20,7 @@ from pistage.agent.runtimes.common.file_trees import (
     display_path,
     path_sort_key,
 )
+from pistage.background import run_in_thread
 from pistage.core.paths.selection import Selection, leaves
 from pistage.core.plans.plan import FailureClass
 from pistage.value import replace
@@ -41,6 +42,10 @@ class LinkedTree:
 
     async def home(self) -> str:
         return await self._tree.home()
+
+    async def fingerprint(self, selection: Selection) -> str:
+        """Return the fingerprint of the wrapped tree, in which a requested link counts as a link."""
+        return await self._tree.fingerprint(selection)
 
     async def look_at(self, paths: Sequence[str]) -> Sequence[BundleEntry]:
         return await self._tree.look_at(paths)
@@ -78,8 +83,7 @@ class LinkedTree:
 
     async def find(self, selection: Selection) -> FoundFiles:
         found = await self._tree.find(selection)
-        real = [f"{entry.path}/" for entry in found.entries if entry.kind is not FileKind.LINK]
-        await self.follow(root for root in named_by(selection) if not any(one.startswith(f"{root}/") for one in real))
+        await self.follow(await run_in_thread(_possible_links, selection, found.entries))
         if not self._targets:
             return found
         entries = [entry for entry in found.entries if self._followed(entry.path) is None]
@@ -118,6 +122,15 @@ def named_by(selection: Selection) -> set[str]:
     parent directory, such as `a`, is included too if the patterns select that directory.
     """
     return {part for start in selection.starts for part in _way_to(start) if part == start or selection.takes(part)}
+
+
+def _possible_links(selection: Selection, found: Sequence[BundleEntry]) -> list[str]:
+    """Return the paths that `selection` names, except those that `found` shows to be no links."""
+    return [
+        root
+        for root in named_by(selection)
+        if not any(one.kind is not FileKind.LINK and f"{one.path}/".startswith(f"{root}/") for one in found)
+    ]
 
 
 def _way_to(path: str) -> Iterator[str]:

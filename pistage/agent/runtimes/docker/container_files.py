@@ -1,6 +1,6 @@
 """Reads and writes files in Docker containers, without needing a shell or tar in the image.
 
-The supervisor in the container lists and reads files (files.c). Files are written through the engine's archive API.
+The supervisor in the container lists and reads files (files.c), and writes them (unpack.c).
 """
 
 from __future__ import annotations
@@ -8,59 +8,56 @@ from __future__ import annotations
 import os
 import posixpath
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Final
 
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.common.file_trees import ContentChunk, FoundFiles, path_sort_key
-from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream
+from pistage.agent.runtimes.common.file_trees import ContentChunk, FoundFiles
+from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream, transport_of
 from pistage.agent.runtimes.docker.engine.attached import close
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineGoneError
-from pistage.agent.runtimes.docker.engine.tar_stream import Owner, archive_of, tar_stream
+from pistage.agent.runtimes.docker.engine.tar_stream import archive_of
 from pistage.agent.runtimes.docker.failures import translated_errors
+from pistage.agent.runtimes.supervisor.file_writes import write_files
 from pistage.agent.runtimes.supervisor.frames import FrameReader, SupervisorAnswer, SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.listed_files import ListedTree
 from pistage.core.paths.selection import Selection
 from pistage.core.plans.plan import FailureClass
-from pistage.value import Frozen
-from pistage.wire.bundles import BundleEntry, FileKind
+from pistage.wire.bundles import BundleEntry
 
 _HOME: Final = posixpath.dirname(supervisor.PATH)
-_WHO: Final = re.compile(r"([0-9a-f]+) ([0-9a-f]+) (.*)", re.DOTALL)
-
-
-class _User(Frozen, kw_only=False):
-    owner: Owner
-    home: str
+_WHO: Final = re.compile(r"[0-9a-f]+ [0-9a-f]+ (.*)", re.DOTALL)
 
 
 class ContainerTree(ListedTree):
     """Lists, reads and writes the files below the absolute path `top` in a Docker container. Implements `FileTree`.
 
-    The callback `opened` must ensure that the container is running, and return its id. `rounds_times` means that the
-    engine rounds the modification times in an archive to microseconds.
+    The callback `opened` must ensure that the container is running, and return its id. New files belong to `user`.
     """
 
-    def __init__(
-        self, engine: Engine, opened: Callable[[], Awaitable[str]], *, top: str, user: str, rounds_times: bool = False
-    ) -> None:
+    def __init__(self, engine: Engine, opened: Callable[[], Awaitable[str]], *, top: str, user: str) -> None:
         super().__init__(top)
         self._engine = engine
         self._opened = opened
         self._user = user
-        self._rounds_times = rounds_times
-        self._known: _User | None = None
+        self._home = ""
 
     async def home(self) -> str:
         with translated_errors():
-            return (await self._who()).home
+            self._home = self._home or await self._fetch_home()
+        return self._home
 
     async def find(self, selection: Selection) -> FoundFiles:
         with translated_errors():
             return await super().find(selection)
+
+    async def fingerprint(self, selection: Selection) -> str:
+        with translated_errors():
+            return await super().fingerprint(selection)
 
     async def look_at(self, paths: Sequence[str]) -> Sequence[BundleEntry]:
         with translated_errors():
@@ -84,59 +81,21 @@ class ContainerTree(ListedTree):
         return EngineGoneError(what)
 
     async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
+        """Write as root, so that a cache can be restored into a directory that the step's user cannot create."""
         with translated_errors():
-            container, user = await self._opened(), await self._who()
-            missing = await self._missing_above(entries)
-            made = [BundleEntry(path=path, kind=FileKind.DIRECTORY, mode=0o755) for path in missing]
-            tar = tar_stream([*made, *entries], contents, top=self._top.strip("/"), owner=user.owner)
-            await self._engine.unpack_stream(container, tar)
-            rounded = [one for one in entries if one.mtime_ns % 1_000 and one.kind is not FileKind.LINK]
-            if self._rounds_times and rounded:
-                await self._set_times(container, rounded)
+            async with self._helper(await self._opened(), "attend") as stream:
+                owner = order(SupervisorOrder.OWNER, self._user)
+                await write_files(partial(_carry_out, stream), entries, contents, top=self._top, before=owner)
 
-    async def _set_times(self, container: str, entries: Sequence[BundleEntry]) -> None:
-        """Set exact modification times through the supervisor, because build tools compare them with recorded ones."""
-        answers = FrameReader(_times_not_set)
-        orders = [
-            order(SupervisorOrder.MODE, f"{self._top}/{one.path}", one.mode, *divmod(max(0, one.mtime_ns), 10**9))
-            for one in entries
-        ]
-        async with self._helper(container, "attend") as stream:
-            await stream.write_in(b"".join([*orders, order(SupervisorOrder.PING)]))
-            while (answer := answers.next()) is None:
-                if (message := await stream.read_out()) is None:
-                    raise self.broken("the times of the files were not confirmed")
-                answers.feed(message.data)
-        if answer.kind is not SupervisorAnswer.CLOCK:
-            raise _times_not_set(answer.data.decode(errors="replace"))
-
-    async def _missing_above(self, entries: Sequence[BundleEntry]) -> Sequence[str]:
-        """Return the parent directories of `entries` that neither exist nor are entries themselves.
-
-        They must be created explicitly, because the engine would make root their owner.
-        """
-        known = {entry.path for entry in entries if entry.kind is FileKind.DIRECTORY}
-        above = sorted({path for entry in entries for path in _above(entry.path)} - known, key=path_sort_key)
-        there = {path async for path, _ in self._listed_alone(above)}
-        return [path for path in above if path not in there]
-
-    async def _who(self) -> _User:
-        """Return the uid, gid and home directory of the user as whom the container's files are accessed.
-
-        The values come from a helper process that the container engine runs as that user.
-        """
-        if self._known is None:
-            async with self._helper(await self._opened(), "who", user=self._user) as stream:
-                text = b""
-                while (message := await stream.read_out()) is not None:
-                    text += message.data
-            if (found := _WHO.fullmatch(text.decode("utf-8", "surrogateescape"))) is None:
-                raise self.broken(
-                    f"the user {self._user} could not be looked up: {text[:200].decode(errors='replace')}"
-                )
-            user, group, home = found.groups()
-            self._known = _User(Owner(user=int(user, 16), group=int(group, 16)), home or "/")
-        return self._known
+    async def _fetch_home(self) -> str:
+        """Return the user's home directory, from a helper process that the engine runs as that user."""
+        async with self._helper(await self._opened(), "who", user=self._user) as stream:
+            text = b""
+            while (message := await stream.read_out()) is not None:
+                text += message.data
+        if (found := _WHO.fullmatch(text.decode("utf-8", "surrogateescape"))) is None:
+            raise self.broken(f"the user {self._user} could not be looked up: {text[:200].decode(errors='replace')}")
+        return found[1] or "/"
 
     @asynccontextmanager
     async def _helper(self, container: str, *words: str, user: str = "0") -> AsyncIterator[Stream]:
@@ -156,10 +115,15 @@ class ContainerTree(ListedTree):
             await close(stream)
 
 
-def _times_not_set(why: str) -> ExecutionError:
-    return ExecutionError(FailureClass.FAILURE, f"the times of restored files could not be set: {why}")
-
-
-def _above(path: str) -> Iterator[str]:
-    while path := path.rpartition("/")[0]:
-        yield path
+async def _carry_out(stream: Stream, orders: bytes) -> None:
+    """Send encoded requests to the supervisor, and wait until it has executed them."""
+    answers = FrameReader(EngineGoneError)
+    if transport_of(stream) is None:  # aiodocker asserts that it has one
+        raise EngineGoneError("the files were not written completely")
+    await stream.write_in(orders + order(SupervisorOrder.PING))
+    while (answer := answers.next()) is None:
+        if (message := await stream.read_out()) is None:
+            raise EngineGoneError("the files were not written completely")
+        answers.feed(message.data)
+    if answer.kind is not SupervisorAnswer.CLOCK:
+        raise ExecutionError(FailureClass.FAILURE, answer.data.decode(errors="replace"))

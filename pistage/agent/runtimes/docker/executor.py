@@ -331,7 +331,7 @@ class DockerExecutor:
         context = self._assign.task.context_of(step)
         user = step.user or await self._image_user(context)
         opened = partial(self._workspace_keeper, context)
-        return ContainerTree(self._engine, opened, top=WORKSPACE, user=user, rounds_times=self._resources.is_podman)
+        return ContainerTree(self._engine, opened, top=WORKSPACE, user=user)
 
     async def known_user(self, step: Step) -> str | None:
         if step.user or not (name := self._assign.task.context_of(step).image):
@@ -346,7 +346,7 @@ class DockerExecutor:
         context = self._assign.task.context_of(step)
         user = step.user or await self._image_user(context)
         opened = self._shared_container(context).opened
-        return ContainerTree(self._engine, opened, top="/", user=user, rounds_times=self._resources.is_podman)
+        return ContainerTree(self._engine, opened, top="/", user=user)
 
     async def _image_user(self, context: Context) -> str:
         with translated_errors():
@@ -368,8 +368,9 @@ class DockerExecutor:
                     has_network=False,
                     mounts=[one for one in mounts if f"{one.target}/".startswith(f"{WORKSPACE}/")],
                 )
-                if await self._create(name, spec, context.auth, vetted) is not None:
-                    await self._engine.unpack(name, supervisor.archive(self._engine.architecture))
+                await self._create(name, spec, context.auth, vetted)
+                # An inherited container may have the supervisor of an older agent, or none yet.
+                await self._engine.unpack(name, supervisor.archive(self._engine.architecture))
                 await retry_during_shortage(lambda: self._engine.start(name))
                 self._workspace_container = name
         return name

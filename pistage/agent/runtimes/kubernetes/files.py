@@ -41,6 +41,9 @@ class PodTree(SupervisorFileTree):
     async def find(self, selection: Selection) -> FoundFiles:
         return await self._pod.persist(partial(super().find, selection))
 
+    async def fingerprint(self, selection: Selection) -> str:
+        return await self._pod.persist(partial(super().fingerprint, selection))
+
     async def look_at(self, paths: Sequence[str]) -> Sequence[BundleEntry]:
         return await self._pod.persist(partial(super().look_at, paths))
 

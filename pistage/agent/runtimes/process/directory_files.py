@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import refuse_too_many
-from pistage.agent.runtimes.common.file_trees import ContentChunk, Contents, FoundFiles, path_sort_key
+from pistage.agent.runtimes.common.file_trees import ContentChunk, Contents, FoundFiles, fingerprint_of, path_sort_key
 from pistage.agent.runtimes.process.directory_contents import ContentReader, ContentWriter
 from pistage.agent.runtimes.process.open_directories import MappedDirectory, OpenDirectories, translate_read_errors
 from pistage.background import run_in_thread
@@ -48,6 +48,9 @@ class DirectoryTree:
                     entries.append(found)
                 refuse_too_many(len(entries))
         return FoundFiles(entries=sorted(entries, key=lambda entry: path_sort_key(entry.path)), others=sorted(others))
+
+    async def fingerprint(self, selection: Selection) -> str:
+        return await run_in_thread(fingerprint_of, (await self.find(selection)).entries)
 
     async def look_at(self, paths: Sequence[str]) -> Sequence[BundleEntry]:
         return await run_in_thread(self._look_at, paths)

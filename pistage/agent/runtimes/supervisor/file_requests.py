@@ -6,24 +6,19 @@ import os
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from pathlib import Path
 from typing import Final, Protocol
 
 from pistage.agent.runtimes.common import output_files
 from pistage.agent.runtimes.common.contract import FileChangedError
 from pistage.agent.runtimes.common.file_trees import ContentChunk
-from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, frame, order
+from pistage.agent.runtimes.supervisor.file_writes import write_files
 from pistage.agent.runtimes.supervisor.listed_files import ListedTree, SupervisorCommandOutput
 from pistage.agent.runtimes.supervisor.requests import PIECE_BYTES, file_orders
-from pistage.background import run_in_thread
-from pistage.core import limits
 from pistage.core.paths.selection import Selection
 from pistage.value import replace
 from pistage.wire.bundles import BundleEntry, FileKind
 
 _READS_AGAIN: Final = 3
-_UNCONFIRMED_BYTES: Final = 8 * limits.MIB
-_UNCONFIRMED_ORDERS: Final = 3_000
 
 
 class SupervisorLink(Protocol):
@@ -103,39 +98,7 @@ class SupervisorFileTree(ListedTree):
 
         `contents` yields the concatenated contents of the files. Subclasses call this to implement `FileTree.write`.
         """
-        batch, size = [self._become], 0
-        async for one in self._orders(entries, _ContentCutter(contents)):
-            batch.append(one)
-            if (size := size + len(one)) >= _UNCONFIRMED_BYTES or len(batch) >= _UNCONFIRMED_ORDERS:
-                await link.carry_out(*batch)
-                batch, size = [], 0
-        await link.carry_out(*batch)
-
-    async def _orders(self, entries: Sequence[BundleEntry], contents: _ContentCutter) -> AsyncIterator[bytes]:
-        for entry in entries:
-            path = f"{self._top}/{entry.path}"
-            match entry.kind:
-                case FileKind.DIRECTORY:
-                    yield order(SupervisorOrder.DIRECTORY, path)
-                case FileKind.LINK:
-                    yield order(SupervisorOrder.LINK, path, entry.target)
-                case FileKind.FILE:
-                    yield order(SupervisorOrder.FILE, path)
-                    left = entry.size
-                    while left:
-                        left -= len(piece := await contents.next(min(left, PIECE_BYTES)))
-                        yield frame(SupervisorOrder.APPEND, piece)
-                    yield self._mode(entry)
-        await contents.finish()
-        for entry in reversed(
-            entries
-        ):  # directories last, innermost first: they may be read-only, and writes change their mtime
-            if entry.kind is FileKind.DIRECTORY:
-                yield self._mode(entry)
-
-    def _mode(self, entry: BundleEntry) -> bytes:
-        time = divmod(max(0, entry.mtime_ns), 10**9)
-        return order(SupervisorOrder.MODE, f"{self._top}/{entry.path}", entry.mode, *time)
+        await write_files(link.carry_out, entries, contents, top=self._top, before=self._become)
 
     async def small_files(self, variable: str) -> dict[str, bytes]:
         """Return the files that steps wrote to this directory, such as task outputs, keyed by name.
@@ -158,27 +121,3 @@ class SupervisorFileTree(ListedTree):
             raise output_files.too_large(variable)
         contents = [bytes(piece) async for piece in self.read(filled, [one.size for one in filled])]
         return {one.path: b"" for one in files} | {one.path: data for one, data in zip(filled, contents, strict=True)}
-
-
-class _ContentCutter:
-    """Buffers a stream of file contents, so that the caller can take at most a given number of bytes at a time."""
-
-    def __init__(self, contents: AsyncIterator[ContentChunk]) -> None:
-        self._contents = contents
-        self._rest = memoryview(b"")
-
-    async def next(self, most: int) -> memoryview:
-        while not self._rest:
-            piece = await anext(self._contents, None)
-            assert piece is not None, "a file has no contents"
-            self._rest = memoryview(await run_in_thread(piece.read_bytes) if isinstance(piece, Path) else piece)
-        part, self._rest = self._rest[:most], self._rest[most:]
-        return part
-
-    async def finish(self) -> None:
-        """Read the stream of file contents to the end, after all expected bytes have been taken.
-
-        This lets the generator that produces the stream run its final checks on the data.
-        """
-        async for piece in self._contents:
-            assert not piece, "there are more contents than files"

@@ -35,8 +35,9 @@ class SupervisorOrder(StrEnum):
     FOLLOW = "F"  # KEY OFFSET OFFSET: stream a command's output
     SIGNAL = "T"  # SIGNAL KEY, as for `tell`
     VERB = "V"  # VERB WORD…: switch to the `list`, `contents` or `who` command
+    OWNER = "O"  # USER: give the following files to this user; the supervisors of version 0.4 lack it
     DIRECTORY = "D"  # PATH
-    LINK = "Y"  # PATH TARGET
+    LINK = "Y"  # PATH TARGET [SECONDS NANOSECONDS]
     FILE = "W"  # PATH
     APPEND = "A"  # raw bytes to append to that file
     MODE = "M"  # PATH MODE SECONDS NANOSECONDS

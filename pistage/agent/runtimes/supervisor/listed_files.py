@@ -2,17 +2,31 @@
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing
+from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from pistage.agent.runtimes.common.contract import STDERR, FileChangedError, refuse_too_many
-from pistage.agent.runtimes.common.file_trees import Contents, FoundFiles, path_sort_key
+from pistage.agent.runtimes.common.file_trees import Contents, FoundFiles, fingerprint_of_lines, path_sort_key
+from pistage.background import run_in_thread
+from pistage.core import limits
 from pistage.core.paths.selection import Selection
 from pistage.wire.bundles import BundleEntry, FileKind, Inode
 
-_KINDS: Final = {0o100000: FileKind.FILE, 0o040000: FileKind.DIRECTORY, 0o120000: FileKind.LINK}
+#: The file types, by the first of the four hex digits of a mode.
+_KINDS: Final = {"8": FileKind.FILE, "4": FileKind.DIRECTORY, "a": FileKind.LINK}
+#: A record of `tell_file` in files.c. The groups are the mode, its first digit if that means a link, the size, seconds,
+#: nanoseconds, inode, path and link target. The last group instead takes whatever follows the last complete record.
+_ROW: Final = re.compile(
+    r"((?:(a)|[0-9b-f])[0-9a-f]*+) ([0-9a-f]++) ([0-9a-f]++) ([0-9a-f]++)(?:,((?:[0-9a-f]++,){4}[0-9a-f]++))? "
+    r"([^\0]*+)\0(?(2)([^\0]*+)\0)|(.+)",
+    re.DOTALL,
+)
+_Row = tuple[str, tuple[str, ...]]  # a relative path, and the groups of its record
+_BATCH_BYTES: Final = 256 * limits.KIB  # a listing is parsed on a thread, in parts of this size
 _WORDS_MAX: Final = 1_000  # paths per command
 _ROW_BYTES_MAX: Final = 65_536
 _GROWING: Final = 1_000_000_000  # sent instead of the mtime's nanoseconds for a file that may grow, as in files.c
@@ -85,24 +99,35 @@ class ListedTree(ABC):
     async def find(self, selection: Selection) -> FoundFiles:
         entries: list[BundleEntry] = []
         others: list[str] = []
-        async with aclosing(self._listed("all", selection.roots)) as listed:
-            async for path, found in listed:
-                if not path or not selection.takes(path):
-                    continue
-                if found is None:
-                    others.append(path)
-                else:
-                    entries.append(found)
+        async with aclosing(self._listed("all", selection.roots, selection)) as listed:
+            async for rows in listed:
+                entries += await run_in_thread(_entries_in, rows)
+                others += [path for path, row in rows if row[0][:-3] not in _KINDS]
                 refuse_too_many(len(entries))
-        return FoundFiles(entries=sorted(entries, key=lambda entry: path_sort_key(entry.path)), others=sorted(others))
+        await run_in_thread(partial(entries.sort, key=lambda entry: path_sort_key(entry.path)))
+        return FoundFiles(entries=entries, others=sorted(others))
+
+    async def fingerprint(self, selection: Selection) -> str:
+        lines: list[str] = []
+        async with aclosing(self._listed("all", selection.roots, selection)) as listed:
+            async for rows in listed:
+                lines += await run_in_thread(_fingerprint_lines, rows)
+                refuse_too_many(len(lines))
+        return await run_in_thread(fingerprint_of_lines, lines)
 
     async def look_at(self, paths: Sequence[str]) -> Sequence[BundleEntry]:
-        return [found async for _, found in self._listed_alone(paths) if found is not None]
+        entries: list[BundleEntry] = []
+        for at in range(0, len(paths), _WORDS_MAX):
+            async for rows in self._listed("these", paths[at : at + _WORDS_MAX], None):
+                entries += _entries_in(rows)
+        return entries
 
     async def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
         if not lengths:
             return
-        async with self.reading(b"".join(self._row(file) for file in files if file.size)) as stream:
+        async with self.reading(
+            await run_in_thread(b"".join, (self._row(file) for file in files if file.size))
+        ) as stream:
             contents = _Contents(stream, self)
             for length in lengths:
                 yield await contents.next(length)
@@ -113,54 +138,63 @@ class ListedTree(ABC):
         nanoseconds = _GROWING if file.is_growing else nanoseconds
         return f"{file.size} {seconds} {nanoseconds} {self._top}/{file.path}\0".encode("utf-8", "surrogateescape")
 
-    async def _listed_alone(self, paths: Sequence[str]) -> AsyncGenerator[tuple[str, BundleEntry | None], None]:
-        for at in range(0, len(paths), _WORDS_MAX):
-            async for found in self._listed("these", paths[at : at + _WORDS_MAX]):
-                yield found
-
-    async def _listed(self, how: str, paths: Iterable[str]) -> AsyncGenerator[tuple[str, BundleEntry | None], None]:
-        """Yield (relative path, entry) for each listed file.
-
-        The entry is None for a special file that cannot be stored.
-        """
+    async def _listed(
+        self, how: str, paths: Iterable[str], selection: Selection | None
+    ) -> AsyncGenerator[list[_Row], None]:
+        """Yield batches of the listed files that `selection` takes, or of all listed files."""
         words = [f"{self._top}/{path}".rstrip("/") or "/" for path in paths]
         async with self.listing([how, *words]) as stream:
-            rest, target_of = b"", None
+            unread = bytearray()
             while (message := await stream.read_out()) is not None:
                 if message.stream == STDERR:
                     raise self.broken(f"unexpected output: {message.data[:200].decode('utf-8', 'replace')}")
-                *rows, rest = (rest + message.data).split(b"\0")
-                if len(rest) > _ROW_BYTES_MAX:
-                    break
-                for row in rows:
-                    if target_of is not None:
-                        yield self._entry(target_of, row)
-                        target_of = None
-                    elif not row:
-                        await stream.write_in(b"\n")
-                        return
-                    elif int(row[: row.index(b" ")], 16) & 0o170000 == 0o120000:
-                        target_of = row
-                    else:
-                        yield self._entry(row, b"")
+                unread += message.data
+                if len(unread) >= _BATCH_BYTES or unread.endswith(b"\0\0"):
+                    rows, unread = await run_in_thread(self._parse, unread, selection)
+                    yield rows
+                    if len(unread) > _ROW_BYTES_MAX:
+                        break
+                if unread == b"\0":
+                    await stream.write_in(b"\n")
+                    return
         raise self.broken("the file listing was cut off")
 
-    def _entry(self, row: bytes, target: bytes) -> tuple[str, BundleEntry | None]:
-        *numbers, name = row.split(b" ", 4)
-        mode, size, seconds, nanoseconds, *inode = (int(number, 16) for number in b",".join(numbers).split(b","))
-        path = name.decode("utf-8", "surrogateescape").removeprefix(self._top).strip("/")
-        kind = _KINDS.get(mode & 0o170000)
-        if kind is None:
-            return path, None
-        return path, BundleEntry(
+    def _parse(self, listed: bytearray, selection: Selection | None) -> tuple[list[_Row], bytearray]:
+        """Return the selected rows of a part of a listing, and the bytes after its last complete row."""
+        found = _ROW.findall(listed.decode("utf-8", "surrogateescape"))
+        rest = found.pop()[-1] if found and found[-1][-1] else ""
+        top = len(self._top)
+        rows = [(row[6][top:].strip("/"), row) for row in found]
+        if selection is not None:
+            rows = [row for row in rows if row[0] and selection.takes(row[0])]
+        return rows, bytearray(rest, "utf-8", "surrogateescape")
+
+
+def _entries_in(rows: Iterable[_Row]) -> list[BundleEntry]:
+    """Convert rows to entries, omitting special files."""
+    return [
+        BundleEntry(
             path=path,
             kind=kind,
-            mode=mode & 0o7777,
-            mtime_ns=seconds * 1_000_000_000 + nanoseconds,
-            size=size if kind is FileKind.FILE else 0,
-            target=target.decode("utf-8", "surrogateescape"),
-            inode=Inode(*inode) if inode else None,  # a container may have the supervisor of an older agent
+            mode=int(mode[-3:], 16),
+            mtime_ns=int(seconds, 16) * 1_000_000_000 + int(nanoseconds, 16),
+            size=int(size, 16) if kind is FileKind.FILE else 0,
+            target=target,
+            # A container may have the supervisor of an older agent, which lists no inode.
+            inode=Inode(*[int(number, 16) for number in inode.split(",")]) if inode else None,
         )
+        for path, (mode, _, size, seconds, nanoseconds, inode, _, target, _) in rows
+        if (kind := _KINDS.get(mode[:-3])) is not None
+    ]
+
+
+def _fingerprint_lines(rows: Iterable[_Row]) -> list[str]:
+    """Return the lines that `fingerprint_of` hashes for these files, without converting their numbers."""
+    return [
+        f"{path}\0\0{target}" if is_link else f"{path}\0{mode[1:]} {size} {seconds} {nanoseconds}"
+        for path, (mode, is_link, size, seconds, nanoseconds, _, _, target, _) in rows
+        if is_link or mode[0] == "8"
+    ]
 
 
 class _Contents:

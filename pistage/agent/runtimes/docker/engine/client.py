@@ -373,12 +373,6 @@ class Engine:
         async with self._request("PUT", path, query=query, data=data, headers=headers, timeout_s=_CALL_TIMEOUT_S):
             pass
 
-    async def unpack_stream(self, container: str, archive: AsyncIterator[bytes]) -> None:
-        """Stream a tar archive into the root of a running container, without a timeout."""
-        path, headers = f"containers/{container}/archive", {"Content-Type": "application/x-tar"}
-        async with self._request("PUT", path, query={"path": "/"}, data=archive, headers=headers):
-            pass
-
     async def pack(self, container: str, path: str, *, bytes_max: int) -> bytes | None:
         """Return a tar archive of a directory in a container, or None if it exceeds `bytes_max`.
 

@@ -11,7 +11,7 @@ import pytest
 from pistage.agent import runtimes
 from pistage.agent.gpus import GpuPool
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, FileChangedError, StepCommand
-from pistage.agent.runtimes.common.file_trees import ContentChunk, FileTree
+from pistage.agent.runtimes.common.file_trees import ContentChunk, FileTree, fingerprint_of
 from pistage.agent.runtimes.process.directory_files import DirectoryTree
 from pistage.agent.runtimes.process.open_directories import MappedDirectory
 from pistage.background import running
@@ -221,6 +221,40 @@ async def test_written_files_keep_their_content_and_metadata(room: Room, tmp_pat
     assert await room.run('cat in/app in/closed/link in/?*\\"; echo >in/new') == "hellohello!\n"
     await tree.write(ENTRIES[:1], pieces(b"again"))
     assert await room.run("cat in/app") == "again"
+
+
+async def test_fingerprint_equals_that_of_the_written_entries_until_a_file_changes(room: Room) -> None:
+    tree, selection = await room.executor.workspace(), Selection(["in/*"], ["in/ignored"])
+    await tree.write(ENTRIES, pieces(b"hello!\n"))
+    await room.run("touch in/ignored in/gone; rm in/gone")
+    seen = [await tree.fingerprint(selection)]
+    assert seen == [fingerprint_of(ENTRIES)]
+    for change in ("chmod 700 in/app", "touch in/app", "mv in/app in/other", "ln -s other in/link"):
+        await room.run(change)
+        seen.append(await tree.fingerprint(selection))
+    assert len(set(seen)) == len(seen)
+    assert seen[-1] == fingerprint_of((await tree.find(selection)).entries)
+
+
+async def test_many_files_and_large_ones_are_written_in_several_batches(room: Room) -> None:
+    sizes = [0, 9_000_000, *[number % 7 for number in range(2_500)], 5_000_000, 0]
+    entries = [BundleEntry(path=f"in/{at:04}", size=size) for at, size in enumerate(sizes)]
+    data, tree = os.urandom(sum(sizes)), await room.executor.workspace()
+    await tree.write(entries, pieces(*(data[at : at + 700_000] for at in range(0, len(data), 700_000))))
+    found = list((await tree.find(Selection(["in/*"]))).entries)
+    assert found == entries
+    assert await contents_of(tree, found) == data
+
+
+async def test_writing_replaces_links_instead_of_following_them(room: Room) -> None:
+    await room.run("mkdir real; echo old >real/file; ln -s real directory; ln -s real/file file")
+    entries = [
+        BundleEntry(path="directory", kind=FileKind.DIRECTORY, mode=0o700),
+        BundleEntry(path="directory/file", size=1),
+        BundleEntry(path="file", size=1),
+    ]
+    await (await room.executor.workspace()).write(entries, pieces(b"ab"))
+    assert await room.run("cat directory/file file real/file") == "abold\n"
 
 
 @pytest.mark.parametrize("room", [{"image": "nonroot:1"}], indirect=True)

@@ -292,6 +292,27 @@ def test_command_in_a_pod_runs_once_and_reports_no_exit_code_if_the_pod_stops(in
     assert before <= int(clock) <= 10 * time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
+def test_files_get_the_chosen_owner_and_a_full_disk_is_reported(inside: Inside, tmp_path: Path) -> None:
+    owner = (1234, 7) if os.getuid() == 0 else (0, 0)
+    (tmp_path / ".pistage/ready").touch()
+    orders = [
+        order(SupervisorOrder.OWNER, f"{owner[0]}:{owner[1]}"),
+        *file_orders("/data/new/file", b"text"),
+        order(SupervisorOrder.MODE, "/data/new/file", 0o4750, 1_000, 5),
+        order(SupervisorOrder.LINK, "/data/new/link", "file", 2_000, 0),
+        *file_orders("/data/small/file", bytes(100_000)),
+        order(SupervisorOrder.PING),
+    ]
+    (tmp_path / "data/orders").write_bytes(b"".join(orders))
+    script = """
+        mkdir small; mount -t tmpfs -o size=4k none small
+        "$@" attend <orders >answers || stat -c '%u:%g %a %Y' new/file new/link; stat -c %u:%g new
+    """
+    ids = f"{owner[0]}:{owner[1]}"
+    assert inside(script) == f"{ids} 4750 1000\n{ids} 777 2000\n{ids}\n"
+    assert (tmp_path / "data/answers").read_bytes()[5:] == b"/data/small/file: No space left on device"
+
+
 async def test_killing_a_host_command_kills_all_its_descendants(
     program: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,0 +1,128 @@
+"""Writes files into a container through the supervisor (attend.c, unpack.c), on every container runtime."""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.file_trees import ContentChunk
+from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
+from pistage.background import run_concurrently, run_in_thread
+from pistage.core import limits
+from pistage.core.plans.plan import FailureClass
+from pistage.wire.bundles import BundleEntry, FileKind
+
+# The supervisor confirms each batch of requests, so these two bound both the memory and the wait for a response.
+_BATCH_BYTES: Final = 4 * limits.MIB
+_BATCH_PARTS: Final = 6_000
+_HEAD: Final = struct.Struct(">cI").pack
+_FILE, _APPEND, _MODE = (one.encode() for one in (SupervisorOrder.FILE, SupervisorOrder.APPEND, SupervisorOrder.MODE))
+
+
+async def write_files(
+    carry_out: Callable[[bytes], Awaitable[None]],
+    entries: Sequence[BundleEntry],
+    contents: AsyncIterator[ContentChunk],
+    *,
+    top: str,
+    before: bytes,
+) -> None:
+    """Create `entries` below the absolute path `top`, with the concatenated `contents`.
+
+    `carry_out` sends encoded requests to the supervisor and waits until they are executed. `before` is the request
+    that selects the owner. A thread encodes the next batch while the supervisor writes the current one.
+    """
+    encoder = _Encoder(entries, top, before)
+    batches: asyncio.Queue[bytes] = asyncio.Queue(1)  # the encoder waits while it is full
+
+    async def encode() -> None:
+        while batch := await run_in_thread(encoder.next_batch, await _next_chunks(contents, encoder)):
+            await batches.put(batch)
+        async for chunk in contents:  # lets the source run its final checks
+            assert not chunk, "there are more contents than files"
+        await batches.put(b"")
+
+    async def send() -> None:
+        while batch := await batches.get():
+            await carry_out(batch)
+
+    await run_concurrently(encode(), send())
+
+
+async def _next_chunks(contents: AsyncIterator[ContentChunk], encoder: _Encoder) -> list[bytes | bytearray]:
+    """Read enough of `contents` for the encoder's next batch."""
+    chunks: list[bytes | bytearray] = []
+    size = encoder.unused_bytes
+    while size < _BATCH_BYTES and (chunk := await anext(contents, None)) is not None:
+        chunks.append(await run_in_thread(chunk.read_bytes) if isinstance(chunk, Path) else chunk)
+        size += len(chunks[-1])
+    return chunks
+
+
+class _Encoder:
+    """Encodes files as batches of requests. Its loop runs once per file, so it formats frames itself."""
+
+    def __init__(self, entries: Sequence[BundleEntry], top: str, before: bytes) -> None:
+        self.unused_bytes = 0
+        self._chunks: deque[memoryview] = deque()
+        self._parts: list[bytes | memoryview] = [before]
+        self._progress = self._encode(entries, top)
+
+    def next_batch(self, chunks: Sequence[bytes | bytearray]) -> bytes:
+        """Take more contents, and return the next requests, or nothing after the last one."""
+        self._chunks.extend(memoryview(chunk) for chunk in chunks if chunk)
+        self.unused_bytes += sum(map(len, chunks))
+        next(self._progress, None)
+        batch = b"".join(self._parts)
+        self._parts.clear()
+        return batch
+
+    def _encode(self, entries: Sequence[BundleEntry], top: str) -> Iterator[None]:
+        """Append requests to the batch. Pause whenever it is full or the contents run out."""
+        parts = self._parts
+        for entry in entries:
+            if entry.kind is FileKind.FILE:
+                path = f"{top}/{entry.path}\0".encode("utf-8", "surrogateescape")
+                if path.count(0) > 1:
+                    raise ExecutionError(FailureClass.FAILURE, "a path has a zero byte")
+                parts.append(_HEAD(_FILE, len(path)) + path)
+                left = entry.size
+                while left:
+                    if not self._chunks:
+                        yield
+                        assert self._chunks, "a file has no contents"
+                    left -= self._append(min(left, _BATCH_BYTES))
+                mode = b"%b%d\0%d\0%d\0" % (path, entry.mode, *_time_of(entry))
+                parts.append(_HEAD(_MODE, len(mode)) + mode)
+            elif entry.kind is FileKind.DIRECTORY:
+                parts.append(order(SupervisorOrder.DIRECTORY, f"{top}/{entry.path}"))
+            else:
+                parts.append(order(SupervisorOrder.LINK, f"{top}/{entry.path}", entry.target, *_time_of(entry)))
+            if len(parts) >= _BATCH_PARTS:
+                yield
+        assert not self._chunks, "there are more contents than files"
+        # Directories come last, innermost first: they may be read-only, and writes change their times.
+        for entry in reversed(entries):
+            if entry.kind is FileKind.DIRECTORY:
+                parts.append(order(SupervisorOrder.MODE, f"{top}/{entry.path}", entry.mode, *_time_of(entry)))
+                if len(parts) >= _BATCH_PARTS:
+                    yield
+
+    def _append(self, most: int) -> int:
+        """Append a request with up to `most` bytes of the contents, and return their number."""
+        piece = self._chunks.popleft()
+        if len(piece) > most:
+            self._chunks.appendleft(piece[most:])
+            piece = piece[:most]
+        self._parts += (_HEAD(_APPEND, size := len(piece)), piece)
+        self.unused_bytes -= size
+        return size
+
+
+def _time_of(entry: BundleEntry) -> tuple[int, int]:
+    return divmod(max(0, entry.mtime_ns), 1_000_000_000)

@@ -19,8 +19,9 @@ from pistage.agent.files.chunking import block_lengths
 from pistage.agent.files.transfers import FileTransfers, StoredBundle
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
-from pistage.agent.runtimes.common.file_trees import ContentChunk, FileTree
+from pistage.agent.runtimes.common.file_trees import ContentChunk, FileTree, fingerprint_of
 from pistage.agent.runtimes.common.linked_paths import LinkedTree, named_by
+from pistage.background import run_concurrently, run_in_thread
 from pistage.core.attempt_events import AttemptEvent, CacheStored
 from pistage.core.paths.selection import Selection
 from pistage.core.plans.artifacts_and_caches import Cache
@@ -46,7 +47,7 @@ class _Before(Frozen, kw_only=False):
     files_hash: str
     stored: StoredBundle | None = None
     is_exact: bool = False
-    seen: str = ""  # digest of the files' metadata right after the restore
+    seen: str = ""  # the fingerprint of the restored files
 
 
 class StepCaches:
@@ -80,7 +81,7 @@ class StepCaches:
             if (found := await self._transfers.cache(wanted)) is not None:
                 with suppress(_OtherPathsError):
                     stored = await self._transfers.put(found.bundle, places, placed=places.located, is_kept=True)
-                    before = replace(before, stored=stored, is_exact=found.is_exact, seen=_digest(await places.all()))
+                    before = replace(before, stored=stored, is_exact=found.is_exact, seen=places.written)
         except ExecutionError as error:
             self._remarks.add(f"the cache {step.cache.key} was not restored: {error.reason}")
         if before is not None:  # recorded last, so that an interrupted restore is repeated
@@ -103,6 +104,9 @@ class StepCaches:
             return
         try:
             places = await _Places.of(step, await self._executor.files_of(step), home)
+            if before.stored is not None and await places.fingerprint(places.selection) == before.seen:
+                await self._record(step.cache, before, before.stored)
+                return
             store = partial(self._store, step.cache, places, before)
             if restless := await store_when_stable(places.all, store, lambda *_: None):
                 self._remarks.add(
@@ -119,11 +123,16 @@ class StepCaches:
             )
             return
         stored = before.stored
-        if stored is None or _digest(entries) != before.seen:
+        # Files that are reached through a symbolic link turn out to be unchanged only now.
+        if stored is None or await run_in_thread(fingerprint_of, entries) != before.seen:
             size = sum(entry.size for entry in files)
             await self._transfers.announce(UploadRequest(**self._about, size=size, files=len(files)))
-            stored = await self._transfers.send(places, entries, named=places.named, is_kept=True)
-        elif before.is_exact:
+            stored = await self._transfers.send(places, entries, named=places.named, is_kept=True, is_cut_by_path=True)
+        await self._record(cache, before, stored)
+
+    async def _record(self, cache: Cache, before: _Before, stored: StoredBundle) -> None:
+        """Report a stored cache, unless the masters already have it for the same `files`."""
+        if before.is_exact and stored == before.stored:
             return
         await self._report(
             CacheStored(
@@ -162,10 +171,12 @@ class _Places(LinkedTree):
     def __init__(self, step: Step, tree: FileTree, home: str) -> None:
         super().__init__(tree)
         assert step.cache is not None, "the step must have a cache"
+        #: The fingerprint of the files that `write` was given.
+        self.written = ""
         self._workdir = step.workdir
         self._home = home.strip("/")
         paths = step.cache.paths
-        self._selection = Selection(map(self._absolute, paths))
+        self.selection = Selection(map(self._absolute, paths))
         self._at_home = Selection(self._absolute(path) for path in paths if path.startswith(f"{_HOME}/"))
         meant = sorted(
             {posixpath.normpath(path if path.startswith(f"{_HOME}/") else self._absolute(path)) for path in paths}
@@ -180,7 +191,11 @@ class _Places(LinkedTree):
         `home` is the value of the step's HOME variable, which is used to expand `~` in cache paths. If it is empty, the
         default home directory of `tree` is used.
         """
-        return cls(step, tree, posixpath.normpath(posixpath.join(step.workdir, home)) if home else await tree.home())
+        assert step.cache is not None, "the step must have a cache"
+        if home:
+            return cls(step, tree, posixpath.normpath(posixpath.join(step.workdir, home)))
+        is_needed = any(path.startswith(f"{_HOME}/") for path in (*step.cache.paths, *step.cache.files))
+        return cls(step, tree, await tree.home() if is_needed else "")  # asking a container takes a process
 
     def _absolute(self, path: str) -> str:
         if path.startswith(f"{_HOME}/"):
@@ -189,17 +204,20 @@ class _Places(LinkedTree):
 
     async def all(self) -> Sequence[BundleEntry]:
         """List the files, directories and links that currently exist under the paths that the step caches."""
-        return (await self.find(self._selection)).entries
+        return (await self.find(self.selection)).entries
 
     async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
         """Write the files of a restored cache to disk.
 
         Raises _OtherPathsError, before writing anything, if one of them is outside the paths that the step caches.
         """
-        if not all(self._selection.takes(entry.path) for entry in entries):
-            raise _OtherPathsError
-        await self.follow(named_by(self._selection))
+        await run_concurrently(self.follow(named_by(self.selection)), run_in_thread(self._check, entries))
         await super().write(entries, contents)
+
+    def _check(self, entries: Sequence[BundleEntry]) -> None:
+        if not all(self.selection.takes(entry.path) for entry in entries):
+            raise _OtherPathsError
+        self.written = fingerprint_of(entries)
 
     def named(self, path: str) -> str:
         """Return the path under which a local file is stored in a step's cache.
@@ -227,14 +245,6 @@ class _Places(LinkedTree):
             async for piece in contents:
                 await asyncio.to_thread(digest.update, piece)
         return digest.hexdigest()
-
-
-def _digest(entries: Sequence[BundleEntry]) -> str:
-    """Hash the metadata of files (path, mode, size, mtime, link target) without reading their contents."""
-    files = [entry for entry in entries if entry.kind is not FileKind.DIRECTORY]
-    # Timestamps are packed as strings because some file systems allow values too large for a packed integer.
-    rows = [[_bytes(one.path), one.mode, one.size, str(one.mtime_ns), _bytes(one.target)] for one in files]
-    return hashlib.sha256(pack_value(rows)).hexdigest()
 
 
 def _bytes(path: str) -> bytes:

@@ -74,6 +74,18 @@ class LocalBlockCache:
         """
         return {name: path for name in names if (path := self.find(name)) is not None}
 
+    def read(self, name: str) -> bytes | None:
+        """Return the content of a cached block, or None if it is missing or corrupt."""
+        try:
+            return None if (path := self.find(name)) is None else path.read_bytes()
+        except OSError:
+            return None
+
+    def keep_all(self, blocks: Iterable[tuple[FileBlock, bytes]]) -> None:
+        """Call `keep` for each block and its content."""
+        for block, data in blocks:
+            self.keep(block, data)
+
     def keep(self, block: FileBlock, data: bytes | bytearray) -> None:
         """Save a block of file data in the agent's disk cache, so that later tasks need not download it.
 

@@ -5,9 +5,19 @@ See `pistage.wire.bundles` for the format.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from hashlib import blake2s
+from typing import Final
 
-from pistage.wire.bundles import BLOCK_BYTES_MAX
+from pistage.core import limits
+from pistage.wire.bundles import BLOCK_BYTES_MAX, BundleEntry, pack_entries
+
+# Small blocks make a change cheap to upload, but each block costs a request, a sync and a row in the root. A large
+# cache therefore gets larger blocks.
+_AVERAGES: Final = (256 * limits.KIB, limits.MIB, BLOCK_BYTES_MAX)
+_BLOCKS_MAX: Final = 2_048  # with more blocks than this, the next average applies
+_INDEX_ENTRIES: Final = 512  # the average number of entries in a block of a cache's index
+_SPAN_BLOCKS_MAX: Final = 16
 
 
 def block_lengths(sizes: Iterable[int], *, most: int = BLOCK_BYTES_MAX) -> Iterator[int]:
@@ -33,3 +43,49 @@ def block_lengths(sizes: Iterable[int], *, most: int = BLOCK_BYTES_MAX) -> Itera
             length += size
     if length:
         yield length
+
+
+def lengths_by_path(entries: Sequence[BundleEntry]) -> list[int]:
+    """Return block lengths like `block_lengths`, but let the paths of the files decide where a block ends.
+
+    A block that has half the average length ends after a file with a probability that is proportional to the file's
+    size, drawn from its path. Adding or removing files therefore changes only the blocks around them.
+    """
+    total = sum(entry.size for entry in entries)
+    half = next((one for one in _AVERAGES if total <= one * _BLOCKS_MAX), _AVERAGES[-1]) // 2
+    groups: list[list[int]] = [[]]
+    length = 0
+    for entry in entries:
+        if entry.size >= half:  # a large file often changes alone
+            groups += [[entry.size], []]
+            length = 0
+        elif entry.size:
+            groups[-1].append(entry.size)
+            if (length := length + entry.size) >= half and _draw(entry.path, half) < entry.size:
+                groups.append([])
+                length = 0
+    return [length for sizes in groups for length in block_lengths(sizes)]
+
+
+def index_by_path(entries: Sequence[BundleEntry]) -> Iterator[bytes]:
+    """Pack the file list like `pack_entries`, but let the paths decide where a block ends."""
+    begin = 0
+    for end, entry in enumerate(entries, 1):
+        if end == len(entries) or (end - begin >= _INDEX_ENTRIES // 2 and not _draw(entry.path, _INDEX_ENTRIES // 2)):
+            yield from pack_entries(entries[begin:end])
+            begin = end
+
+
+def spans_of(lengths: Iterable[int]) -> list[list[int]]:
+    """Group block lengths into spans of at most `BLOCK_BYTES_MAX` bytes, which are read and hashed at once."""
+    spans: list[list[int]] = []
+    for length in lengths:
+        if not spans or len(spans[-1]) == _SPAN_BLOCKS_MAX or sum(spans[-1]) + length > BLOCK_BYTES_MAX:
+            spans.append([])
+        spans[-1].append(length)
+    return spans
+
+
+def _draw(path: str, count: int) -> int:
+    """Return a number below `count` that looks random, but depends only on `path`."""
+    return int.from_bytes(blake2s(path.encode("utf-8", "surrogateescape"), digest_size=4).digest()) % count

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
+import time
 from collections.abc import Sequence
 from typing import Final
 
 from pistage import wire
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.session.master_calls import MasterCalls
+from pistage.background import run_in_thread
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import Code, PistageError
-from pistage.wire.bundles import FileBlock, block_of
+from pistage.wire.block_compression import ACCEPTS_COMPRESSED, compress_block, plain_block
+from pistage.wire.bundles import FileBlock
 from pistage.wire.stored_files import (
     CacheRequest,
     FoundCache,
@@ -27,6 +29,7 @@ log = logging.getLogger(__name__)
 
 #: The response timeout allows for the slowest upload rate that the masters accept, so a slow link causes no retry.
 _ANSWER_S: Final = 60.0 + limits.BLOCK_BYTES_MAX / limits.BLOCK_RATE_MIN_BYTES_S
+_PLAIN_S: Final = 600.0  # how long blocks are sent plain after a master has rejected a compressed one
 
 
 class RefusedFilesError(ExecutionError):
@@ -47,6 +50,7 @@ class FileRequests:
 
     def __init__(self, calls: MasterCalls, *, wait_s: float) -> None:
         self._calls, self._wait_s = calls, wait_s
+        self._plain_until = 0.0  # monotonic seconds
 
     async def announce(self, upload: UploadRequest) -> None:
         """Ask the masters for permission to upload an artifact or a cache.
@@ -62,20 +66,32 @@ class FileRequests:
         answer = await self._ask("POST", "blocks/missing", wire.pack_value([block.digest for block in blocks]))
         return set(unpack_digests(answer))
 
-    async def put(self, block: FileBlock, data: bytes | bytearray) -> None:
-        """Upload one block of artifact or cache data. On return, the masters have stored the block durably."""
-        await self._ask("PUT", f"blocks/{block.name}", data)
+    async def put(self, block: FileBlock, data: bytes) -> None:
+        """Upload one block of artifact or cache data. On return, the masters have stored the block durably.
+
+        The block is sent compressed. An older master rejects that form as damaged, and then gets the plain one.
+        """
+        path = f"blocks/{block.name}"
+        if time.monotonic() >= self._plain_until and (shorter := await run_in_thread(compress_block, data)) is not data:
+            try:
+                await self._ask("PUT", path, shorter)
+                return
+            except RefusedFilesError as refusal:
+                if refusal.code is not Code.INVALID:
+                    raise
+                self._plain_until = time.monotonic() + _PLAIN_S
+        await self._ask("PUT", path, data)
 
     async def get(self, name: str) -> bytes:
         """Download one block of artifact or cache data from the masters, and verify it against `name`, its digest in
         hex.
         """
         for _ in range(3):
-            data = await self._find("GET", f"blocks/{name}")
+            data = await self._find("GET", f"blocks/{name}?{ACCEPTS_COMPRESSED}=1")
             if data is None:
                 raise ExecutionError(FailureClass.FAILURE, "no master has these files any more")
-            if (await asyncio.to_thread(block_of, data)).name == name:
-                return data
+            if (plain := await run_in_thread(plain_block, bytes.fromhex(name), data)) is not None:
+                return plain
             log.warning("block=%s was corrupt when downloaded", name)
         raise ExecutionError(FailureClass.LOST, "files downloaded from the masters were damaged")
 

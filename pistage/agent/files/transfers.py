@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
+from functools import partial
+from itertools import accumulate, pairwise
 from typing import Final
 
 from pistage.agent.files.block_cache import LocalBlockCache
-from pistage.agent.files.chunking import block_lengths
+from pistage.agent.files.chunking import block_lengths, index_by_path, lengths_by_path, spans_of
 from pistage.agent.files.requests import FileRequests
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.disk_caches import DiskCache
-from pistage.agent.runtimes.common.file_trees import ContentChunk, Contents, FileTree
+from pistage.agent.runtimes.common.file_trees import Contents, FileTree
 from pistage.agent.session.connection import MasterSession
 from pistage.background import run_in_thread
 from pistage.config.services import AgentConfig
@@ -33,12 +36,14 @@ from pistage.wire.bundles import (
 from pistage.wire.stored_files import CacheRequest, FoundCache, UploadRequest
 
 _NAME: Final = re.compile(r"[0-9a-f]{64}")  # the name of a bundle
-_SENT_AT_ONCE: Final = 12  # limit of blocks in memory, across all of the agent's uploads
+_SENT_AT_ONCE: Final = 12  # limit of spans of blocks in memory, across all of the agent's uploads
 _ASKED_AT_ONCE: Final = 4
-_FETCHED_AHEAD: Final = 4  # blocks prefetched per download
+_FETCHED_AHEAD: Final = 8  # blocks prefetched per download
 
 #: Maps a path to another path.
 PathMapper = Callable[[str], str]
+#: Consecutive blocks with their contents.
+_Span = list[tuple[FileBlock, bytes]]
 
 
 class StoredBundle(Frozen, kw_only=False):
@@ -95,53 +100,66 @@ class FileTransfers:
         top: str = "",
         named: PathMapper | None = None,
         is_kept: bool = False,
+        is_cut_by_path: bool = False,
     ) -> StoredBundle:
         """Upload the files `entries` from the file system `tree` as one artifact or cache.
 
         On return, the masters have stored the files durably. If `top` is given, all entries must be under that
         directory, and the stored paths are relative to `top`. Otherwise the optional function `named` maps each local
         path to the path to store.
+
+        `is_cut_by_path` makes later versions of the files cheaper to upload. It is not for artifacts: their digests in
+        reuse keys and releases cover their blocks, so agents of every version must cut them alike.
         """
         if top:
             named = lambda path: path[len(top) + 1 :]  # noqa: E731
-        files = [entry for entry in entries if entry.kind is FileKind.FILE]
-        size = sum(file.size for file in files)
-        contents = await self._send(tree.read(files, list(block_lengths(file.size for file in files))), is_kept)
-        index = await self._send(_each(pack_entries(_renamed(entries, named))), is_kept)
+        lengths, packed_entries = await run_in_thread(_cut, entries, named, is_cut_by_path)
+        files, size = [entry for entry in entries if entry.kind is FileKind.FILE], sum(lengths)
+        contents = await self._send(partial(tree.read, files), lengths, is_kept)
+        index = await self._send_all(packed_entries, is_kept)
         root = BundleRoot(contents=contents, entries=index, files=_count(entries), size=size, top=top)
         try:
             packed = root.pack()
         except PistageError as error:
             raise ExecutionError(FailureClass.FAILURE, error.message) from None
         # The root goes last, so it never refers to missing blocks.
-        (block,) = await self._send(_each([packed]), is_kept)
+        (block,) = await self._send_all([packed], is_kept)
         return StoredBundle(name=block.name, files=root.files, size=size)
 
-    async def _send(self, contents: Contents, is_kept: bool) -> tuple[FileBlock, ...]:
-        """Upload file contents in content-addressed blocks, skipping blocks that the masters already have.
+    async def _send_all(self, pieces: Sequence[bytes], is_kept: bool) -> tuple[FileBlock, ...]:
+        return await self._send(partial(_in_parts, b"".join(pieces)), [len(piece) for piece in pieces], is_kept)
 
-        Return all blocks in order, including the skipped ones.
+    async def _send(
+        self, read: Callable[[Sequence[int]], Contents], lengths: Sequence[int], is_kept: bool
+    ) -> tuple[FileBlock, ...]:
+        """Upload data as blocks of these `lengths`, skipping blocks that the masters already have.
+
+        `read` yields the data in chunks of the given sizes. Return all blocks in order, including the skipped ones.
         """
         blocks: list[FileBlock] = []
+        spans = deque(spans_of(lengths))
+        contents = read([sum(span) for span in spans])
         async with _raising_one(), aclosing(contents), asyncio.TaskGroup() as group:
             while pieces := await self._some(contents):
-                some, missing = await self._looked_up(pieces)
-                for block, piece in zip(some, pieces, strict=True):
-                    is_new = block.digest in missing
-                    missing.discard(block.digest)
-                    storing = group.create_task(self._store(block, piece, is_new=is_new, is_kept=is_kept))
+                hashed, missing = await self._looked_up(pieces, [spans.popleft() for _ in pieces])
+                for span in hashed:
+                    new = {block: data for block, data in span if block.digest in missing}
+                    missing.difference_update(block.digest for block in new)
+                    storing = group.create_task(self._store(new, span if is_kept else []))
                     storing.add_done_callback(lambda _: self._room.release())
-                blocks += some
+                    blocks += [block for block, _ in span]
         return tuple(blocks)
 
-    async def _looked_up(self, pieces: Sequence[bytes | bytearray]) -> tuple[list[FileBlock], set[bytes]]:
-        """Hash chunks of file data and ask the masters which of them they lack.
+    async def _looked_up(
+        self, pieces: list[bytes | bytearray], lengths: Sequence[Sequence[int]]
+    ) -> tuple[list[_Span], set[bytes]]:
+        """Cut each chunk of file data into blocks of its `lengths`, and ask the masters which of them they lack.
 
-        Return a block (digest and length) for each chunk, and the digests of the blocks that must be uploaded.
+        Return the blocks of each chunk, and the digests of the blocks that must be uploaded.
         """
         try:
-            blocks = await asyncio.gather(*(run_in_thread(block_of, piece) for piece in pieces))
-            return blocks, await self._requests.missing(blocks)
+            spans = await asyncio.gather(*map(partial(run_in_thread, _hashed), pieces, lengths))
+            return spans, await self._requests.missing([block for span in spans for block, _ in span])
         except BaseException:
             self._give_back(pieces)
             raise
@@ -169,11 +187,11 @@ class FileTransfers:
         for _ in pieces:
             self._room.release()
 
-    async def _store(self, block: FileBlock, data: bytes | bytearray, *, is_new: bool, is_kept: bool) -> None:
-        if is_new:
+    async def _store(self, new: Mapping[FileBlock, bytes], kept: _Span) -> None:
+        for block, data in new.items():
             await self._requests.put(block, data)
-        if is_kept:
-            await run_in_thread(self._kept.keep, block, data)
+        if kept:
+            await run_in_thread(self._kept.keep_all, kept)
 
     # --- downloads ------------------------------------------------------------------------------------------
 
@@ -185,16 +203,15 @@ class FileTransfers:
         if _NAME.fullmatch(bundle) is None:  # the name comes from another agent and is used in local paths
             raise _damaged()
         try:
-            root = unpack_root(await self._bytes(bundle, is_kept))
-            packed = [await self._bytes(block.name, is_kept) for block in root.entries]
+            root = unpack_root(await self._piece(bundle, is_kept))
+            if is_kept:
+                await self._has_fetched(root.entries)
+                packed = [data async for data in self._each_kept(root.entries)]
+            else:
+                packed = [await self._requests.get(block.name) for block in root.entries]
             return root, await run_in_thread(unpack_entries, packed)
         except PistageError as error:
             raise ExecutionError(FailureClass.FAILURE, error.message) from None
-
-    async def _bytes(self, name: str, is_kept: bool) -> bytes:
-        with self._kept.pinned([name]):
-            piece = await self._piece(name, is_kept)
-            return bytes(piece) if isinstance(piece, bytes | bytearray) else await run_in_thread(piece.read_bytes)
 
     async def put(
         self,
@@ -216,9 +233,9 @@ class FileTransfers:
         if sum(block.length for block in root.contents) != sum(entry.size for entry in entries):
             raise _damaged()
         above = root.top if directory is None else directory
-        entries = _renamed(entries, (lambda path: f"{above}/{path}") if above else placed)
+        entries = await run_in_thread(_renamed, entries, (lambda path: f"{above}/{path}") if above else placed)
         if mtime_ns is not None:
-            entries = [replace(entry, mtime_ns=mtime_ns) for entry in entries]
+            entries = await run_in_thread(list, (replace(entry, mtime_ns=mtime_ns) for entry in entries))
         with self._kept.pinned(block.name for block in root.contents):
             await self._write(root, entries, tree, is_kept)
         return StoredBundle(name=bundle, files=root.files, size=root.size)
@@ -228,7 +245,7 @@ class FileTransfers:
         if is_kept and self._kept.could_hold(root.size) and await self._has_fetched(root.contents):
             await tree.write(entries, self._each_kept(root.contents))
             return
-        pieces: asyncio.Queue[asyncio.Task[ContentChunk] | None] = asyncio.Queue(_FETCHED_AHEAD)
+        pieces: asyncio.Queue[asyncio.Task[bytes] | None] = asyncio.Queue(_FETCHED_AHEAD)
         async with _raising_one(), asyncio.TaskGroup() as group:
 
             async def fetch() -> None:
@@ -259,16 +276,20 @@ class FileTransfers:
         here |= await run_in_thread(self._kept.find_all, missing) if missing else {}
         return len(here) == len(set(names))
 
-    async def _each_kept(self, blocks: Sequence[FileBlock]) -> AsyncIterator[ContentChunk]:
-        for block in blocks:
-            yield await self._piece(block.name, is_kept=True)  # another cache may have evicted the block meanwhile
+    async def _each_kept(self, blocks: Sequence[FileBlock]) -> AsyncIterator[bytes]:
+        names = (block.name for block in blocks)
+        for span in spans_of(block.length for block in blocks):
+            some = [next(names) for _ in span]
+            found: list[bytes | None] = await run_in_thread(list, map(self._kept.read, some))
+            for name, data in zip(some, found, strict=True):
+                yield data or await self._piece(name, is_kept=True)  # another cache may have evicted the block
 
-    async def _piece(self, name: str, is_kept: bool) -> ContentChunk:
+    async def _piece(self, name: str, is_kept: bool) -> bytes:
         """Return the block of artifact or cache data with the hex digest `name`, by downloading it from a master.
 
         With `is_kept`, the agent's disk cache is tried first, and a downloaded block is added to it.
         """
-        if is_kept and (found := await run_in_thread(self._kept.find, name)) is not None:
+        if is_kept and (found := await run_in_thread(self._kept.read, name)) is not None:
             return found
         data = await self._requests.get(name)
         if is_kept:
@@ -281,19 +302,38 @@ def _damaged() -> ExecutionError:
 
 
 def _renamed(entries: Sequence[BundleEntry], name: PathMapper | None) -> list[BundleEntry]:
-    return list(entries) if name is None else [replace(entry, path=name(entry.path)) for entry in entries]
+    if name is None:
+        return list(entries)
+    return [entry if (path := name(entry.path)) == entry.path else replace(entry, path=path) for entry in entries]
+
+
+def _cut(entries: Sequence[BundleEntry], name: PathMapper | None, is_by_path: bool) -> tuple[list[int], list[bytes]]:
+    """Return the lengths of the blocks with the contents of `entries`, and the blocks that list them."""
+    entries = _renamed(entries, name)
+    if is_by_path:
+        return lengths_by_path(entries), list(index_by_path(entries))
+    return list(block_lengths(entry.size for entry in entries)), list(pack_entries(entries))
+
+
+def _hashed(data: bytes | bytearray, lengths: Sequence[int]) -> _Span:
+    return [(block_of(piece), piece) for piece in _split(data, lengths)]
+
+
+def _split(data: bytes | bytearray, lengths: Sequence[int]) -> Iterator[bytes]:
+    for begin, end in pairwise(accumulate(lengths, initial=0)):
+        yield bytes(memoryview(data)[begin:end])
 
 
 def _count(entries: Iterable[BundleEntry]) -> int:
     return sum(entry.kind is not FileKind.DIRECTORY for entry in entries)
 
 
-async def _each(pieces: Iterable[bytes]) -> Contents:
-    for piece in pieces:
+async def _in_parts(data: bytes, lengths: Sequence[int]) -> Contents:
+    for piece in _split(data, lengths):
         yield piece
 
 
-async def _arriving(pieces: asyncio.Queue[asyncio.Task[ContentChunk] | None]) -> AsyncIterator[ContentChunk]:
+async def _arriving(pieces: asyncio.Queue[asyncio.Task[bytes] | None]) -> AsyncIterator[bytes]:
     while (task := await pieces.get()) is not None:
         yield await task
 

@@ -65,6 +65,8 @@ RETURNS_SINCE: Final = 5
 FAILED_ATTEMPTS_SINCE: Final = 6
 #: From this version on, attempts record the digests of their images.
 DIGESTS_SINCE: Final = 6
+#: From this version on, masters store blocks of artifacts and caches compressed.
+COMPRESSED_BLOCKS_SINCE: Final = 6
 #: From this version on, a ref records when it was created.
 REF_CREATION_SINCE: Final = 6
 #: From this version on, the result of a schedule occurrence records its data interval, includes downstream runs, and

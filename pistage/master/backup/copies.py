@@ -19,6 +19,7 @@ from pistage.master.state.directories import sync_directory
 from pistage.master.state.layout import MasterPath
 from pistage.master.state.queries.backup_queries import RunWithOutput
 from pistage.value import Frozen
+from pistage.wire.block_compression import plain_block
 from pistage.wire.bundles import unpack_root
 
 #: The file name of the state snapshot in a backup.
@@ -107,7 +108,7 @@ def read_verified_block(directory: Path, digest: bytes) -> bytes | None:
         data = block_path(directory, digest).read_bytes()
     except OSError:
         return None
-    return data if hashlib.sha256(data).digest() == digest else None
+    return plain_block(digest, data)
 
 
 def write_block(directory: Path, digest: bytes, data: bytes) -> None:

@@ -15,13 +15,13 @@ import re
 import threading
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from hashlib import sha256
 from pathlib import Path
 from typing import BinaryIO, Final
 
 from pistage import platforms
 from pistage.errors import Code, PistageError
 from pistage.master.state.directories import disk_full, sync_directory
+from pistage.wire.block_compression import plain_block
 
 log = logging.getLogger(__name__)
 
@@ -54,11 +54,11 @@ class BlockFiles:
             path.unlink()
 
     def write(self, digest: bytes, data: bytes) -> None:
-        """Store a block durably.
+        """Store a block durably, in the form in which it is given: plain or compressed.
 
         Raises PistageError `invalid` if `data` does not match the digest, or `storage` if the disk is full.
         """
-        if sha256(data).digest() != digest:
+        if plain_block(digest, data) is None:
             raise PistageError(Code.INVALID, "the block was damaged in transit", hint="send it again")
         if self.renew([digest]) and self.read(digest) is not None:
             return
@@ -82,8 +82,8 @@ class BlockFiles:
         except OSError as error:
             raise disk_full() if error.errno in _FULL else _failed(path, error) from None
 
-    def read(self, digest: bytes) -> bytes | None:
-        """Return the content of a block, or None if it is not on this disk.
+    def read(self, digest: bytes, as_stored: bool = False) -> bytes | None:
+        """Return the content of a block, or None if it is not on this disk. With `as_stored`, it may be compressed.
 
         A damaged block is deleted, so that a copy from another master can replace it.
         """
@@ -93,8 +93,8 @@ class BlockFiles:
                 for _ in range(2):  # read twice before concluding that it is damaged
                     file.seek(0)
                     data = file.read()
-                    if sha256(data).digest() == digest:
-                        return data
+                    if (plain := plain_block(digest, data)) is not None:
+                        return data if as_stored else plain
                 is_removed = self._remove(path, file)
         except FileNotFoundError:
             return None
@@ -102,7 +102,7 @@ class BlockFiles:
             log.error("%s cannot be read: %s", path, error.strerror)
             return None
         if not is_removed:
-            return self.read(digest)
+            return self.read(digest, as_stored)
         self.damaged.add(digest)
         log.error("%s was damaged and has been removed; another master may have a copy", path)
         return None

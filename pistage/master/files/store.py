@@ -8,7 +8,6 @@ import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from hashlib import sha256
 from typing import Any, Final, Protocol, TypeVar
 
 from pistage import raft
@@ -18,6 +17,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.files.archived_blocks import ArchivedBlocks
 from pistage.master.files.block_files import BlockFiles
 from pistage.master.files.placement import COPIES, belongs_to, placement_of
+from pistage.wire.block_compression import plain_block
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -120,15 +120,16 @@ class BlockStore:
                     refusal = error
         raise refusal
 
-    async def get(self, digest: bytes) -> bytes:
+    async def get(self, digest: bytes, *, as_stored: bool = False) -> bytes:
         """Read a block of artifact or cache data from this master, another master or the archive.
 
-        If the local copy is missing, it is restored only if this master is responsible for storing the block.
+        If the local copy is missing, it is restored only if this master is responsible for storing the block. With
+        `as_stored`, the result may be compressed.
 
         Raises PistageError `not_found` if the block is lost, or `unavailable` if a source that may have the block does
         not respond.
         """
-        if (data := await self.get_here(digest)) is not None:
+        if (data := await self.get_here(digest, as_stored=as_stored)) is not None:
             return data
         refusal = self._lost(digest)
         for node_id in (*self._others(digest), None):
@@ -137,10 +138,14 @@ class BlockStore:
             except PistageError as error:
                 refusal = error
                 continue
-            if data is not None:
-                if belongs_to(self._group.node_id, digest, self._group.membership.members):
-                    await self._mend(digest, data)
-                return data
+            if data is None:
+                continue
+            if (plain := await self.run(plain_block, digest, data)) is None:
+                refusal = _sent_damaged(node_id)
+                continue
+            if belongs_to(self._group.node_id, digest, self._group.membership.members):
+                await self._mend(digest, data)
+            return data if as_stored else plain
         raise refusal
 
     async def refuse_unless_there(self, digests: Sequence[bytes]) -> None:
@@ -185,12 +190,7 @@ class BlockStore:
         return data
 
     async def _get_from(self, node_id: str, digest: bytes) -> bytes | None:
-        data = await self._asked(node_id, self._transport.get(node_id, digest))
-        if data is not None and (await self.run(sha256, data)).digest() != digest:
-            raise PistageError(
-                Code.UNAVAILABLE, f"master {node_id} sent a damaged block", hint="try again, and check its network"
-            )
-        return data
+        return await self._asked(node_id, self._transport.get(node_id, digest))
 
     async def _mend(self, digest: bytes, data: bytes) -> None:
         try:
@@ -261,9 +261,9 @@ class BlockStore:
         """
         await self.run(self._files.write, digest, data)
 
-    async def get_here(self, digest: bytes) -> bytes | None:
+    async def get_here(self, digest: bytes, *, as_stored: bool = False) -> bytes | None:
         """Read a block from this master's disk; return None if it is missing or damaged."""
-        return await self.run(self._files.read, digest)
+        return await self.run(self._files.read, digest, as_stored)
 
     async def held_here(self, digests: Sequence[bytes]) -> list[bytes]:
         """Check which of these blocks of artifact or cache data are on this master's disk, and return their digests.
@@ -287,6 +287,12 @@ class BlockStore:
         return await finish_even_if_cancelled(
             asyncio.get_running_loop().run_in_executor(self._threads, work, *arguments)
         )
+
+
+def _sent_damaged(node_id: str | None) -> PistageError:
+    return PistageError(
+        Code.UNAVAILABLE, f"master {node_id} sent a damaged block", hint="try again, and check its network"
+    )
 
 
 def _by_master(members: Sequence[str], digests: Sequence[bytes]) -> dict[str, list[bytes]]:

@@ -10,6 +10,7 @@ from aiohttp import web
 from pistage import wire
 from pistage.core import limits
 from pistage.core.commands import ArtifactStored, AttemptEvent, CacheStored
+from pistage.wire.block_compression import plain_block
 from pistage.wire.bundles import BundleEntry, BundleRoot, block_of, unpack_entries, unpack_root
 from pistage.wire.stored_files import (
     CacheRequest,
@@ -30,7 +31,9 @@ class FakeFiles:
     uploads: list[UploadRequest] = field(default_factory=list)
     calls: Counter[str] = field(default_factory=Counter)
     size_max: int = 1 << 40
+    received_bytes: int = 0
     is_full: bool = False
+    is_older: bool = False  # accept no compressed blocks, like the masters of version 0.4
     is_silent: bool = False  # do not respond to requests for missing blocks
     changed: Callable[[], None] = lambda: None
 
@@ -89,9 +92,12 @@ class FakeFiles:
         assert len(data) <= limits.BLOCK_BYTES_MAX
         if self.is_full:
             return _problem(507, "the disk is full")
-        if block_of(data).name != request.match_info["name"]:
+        self.received_bytes += len(data)
+        name = request.match_info["name"]
+        plain = data if self.is_older else plain_block(bytes.fromhex(name), data)
+        if plain is None or block_of(plain).name != name:
             return _problem(422, "it was damaged")
-        self.blocks[block_of(data).name] = data
+        self.blocks[name] = plain
         return web.Response(status=204)
 
     async def _get(self, request: web.Request) -> web.Response:

@@ -10,6 +10,7 @@ from aiohttp import web
 
 from pistage import wire
 from pistage.core import limits
+from pistage.core.commands import versions
 from pistage.errors import Code, PistageError
 from pistage.master.agents.credentials import invited_in
 from pistage.master.agents.file_access import AgentFileAccess
@@ -22,6 +23,7 @@ from pistage.master.web import http
 from pistage.master.web.authentication import AGENT
 from pistage.master.web.permissions import Permission
 from pistage.value import Mutable
+from pistage.wire.block_compression import ACCEPTS_COMPRESSED, plain_block
 from pistage.wire.stored_files import (
     CacheRequest,
     FoundCache,
@@ -66,25 +68,28 @@ class AgentFileHandlers(Mutable, kw_only=False):
         return web.Response(body=wire.pack_value(missing), content_type=_PACKED)
 
     @Route("PUT", "/agent/v1/blocks/{digest}", Permission.AGENT, By.THIS_MASTER)
-    @summary("Store a block on two masters, or on the only master. 507 if their disks are full.")
+    @summary(
+        "Store a block, plain or compressed with zstd, on two masters or the only one. 507 if their disks are full."
+    )
     async def put(self, request: web.Request) -> web.Response:
         digest = _digest_in(request)
         if (agent := invited_in(request)) is not None:
             await self.own_files.refuse_unless_storing(agent)
         async with self.files.blocks.slots:
-            await self.files.blocks.put(digest, await _block_in(request))
+            await self.files.blocks.put(digest, await _block_in(request, self.replica))
         if agent is not None:
             await self.own_files.note_sent(agent, digest)
         return web.Response(status=204)
 
-    @Route("GET", "/agent/v1/blocks/{digest}", Permission.AGENT, By.THIS_MASTER)
-    @summary("Download a block, from whichever master has it.")
+    @Route("GET", "/agent/v1/blocks/{digest}", Permission.AGENT, By.THIS_MASTER, query=ACCEPTS_COMPRESSED)
+    @summary("Download a block, from whichever master has it. With ?compressed=1, it may be compressed with zstd.")
     async def get(self, request: web.Request) -> web.StreamResponse:
         digest = _digest_in(request)
         if (agent := invited_in(request)) is not None:
             await self.own_files.refuse_foreign_block(agent, digest)
         async with self.files.blocks.slots:
-            return await _send(request, await self.files.blocks.get(digest))
+            as_stored = http.is_set(request, ACCEPTS_COMPRESSED)
+            return await _send(request, await self.files.blocks.get(digest, as_stored=as_stored))
 
     @Route("POST", "/agent/v1/caches/find", Permission.AGENT, By.LEADER_READ)
     @summary("Find the cache to restore for a step: the one with the same file hash, or else the newest for its key.")
@@ -127,7 +132,7 @@ class PeerBlockHandlers(Mutable, kw_only=False):
     async def put(self, request: web.Request) -> web.Response:
         self._refuse_foreign(request)
         async with self.files.blocks.peer_slots:
-            await self.files.blocks.put_here(_digest_in(request), await _block_in(request))
+            await self.files.blocks.put_here(_digest_in(request), await _block_in(request, self.replica))
         return web.Response(status=204)
 
     @Route("GET", BLOCKS_PATH + "/{digest}", Permission.PEER, By.THIS_MASTER)
@@ -135,7 +140,7 @@ class PeerBlockHandlers(Mutable, kw_only=False):
     async def get(self, request: web.Request) -> web.StreamResponse:
         self._refuse_foreign(request)
         async with self.files.blocks.peer_slots:
-            data = await self.files.blocks.get_here(_digest_in(request))
+            data = await self.files.blocks.get_here(_digest_in(request), as_stored=True)
             if data is None:
                 raise PistageError(Code.NOT_FOUND, "this master does not have that block")
             return await _send(request, data)
@@ -152,8 +157,12 @@ def _digest_in(request: web.Request) -> bytes:
     return bytes.fromhex(name)
 
 
-async def _block_in(request: web.Request) -> bytes:
-    return await http.read_body(request, bytes_max=limits.BLOCK_BYTES_MAX, rate=limits.BLOCK_RATE_MIN_BYTES_S)
+async def _block_in(request: web.Request, replica: Replica) -> bytes:
+    """Read an uploaded block. Decompress it while the cluster may have a master that would consider it damaged."""
+    data = await http.read_body(request, bytes_max=limits.BLOCK_BYTES_MAX, rate=limits.BLOCK_RATE_MIN_BYTES_S)
+    if replica.command_version >= versions.COMPRESSED_BLOCKS_SINCE:
+        return data
+    return await asyncio.to_thread(plain_block, _digest_in(request), data) or data  # the store rejects damaged data
 
 
 async def _send(request: web.Request, data: bytes) -> web.StreamResponse:

@@ -260,3 +260,29 @@ def test_block_cache_evicts_least_recently_used_and_damaged_blocks(tmp_path: Pat
     (tmp_path / "kept" / blocks[0][0].name).write_bytes(b"damaged")
     later = LocalBlockCache(tmp_path / "kept", bytes_max=100)
     assert [later.find(block.name) is not None for block, _ in blocks] == [False, False, True]
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+async def test_blocks_are_sent_compressed_unless_the_master_is_older(
+    tmp_path: Path, files: FakeFiles, stack: AsyncExitStack, is_older: bool
+) -> None:
+    files.is_older = is_older
+    requests = await requests_to(stack, await stack.enter_async_context(served(files)))
+    texts = [b"%d" % number * 10_000 for number in range(5)]
+    for text in texts:
+        await requests.put(block_of(text), text)
+    assert list(files.blocks.values()) == texts
+    assert files.calls["put"] == len(texts) + is_older
+    assert (files.received_bytes < 1_000) is not is_older
+
+
+async def test_cache_of_many_blocks_is_restored_on_another_agent(transfers: FileTransfers, tmp_path: Path) -> None:
+    tree = tree_of(tmp_path / "one")
+    texts = {f"{number}.js": b"line %d\n" % number * (number % 50 * 20) for number in range(1_200)}
+    for name, text in texts.items():
+        (tmp_path / "one" / name).write_bytes(text)
+    stored = await transfers.send(tree, (await tree.find(ALL)).entries, is_cut_by_path=True)
+    await transfers.put(stored.name, other := tree_of(tmp_path / "two"), is_kept=True)
+    assert {path.name: path.read_bytes() for path in (tmp_path / "two").iterdir()} == texts
+    assert await other.fingerprint(ALL) == await tree.fingerprint(ALL)
+    assert len(list((tmp_path / "kept").iterdir())) > 16

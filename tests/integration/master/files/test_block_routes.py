@@ -15,6 +15,9 @@ import pytest
 
 from pistage import wire
 from pistage.core import commands as c
+from pistage.core.commands import versions
+from pistage.master.backup.copies import read_verified_block
+from pistage.wire.block_compression import compress_block
 from pistage.wire.bundles import BLOCK_BYTES_MAX, block_of
 from pistage.wire.stored_files import CacheRequest, FoundCache, UploadRequest, pack_fields, unpack_fields
 from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
@@ -129,3 +132,20 @@ async def test_cache_lookup_falls_back_to_the_newest_entry_of_its_key(tmp_path: 
         assert await find("pip", "3") == FoundCache(bundle="b", is_exact=False)
         await agent.finish(assign)
         assert await find("pip", "1") == 412
+
+
+@pytest.mark.parametrize("version", [versions.COMPRESSED_BLOCKS_SINCE - 1, versions.NEWEST])
+async def test_compressed_block_reaches_only_readers_that_know_the_form(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int
+) -> None:
+    monkeypatch.setattr(versions, "NEWEST", version)
+    compressed = compress_block(DATA)
+    stored = compressed if version >= versions.COMPRESSED_BLOCKS_SINCE else DATA
+    async with a_master(tmp_path) as api:
+        await api.submit()  # by now the cluster has its version
+        assert (await ask(api, "PUT", f"blocks/{NAME}", compress_block(DATA + b"!")))[0] == 422
+        assert (await ask(api, "PUT", f"blocks/{NAME}", compressed))[0] == 204
+        assert await ask(api, "GET", f"blocks/{NAME}") == (200, DATA)
+        assert await ask(api, "GET", f"blocks/{NAME}?compressed=1") == (200, stored)
+    assert (tmp_path / "files" / NAME[:2] / NAME).read_bytes() == stored
+    assert read_verified_block(tmp_path, bytes.fromhex(NAME)) == DATA

@@ -118,7 +118,7 @@ def test_concurrent_reader_does_not_remove_a_repaired_block(tmp_path: Path, monk
             files.write(block.digest, data)
         return sha256(content)
 
-    monkeypatch.setattr("pistage.master.files.block_files.sha256", hashed)
+    monkeypatch.setattr("pistage.wire.block_compression.sha256", hashed)
     assert files.read(block.digest) == data
     assert files.present([block.digest]) == [block.digest]
 

@@ -197,7 +197,9 @@ def a_master(directory: Path, program: Path) -> Pistage:
 
 
 @asynccontextmanager
-async def a_pistage(directory: Path, runtime: str, program: Path | None = None) -> AsyncIterator[ServedPistage]:
+async def a_pistage(
+    directory: Path, runtime: str, program: Path | None = None, flags: Sequence[str] = ()
+) -> AsyncIterator[ServedPistage]:
     """With the defaults of that runtime, after a first run. `oci` has the engine's image, from an archive."""
     master = a_master(directory, program or own_program())
     how = ON_HOST if runtime == "host" else ("--runtime", runtime)
@@ -206,7 +208,7 @@ async def a_pistage(directory: Path, runtime: str, program: Path | None = None) 
     if runtime == "oci":
         await docker("save", "-o", str(directory / "image.tar"), IMAGE)
         how += ("--image-archives", str(directory / "image.tar"))
-    async with running(master), an_agent(master, directory / "agent", how) as pid:
+    async with running(master), an_agent(master, directory / "agent", (*how, *flags)) as pid:
         served = ServedPistage(master, runtime, pid)
         await served.by_api(SHELL if runtime == "host" else CONTAINER)
         yield served

@@ -15,6 +15,7 @@ from pistage.core.field_versions import Since
 from pistage.core.limits import HOLDS_MAX, PHASES_PER_EVENT_MAX
 from pistage.core.model import Count, HoldOutcome, Instant, Result, State, StreamEnd
 from pistage.core.plans.reuse import ObservedInputs
+from pistage.core.plans.splits import ShareReport
 from pistage.core.usage import StepUsage
 from pistage.value import Tagged
 
@@ -172,6 +173,7 @@ class Finished(Tagged, tag="finished"):
     # The agent gives the task back before any step has started, so it can move to another agent.
     is_returned: Annotated[bool, Since(5)] = False
     phases: Annotated[ReportedPhases, Since(6)] = ()
+    share: Annotated[ShareReport | None, Since(6)] = None  # set for a job with `split` whose reports were read
 
     def __post_init__(self) -> None:
         _check_ended(self.result)

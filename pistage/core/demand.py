@@ -43,6 +43,7 @@ _FEATURES: Final = {
     Feature.CHECKOUT: "checkouts",
     Feature.LFS: "Git LFS",
     Feature.REUSE: "the key reuse",
+    Feature.SPLIT: "the key split",
     Feature.TAGS: "the key pull",
     Feature.BUILD: "image builds",
     Feature.UNTRUSTED_BUILD: "image builds in untrusted runs",
@@ -267,6 +268,8 @@ def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912 - one branch
         yield Feature.HOLD
     if task.reuse is not None:
         yield Feature.REUSE
+    if task.split is not None:
+        yield Feature.SPLIT
     if task.checkout is not None:
         yield Feature.CHECKOUT
         if task.checkout.has_lfs:

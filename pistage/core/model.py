@@ -100,6 +100,7 @@ class Feature(StrEnum):
     DATED_REUSE = "dated_reuse"  # passes the logical date to a task with `reuse`
     RECALLS = "recalls"  # the agent gives back attempts for which it has no capacity
     TRUST = "trust"  # the agent is told whether a run is trusted
+    SPLIT = "split"  # the key `split`
     BUILD = "build"  # requires the setting `allow_build`
     UNTRUSTED_BUILD = "untrusted_build"  # requires the setting `allow_untrusted_build`
     DOCKER = "docker"  # requires the setting `allow_docker`

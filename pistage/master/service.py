@@ -90,6 +90,7 @@ from pistage.master.secrets.secret_inputs import SecretInputStore
 from pistage.master.secrets.store import SecretStore
 from pistage.master.secrets.stored_passwords import PasswordMigration
 from pistage.master.secrets.vault import VaultReader
+from pistage.master.splitting.resolver import SplitResolver
 from pistage.master.sso.refusal_page import sso_error_page_middleware
 from pistage.master.state.directories import locked, refuse_unless_space
 from pistage.master.state.disk_usage import DiskMeter
@@ -292,19 +293,19 @@ class Master:
         return listening([*served(self.routes), *console], middlewares, host, port, port_tls)
 
     async def _leader_work(self, context: ApiContext) -> list[_Work]:
-        """Return two background jobs that only the leader runs: result reuse and, if enabled, trace export.
+        """Return background jobs that only the leader runs: result reuse, test splitting and, if enabled, trace export.
 
-        Neither is part of the `ApiContext`, because no HTTP route uses them.
+        None is part of the `ApiContext`, because no HTTP route uses them.
         """
-        work: list[_Work] = [self._reuser(context).serve]
+        contents = ContentDigests(context.files.reader, context.watcher.history_of, self._opened_trees)
+        work: list[_Work] = [self._reuser(context, contents).serve, SplitResolver(context.replica, contents).serve]
         if self._collector is not None:
             exporter = TraceExporter(context.replica, self._collector, context.trace_status, self._url_of_run)
             await exporter.open()
             work.append(exporter.serve)
         return work
 
-    def _reuser(self, context: ApiContext) -> ReuseDecider:
-        contents = ContentDigests(context.files.reader, context.watcher.history_of, self._opened_trees)
+    def _reuser(self, context: ApiContext, contents: ContentDigests) -> ReuseDecider:
         lookups = TagLookups(context.replica, context.secrets, context.audit)
         image_check = partial(ImageCheck, context.sessions, is_personal=self._takes_working_trees, lookups=lookups)
         return ReuseDecider(context.replica, contents, image_check)

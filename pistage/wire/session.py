@@ -19,6 +19,7 @@ from pistage.core.model import INSTANT_MAX, AgentInfo, HoldOutcome, Instant
 from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import Network, Task, Volume
 from pistage.core.plans.scheduled_time import ScheduledTime
+from pistage.core.plans.splits import Rerun
 from pistage.core.runtimes import PullPolicy
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, Hidden, Tagged, field
@@ -229,6 +230,7 @@ class Assign(Tagged, tag="assign"):
     is_trusted: bool = False  # whether the run is known to be trusted; older masters never set it
     layer_cache: str = ""  # a digest of the cache owner, if the task's builds use a layer cache on the agent
     image_owner: str = ""  # a digest of the project and the run's trust, if the task may make or use an unpushed image
+    rerun: Rerun | None = None  # set if a job with `split` may run only the files that failed before
 
 
 class UnknownAssign(Tagged, tag="assign"):

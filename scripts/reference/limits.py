@@ -40,6 +40,7 @@ _LIMITS: Final = {
         "Files in an artifact or a cache": "{BUNDLE_FILES_MAX}",
         "Matching `reuse.paths` or `paths` with wildcards or `!`": "{REUSE_MATCHES_MAX} files times patterns per run",
         "Test report files of an attempt": "{REPORT_FILES_MAX} files, {REPORT_FILES_BYTES_MAX}",
+        "A task with `split`": "{SPLIT_JOBS_MAX} jobs, {SPLIT_FILES_MAX} files, {LATE_VALUES_BYTES_MAX} of their names",
         "Pause on failure": "{HOLD_MAX_S}",
         "Approvals of a run": "{APPROVALS_OF_RUN_MAX}, each waiting up to {APPROVAL_TIMEOUT_MAX_S}",
         "Runs in one batch request": "{BATCH_RUNS_MAX}",

@@ -76,7 +76,7 @@ _MASTER_STATE = {"web", "state"}
 _MASTER_CONSENSUS = _MASTER_STATE | {"consensus"}
 _MASTER_SECRETS = _MASTER_CONSENSUS | {"secrets"}
 _MASTER_ALL = _MASTER_SECRETS | {"tls", "access", "logins", "planning", "logs", "files", "triggers", "agents", "api"}
-_MASTER_ALL |= {"audit", "traces", "repositories", "reuse"}
+_MASTER_ALL |= {"audit", "traces", "repositories", "reuse", "splitting"}
 _CLI_SHARED = {
     "arguments",
     "screen",
@@ -112,6 +112,7 @@ INSIDE: dict[str, dict[str, set[str]]] = {
         "repositories": _MASTER_SECRETS | {"planning"},
         "agents": _MASTER_CONSENSUS | {"audit", "files", "logs"},
         "reuse": _MASTER_SECRETS | {"agents", "audit", "files", "repositories"},
+        "splitting": _MASTER_CONSENSUS | {"planning", "reuse"},
         "api": _MASTER_ALL | {"sso"},
         "recovery": _MASTER_CONSENSUS | {"logs"},
         "backup": {"state", "logs", "files"},

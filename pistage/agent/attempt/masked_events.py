@@ -13,6 +13,7 @@ from pistage.agent.logs.masking import Masks
 from pistage.core import attempt_events as events
 from pistage.core import limits
 from pistage.core.attempt_events import AttemptEvent
+from pistage.core.plans.splits import ShareReport
 from pistage.value import replace
 
 
@@ -33,7 +34,13 @@ def masked(event: AttemptEvent, masks: Masks) -> AttemptEvent:  # noqa: PLR0911 
         case events.Finished():
             reports = masked_summary(event.reports, masks)
             result = results.masked(event.result, masks)
-            return replace(event, result=result, reports=reports, notes=_notes(event.notes, masks))
+            return replace(
+                event,
+                result=result,
+                reports=reports,
+                notes=_notes(event.notes, masks),
+                share=_share(event.share, masks),
+            )
         case events.StepStarted():
             return replace(event, note=masks.in_text(event.note))
         case (
@@ -51,6 +58,13 @@ def masked(event: AttemptEvent, masks: Masks) -> AttemptEvent:  # noqa: PLR0911 
 def masked_summary(summary: str, masks: Masks) -> str:
     """Mask secrets in the JSON summary of test and coverage reports."""
     return summary and json.dumps(_texts(json.loads(summary), masks), ensure_ascii=False)
+
+
+def _share(report: ShareReport | None, masks: Masks) -> ShareReport | None:
+    if report is None or (rerun := report.rerun) is None:
+        return report
+    failures, flaky = (tuple(map(masks.in_text, names)) for names in (rerun.failures, rerun.flaky))
+    return replace(report, rerun=replace(rerun, failures=failures, flaky=flaky))
 
 
 def _notes(notes: tuple[str, ...], masks: Masks) -> tuple[str, ...]:

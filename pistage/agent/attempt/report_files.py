@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, Protocol
 
 from pistage.agent.attempt.masked_events import masked_summary
+from pistage.agent.attempt.shares import AttemptShare
 from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.masking import Masks
@@ -17,6 +18,7 @@ from pistage.core import limits
 from pistage.core.attempt_events import StepStarted
 from pistage.core.model import Result, State
 from pistage.core.paths.selection import Selection
+from pistage.core.plans.splits import ShareReport
 from pistage.core.reports import CoverageReport, JUnitResults, ReportError, summary_of
 from pistage.core.reports.cleaning import ReportCleaner
 from pistage.wire.bundles import BundleEntry, FileKind
@@ -39,11 +41,15 @@ class _Reports(Protocol):
 class ReportFiles:
     """Reads the report files of one attempt. An unreadable report causes a warning and never fails the attempt."""
 
-    def __init__(self, entry: JournalEntry, executor: Executor, remarks: AttemptWarnings) -> None:
+    def __init__(
+        self, entry: JournalEntry, executor: Executor, remarks: AttemptWarnings, share: AttemptShare | None = None
+    ) -> None:
         self._entry = entry
         self._asked = entry.assign.task.reports
         self._executor = executor
         self._remarks = remarks
+        self._share = share
+        self.of_share: ShareReport | None = None  # set by `summary` for a job with `split`
 
     async def summary(self, result: Result, masks: Masks | None = None) -> str:
         """Read the test and coverage reports that the steps wrote, and return a summary as JSON.
@@ -54,7 +60,8 @@ class ReportFiles:
         has_begun = any(isinstance(event, StepStarted) for event in self._entry.events)
         if self._asked is None or not has_begun or result.state in {State.CANCELLED, State.LOST}:
             return ""
-        tests, coverage, notes = JUnitResults(), CoverageReport(), list[str]()
+        by_file = self._share and self._share.collector()
+        tests, coverage, notes = by_file.tests if by_file else JUnitResults(), CoverageReport(), list[str]()
         tests.is_incomplete, coverage.is_incomplete = bool(self._asked.junit), bool(self._asked.coverage)
         try:
             async with asyncio.timeout(_WITHIN_S):
@@ -70,7 +77,10 @@ class ReportFiles:
             notes.append(f"reports could not be read: {error.reason}")
         for note in notes:
             self._remarks.add(note)
-        summary = await asyncio.to_thread(summary_of, tests, coverage, notes)
+        if self._share and by_file:
+            self.of_share = await self._share.report(by_file, result) if self._asked.junit else None
+            coverage.is_incomplete |= by_file.is_partial
+        summary = await asyncio.to_thread(summary_of, tests, coverage, notes, by_file.share if by_file else None)
         return masked_summary(summary, masks) if masks else summary
 
 

@@ -23,6 +23,7 @@ from pistage.agent.attempt.report_files import ReportFiles
 from pistage.agent.attempt.reuse_inputs import InputObserver
 from pistage.agent.attempt.secrets import AttemptSecrets, FetchSecrets, no_secrets
 from pistage.agent.attempt.services import AttemptServices
+from pistage.agent.attempt.shares import AttemptShare
 from pistage.agent.attempt.shells import AttemptShells
 from pistage.agent.attempt.step import StepRunner
 from pistage.agent.attempt.step_defaults import AttemptDefaults
@@ -113,7 +114,8 @@ class Runner:
         self._executor.pulls.record, self._executor.pulls.remark = self.images.record, self._remarks.add
         self._phases = PhaseTimer()
         self._executor.pulls.timed = partial(self._phases.timed, Phase.PULL)
-        self._reports = ReportFiles(entry, self._executor, self._remarks)
+        self._share = AttemptShare(entry, self._executor, self._remarks, is_on_host=runtime.name == "host")
+        self._reports = ReportFiles(entry, self._executor, self._remarks, self._share)
         self._checkout = AttemptCheckout(entry, self._executor, checkouts, self._remarks)
         self._inputs = InputObserver(entry, runtime)
         self._files = WorkspaceFiles(
@@ -284,7 +286,7 @@ class Runner:
                 has_failed = result.state is State.FAILED
                 result = await self._stop_services(result)
             with self._phases.timed(Phase.UPLOADS):
-                result, outputs = await self._outputs.with_values(result)
+                result, outputs = await self._outputs.with_values(await self._share.checked(result))
                 reports = await self._reports.summary(result)
                 result = await self._files.store(result)
             # After a success only idle containers are left, so they can be removed after the result is reported. After
@@ -303,6 +305,7 @@ class Runner:
                     result=result,
                     outputs=outputs,
                     reports=reports,
+                    share=self._reports.of_share,
                     notes=self._remarks.of_run(),
                     observed=await self._inputs.end() if result.state is State.SUCCEEDED else None,
                     is_returned=result.failure in self._returns and not self._steps.has_begun(self._assign.task.body),
@@ -565,6 +568,7 @@ class Runner:
                 await self._checkout.put()
             with self._phases.timed(Phase.DOWNLOADS, applies=self._assign.files):
                 await self._files.put_at_start()
+            await self._share.put()
         with self._phases.timed(Phase.SERVICES, applies=self._assign.task.services):
             await self._services.start(is_new=is_new)
 

@@ -19,6 +19,7 @@ from pistage.agent.attempt.phases import PhaseTimer
 from pistage.agent.attempt.private_engine import AttemptEngine
 from pistage.agent.attempt.reuse_inputs import note_failed_try
 from pistage.agent.attempt.secrets import AttemptSecrets
+from pistage.agent.attempt.shares import share_variables
 from pistage.agent.attempt.shells import AttemptShells
 from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.attempt.step_logs import StepOutput
@@ -466,7 +467,8 @@ class StepRunner:
             handed=self._variables.for_step(step),
             has_several_users=checkout.users_in(self._entry) is not StepUsers.NOBODY,
         )
-        return dict(with_inner_secrets({**env, **self._secrets.variables(step)}, is_plugin=step.is_plugin))
+        env = {**env, **share_variables(self._entry, step), **self._secrets.variables(step)}
+        return dict(with_inner_secrets(env, is_plugin=step.is_plugin))
 
     def _command_of(self, step: Step, key: str, *, script: str | None = None) -> StepCommand:
         has_secrets = bool(step.secrets or self._defaults.secrets)

@@ -51,7 +51,7 @@ class WrittenCheckout(Frozen):
     size: int
     remarks: tuple[str, ...] = ()
     digests: Mapping[str, str] = field(default_factory=dict)  # digest of each file, if edits may be applied later
-    inputs_digest: str = ""  # digest of all files, for a task with `reuse` in a working tree run
+    inputs_digest: str = ""  # digest of all files, for `reuse` and `split.retry` in a working tree run
 
 
 #: Receives the file digests of a newer checkout, and returns the paths to write.
@@ -102,13 +102,15 @@ class Checkouts:
             files.scratch.mkdir(mode=0o700, parents=True)
             # `tree.home()` makes the runtime start its file helper while the files are being collected.
             await run_concurrently(source.collect(assign, git, checkout, files), tree.home())
-            inputs_digest = ""
             if (reuse := assign.task.reuse) is not None:
                 await run_in_thread(files.keep_only, reuse.paths)
-                inputs_digest = await run_in_thread(_digest_of, files) if git.event is GitEvent.LOCAL else ""
             elif users is not StepUsers.NOBODY:
                 files.add_text(ANY_OWNER_FILE, ANY_OWNER)
                 files.share_repositories()
+            is_compared = reuse is not None or (assign.task.split is not None and bool(assign.task.split.retried_step))
+            inputs_digest = (
+                await run_in_thread(_digest_of, files) if is_compared and git.event is GitEvent.LOCAL else ""
+            )
             # Files get the current time, as after a clone, because build tools compare it with the times of cached
             # files.
             is_open, mounted = users is StepUsers.OTHERS, mounted_directories(assign.task)
@@ -165,7 +167,7 @@ def mounted_directories(task: Task) -> list[str]:
 
 def _digest_of(files: CheckoutFiles) -> str:
     entries = [one for one in files.entries(at_s=0, is_open=False) if one.kind is not FileKind.DIRECTORY]
-    digests = files.digests(entries)
+    digests = files.digests([one for one in entries if ".git" not in one.path.split("/")])
     return digest_of_files(sorted(digests), digests)
 
 

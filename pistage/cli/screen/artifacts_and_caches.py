@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from pistage.core import limits
@@ -46,6 +46,22 @@ def lines_of_report(summary: Mapping[str, Any]) -> Iterator[str]:
     if coverage := summary.get("coverage"):
         part = " in what was read" if coverage.get("is_incomplete") else ""
         yield f"coverage {coverage['percent']:g}% ({coverage['covered']:,} of {coverage['lines']:,} lines){part}"
+
+
+def lines_of_split(summaries: Iterable[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield the test results of a task's `split` jobs as one report for each combination of its matrix."""
+    by_title: dict[str, list[Mapping[str, Any]]] = {}
+    for summary in summaries:
+        if "split" in summary and "tests" in summary:
+            by_title.setdefault(summary["split"]["title"], []).append(summary)
+    for title, parts in by_title.items():
+        tests = {end: sum(one["tests"][end] for one in parts) for end in ("passed", "failed", "skipped")}
+        flaky, jobs = [name for one in parts for name in one["flaky"]], parts[0]["split"]["jobs"]
+        counts = ", ".join(f"{count:,} {end}" for end, count in tests.items() if count or end == "passed")
+        is_whole = len(parts) >= jobs and not any(one["tests"].get("is_incomplete") for one in parts)
+        yield f"{title}: {counts} in {jobs} job{'s' * (jobs != 1)}{'' if is_whole else ' (incomplete)'}"
+        yield from lines_of_report({"tests": tests, "failures": [test for one in parts for test in one["failures"]]})
+        yield from (f"flaky test {short_line(name, _FAILURE_CHARS_MAX)}" for name in flaky[:_FAILURES_NAMED_MAX])
 
 
 def _terms(artifact: Mapping[str, Any]) -> Iterator[str]:

@@ -79,13 +79,24 @@ function sorted(reports, tasks) {
   const longestFirst = (a, b) => b.time_s - a.time_s
   const rank = ({ tests }) => (tests?.failed || tests?.is_incomplete ? 0 : 1)
   return {
-    last: last.toSorted((a, b) => rank(a) - rank(b)),
+    last: withSplitsJoined(last).toSorted((a, b) => rank(a) - rank(b)),
     earlier,
     failed: [...failed],
     mended: [...failuresIn(earlier)].filter(([name]) => !failed.has(name)),
     flaky: [...byTest(last, ({ flaky = [] }) => flaky.map((name) => ({ name })))],
     slowest: Array.from(byTest(last, ({ slowest = [] }) => slowest).values(), (found) => found.sort(longestFirst)[0]).sort(longestFirst).slice(0, SLOWEST),
   }
+}
+
+// The jobs of a task with `split` become one report, whose `parts` link to their logs. Coverage cannot be added up.
+function withSplitsJoined(reports) {
+  const groups = Map.groupBy(reports, (report) => (report.split && report.tests ? report.split.title : report))
+  return Array.from(groups, ([title, parts]) => {
+    if (title === parts[0]) return title
+    const tests = Object.fromEntries(['passed', 'failed', 'skipped', 'time_s'].map((key) => [key, parts.reduce((sum, part) => sum + part.tests[key], 0)]))
+    tests.is_incomplete = parts.length < parts[0].split.jobs || parts.some((part) => part.tests.is_incomplete)
+    return { task: title, attempt: 0, parts, tests, failures: parts.flatMap((part) => part.failures), notes: parts.flatMap((part) => part.notes ?? []) }
+  })
 }
 
 function labels(found) {
@@ -106,9 +117,9 @@ function failureView([name, found], where, isOpen) {
 }
 
 function reportView(report, where) {
-  const { task, attempt, tests, coverage, notes = [] } = report
+  const { task, attempt, tests, coverage, parts, notes = [] } = report
   return h('div', { key: `report ${task} ${attempt}`, class: 'report' },
-    h('p', {}, where(report)),
+    parts ? h('p', { class: 'legs' }, h('bdi', {}, task), h('span', { class: 'quiet' }, 'Logs:'), parts.map(where)) : h('p', {}, where(report)),
     h('p', { class: 'counts' },
       tests?.failed > 0 && stateMark('failed', `${tests.failed} failed`),
       tests?.is_incomplete && stateMark('lost', 'incomplete'),

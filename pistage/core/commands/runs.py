@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Annotated
 
 from pistage.core.access import KnownBy
@@ -9,7 +10,7 @@ from pistage.core.commands.holds import ResumeTask
 from pistage.core.commands.reuse import DecideReuse
 from pistage.core.field_versions import Since
 from pistage.core.plans.plan import Constraint, Plan
-from pistage.value import Frozen, Tagged
+from pistage.value import Frozen, Tagged, field
 
 
 class SubmitRun(Tagged, tag="submit_run"):
@@ -97,6 +98,7 @@ class RetryRun(Tagged, tag="retry_run"):
     - `hold_s` is how long a failed step is paused for debugging. It overrides the value in the original run's tasks.
     - `rolls_back` names an environment, and makes the new run a rollback of it. The original run must have deployed
       there.
+    - `reruns_failed` lets jobs with `split.retry: failed` run only the files that have failed.
     """
 
     at: int = 0
@@ -106,6 +108,7 @@ class RetryRun(Tagged, tag="retry_run"):
     kept: tuple[str, ...] = ()
     hold_s: Annotated[int, Since(4)] = 0
     rolls_back: Annotated[str, Since(5)] = ""
+    reruns_failed: Annotated[bool, Since(6)] = False
     request_key: str | None = None
     request_sha256: str = ""
     known_by: KnownBy = ()
@@ -167,6 +170,7 @@ class Resolution(Frozen):
     - `constraints` holds the constraints on agent labels that the expressions produced.
     - `skip_reason` or `failure` is set instead if the task is to be skipped or to fail.
     - `legs` lists the matrix jobs to create, if the task is a matrix.
+    - `partitions` has the job number of each file if the task has `split` and `reuse`, by a digest of those files.
     """
 
     run_id: str
@@ -176,6 +180,7 @@ class Resolution(Frozen):
     skip_reason: str | None = None
     failure: str | None = None
     legs: tuple[Leg, ...] = ()
+    partitions: Annotated[Mapping[str, tuple[int, ...]], Since(6)] = field(default_factory=dict)
 
 
 class ResolveTasks(Tagged, tag="resolve_tasks", since=2):

@@ -87,6 +87,8 @@ FAILING_NOTICES_SINCE: Final = 6
 TASK_STATES_SINCE: Final = 6
 #: From this version on, attempts record the durations of their phases.
 PHASES_SINCE: Final = 6
+#: From this version on, tasks can have `split`.
+SPLITS_SINCE: Final = 6
 #: The version that introduced each command type, for types added after the first version.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

@@ -75,6 +75,7 @@ _LEFTOVERS: Final = (
     "DELETE FROM failing_notice WHERE project = ?",
     "DELETE FROM pipeline WHERE project = ?",
     "DELETE FROM last_pass WHERE repository_id = '' AND project = ?",
+    "DELETE FROM split_timing WHERE repository_id = '' AND project = ?",
     "DELETE FROM retention WHERE project = ?",
     "DELETE FROM request WHERE key >= ?1 || '/' AND key < ?1 || '0'",
     "DELETE FROM project WHERE name = ?",

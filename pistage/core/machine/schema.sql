@@ -450,6 +450,7 @@ CREATE TABLE task_values (
   late TEXT NOT NULL, -- JSON list of the values of its runtime expressions, in plan order
   matrix TEXT, -- JSON: a matrix job's values, by name
   outputs TEXT NOT NULL, -- JSON: the outputs of its steps, by name; '' until the task finishes
+  rerun TEXT, -- JSON of the Rerun, if the next attempt of a job with `split` may run only its failed files
   PRIMARY KEY (run_id, position)
 );
 
@@ -1003,6 +1004,26 @@ CREATE TABLE last_pass (
   patterns TEXT NOT NULL, -- JSON list of the patterns that are known to have matched files
   PRIMARY KEY (repository_id, ref, project, pipeline, task, key)
 );
+
+-- The latest durations of the files of tasks with `split`, from trusted runs of the default branch.
+CREATE TABLE split_timing (
+  repository_id TEXT NOT NULL, -- '' for a working tree
+  project TEXT NOT NULL,
+  pipeline TEXT NOT NULL, -- the pipeline's file; for a working tree, its name
+  title TEXT NOT NULL, -- the task's name, with the values of a surrounding matrix
+  times_ms TEXT NOT NULL, -- JSON: milliseconds by `timing_key`, oldest first
+  at INTEGER NOT NULL,
+  PRIMARY KEY (repository_id, project, pipeline, title)
+);
+CREATE INDEX split_timing_by_age ON split_timing (at);
+
+-- How trusted runs have divided the files of tasks with `split` and `reuse`.
+CREATE TABLE split_partition (
+  key TEXT PRIMARY KEY, -- digest of the task, its checkout and the number of jobs
+  numbers TEXT NOT NULL, -- JSON list: the job of each file
+  at INTEGER NOT NULL
+);
+CREATE INDEX split_partition_by_age ON split_partition (at);
 
 -- `after` triggers, which run a pipeline when runs of other pipelines finish.
 CREATE TABLE after_rule (

@@ -24,6 +24,7 @@ from pistage.core.plans.languages import Installer
 from pistage.core.plans.reuse import Reuse
 from pistage.core.plans.runtime_expressions import LateKind, LateValue, Matrix, Output
 from pistage.core.plans.scheduled_time import ScheduledTime
+from pistage.core.plans.splits import Split
 from pistage.core.runtimes import PullPolicy
 from pistage.core.values.structures import INSIDE
 from pistage.value import Frozen, Hidden, Tagged, field, replace
@@ -394,6 +395,7 @@ class Task(Frozen):
     outputs: Annotated[tuple[Output, ...], Since(2)] = ()
     late: Annotated[tuple[LateValue, ...], Since(2)] = ()
     matrix: Annotated[Matrix | None, Since(2)] = None  # a matrix task never runs itself; its matrix jobs do
+    split: Annotated[Split | None, Since(6)] = None
     may_fail: Annotated[bool, Since(2)] = False  # a failure neither fails the run nor blocks other tasks
     artifacts: Annotated[tuple[Artifact, ...], Since(2)] = ()
     files: Annotated[tuple[FilesFrom, ...], Since(2)] = ()

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from pistage.core import codec
 from pistage.core.plans.artifacts_and_caches import Cache, ReportPaths
 from pistage.core.plans.plan import Block, Node, Parameter, Service, Step, Task
 from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.service_steps import service_step
+from pistage.core.plans.splits import Share, Split
 from pistage.value import replace
 
 #: Values keyed by their location: kind, step or container ID, and name.
@@ -38,6 +40,7 @@ def with_runtime_values(task: Task, values: Sequence[str]) -> Task:
         late=(),
         unchanged_jobs=None,
         reuse=task.reuse and replace(task.reuse, paths=_patterns(task.reuse.paths, "", known, LateKind.REUSE_PATH)),
+        split=task.split and _split(task.split, known),
         contexts=tuple(
             replace(context, image=known.get((LateKind.IMAGE, context.id, ""), context.image))
             for context in task.contexts
@@ -92,6 +95,11 @@ def _step(step: Step, known: _Values) -> Step:
 def _service(service: Service, at: str, known: _Values) -> Service:
     env = {name: known.get((LateKind.ENV, at, name), value) for name, value in service.env.items()}
     return replace(service, image=known.get((LateKind.IMAGE, at, ""), service.image), env=env)
+
+
+def _split(split: Split, known: _Values) -> Split:
+    text, patterns = known.get((LateKind.SHARE, "", "")), _patterns(split.patterns, "", known, LateKind.REUSE_PATH)
+    return replace(split, patterns=patterns, share=codec.from_json(Share, text) if text else None)
 
 
 def _cache(cache: Cache, at: str, known: _Values) -> Cache:

@@ -74,7 +74,8 @@ class LateKind(StrEnum):
     MATRIX = "matrix"  # the list `name` of the matrix, or its `include` or `exclude`
     CACHE = "cache"  # the cache key of the step `at`
     PATTERN = "pattern"  # the file glob `name`, in the cache of the step `at` or in the task's artifacts and reports
-    REUSE_PATH = "reuse_path"  # the pattern `name` in the task's `reuse.paths`
+    REUSE_PATH = "reuse_path"  # the pattern `name` in the task's `reuse.paths` or `split.files`
+    SHARE = "share"  # the files of a job with `split`, as JSON; it has no template
     MESSAGE = "message"  # the message of the task's approval
 
 
@@ -108,6 +109,7 @@ class Matrix(Frozen):
     max_parallel: int | None = None
     fail_fast: bool = False
     only: Annotated[tuple[str, ...], Since(5)] = ()  # in a partial run, the labels of the matrix jobs to create
+    split_jobs: Annotated[int, Since(6)] = 0  # with `split`, each combination becomes this many jobs
 
 
 def has_newer_type(declared: str) -> bool:

@@ -37,6 +37,7 @@ GUARDED: Final = {
         "constraints": "`allow_untrusted` of agents",
         "checkout": "untrusted runs use separate mirrors",
         "reuse": "an untrusted run leaves no result, and removes none",
+        "split": "an untrusted run leaves no durations and no partition",
         "has_docker": "`allow_untrusted_docker` of agents",
         "deploys": "the leader refuses every deployment of an untrusted run",
     },

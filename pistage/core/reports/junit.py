@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import heapq
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from math import isfinite
 from typing import Final
@@ -66,6 +66,8 @@ class JUnitResults(Mutable, kw_only=False):
     failures: list[FailedTest] = field(default_factory=list)
     flaky: list[str] = field(default_factory=list)  # passed after a failure within the same attempt
     is_incomplete: bool = False  # a report is missing or was only partly read
+    #: Receives the attributes of each suite, and its tests.
+    on_suite: Callable[[Mapping[str, str], Sequence[ReportedTest]], None] | None = None
     _slowest: list[tuple[float, int, str]] = field(default_factory=list)
 
     @property
@@ -81,9 +83,9 @@ class JUnitResults(Mutable, kw_only=False):
         """Return a parser that adds one more report file to these results."""
         return JUnitReader(self)
 
-    def add(self, test: _Test) -> None:
+    def add(self, test: ReportedTest) -> None:
         """Add one test to the totals."""
-        time_s = _seconds(test.time)
+        time_s = seconds_in(test.time)
         self.time_s += time_s
         if test.has_failed:
             self.failed += test.stands_for
@@ -120,12 +122,14 @@ class _Text:
         return f"{self._begin}{' … ' if self._is_cut else ''}{self._end}".strip()
 
 
-class _Test(Mutable, kw_only=False):
+class ReportedTest(Mutable, kw_only=False):
     """The result of one test, as parsed from one XML element."""
 
     name: str
     identity: int = 0  # hash of the full test name
     time: str = ""
+    group: str = ""  # the attribute `classname`
+    file: str = ""
     stands_for: int = 1  # number of failures represented, for a suite that counts failures without naming them
     has_failed: bool = False
     is_said_to_fail: bool = False  # an attribute marks it as failed; a child element may give the reason
@@ -146,7 +150,7 @@ class _Suite(Mutable, kw_only=False):
     """A <testsuite> element that is being parsed, or the implicit root around all suites of a file."""
 
     about: Mapping[str, str]
-    tests: list[_Test] = field(default_factory=list)  # its direct tests that have not been counted yet
+    tests: list[ReportedTest] = field(default_factory=list)  # its direct tests that have not been counted yet
     shows_failure: bool = False  # contains a failure element, possibly in a nested suite
 
     def number(self, key: str) -> int | None:
@@ -168,8 +172,8 @@ class JUnitReader:
         self._may_be_empty: bool | None = None  # determined from the root element
         self._is_of_jest = False
         self._suites = [_Suite({})]
-        self._tests: list[_Test] = []  # tests whose elements are still open
-        self._in_failure: _Test | None = None
+        self._tests: list[ReportedTest] = []  # tests whose elements are still open
+        self._in_failure: ReportedTest | None = None
         self._failures = 0
         self._events = XmlEvents(self._begin, self._end, self._write)
 
@@ -209,11 +213,11 @@ class JUnitReader:
         elif self._tests:
             self._begin_in(self._tests[-1], name, about)
         elif name in _FAILED and len(self._suites) > 1:  # the suite itself failed to load or set up
-            self._hold(test := _Test(name=_title(suite.about)))
+            self._hold(test := ReportedTest(name=_title(suite.about)))
             self._begin_in(test, name, about)
         suite.shows_failure |= name in _FAILED or name in _REPEATED
 
-    def _begin_in(self, test: _Test, name: str, about: Mapping[str, str]) -> None:
+    def _begin_in(self, test: ReportedTest, name: str, about: Mapping[str, str]) -> None:
         if name in _FAILED and not test.has_failed:  # only the first of several failures is shown
             test.fail(about, is_error=name == "error")
             self._failures += test.has_failed
@@ -239,7 +243,7 @@ class JUnitReader:
             if suite.failures and not suite.shows_failure:
                 message = f"the report counts {suite.failures} as failed here, but does not name them"
                 self._reports.add(
-                    _Test(_title(suite.about), stands_for=suite.failures, has_failed=True, message=message)
+                    ReportedTest(_title(suite.about), stands_for=suite.failures, has_failed=True, message=message)
                 )
             self._suites[-1].shows_failure |= suite.shows_failure or suite.failures > 0
 
@@ -247,7 +251,7 @@ class JUnitReader:
         if self._in_failure is not None:
             self._in_failure.text.write(text)
 
-    def _hold(self, test: _Test) -> None:
+    def _hold(self, test: ReportedTest) -> None:
         suite = self._suites[-1]
         if len(suite.tests) >= _HELD_MAX:
             self._count(suite)
@@ -255,12 +259,15 @@ class JUnitReader:
         suite.shows_failure |= test.has_failed
 
     def _count(self, suite: _Suite) -> None:
-        for test in _tests_of(suite, is_of_jest=self._is_of_jest):
+        tests = list(_tests_of(suite, is_of_jest=self._is_of_jest))
+        for test in tests:
             self._reports.add(test)
+        if self._reports.on_suite is not None:
+            self._reports.on_suite(suite.about, tests)
         suite.tests.clear()
 
 
-def _tests_of(suite: _Suite, *, is_of_jest: bool) -> Iterator[_Test]:
+def _tests_of(suite: _Suite, *, is_of_jest: bool) -> Iterator[ReportedTest]:
     """Yield the distinct tests of a JUnit suite, merging the elements that are retries of the same test.
 
     Elements with the same name are normally separate tests, as in reports of Jest and Maven. They are merged only if
@@ -279,7 +286,7 @@ def _tests_of(suite: _Suite, *, is_of_jest: bool) -> Iterator[_Test]:
     else:  # Maven counts only the tests of its last rerun, so its count can be below the number of distinct names
         has_tries = counted is not None and len({one.identity for one in suite.tests}) <= counted < elements
     counts_failures = suite.number("failures") is None or suite.failures >= sum(one.has_failed for one in suite.tests)
-    by_name: defaultdict[int, list[_Test]] = defaultdict(list)
+    by_name: defaultdict[int, list[ReportedTest]] = defaultdict(list)
     for test in suite.tests:
         same = by_name[test.identity]
         if same and test.is_error and same[-1].has_failed and not same[-1].is_error and not same[-1].is_torn_down:
@@ -292,12 +299,14 @@ def _tests_of(suite: _Suite, *, is_of_jest: bool) -> Iterator[_Test]:
     return (test for same in by_name.values() for test in same)
 
 
-def _test_of(about: Mapping[str, str]) -> _Test:
+def _test_of(about: Mapping[str, str]) -> ReportedTest:
     said = {about.get(key, "").lower() for key in ("status", "result")}
-    return _Test(
+    return ReportedTest(
         name=_title(about),
         identity=hash((about.get("classname"), about.get("name"), about.get("file"))),
         time=about.get("time", ""),
+        group=about.get("classname", ""),
+        file=about.get("file", ""),
         is_said_to_fail=not said.isdisjoint(_SAID_FAILED),
         is_skipped=not said.isdisjoint(_SAID_SKIPPED),
     )
@@ -310,7 +319,7 @@ def _title(about: Mapping[str, str]) -> str:
     return " ".join(truncate_end(title, NAME_CHARS_MAX).split()) or "a test without a name"
 
 
-def _seconds(text: str) -> float:
+def seconds_in(text: str) -> float:
     """Parse a duration: `0.25`, Maven's `1,234.5`, or `0,25` with a decimal comma. Return 0 if it is invalid."""
     try:
         seconds = float(text.replace(",", "" if "." in text else "."))

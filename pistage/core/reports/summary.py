@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from pistage.core import limits
+from pistage.core.plans.splits import Share
 from pistage.core.reports.coverage import CoverageReport
 from pistage.core.reports.junit import JUnitResults
 from pistage.core.values.text import truncate_end
@@ -19,7 +20,9 @@ _NOTES_MAX: Final = 10
 _NOTE_CHARS_MAX: Final = 300
 
 
-def summary_of(tests: JUnitResults, coverage: CoverageReport, notes: Sequence[str] = ()) -> str:
+def summary_of(
+    tests: JUnitResults, coverage: CoverageReport, notes: Sequence[str] = (), share: Share | None = None
+) -> str:
     """Return the JSON summary of the reports, or "" if it would be empty. `notes` describe unreadable reports."""
     summary: dict[str, Any] = {}
     if tests.count or tests.is_incomplete:
@@ -39,6 +42,8 @@ def summary_of(tests: JUnitResults, coverage: CoverageReport, notes: Sequence[st
         summary["coverage"] |= _INCOMPLETE if coverage.is_incomplete else {}
     if notes:
         summary["notes"] = [truncate_end(note, _NOTE_CHARS_MAX) for note in notes[:_NOTES_MAX]]
+    if summary and share is not None:
+        summary["split"] = {"title": share.title, "jobs": share.jobs}
     return _fitted(summary) if summary else ""
 
 

@@ -15,6 +15,7 @@ from pistage.core import codec
 from pistage.core.plans.plan import Block, Context, ParallelBlock, Parameter, SequenceBlock, Service, Step, Task
 from pistage.core.plans.reuse import Reuse
 from pistage.core.plans.shared_parameters import with_shared_parameters
+from pistage.core.plans.splits import Share, Split
 from pistage.core.values.nodes import shortened
 from pistage.value import Frozen, field
 
@@ -41,9 +42,12 @@ KEYED: Final[Mapping[type, Mapping[str, str]]] = {
         "'reports'": "reports",
         "'checkout'": "checkout",
         "'reuse'": "reuse",
+        "'split'": "split",
         "'approve' or 'deploys'": "approval deploys",
     },
     Reuse: {"'reuse'": "paths for_s"},
+    Split: {"'split'": "patterns is_by_directory retried_step share"},
+    Share: {"the job's share of split.files": "files"},
     Context: {
         "the image": "image language auth pull",
         "'resources'": "resources shm_bytes",
@@ -82,6 +86,7 @@ NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
     },
     Step: {"build": "a task with a build cannot have `reuse`"},
     Reuse: {"is_fresh": "a fresh result replaces the earlier one"},
+    Share: dict.fromkeys(("listing", "title", "jobs"), "it describes the other jobs"),
     Parameter: {"origin": "it is only for display"},
 }
 
@@ -170,7 +175,7 @@ def _parts_of(value: Any, place: str) -> Iterator[tuple[str, object]]:
                 yield from ((f"the variable {one}", (place, text)) for one, text in item.items())
             elif items and type(items[0]) in KEYED:
                 yield from (part for one in items for part in _parts_of(one, place))
-            elif item != () or name not in _LISTS:
+            elif (item != () or name not in _LISTS) and (item is not None or name != "split"):  # released keys lack it
                 yield named, (place, name, codec.to_plain(type(item), item))
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from sqlite3 import Row
 from typing import Any, Final, NamedTuple
 
 from pistage.core import codec, limits
@@ -54,7 +55,7 @@ class _Needed(NamedTuple):
     matrix: str | None
 
 
-class _DueTask(Frozen, kw_only=False):
+class DueTask(Frozen, kw_only=False):
     """A task whose runtime expressions are ready to be evaluated, with the state rows of its dependencies."""
 
     run_id: str
@@ -113,32 +114,38 @@ class RuntimeExpressionResolver:
                 decided.append(Resolution(run_id=run_id, position=position, failure=refusal))
         return tuple(decided[:_TASKS_AT_ONCE])
 
-    async def _due_tasks(self, snapshot: Snapshot) -> list[_DueTask]:
+    async def _due_tasks(self, snapshot: Snapshot) -> list[DueTask]:
         """Load the next batch of tasks whose runtime expressions can be evaluated now.
 
         The outputs of each task's dependencies are loaded too, because the expressions read them. The batch is smaller
         if those outputs are large.
         """
-        found: list[_DueTask] = []
+        found: list[DueTask] = []
         total = 0
         rows = await task_queries.due_to_resolve(snapshot, _TASKS_AT_ONCE)
         names = await self._on_thread(_groups_read_in, [row["spec"] for row in rows]) if rows else ()
         for row, read in zip(rows, names, strict=True):
-            size, needs = await task_queries.needed_by(snapshot, row, read)
-            needed = tuple(_Needed(*one) for one in needs)
-            found.append(_DueTask(row["run_id"], row["position"], row["spec"], needed, size))
+            found.append(await load_due_task(snapshot, row, read))
+            size = found[-1].outputs_chars
             total += size if size <= limits.READ_OUTPUTS_CHARS_MAX else 0
             if total > _OUTPUTS_AT_ONCE:
                 break
         return found
 
 
+async def load_due_task(snapshot: Snapshot, row: Row, read: Sequence[str]) -> DueTask:
+    """Load a due task with its dependencies, and the outputs of those in `read`."""
+    size, needs = await task_queries.needed_by(snapshot, row, read)
+    return DueTask(row["run_id"], row["position"], row["spec"], tuple(_Needed(*one) for one in needs), size)
+
+
 def _groups_read_in(specs: Sequence[str]) -> list[list[str]]:
     """Return, for each task, the names of the dependencies whose outputs its runtime expressions read."""
-    return [_groups_read(spec) for spec in specs]
+    return [groups_read(spec) for spec in specs]
 
 
-def _groups_read(spec: str) -> list[str]:
+def groups_read(spec: str) -> list[str]:
+    """Return the names of the dependencies whose outputs a stored task reads."""
     try:
         task: Task = codec.from_json(Task, spec)
         return sorted({path[1] for one in task.late for path in paths_read_by(one.text) if path[0] == NEEDS})
@@ -146,7 +153,7 @@ def _groups_read(spec: str) -> list[str]:
         return []  # evaluating the task reports the error
 
 
-def _resolve(due: Sequence[_DueTask]) -> Iterator[tuple[Resolution, ...]]:
+def _resolve(due: Sequence[DueTask]) -> Iterator[tuple[Resolution, ...]]:
     """Evaluate the runtime expressions of these tasks.
 
     Return the results in groups that are each small enough for one Raft command.
@@ -154,7 +161,7 @@ def _resolve(due: Sequence[_DueTask]) -> Iterator[tuple[Resolution, ...]]:
     groups: list[list[Resolution]] = [[]]
     size = 0
     for one in due:
-        resolution = _resolution(one)
+        resolution = resolution_of(one)
         own = _size_of(resolution)
         size += own
         if size > _COMMAND_BYTES_MAX and groups[-1]:
@@ -169,7 +176,8 @@ def _size_of(resolution: Resolution) -> int:
     return sum(map(len, values)) + _LEG_BYTES * len(resolution.legs)
 
 
-def _resolution(due: _DueTask) -> Resolution:
+def resolution_of(due: DueTask) -> Resolution:
+    """Evaluate the runtime expressions of one task. Any error becomes the task's failure."""
     if due.outputs_chars > limits.READ_OUTPUTS_CHARS_MAX:
         left, most = (f"{size / limits.MIB:.1f} MiB" for size in (due.outputs_chars, limits.READ_OUTPUTS_CHARS_MAX))
         reason = f"the tasks whose outputs it reads produced {left}, and the limit is {most}: pass files instead"

@@ -75,15 +75,22 @@ class ContentDigests:
         known = [self._selections.get((repository.id, commit, one)) for one in wanted]
         if None not in known:
             return list(filter(None, known))
-        try:
-            async with asyncio.timeout(_GIT_S):
-                listed = await self._history_of(repository).list_files(commit)
-        except TimeoutError:
-            raise PistageError(Code.UNAVAILABLE, f"the commit was not fetched within {_GIT_S:g} s") from None
+        listed = await self._list_files(repository, commit)
         found = await asyncio.to_thread(_selections_in, CommitFiles(listed), wanted)
         for patterns, selected in zip(wanted, found, strict=True):
             self._selections.keep((repository.id, commit, patterns), selected, sum(map(len, patterns)))
         return found
+
+    async def paths_in(self, repository: StoredRepository, commit: str) -> list[str]:
+        """Return the paths of a commit's files and links."""
+        return await asyncio.to_thread(CommitFiles(await self._list_files(repository, commit)).paths)
+
+    async def _list_files(self, repository: StoredRepository, commit: str) -> bytes:
+        try:
+            async with asyncio.timeout(_GIT_S):
+                return await self._history_of(repository).list_files(commit)
+        except TimeoutError:
+            raise PistageError(Code.UNAVAILABLE, f"the commit was not fetched within {_GIT_S:g} s") from None
 
     async def list_earlier_files(self, repository: StoredRepository, commit: str, other: str | None) -> bytes:
         """List the files of an earlier commit, as `git ls-tree` output, to compare with a run's files.

@@ -32,5 +32,5 @@ Outputs and artifacts are also functions of the commit (`builds`). `results` the
     late      a decision changes no task that was cancelled or decided after its key was read
     parallel  misses respect `max_parallel`
 
-`--pipelines` and `--releases` also generate the pipelines; see `generated`.
+`--pipelines`, `--releases` and `--splits` also generate the pipelines; see `generated`.
 """

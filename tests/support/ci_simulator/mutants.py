@@ -541,9 +541,50 @@ _OF_RELEASES = (
         "if spared := ():",
     ),
 )
-MUTANTS = (*_OF_VERDICTS, *_OF_DEPLOYMENTS, *_OF_REUSE, *_OF_PIPELINES, *_OF_RELEASES)
+_SHARES = "master.splitting.resolver"
+_BY_FILE = "core.splitting.share_results"
+_OF_SPLITS = (
+    _mutant(
+        "a-file-has-no-job",
+        "a file is in no share once there are timings",
+        _SHARES,
+        "divided[number - 1].append(unit)",
+        "divided[number - 1] += [unit] * (not times_ms or not divided[number - 1] or unit != units[-1])",
+    ),
+    _mutant(
+        "the-share-is-not-keyed",
+        "a job reuses the result of other files",
+        _KEYS,
+        "is_by_directory retried_step share",
+        "is_by_directory retried_step",
+    ),
+    _mutant("a-silent-file-has-passed", "a retry omits files that never ran", _BY_FILE, ") or silent:", "):"),
+    _mutant(
+        "a-truncated-report-is-complete",
+        "a retry omits a failure at the end of a report",
+        _BY_FILE,
+        "self.tests.is_incomplete or self._is_doubtful",
+        "self._is_doubtful",
+    ),
+    _mutant(
+        "a-retry-forgets-passes",
+        "a report lacks the tests of the first attempt",
+        _BY_FILE,
+        "tests.passed += counts[at].passed",
+        "pass",
+    ),
+    _mutant(
+        "a-crash-keeps-the-rerun",
+        "a retry after a crash runs only some files",
+        "core.machine.runs.splits",
+        "tx.db.execute(_SET_RERUN,",
+        "report.rerun and tx.db.execute(_SET_RERUN,",
+    ),
+)
+MUTANTS = (*_OF_VERDICTS, *_OF_DEPLOYMENTS, *_OF_REUSE, *_OF_PIPELINES, *_OF_RELEASES, *_OF_SPLITS)
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
 _BY_MODE = {"deploys": _OF_DEPLOYMENTS, "reuse": _OF_REUSE, "pipelines": _OF_PIPELINES, "releases": _OF_RELEASES}
+_BY_MODE["splits"] = _OF_SPLITS
 #: The mode of each mutant that needs deployments, reuse or generated pipelines.
 MODES = {mutant.name: mode for mode, chosen in _BY_MODE.items() for mutant in chosen}
 #: Seeds that detected mutants which the first few seeds miss. They are tried first, but go stale as the code changes.

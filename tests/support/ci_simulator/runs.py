@@ -13,6 +13,7 @@ from unittest import mock
 from pistage.git import program
 from tests.support.ci_simulator.deploying_world import DeployingWorld
 from tests.support.ci_simulator.generated.releasing_world import ReleasingWorld
+from tests.support.ci_simulator.generated.splitting_world import SplittingWorld
 from tests.support.ci_simulator.generated.world import GeneratingWorld
 from tests.support.ci_simulator.reusing_world import ReusingWorld
 from tests.support.ci_simulator.world import World
@@ -25,6 +26,7 @@ _WORLDS = {
     "reuse": ReusingWorld,
     "pipelines": GeneratingWorld,
     "releases": ReleasingWorld,
+    "splits": SplittingWorld,
 }
 
 

@@ -28,10 +28,11 @@ BOUNDED = {
         branch_suspension data_key environment forge former_user head linked_account login login_link master member meta
         project queue receiver repository retention schedule scheduled_commit secret suspension token user webhook""",
     "totals": "compaction_backlog project_stored retained_total run_count run_total task_count untrusted_stored",
-    "one row for each pipeline, ref or key": "cache failing_notice last_pass last_result pipeline task_result",
+    "one row for each pipeline, ref or key": """
+        cache failing_notice last_pass last_result pipeline split_timing task_result""",
     "only the latest rows are kept": """
-        after_due fire former_schedule push removed_project removed_run repository_event request time_follower
-        time_result webhook_delivery""",
+        after_due fire former_schedule push removed_project removed_run repository_event request split_partition
+        time_follower time_result webhook_delivery""",
 }
 _ALSO_GROWING = {"run", "audit", "definition"}
 _APART_MS = 3_600_000  # between two copies

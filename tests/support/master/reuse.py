@@ -145,8 +145,11 @@ def forge_of(watched: Watched) -> Any:
 
 
 @asynccontextmanager
-async def a_site(directory: Path, text: str) -> AsyncIterator[Site]:
+async def a_site(directory: Path, text: str, **settings: object) -> AsyncIterator[Site]:
     make_key_file(key := directory / "key")
-    async with a_watched(directory, text, cluster_key_file=key) as watched, a_real_agent([watched.api.url], directory):
+    async with (
+        a_watched(directory, text, cluster_key_file=key) as watched,
+        a_real_agent([watched.api.url], directory, **settings),
+    ):
         watched.api.master.context.remotes.load_forge = forge_of(watched)
         yield Site(watched)

@@ -16,7 +16,7 @@ from pistage.cli.arguments.suggested_commands import with_project
 from pistage.cli.connection import call_cluster, connected
 from pistage.cli.screen import captions, commits, findings, holds, phases, stdio, terminal
 from pistage.cli.screen.approvals import approval_lines, awaited_approvals
-from pistage.cli.screen.artifacts_and_caches import lines_of_report
+from pistage.cli.screen.artifacts_and_caches import lines_of_report, lines_of_split
 from pistage.cli.screen.progress import (
     FINISHED_STATES,
     RETRIES,
@@ -277,12 +277,22 @@ def _described(run: Run, reports: Sequence[Any] = ()) -> Iterator[str]:
         for attempt in (task.get("attempts") or [])[: None if task["state"] == "queued" else -1]
     ):
         yield f"  note     {RETRIES}"
-    summaries = {one["task"]: one["summary"] for one in reports}  # test summaries of each task's last attempt
-    for task in run.get("tasks") or []:
-        yield from _task_lines(task, references.title_of(run))
-        yield from (f"    {terminal.one_line(line)}" for line in lines_of_report(summaries.get(task["name"], {})))
+    yield from _tasks_with_reports(run, reports)
     for notice in run.get("notices") or []:
         yield _notice_line(notice)
+
+
+def _tasks_with_reports(run: Run, reports: Sequence[Any]) -> Iterator[str]:
+    summaries = {one["task"]: one["summary"] for one in reports}  # test summaries of each task's last attempt
+    of_jobs: dict[str | None, list[Any]] = {}
+    for task in run.get("tasks") or []:
+        of_jobs.setdefault(task.get("leg_of"), []).append(summaries.get(task["name"], {}))
+    for task in run.get("tasks") or []:
+        yield from _task_lines(task, references.title_of(run))
+        own = summaries.get(task["name"], {})
+        own = {"coverage": own.get("coverage")} if "split" in own else own  # its tests are shown with the whole task
+        lines = (*lines_of_report(own), *lines_of_split(of_jobs.get(task["name"], ())))
+        yield from (f"    {terminal.one_line(line)}" for line in lines)
 
 
 def _started(run: Run) -> str:

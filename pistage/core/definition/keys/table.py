@@ -63,6 +63,7 @@ from pistage.core.definition.repository.checkouts import checkout_schema
 from pistage.core.definition.repository.events import events_schema
 from pistage.core.definition.repository.filters import patterns_schema
 from pistage.core.definition.repository.reuse import reuse_schema
+from pistage.core.definition.repository.splits import split_schema
 from pistage.core.plans.plan import Compat, OnPartition, Plan, Step, Task, Workspace
 from pistage.core.runtimes import PullPolicy
 from pistage.value import replace
@@ -180,6 +181,14 @@ _OF_TASKS: Final = (
         matrix_schema(),
         TASKS,
         more="See [matrix builds](../guides/matrix.md).",
+    ),
+    KeySpec(
+        "split",
+        "Divide test files among several jobs by their durations. Each job reads its files from `$PISTAGE_SPLIT`.",
+        split_schema(),
+        KeyPlacement.TASK,
+        more="See [test splitting](../guides/test-splitting.md).",
+        home="a task",
     ),
     KeySpec(
         "max_parallel",

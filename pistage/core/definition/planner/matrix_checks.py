@@ -66,7 +66,8 @@ def _late_lists(task: Task) -> dict[str, list[str]] | None:
 
 
 def _legs_at_most(matrix: Matrix, late: Mapping[str, Sequence[str]]) -> int:
-    return prod(len(late.get(name) or loads(text)) for name, text in matrix.lists) + len(loads(matrix.include))
+    combinations = prod(len(late.get(name) or loads(text)) for name, text in matrix.lists) + len(loads(matrix.include))
+    return combinations * (matrix.split_jobs or 1)
 
 
 def _runs_in_any_case(task: Task) -> bool:

@@ -50,6 +50,9 @@ def check_nested_group(
     if group.files is not None:
         message = f"the action '{name}' passes 'files' between its tasks, so it cannot be called from a task"
         report.error(at, "nested-files", message, "copy its tasks into the pipeline")
+    if group.split is not None:
+        message = f"the action '{name}' has 'split', which has no effect when it is called from a task"
+        report.slip(at, "no-effect", message, "move 'split' to the calling task")
     if group.matrix is not None:
         message = f"the action '{name}' has a matrix, so it cannot run as a step of this task"
         hint = "if the action has a single task, call it as the only step of a task without 'matrix'"

@@ -28,6 +28,8 @@ from pistage.core.values.parameters import loads
 from pistage.core.values.text import strip_invisible
 from pistage.value import Frozen, replace
 
+_WITHOUT_VALUE = frozenset({LateKind.MATRIX, LateKind.SHARE})  # `SplitResolver` fills in the share
+
 
 class NeededTask(Frozen):
     """A finished dependency of a task: its final state and its outputs as JSON."""
@@ -186,7 +188,7 @@ def _resolved(
             values.append(_for_job(one.name, matrix))
         elif one.kind is LateKind.IMAGE and one.at not in contexts and not is_service_step(one.at):
             values.append(shortened(one.text.template))
-        elif one.kind is LateKind.MATRIX or one.at in skipped or (_is_shared_parameter(one) and not is_shared):
+        elif one.kind in _WITHOUT_VALUE or one.at in skipped or (_is_shared_parameter(one) and not is_shared):
             values.append("")
         else:
             values.append(_checked(one, str(_evaluated(one, evaluation, needed))))

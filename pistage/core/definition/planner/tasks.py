@@ -42,6 +42,7 @@ from pistage.core.definition.repository.files import run_name
 from pistage.core.definition.repository.filters import ChangedFiles, NameFilter
 from pistage.core.definition.repository.job_paths import check_job_paths
 from pistage.core.definition.repository.reuse import with_reuse
+from pistage.core.definition.repository.splits import with_split
 from pistage.core.definition.source.library import Library
 from pistage.core.definition.source.parsing import Definition, TaskSource
 from pistage.core.definition.templates.rendering import Renderer, SpecialValues
@@ -233,9 +234,10 @@ def _in_group(use: CallSite, group: TaskSource, needed: Sequence[TaskSource]) ->
     `use` holds the parameters and settings with which the pipeline file is expanded. `needed` holds the task's
     dependencies, whose outputs appear under `.needs`.
     """
+    may_split = not use.definition.report.forgives_slips  # see `_checkout`
     names = names_of_group(
         {one.name: one.outputs for one in needed},
-        (one.name for one in needed if one.matrix is not None or one.has_matrix_of_action),
+        (one.name for one in needed if one.matrix is not None or one.has_matrix_of_action or (one.split and may_split)),
         names_in_matrix(group.matrix),
         may_have_legs=(one.name for one in needed if one.has_matrix_of_action is None),
     )
@@ -310,11 +312,16 @@ def _task(
 def _with_files(
     task: Task, group: TaskSource, expander: Expander, report: DocumentReport, effects: Sequence[str]
 ) -> Task:
-    """Check the task's `paths`, and read its `reuse`. Both may use the values of its matrix."""
+    """Check the task's `paths`, and read its `reuse` and `split`. All may use the values of its matrix."""
     knows_matrix = expander.renderer.is_strict or not (expander.renderer.needed or expander.library.missing)
     if group.paths is not None and knows_matrix:
         check_job_paths(task, group.paths.patterns, "paths", group.node, report)
-    return with_reuse(task, group.reuse, report, actions_with_effects=effects, knows_matrix=knows_matrix)
+    task = with_reuse(task, group.reuse, report, actions_with_effects=effects, knows_matrix=knows_matrix)
+    around = task.matrix or Matrix(lists=(), max_parallel=group.max_parallel, fail_fast=group.fail_fast)
+    made = with_split(task, group.split, around, report, is_run=expander.renderer.is_strict)
+    if made.split is not None and knows_matrix:
+        check_job_paths(task, made.split.patterns, "split.files", group.node, report)
+    return made
 
 
 def _check_containers(
@@ -337,7 +344,8 @@ def _with_limits(matrix: Matrix | None, group: TaskSource, report: DocumentRepor
     if matrix is not None:
         most, is_fast = group.max_parallel or matrix.max_parallel, group.fail_fast or matrix.fail_fast
         return replace(matrix, max_parallel=most, fail_fast=is_fast)
-    if group.matrix is None and group.has_matrix_of_action is False and (group.max_parallel or group.fail_fast):
+    is_single = group.matrix is None and group.split is None and group.has_matrix_of_action is False
+    if is_single and (group.max_parallel or group.fail_fast):
         report.error(group.node, "no-effect", "'max_parallel' and 'fail_fast' require a 'matrix'", "add one")
     return None
 

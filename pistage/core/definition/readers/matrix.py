@@ -28,11 +28,12 @@ from pistage.core.definition.templates.values import Fuel, Value, text_of
 from pistage.core.plans.env_files import NAME
 from pistage.core.plans.resolved_tasks import texts_of
 from pistage.core.plans.runtime_expressions import LateKind, LateValue, Matrix
+from pistage.core.plans.splits import SPLIT_NUMBER
 from pistage.core.values.json_writer import dumps
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, shortened, walk_nodes
 from pistage.core.values.parameters import loads
 from pistage.core.values.scalars import ScalarKind
-from pistage.value import Frozen
+from pistage.value import Frozen, replace
 
 _INCLUDE, _EXCLUDE, _MAY_FAIL = "include", "exclude", "may_fail"
 _MAY_FAIL_SPELLINGS: Final = (_MAY_FAIL, "mayFail")
@@ -264,7 +265,21 @@ def legs_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tuple[list[L
     All jobs have the same variables. A variable that occurs only in an `include` item is an empty string in the other
     jobs. If an `include` item matches a combination, its extra values are added to that combination's jobs, unless they
     conflict.
+
+    With `split`, each of these jobs is repeated with every job number as its last value.
     """
+    if not matrix.split_jobs:
+        return _combinations_of(matrix, late)
+    whole, count = (
+        _combinations_of(matrix, late) if matrix.lists or loads(matrix.include) else ([LegValues(values={})], 1)
+    )
+    if (count := count * matrix.split_jobs) > COMBINATIONS_MAX:
+        return [], count
+    numbers = range(1, matrix.split_jobs + 1)
+    return [replace(one, values={**one.values, SPLIT_NUMBER: str(at)}) for one in whole for at in numbers], count
+
+
+def _combinations_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tuple[list[LegValues], int]:
     written = (*matrix.lists, (_INCLUDE, matrix.include), (_EXCLUDE, matrix.exclude))
     lists: dict[str, Any] = {name: late[name] if name in late else loads(text) for name, text in written}
     rows, left_out = lists.pop(_INCLUDE), lists.pop(_EXCLUDE)

@@ -98,6 +98,7 @@ class TaskSource(Frozen):
     approve: Node | None = None
     deploys: Node | None = None
     reuse: Node | None = None
+    split: Node | None = None
     paths: NameFilter | None = None
     changed: ChangeCondition | None = None
     checkout: Node | None = None
@@ -302,6 +303,7 @@ def _group_with(
         deploys=keys.get("deploys"),
         reuse=keys.get("reuse"),
         paths=check_paths(report, keys.get("paths"), task_paths_field(report, keys.get("paths"))),
+        split=keys.get("split"),
         changed=_changed(keys.get("changed"), report),
         checkout=keys.get("checkout"),
     )

@@ -31,6 +31,23 @@ CREATE TABLE last_pass (
 );
 ALTER TABLE attempt ADD COLUMN images TEXT;
 ALTER TABLE attempt ADD COLUMN phases TEXT;
+ALTER TABLE task_values ADD COLUMN rerun TEXT;
+CREATE TABLE split_timing (
+  repository_id TEXT NOT NULL,
+  project TEXT NOT NULL,
+  pipeline TEXT NOT NULL,
+  title TEXT NOT NULL,
+  times_ms TEXT NOT NULL,
+  at INTEGER NOT NULL,
+  PRIMARY KEY (repository_id, project, pipeline, title)
+);
+CREATE INDEX split_timing_by_age ON split_timing (at);
+CREATE TABLE split_partition (
+  key TEXT PRIMARY KEY,
+  numbers TEXT NOT NULL,
+  at INTEGER NOT NULL
+);
+CREATE INDEX split_partition_by_age ON split_partition (at);
 ALTER TABLE schedule ADD COLUMN retimed_at INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE time_result ADD COLUMN since INTEGER;
 ALTER TABLE time_result ADD COLUMN day TEXT;

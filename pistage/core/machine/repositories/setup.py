@@ -40,6 +40,7 @@ _ROWS_OF_REPOSITORY: Final = (
     "DELETE FROM commit_status WHERE repository_id = ?",
     "DELETE FROM task_result WHERE repository_id = ?",
     "DELETE FROM last_pass WHERE repository_id = ?",
+    "DELETE FROM split_timing WHERE repository_id = ?",
     "DELETE FROM head WHERE repository_id = ?",
     "DELETE FROM repository_event WHERE repository_id = ?",
     "DELETE FROM repository WHERE id = ?",

@@ -17,7 +17,15 @@ from pistage.core.machine import deployments, task_results, timings
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import SeekOtherAgent, TaskKey, Transaction
 from pistage.core.machine.placement import images, returned_attempts
-from pistage.core.machine.runs import artifacts_and_caches, cancellation, debug_marks, holds, queued_tasks, states
+from pistage.core.machine.runs import (
+    artifacts_and_caches,
+    cancellation,
+    debug_marks,
+    holds,
+    queued_tasks,
+    splits,
+    states,
+)
 from pistage.core.machine.runs import matrix as legs
 from pistage.core.machine.runs.cancellation import CANCEL_REASON
 from pistage.core.model import Result, State, StreamEnd, check_transition
@@ -195,6 +203,8 @@ def _finish(tx: Transaction, event: c.Finished, run_id: str, task: str) -> None:
     _add_phases(tx, event)
     if event.reports:
         tx.db.execute(_KEEP_REPORT, (event.reports, event.attempt_id))
+    if event.share is not None:
+        splits.note_report(tx, event.attempt_id, event.share)
     end(
         tx,
         event.attempt_id,

@@ -11,7 +11,7 @@ from pistage.core import demand as demands
 from pistage.core.machine import commit_statuses, deployment_tests, deployments, environment_scopes, task_results
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import ref_of
-from pistage.core.machine.runs import approval_requests, cancellation, concurrency, debug_marks, states
+from pistage.core.machine.runs import approval_requests, cancellation, concurrency, debug_marks, splits, states
 from pistage.core.machine.runs.retry_admission import admit_retry
 from pistage.core.machine.runs.submissions import (
     Draft,
@@ -126,6 +126,8 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     tx.db.execute(_COPY_RUN, about | own | _admitted_columns(origin, draft, plan))
     tx.db.execute(_COPY_TASKS, about | {"split": json.dumps(_split_again(tx, command))})
     tx.db.execute(_COPY_LEGS, about)
+    if command.reruns_failed:
+        splits.copy_reruns(tx, command.run_id, command.retry_of)
     _set_hold(tx, command)
     debug_marks.copy_to_retry(tx, command)
     approval_requests.note_retry(tx, command)

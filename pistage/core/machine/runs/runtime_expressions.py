@@ -15,7 +15,7 @@ from pistage.core.commands import versions
 from pistage.core.machine import deployments
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
-from pistage.core.machine.runs import approval_requests, matrix, states
+from pistage.core.machine.runs import approval_requests, matrix, splits, states
 from pistage.core.model import State
 from pistage.core.plans.plan import Constraint, Task
 from pistage.core.plans.runtime_expressions import LateKind
@@ -47,6 +47,7 @@ def resolve(tx: Transaction, command: c.ResolveTasks) -> dict[str, object]:
             continue
         key = TaskKey(one.run_id, one.position, row[0])
         tx.db.execute("UPDATE task SET late_state = 'known' WHERE run_id = ? AND position = ?", key.id)
+        splits.note_partitions(tx, one.run_id, one.partitions)
         failure = matrix.make(tx, key, one.legs) if one.legs else one.failure
         if failure is not None:
             states.end_task(tx, key, State.PENDING, State.FAILED, failure)

@@ -337,6 +337,7 @@ class RunHandlers(Mutable, kw_only=False):
             known_by=sent.known_by,
             kept=kept,
             hold_s=wanted.hold_s,
+            reruns_failed=wanted.failed and self.replica.command_version >= versions.SPLITS_SINCE,
             request_key=sent.key,
             request_sha256=sent.sha256,
         )

@@ -123,6 +123,17 @@ async def due_to_resolve(snapshot: Snapshot, count: int) -> list[Row]:
     return await snapshot.rows(_DUE, (count,))
 
 
+async def runs_due_to_split(snapshot: Snapshot) -> list[str]:
+    """Return the runs with a task whose files the leader must divide."""
+    return [run_id for (run_id,) in await snapshot.rows(f"SELECT DISTINCT run_id {_DUE_SPLITS} ORDER BY run_id")]
+
+
+async def due_to_split(snapshot: Snapshot, run_id: str) -> Row | None:
+    """Return the next task of a run whose files the leader must divide."""
+    sql = f"SELECT run_id, position, spec, needs {_DUE_SPLITS} AND run_id = ? ORDER BY position LIMIT 1"
+    return await snapshot.row(sql, (run_id,))
+
+
 async def due_unchanged(snapshot: Snapshot) -> list[Row]:
     """Return the tasks that `changed` skips and that wait for the result of an earlier run."""
     return await snapshot.rows(_DUE_UNCHANGED)
@@ -142,10 +153,10 @@ async def needed_by(snapshot: Snapshot, due: Row, read: Sequence[str]) -> tuple[
 
 
 _SINCE: Final = "COALESCE(IIF(json_valid(spec), json_extract(spec, '$.unchanged_since'), NULL), '')"
-_DUE: Final = f"""
-SELECT run_id, position, spec, needs FROM task INDEXED BY task_due
-WHERE late_state = 'due' AND state = 'pending' AND {_SINCE} = '' ORDER BY run_id, position LIMIT ?
-"""
+_HAS_SPLIT: Final = "IIF(json_valid(spec), json_type(spec, '$.split') IS 'object', 0)"
+_ALL_DUE: Final = f"FROM task INDEXED BY task_due WHERE late_state = 'due' AND state = 'pending' AND {_SINCE} = ''"
+_DUE: Final = f"SELECT run_id, position, spec, needs {_ALL_DUE} AND NOT {_HAS_SPLIT} ORDER BY run_id, position LIMIT ?"
+_DUE_SPLITS: Final = f"{_ALL_DUE} AND {_HAS_SPLIT}"
 _DUE_UNCHANGED: Final = f"""
 SELECT run_id, position, name, {_SINCE} AS since, json_extract(spec, '$.refusal') AS refusal
 FROM task INDEXED BY task_due WHERE late_state = 'due' AND state = 'pending' AND since != '' ORDER BY run_id, position

@@ -25,4 +25,11 @@ stays        a rolled-back release returns only if a person asks for it
 frozen       only a rollback starts in a frozen environment, or a deployment that already had the lock
 unstarted    a deployment that has started no step is not in the history, and supersedes no other
 whole        `cancel-old` stops no deployment that has started a step
+
+`--splits` (`splitting_world`) adds `split` and test files, which are added, renamed and removed. Tests are flaky, their
+runner crashes or stops early, reports are truncated, and attempts are lost.
+
+share        the jobs of a run have every file exactly once, also if some are reused or kept, and in every attempt
+unsplit      a task passes only if each of its files has passed, so only if an unsplit run does
+report       the complete reports of a task that has passed count the tests of an unsplit run, and name the flaky ones
 """

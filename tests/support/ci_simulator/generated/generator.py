@@ -10,6 +10,7 @@ from tests.support.ci_simulator.contents import PARTS, TaskModel
 from tests.support.ci_simulator.generated.models import (
     CONDITIONS,
     MODES,
+    TEST_PREFIX,
     GeneratedContents,
     GeneratedPipeline,
     GeneratedStep,
@@ -52,6 +53,47 @@ def edit_releasing_contents(contents: GeneratedContents, rng: Random) -> Generat
         edited = edit_contents(contents, rng)
         if {task.deploys for task in edited.files[0].tasks} >= set(ENVIRONMENTS):
             return edited
+
+
+def generate_splitting_contents(rng: Random) -> GeneratedContents:
+    """Generate a first commit with test files, in which most tasks have `split`."""
+    contents = generate_contents(rng)
+    tests = [(f"{part}/{TEST_PREFIX}{at}.py", "passes") for part in PARTS for at in range(rng.randint(2, 4))]
+    return replace(contents, files=(with_splits(contents.files[0], rng),), tests=tuple(tests))
+
+
+def edit_splitting_contents(contents: GeneratedContents, rng: Random) -> GeneratedContents:
+    """Add, rename, remove or change a test file, or make another edit. Failing tests are fixed soon."""
+    chance, tests = rng.random(), dict(contents.tests)
+    if chance < 0.07:
+        return replace(contents, files=(with_splits(contents.files[0], rng),))
+    if chance < 0.45:
+        return edit_contents(contents, rng)
+    part = min(rng.sample(PARTS, 2), key=lambda one: len(contents.tests_in(one)))
+    new = f"{part}/{TEST_PREFIX}{rng.randrange(8)}.py"
+    old = rng.choice([path for path in tests if tests[path] == "fails"] or list(tests) or [new])
+    if chance < 0.8:
+        tests[new if chance < 0.6 else old] = rng.choice(("passes", "passes", "passes slowly", "fails"))
+    elif chance < 0.9:
+        tests[new] = tests.pop(old, "passes")
+    else:
+        tests.pop(old, None)
+    return replace(contents, tests=tuple(sorted(tests.items())))
+
+
+def with_splits(pipeline: GeneratedPipeline, rng: Random) -> GeneratedPipeline:
+    """Choose `split` and `reports` for each task."""
+    tasks = [
+        replace(
+            task,
+            split_jobs=rng.choice((0, 0, 1, 1, 2, 2, 2, 4)),
+            reruns_failed=rng.random() < 0.7,
+            has_reports=rng.random() < 0.9,
+            retries=rng.choice((None, 1, 2, 2)),
+        )
+        for task in pipeline.tasks
+    ]
+    return _with_tasks(pipeline, tasks)
 
 
 def generate_follower(rng: Random) -> GeneratedPipeline:
@@ -190,7 +232,12 @@ def _made_valid(task: GeneratedTask, earlier: dict[str, GeneratedTask]) -> Gener
         task = replace(task, reuse="")
     if task.reuse and not task.has_checkout:
         task = replace(task, reuse="commit")
-    if not task.is_matrix:
+    if task.deploys or not (task.reads and task.has_checkout):
+        task = replace(task, split_jobs=0)
+    if task.split_jobs:
+        task = replace(task, steps=(GeneratedStep(has_cache=task.steps[0].has_cache), *task.steps[1:]))
+    task = replace(task, reruns_failed=task.reruns_failed and task.has_reports and bool(task.split_jobs))
+    if not (task.is_matrix or task.split_jobs):
         task = replace(task, max_parallel=0, fails_fast=False)
     # A task without `paths` that an output selects is skipped with its supplier, so it must not read other files.
     for supplier in (earlier[name] for name in (task.found_of, task.shards_of) if name and not task.has_paths):
@@ -208,7 +255,7 @@ def _valid_step(step: GeneratedStep, task: GeneratedTask) -> GeneratedStep:
 def _with_valid_needs(task: GeneratedTask, earlier: dict[str, GeneratedTask]) -> GeneratedTask:
     """Keep the dependencies that supply what the task asks for. No task depends on a failure handler."""
     usable = {name: one for name, one in earlier.items() if one.when != "failure"}
-    with_outputs = {name for name, one in usable.items() if one.has_outputs and not one.is_matrix}
+    with_outputs = {name for name, one in usable.items() if one.has_outputs and not (one.is_matrix or one.split_jobs)}
     has_shards = task.shards_of in with_outputs and not task.values and task.found_of not in with_outputs
     return replace(
         task,

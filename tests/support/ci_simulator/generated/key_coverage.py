@@ -26,7 +26,7 @@ _REASONS = {
     "It only affects placement, which the fleet simulator covers.": "agent priority queue queue_timeout resources",
     "It grants access, which the simulator of guards covers.": "id_tokens provider_token secrets",
     "It skips without a proof, which the oracle forbids; test_pushed_changes.py has its random histories.": "changed",
-    "It does not affect verdicts, outputs or artifacts.": "notify reports",
+    "It does not affect verdicts, outputs or artifacts.": "notify",
     "It belongs to pipeline JSON, which a repository cannot contain.": """
         json._class json._id json.alias json.authConfig json.command json.crontab json.dependencies json.entryPoint
         json.environment json.environmentString json.finished json.finishedPipeliens json.id json.image
@@ -37,10 +37,11 @@ _REASONS = {
 LEFT_OUT = {name: reason for reason, names in _REASONS.items() for name in names.split()}
 #: Pairs that Pistage rejects in one task. They meet in a task and a task that it needs, or a pipeline that it follows.
 INCOMPATIBLE = {
+    *(frozenset(("split", other)) for other in ("checkout", "deploys")),
     *(frozenset(("reuse", other)) for other in ("approve", "deploys", "build", "docker")),
     *(
         frozenset(("after", other))
-        for other in ("checkout", "dep", "deploys", "effects", "on", "paths", "schedule", "with")
+        for other in ("checkout", "dep", "deploys", "effects", "on", "paths", "schedule", "split", "with")
     ),
 }
 
@@ -55,6 +56,8 @@ class KeyCoverage:
         for rng in map(Random, seeds):
             upstream = self._add(generator.generate_contents(rng).files[0], set())
             self._add(generator.generate_follower(rng), upstream)
+            upstream = self._add(generator.generate_splitting_contents(rng).files[0], set())
+            self._add(generator.with_splits(generator.generate_follower(rng), rng), upstream)
 
     def missing_pairs(self) -> list[list[str]]:
         """Return the pairs of generated keys that never meet."""

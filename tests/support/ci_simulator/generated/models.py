@@ -11,6 +11,7 @@ from tests.support.ci_simulator.contents import Contents, FileModel, TaskModel
 
 MODES = ("quick", "strict")
 ACTION = "lib/tool.yaml"
+TEST_PREFIX = "test_"
 CONDITIONS = {
     "push": ".git.event == 'push'",
     "pull request": ".git.event == 'pull_request'",
@@ -60,6 +61,9 @@ class GeneratedTask(TaskModel):
     stamp_of: str = ""  # an output in a variable
     found_of: str = ""  # an output in its condition
     shards_of: str = ""  # an output as its matrix
+    split_jobs: int = 0  # its first step also runs the test files in `reads`
+    reruns_failed: bool = False
+    has_reports: bool = False
 
     @property
     def all_needs(self) -> list[str]:
@@ -92,7 +96,7 @@ class GeneratedTask(TaskModel):
             "DAY": self.has_day and "{{ .schedule.date }}",
             "STAMP": self.stamp_of and _output(self.stamp_of, "stamp"),
         }
-        keys = {
+        keys: Document = {
             "needs": self.all_needs,
             "when": " and ".join(filter(None, conditions)),
             "image": self.image,
@@ -112,6 +116,15 @@ class GeneratedTask(TaskModel):
             "approve": self.is_gated,
             "steps": [self._written_step(step) for step in self.steps],
         }
+        if self.split_jobs:
+            files = [f"{part}/{TEST_PREFIX}*" for part in self.reads]
+            keys["split"] = {
+                "files": files,
+                "jobs": self.split_jobs,
+                "retry": "failed" if self.reruns_failed else "all",
+            }
+            keys["steps"][0]["env"] = {"FILES": "$PISTAGE_SPLIT"}
+        keys["reports"] = self.has_reports and {"junit": "junit.xml"}
         retry = {} if self.retries is None else {"retry": self.retries}
         return _present(keys) | retry | ({} if self.has_checkout else {"checkout": False})
 
@@ -192,13 +205,17 @@ class GeneratedContents(Contents):
 
     files: tuple[GeneratedPipeline, ...]
     tool: str = "--tool-1"
+    tests: tuple[tuple[str, str], ...] = ()  # paths and contents of test files
+
+    def tests_in(self, part: str) -> dict[str, str]:
+        return {path: text for path, text in self.tests if path.startswith(f"{part}/")}
 
     def texts(self) -> dict[str, str]:
         return self._texts
 
     @cached_property
     def _texts(self) -> dict[str, str]:
-        return super().texts() | {f".pistage/{ACTION}": json.dumps(action_document(self.tool))}
+        return super().texts() | dict(self.tests) | {f".pistage/{ACTION}": json.dumps(action_document(self.tool))}
 
 
 def action_document(tool: str) -> Document:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from itertools import product
 from typing import Any
 
 from tests.support.ci_simulator.generated import program
@@ -105,11 +106,26 @@ class ReferenceRun:
             return inherited
         if task.found_of and self._output(task.found_of, "found") != "yes":
             return "ok"
-        for value in self._output(task.shards_of, "shards") if task.shards_of else task.values or ("",):
-            name, job = f"{task.name}:{value}" if value else task.name, self._run_job(task, value)
+        values = self._output(task.shards_of, "shards") if task.shards_of else task.values or ("",)
+        numbers = self._split_numbers(task) if task.split_jobs else [""]
+        if values and not numbers:
+            self.jobs[task.name] = JobResult("failed")
+        for value, number in product(values, numbers):
+            label = ",".join(filter(None, (value, number)))
+            name, job = f"{task.name}:{label}" if label else task.name, self._run_job(task, value)
             job = self.kept.get(name) or job
             self.jobs[name] = JobResult(self.forced.get(name, job.state), job.steps)
         return self._outcome_of(task)
+
+    def _split_numbers(self, task: GeneratedTask) -> list[str]:
+        """Return the jobs of `split` that have a file, or none if the files cannot be divided.
+
+        Which job fails because of a test file is `forced`; `SplittingWorld` checks that against an unsplit run.
+        """
+        counts = [len(self.request.contents.tests_in(part)) for part in task.reads if self.request.contents]
+        if not all(counts) or self.forced.get(task.name) == "failed":
+            return []
+        return [str(at + 1) for at in range(min(task.split_jobs, sum(counts)))]
 
     def _outcome_of(self, task: GeneratedTask) -> str:
         states = {job.state for job in self.jobs_of(task.name).values()}

@@ -16,6 +16,7 @@ from pistage import wire
 from pistage.core import commands as c
 from pistage.core.access import Role
 from pistage.core.plans.git import BRANCHES
+from pistage.core.plans.plan import Task
 from pistage.core.plans.reuse import ObservedInputs
 from pistage.master.planning import planner
 from pistage.master.state.queries import artifact_queries, assignment_queries, file_queries
@@ -255,9 +256,7 @@ class GeneratingWorld(World):
         if task["cancel_reason"] and self._rng.random() < 0.8:
             self._stop(task)
             return
-        luck = _LUCK_IF_MAY_FAIL if assigned.may_fail else 1 if self._is_calm else self._LUCK
-        is_flaky = self._rng.random() > luck
-        attempt = self._attempt(task, self._rng.choice(list(assigned.steps())).id if is_flaky else "")
+        attempt = self._attempt(task, self._failing_step(task, assigned))
         passes, steps = await attempt.execute(), tuple(attempt.steps.values())
         events: list[c.AttemptEvent] = []
         for step in attempt.steps:
@@ -269,12 +268,20 @@ class GeneratingWorld(World):
         has_outputs = any(one.name == "stamp" for one in assigned.outputs)  # no task reads the outputs of a build
         outputs = json.dumps(program.outputs_of(steps)) if passes and has_outputs else ""
         observed = ObservedInputs(images=dict.fromkeys(assigned.images, self._sessions.image)) if passes else None
-        events.append(c.Finished(**about, result=PASSED if passes else FAILED, outputs=outputs, observed=observed))
-        self.leader.apply(c.RecordEvents(events=tuple(events)))
+        finished = c.Finished(**about, result=PASSED if passes else FAILED, outputs=outputs, observed=observed)
+        self.leader.apply(c.RecordEvents(events=(*events, self._with_reports(finished, attempt))))
         if attempt.failed:
             self.oracle.note_failure(run, job)
         if passes:
             self.oracle.note_success(run, job, steps, self._sessions.image)
+
+    def _failing_step(self, task: sqlite3.Row, assigned: Task) -> str:
+        """Return the id of a step that fails whatever its inputs are, or ""."""
+        luck = _LUCK_IF_MAY_FAIL if assigned.may_fail else 1 if self._is_calm else self._LUCK
+        return self._rng.choice(list(assigned.steps())).id if self._rng.random() > luck else ""
+
+    def _with_reports(self, finished: c.Finished, attempt: SimAttempt) -> c.Finished:
+        return finished
 
     def move_image(self) -> None:
         self._sessions.image = self._rng.choice("12")

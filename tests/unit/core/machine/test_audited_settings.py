@@ -36,7 +36,7 @@ OTHER_TABLES = """
     meta master former_user login login_link data_key request pipeline removed_project project_stored audit
     untrusted_stored deployment
     run task run_count task_count task_values task_key approval attempt step hold artifact cache test_report event
-    last_pass compaction_backlog compacted_run definition kept_task
+    last_pass compaction_backlog compacted_run definition kept_task split_timing split_partition
     time_result time_follower former_schedule backfill run_total retained_total
     scheduled_commit fire webhook_delivery head repository_event commit_status task_result after_pipeline after_due
     push delivery removed_run archived last_result failing_notice

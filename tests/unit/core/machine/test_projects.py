@@ -265,7 +265,7 @@ def test_removal_covers_every_table_with_a_project_column(cluster: Cluster) -> N
         " WHERE tables.type = 'table' AND columns.name IN ('project', 'projects')"
     )
     of_runs = {"run", "pipeline", "approval", "delivery", "cache", "retention", "project_stored", "run_count"}
-    of_runs |= {"untrusted_stored", "last_pass", "retained_total", "failing_notice"}
+    of_runs |= {"untrusted_stored", "last_pass", "retained_total", "failing_notice", "split_timing"}
     of_definitions = {"action", "secret", "schedule", "webhook", "after_rule", "after_pipeline", "receiver"}
     of_definitions |= {"forge", "repository", "suspension", "former_schedule"}
     of_access = {"member", "token", "agent_projects", "agent_invitation"}

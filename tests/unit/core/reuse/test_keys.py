@@ -41,6 +41,7 @@ from pistage.core.plans.plan import (
 )
 from pistage.core.plans.reuse import Reuse
 from pistage.core.plans.runtime_expressions import LateKind, LateText, LateValue, Matrix, Output
+from pistage.core.plans.splits import Share, Split
 from pistage.core.reuse.keys import KEYED, NOT_KEYED, TaskInputs, changed_inputs, key_of
 from pistage.core.runtimes import PullPolicy
 from pistage.value import Frozen, replace
@@ -131,6 +132,7 @@ TASK = Task(
     approval=Approval(by=("ada",), inputs="{}"),
     deploys="production",
     reuse=Reuse(),
+    split=Split(patterns=("p",), share=Share(files=("f",), listing="l", title="t", jobs=1)),
     unchanged_jobs=UnchangedJobs(paths=("p",), patterns=(("p",),), passed_in="CI#1"),
     checkout=Checkout(),
 )

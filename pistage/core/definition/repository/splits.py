@@ -1,0 +1,104 @@
+"""Reader for `split`, which turns a task into a matrix whose jobs each run a share of its test files."""
+
+from __future__ import annotations
+
+import re
+from enum import StrEnum
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.definition.document import schemas
+from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
+from pistage.core.definition.document.fields import check_keys, choice_field, count_field, wrong_kind
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.repository.filters import patterns_schema, task_paths_field
+from pistage.core.paths.matrix_values import has_matrix_values
+from pistage.core.plans.env_files import texts_in
+from pistage.core.plans.plan import Task
+from pistage.core.plans.runtime_expressions import LateKind, LateText, LateValue, Matrix
+from pistage.core.plans.splits import SPLIT_NUMBER, SPLIT_VARIABLE, Split
+from pistage.core.values.nodes import MapNode, Node, SourcePosition
+from pistage.core.values.parameters import loads
+from pistage.value import replace
+
+
+class _Unit(StrEnum):
+    FILE = "file"
+    DIRECTORY = "directory"
+
+
+class _Repeated(StrEnum):
+    ALL = "all"
+    FAILED = "failed"
+
+
+SPLIT: Final = level_of(
+    "split",
+    KeySpec("files", "The test files in the checkout. `!` excludes files.", patterns_schema()),
+    KeySpec("jobs", "The number of jobs.", schemas.count(limits.SPLIT_JOBS_MAX, 1)),
+    KeySpec("by", "What a job gets: each `file` (default), or the `directory` of each.", schemas.choice(_Unit)),
+    KeySpec("retry", "The files that a retry runs: `all` (default), or the `failed` ones.", schemas.choice(_Repeated)),
+)
+_EXAMPLE: Final = "for example, write split: {files: 'tests/**/test_*.py', jobs: 4}"
+_READS_SHARE: Final = re.compile(rf"\b{SPLIT_VARIABLE}\b")
+# With several workers, pytest then leaves files half done, and its report does not show that.
+_STOPS_EARLY: Final = re.compile(r"pytest\b(?:[^\n]|\\\n){0,1000}?\s(-[qvs]*x[qvs]*|--exitfirst|--maxfail)\b")
+
+
+def split_schema() -> Schema:
+    return schemas.mapping(SPLIT, "files", "jobs")
+
+
+def with_split(task: Task, node: Node | None, matrix: Matrix, report: DocumentReport, *, is_run: bool) -> Task:
+    """Return `task` as a matrix with the jobs that the key `split` in `node` asks for.
+
+    `matrix` is the task's own matrix, or one without lists. `is_run` is false in lint, where a file that is not in a
+    repository may still be meant for one.
+    """
+    if node is None:
+        return task
+    if task.checkout is None and (is_run or report.forgives_slips):
+        hint = "put the file in .pistage/ of a repository, and do not write 'checkout: false'"
+        report.slip(node, "bad-split", "'split' divides the files of a checkout, and the task has none", hint)
+        return task
+    if not isinstance(node, MapNode) or node.get("files") is None or node.get("jobs") is None:
+        wrong_kind(report, node, "split", "a mapping with 'files' and 'jobs'", _EXAMPLE)
+        return task
+    check_keys(report, node, SPLIT)
+    files = task_paths_field(report, node.get("files"), "split.files")
+    jobs = count_field(report, node.get("jobs"), "split.jobs", limits.SPLIT_JOBS_MAX, 1)
+    unit = choice_field(report, node.get("by"), "split.by", _Unit)
+    repeated = choice_field(report, node.get("retry"), "split.retry", _Repeated)
+    if task.deploys is not None:
+        report.error(node, "bad-split", "a task with 'deploys' cannot have 'split'", "run the tests in another task")
+    if any(SPLIT_NUMBER in names for names in (dict(matrix.lists), *loads(matrix.include))):
+        report.error(node, "bad-split", f"'split' adds the matrix value '{SPLIT_NUMBER}'", "rename that of the matrix")
+    if files is None or jobs is None:
+        return task
+    step = _retried_step(task, node.keys["retry"], report) if repeated is _Repeated.FAILED else ""
+    per_job = [one for one in dict.fromkeys(files.patterns) if has_matrix_values([one])]
+    late = [LateValue(kind=LateKind.REUSE_PATH, name=one, text=LateText(template=one)) for one in per_job]
+    late.append(LateValue(kind=LateKind.SHARE, text=LateText(template="")))
+    return replace(
+        task,
+        split=Split(patterns=files.patterns, is_by_directory=unit is _Unit.DIRECTORY, retried_step=step),
+        matrix=replace(matrix, split_jobs=jobs),
+        late=() if task.skip_reason else (*task.late, *late),
+    )
+
+
+def _retried_step(task: Task, at: SourcePosition, report: DocumentReport) -> str:
+    """Return the id of the step that runs the tests. Report an error if repeating only failed files could hide one."""
+    readers = [step for step in task.steps() for text in texts_in(step) for _ in _READS_SHARE.findall(text)]
+    if task.reports is None or not task.reports.junit:
+        problem, hint = "needs a test report", "add reports: {junit: junit.xml} to the task"
+    elif len(readers) != 1:
+        problem = f"needs exactly one command that reads ${SPLIT_VARIABLE}, and the task has {len(readers)}"
+        hint = "name the variable once, in the command that writes the report"
+    elif found := _STOPS_EARLY.search(readers[0].script or ""):
+        problem, hint = f"needs a report of all tests, but {found[1]} stops pytest early", f"remove {found[1]}"
+    else:
+        return readers[0].id
+    if task.skip_reason is None:
+        report.error(at, "bad-split", f"'retry: failed' {problem}", hint)
+    return ""

@@ -1,0 +1,76 @@
+"""Stores what `split` learns from runs: the durations of files, partitions, and the files that a retry must repeat.
+
+Durations and partitions only affect which job gets a file, never whether it runs.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from pistage.core import codec, limits
+from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.runs.matrix import SPEC
+from pistage.core.plans.git import BRANCHES
+from pistage.core.plans.plan import Task
+from pistage.core.plans.resolved_tasks import with_runtime_values
+from pistage.core.plans.splits import UNMEASURED, Rerun, ShareReport
+from pistage.core.splitting.partition import timing_key
+
+#: SQL expression: the columns of `split_timing` that identify the pipeline of `run`.
+PIPELINE: Final = "COALESCE(run.repository_id, ''), run.project, IIF(run.repository_id IS NULL, run.name, run.git_file)"
+#: Selects the durations for a pipeline and the title of a share.
+TIMES: Final = "SELECT times_ms FROM split_timing WHERE (repository_id, project, pipeline, title) = (?, ?, ?, ?)"
+_JOB: Final = f"""
+SELECT task.run_id, task.position, {SPEC}, task_values.late,
+  run.is_untrusted IS NULL AND run.debugged IS NULL AND (run.repository_id IS NULL
+  OR run.git_ref = (SELECT '{BRANCHES}' || default_branch FROM repository WHERE id = run.repository_id)), {PIPELINE}
+FROM attempt JOIN task USING (run_id, position) JOIN task_values USING (run_id, position)
+JOIN run ON run.id = task.run_id WHERE attempt.id = ?
+"""
+_SET_RERUN: Final = "UPDATE task_values SET rerun = ? WHERE run_id = ? AND position = ?"
+_PUT_TIMES: Final = """
+INSERT OR REPLACE INTO split_timing (repository_id, project, pipeline, title, times_ms, at) VALUES (?, ?, ?, ?, ?, ?)
+"""
+_PUT_PARTITION: Final = """
+INSERT OR REPLACE INTO split_partition (key, numbers, at) SELECT ?, ?, ? FROM run WHERE id = ? AND is_untrusted IS NULL
+"""
+# What a user did in a debug shell must not count in a run that has no mark of it.
+_COPY_RERUNS: Final = """
+UPDATE task_values SET rerun = (
+  SELECT rerun FROM task_values AS earlier WHERE earlier.run_id = :source AND earlier.position = task_values.position)
+WHERE run_id = :run_id AND (SELECT debugged IS NULL FROM run WHERE id = :source)
+"""
+_UNUSED_MS: Final = 1000 * limits.SPLIT_UNUSED_S
+
+
+def note_report(tx: Transaction, attempt_id: str, report: ShareReport) -> None:
+    """Record what the job's next attempt must run, and the durations of a trusted run of the default branch."""
+    if (row := tx.db.execute(_JOB, (attempt_id,)).fetchone()) is None:
+        return
+    run_id, position, spec, late, is_measuring, *pipeline = row
+    task: Task | None = codec.from_json_or_none(Task, spec)
+    split = with_runtime_values(task, json.loads(late)).split if task else None
+    if split is None or split.share is None:
+        return
+    tx.db.execute(_SET_RERUN, (report.rerun and codec.to_json(Rerun, report.rerun), run_id, position))
+    measured = zip(split.share.files, report.times_ms, strict=False)
+    if is_measuring and (new := {timing_key(unit): time_ms for unit, time_ms in measured if time_ms != UNMEASURED}):
+        (text,) = tx.db.execute(TIMES, (*pipeline, split.share.title)).fetchone() or ("{}",)
+        older = [one for one in json.loads(text).items() if one[0] not in new]
+        times_ms = json.dumps(dict([*older, *new.items()][-limits.SPLIT_FILES_MAX :]))  # removed files drop out
+        tx.db.execute(_PUT_TIMES, (*pipeline, split.share.title, times_ms, tx.at))
+        tx.db.execute("DELETE FROM split_timing WHERE at < ?", (tx.at - _UNUSED_MS,))
+
+
+def note_partitions(tx: Transaction, run_id: str, partitions: Mapping[str, Sequence[int]]) -> None:
+    """Record how a trusted run has divided the files of a task with `reuse`, so that later runs can do the same."""
+    for key in sorted(partitions):
+        tx.db.execute(_PUT_PARTITION, (key, json.dumps(partitions[key]), tx.at, run_id))
+        tx.db.execute("DELETE FROM split_partition WHERE at < ?", (tx.at - _UNUSED_MS,))
+
+
+def copy_reruns(tx: Transaction, run_id: str, source_id: str) -> None:
+    """Let the jobs that a retry has copied continue with the files that failed in the run `source_id`."""
+    tx.db.execute(_COPY_RERUNS, {"run_id": run_id, "source": source_id})

@@ -1,0 +1,63 @@
+"""Data types for `split`, which divides a task's test files among matrix jobs."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from msgspec import Meta
+
+from pistage.core import limits
+from pistage.value import Frozen
+
+#: The variable with the path of the file that lists a job's share.
+SPLIT_VARIABLE: Final = "PISTAGE_SPLIT"
+#: The name under which a job's number, from 1, is among its matrix values.
+SPLIT_NUMBER: Final = "split"
+#: Stands for the duration of a file that was not measured.
+UNMEASURED: Final = -1
+
+_Amount = Annotated[int, Meta(ge=0, le=1 << 53)]
+_PER_FILE: Final = Meta(max_length=limits.SPLIT_FILES_MAX)
+
+
+class Share(Frozen):
+    """The files or directories that one job runs. The leader decides them once, and every attempt gets the same."""
+
+    files: tuple[str, ...]
+    listing: str  # digest of all matching files, by which an agent detects that its workspace has others
+    title: str  # the task's name, with the values of a surrounding matrix
+    jobs: int  # the number of jobs with this title that have files
+
+
+class Split(Frozen):
+    """A task's `split` settings. The number of jobs is in its `Matrix`."""
+
+    patterns: tuple[str, ...]
+    is_by_directory: bool = False
+    retried_step: str = ""  # with `retry: failed`, the id of the step that gets only the failed files in a retry
+    share: Share | None = None  # set in the resolved task of a job
+
+
+class FileCounts(Frozen):
+    """The tests of one file that did not fail, and the duration of all its tests."""
+
+    passed: _Amount = 0
+    skipped: _Amount = 0
+    time_ms: _Amount = 0
+
+
+class Rerun(Frozen):
+    """What a failed attempt with a complete report leaves to the next one, which runs only the files in `failed`."""
+
+    failed: Annotated[tuple[_Amount, ...], _PER_FILE]  # indexes into the share
+    counts: Annotated[tuple[FileCounts, ...], _PER_FILE]  # for each file of the share
+    failures: tuple[str, ...] = ()  # names of the failed tests
+    flaky: tuple[str, ...] = ()  # names of the tests that have passed after a failure
+    inputs: str = ""  # digest of a working tree, which may change before the next attempt
+
+
+class ShareReport(Frozen):
+    """What an agent reports about a job's share: the duration of each file, or `UNMEASURED`, and what to rerun."""
+
+    times_ms: Annotated[tuple[Annotated[int, Meta(ge=UNMEASURED, le=1 << 53)], ...], _PER_FILE] = ()
+    rerun: Rerun | None = None

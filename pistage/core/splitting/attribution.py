@@ -1,0 +1,55 @@
+"""Attributes a test in a JUnit report to one of a job's files or directories.
+
+Reports rarely have the path. pytest writes `tests.test_api.TestLogin`, Maven `com.shop.ApiTest`, Go an import path,
+and Jest a path that may be absolute. All of these are compared as sequences of words.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Sequence
+from typing import Final
+
+_SEPARATORS: Final = re.compile(r"[/\\.$]|::")
+_WORDS_MAX: Final = 32  # bounds the search, which is quadratic in the number of words
+_REMEMBERED_MAX: Final = 1_000
+
+_Words = tuple[str, ...]
+
+
+class FileIndex:
+    """Finds the unit of a share that a class name, a suite name or a path refers to."""
+
+    def __init__(self, units: Sequence[str], *, is_by_directory: bool) -> None:
+        self._whole: dict[_Words, set[int]] = {}
+        self._endings: dict[_Words, set[int]] = {}  # for names that are relative to a subdirectory
+        self._found: dict[str, int | None] = {}
+        self._root = units.index(".") if "." in units else None
+        for at, unit in enumerate(units):
+            stem = _words(unit if is_by_directory else posixpath.splitext(unit)[0])
+            for words in {stem, _words(unit)}:
+                self._whole.setdefault(words, set()).add(at)
+                for start in range(1, len(stem)):
+                    self._endings.setdefault(words[start:], set()).add(at)
+
+    def find(self, name: str) -> int | None:
+        """Return the index of the unit, or None if no unit fits or several fit equally well."""
+        if name not in self._found:
+            if len(self._found) >= _REMEMBERED_MAX:
+                self._found.clear()
+            self._found[name] = self._search(_words(name))
+        return self._found[name]
+
+    def _search(self, words: _Words) -> int | None:
+        """Take the longest run of words that names a unit. Class names may follow it, and a module path precede it."""
+        for length in range(len(words), 0, -1):
+            found = self._whole.get(words[:length]) or self._endings.get(words[:length])
+            later = (self._whole.get(words[start : start + length]) for start in range(len(words) - length, 0, -1))
+            if found := found or next(filter(None, later), None):
+                return min(found) if len(found) == 1 else None
+        return self._root if words else None
+
+
+def _words(name: str) -> _Words:
+    return tuple(filter(None, _SEPARATORS.split(name[-4_096:])))[-_WORDS_MAX:]

@@ -1,0 +1,74 @@
+"""Selects the files of a task with `split`, and divides them among its jobs."""
+
+from __future__ import annotations
+
+import hashlib
+import heapq
+import posixpath
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from statistics import median_low
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.paths.filters import NOT, expression_of_list
+from pistage.core.plans.splits import Split
+from pistage.core.reuse.files import selecting_patterns
+from pistage.core.values.nodes import shortened
+from pistage.errors import Code, PistageError
+
+_NOT_IN_A_LINE: Final = re.compile("[\n\r\ud800-\udfff]")
+
+
+def matching_files(split: Split, paths: Iterable[str]) -> list[str]:
+    """Return the paths that `split.files` selects, sorted."""
+    return sorted(filter(expression_of_list(split.patterns).fullmatch, paths))
+
+
+def listing_of(files: Sequence[str]) -> str:
+    """Return a digest of a sorted list of paths."""
+    return hashlib.sha256("\0".join(files).encode(errors="surrogateescape")).hexdigest()[:32]
+
+
+def units_of(split: Split, files: Sequence[str]) -> list[str]:
+    """Return what is divided: the matching `files`, or their directories. Raise PistageError if that is impossible."""
+    selecting = {"**", *selecting_patterns(split.patterns, files)} if files else set()
+    empty = [one for one in split.patterns if not one.startswith(NOT) and one not in selecting]
+    if empty or not files:
+        pattern = shortened((empty or split.patterns)[0])
+        raise PistageError(Code.INVALID, f"{pattern!r} in split.files matches no file of the task's checkout")
+    units = sorted({posixpath.dirname(one) or "." for one in files}) if split.is_by_directory else list(files)
+    if len(units) > limits.SPLIT_FILES_MAX:
+        message = f"split.files matches {len(units):,} files; the limit is {limits.SPLIT_FILES_MAX:,}"
+        raise PistageError(Code.TOO_LARGE, f"{message}: use several tasks, or 'by: directory'")
+    if (odd := next(filter(_NOT_IN_A_LINE.search, units), None)) is not None:
+        message = f"{shortened(odd)!a} matches split.files, but has a line break or is not UTF-8"
+        raise PistageError(Code.INVALID, f"{message}: rename it, or exclude it with '!'")
+    return units
+
+
+def timing_key(unit: str) -> str:
+    """Return the short name under which the duration of a file is stored."""
+    return hashlib.blake2b(unit.encode(), digest_size=6).hexdigest()
+
+
+def divide(units: Sequence[str], times_ms: Mapping[str, int], jobs: int) -> list[int]:
+    """Return the number of the job, from 1, that runs each unit. `times_ms` is keyed by `timing_key`.
+
+    The longest remaining unit goes to the job with the least work (Graham's LPT rule). An unknown unit counts as the
+    median of the known ones. Only jobs beyond the number of units stay empty.
+    """
+    known = [times_ms.get(timing_key(one)) for one in units]
+    usual = median_low([one for one in known if one is not None] or [0])
+    weights = [1 + (usual if one is None else one) for one in known]
+    loads, numbers = [(0, number) for number in range(1, jobs + 1)], [0] * len(units)
+    for at in sorted(range(len(units)), key=lambda at: -weights[at]):
+        load, numbers[at] = loads[0]
+        heapq.heapreplace(loads, (load + weights[at], numbers[at]))
+    return numbers
+
+
+def lines_of(split: Split, units: Iterable[str]) -> str:
+    """Return the content of $PISTAGE_SPLIT. `./` keeps a name from being read as an option or a Go import path."""
+    prefixed = (f"./{one}" if (split.is_by_directory and one != ".") or one[0] in "-@" else one for one in units)
+    return "".join(f"{one}\n" for one in prefixed)

@@ -1,0 +1,165 @@
+"""Expands the tasks with `split` into matrix jobs, and gives each job its share of the files.
+
+The shares are stored with the jobs, so neither new timings nor a retry can change them. These tasks do not pass through
+`RuntimeExpressionResolver`, because listing a commit may wait for a Git server.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import logging
+from collections.abc import Sequence
+from typing import Final
+
+from pistage.core import codec, limits
+from pistage.core.commands import Leg, Resolution, ResolveTasks
+from pistage.core.definition.readers.matrix import LegValues
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.paths.filters import expression_of_list
+from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.plans.plan import Plan, Task
+from pistage.core.plans.resolved_tasks import with_runtime_values
+from pistage.core.plans.runtime_expressions import LateKind
+from pistage.core.plans.splits import SPLIT_NUMBER, Share
+from pistage.core.reuse.files import digest_of_files
+from pistage.core.splitting.partition import divide, listing_of, matching_files, units_of
+from pistage.core.values.parameters import loads
+from pistage.errors import Code, PistageError
+from pistage.master.consensus.due_work import DueWorkers
+from pistage.master.consensus.replica import Replica
+from pistage.master.planning.runtime_expressions import groups_read, load_due_task, resolution_of
+from pistage.master.reuse.contents import ContentDigests
+from pistage.master.state.queries import split_queries, task_queries
+from pistage.master.state.queries.repositories import repository_queries
+from pistage.value import replace
+
+log = logging.getLogger(__name__)
+
+_RUNS_AT_ONCE: Final = 8  # further runs wait while these query Git
+
+
+class SplitResolver:
+    """Creates the jobs of each task with `split` once its dependencies have finished. Run `serve` on the leader."""
+
+    def __init__(self, replica: Replica, contents: ContentDigests) -> None:
+        self._replica, self._contents = replica, contents
+        self._slots = asyncio.Semaphore(_RUNS_AT_ONCE)
+        self._workers = DueWorkers(replica, self._due, self._resolve, waiting="test splitting is delayed")
+
+    async def serve(self) -> None:
+        """Resolve tasks as they become due, until cancelled."""
+        await self._workers.serve()
+
+    async def resolve_due(self) -> bool:
+        """Resolve one due task of each run, and return whether there was any."""
+        return any([await self._resolve(run_id) for run_id in await self._due()])
+
+    async def _due(self) -> list[str]:
+        async with self._replica.reader.single() as snapshot:
+            return await task_queries.runs_due_to_split(snapshot)
+
+    async def _resolve(self, run_id: str) -> bool:
+        async with self._slots:
+            async with self._replica.reader.snapshot() as snapshot:
+                row, run = await task_queries.due_to_split(snapshot, run_id), await split_queries.run(snapshot, run_id)
+                if row is None or run is None:
+                    return False
+                due = await load_due_task(snapshot, row, await asyncio.to_thread(groups_read, row["spec"]))
+                repository = await repository_queries.with_id(snapshot, run[1]) if run[1] else None
+            made = await asyncio.to_thread(resolution_of, due)
+            try:
+                if made.legs:
+                    git = codec.from_json(Plan, run["plan"]).git
+                    divider = _Divider(self._replica, _Source(self._contents, git, repository), tuple(run[1:]))
+                    made = await divider.with_shares(made, codec.from_json(Task, row["spec"]))
+            except PistageError as problem:
+                made = replace(made, legs=(), failure=problem.message[: limits.REASON_CHARS_MAX])
+            except Exception as bug:  # an exception would stop this leader, and then each of its successors
+                log.exception("run=%s cannot divide the files of task %d", run_id, made.position)
+                made = replace(made, legs=(), failure=f"its files could not be divided: {type(bug).__name__}")
+        await self._replica.propose(ResolveTasks(resolutions=(made,)))
+        return True
+
+
+class _Source:
+    """The files of one run's commit or working tree."""
+
+    def __init__(self, contents: ContentDigests, git: GitFacts | None, repository: StoredRepository | None) -> None:
+        if git is None or (repository is None and git.event is not GitEvent.LOCAL):
+            raise PistageError(Code.NOT_FOUND, "its files cannot be divided, because the run has no repository")
+        self._contents, self._git, self._repository = contents, git, repository
+        self._paths: list[str] | None = None
+
+    async def files_of(self, task: Task) -> tuple[list[str], str]:
+        """Return the matching files of a job's checkout, and for `reuse` a digest of the whole checkout."""
+        assert task.split is not None and task.checkout is not None, "the planner has checked this"
+        given = task.reuse.paths if task.reuse else task.split.patterns
+        if self._repository is None:
+            has_submodules = task.checkout.has_submodules
+            digests = await self._contents.of_tree(self._git.directory, given, has_submodules=has_submodules)
+            paths, digest = list(digests), digest_of_files(sorted(digests), digests)
+        else:
+            paths, digest = await self._read_commit(self._repository, task)
+        checked_out = filter(expression_of_list(given).fullmatch, paths)
+        return await asyncio.to_thread(matching_files, task.split, checked_out), digest
+
+    async def _read_commit(self, repository: StoredRepository, task: Task) -> tuple[list[str], str]:
+        contents, commit = self._contents, self._git.commit
+        try:
+            self._paths = self._paths or await contents.paths_in(repository, commit)
+            [digest] = await contents.of_commit(repository, commit, [task.reuse.paths]) if task.reuse else [""]
+        except PistageError as problem:
+            raise PistageError(problem.code, f"the files of the commit are unknown: {problem.message}") from None
+        return self._paths, digest
+
+
+class _Divider:
+    """Divides the files of one task, separately for each combination of a surrounding matrix."""
+
+    def __init__(self, replica: Replica, source: _Source, pipeline: tuple[str, ...]) -> None:
+        self._replica, self._source, self._pipeline = replica, source, pipeline
+        self._partitions: dict[str, tuple[int, ...]] = {}
+
+    async def with_shares(self, made: Resolution, task: Task) -> Resolution:
+        """Put its share into each job of `made`, and skip the jobs that have no file. Raises PistageError."""
+        place = [one.kind for one in task.late].index(LateKind.SHARE)
+        shares: dict[str, Sequence[Share]] = {}
+        legs: list[Leg] = []
+        size = 0
+        for leg in made.legs:
+            if leg.skip_reason is not None:
+                legs.append(leg)
+                continue
+            values = loads(leg.matrix)
+            number, combination = int(str(values.pop(SPLIT_NUMBER))), repr(values)
+            if combination not in shares:
+                title = f"{task.name}:{LegValues(values=values).label}" if values else task.name
+                shares[combination] = await self._shares(with_runtime_values(task, leg.values), title)
+            share = shares[combination][number - 1]
+            filled = (*leg.values[:place], codec.to_json(Share, share), *leg.values[place + 1 :])
+            if (size := size + sum(len(one.encode()) for one in filled)) > limits.LATE_VALUES_BYTES_MAX:
+                most = limits.LATE_VALUES_BYTES_MAX // limits.MIB
+                raise PistageError(Code.TOO_LARGE, f"the file names of its jobs exceed {most} MiB: use several tasks")
+            reason = None if share.files else "there are fewer files than jobs"
+            legs.append(replace(leg, values=filled, skip_reason=reason))
+        return replace(made, legs=tuple(legs), partitions=self._partitions)
+
+    async def _shares(self, task: Task, title: str) -> list[Share]:
+        assert task.split is not None and task.matrix is not None, "the planner has checked this"
+        files, inputs = await self._source.files_of(task)
+        units, jobs = await asyncio.to_thread(units_of, task.split, files), task.matrix.split_jobs
+        key = hashlib.sha256(json.dumps([self._pipeline, title, inputs, jobs, units]).encode()).hexdigest()
+        async with self._replica.reader.snapshot() as snapshot:
+            times_ms = await split_queries.times_ms(snapshot, self._pipeline, title)
+            # A share is part of a reuse key. While no file changes, its hits are worth more than a better balance.
+            numbers = await split_queries.partition(snapshot, key) if task.reuse and not task.reuse.is_fresh else []
+        numbers = numbers or await asyncio.to_thread(divide, units, times_ms, jobs)
+        if task.reuse is not None:
+            self._partitions[key] = tuple(numbers)
+        divided: list[list[str]] = [[] for _ in range(jobs)]
+        for unit, number in zip(units, numbers, strict=True):
+            divided[number - 1].append(unit)
+        listing = listing_of(files)
+        return [Share(files=tuple(one), listing=listing, title=title, jobs=max(numbers)) for one in divided]

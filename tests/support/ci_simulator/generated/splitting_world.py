@@ -1,0 +1,190 @@
+"""A history of generated pipelines with `split`, whose verdicts and reports are compared with an unsplit run."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from pistage import wire
+from pistage.core import commands as c
+from pistage.core.model import Result, State
+from pistage.core.plans.plan import FailureClass, Task
+from pistage.core.reports import CoverageReport, ReportError, summary_of
+from pistage.core.splitting.share_results import ShareResults
+from pistage.master.splitting.resolver import SplitResolver
+from pistage.master.state.queries import artifact_queries
+from tests.support.ci_simulator.generated import generator
+from tests.support.ci_simulator.generated.agent import SimAttempt
+from tests.support.ci_simulator.generated.observed_runs import ObservedRun
+from tests.support.ci_simulator.generated.world import GeneratingWorld
+from tests.support.ci_simulator.stores import new_digests
+from tests.support.ci_simulator.world import TaskRow
+from tests.support.raft_simulator.violation import Violation
+
+_TESTS = ("test_first", "test_second")  # of each file
+_LOST = Result(state=State.LOST, failure=FailureClass.LOST, reason="the agent was lost")
+_JOBS = """
+SELECT job.name, job.state, job.reuse_state, COALESCE(job.kept_from, job.run_id) AS source
+FROM task AS job JOIN task USING (run_id) WHERE run_id = ? AND task.name = ? AND job.leg_of = task.position
+"""
+
+
+@dataclass
+class _Job:
+    """What the agent has seen of a job, in one run and in the runs whose failed files it continues."""
+
+    files: tuple[str, ...] = ()
+    passed: dict[str, str] = field(default_factory=dict)  # the content of each file whose tests have all passed
+    failures: set[str] = field(default_factory=set)  # tests that the last attempt has reported as failed
+    fixed: set[str] = field(default_factory=set)  # those that a later attempt with only the failed files has passed
+    may_omit: bool = False  # the last attempt has left a complete report
+
+
+class SplittingWorld(GeneratingWorld):
+    """The first step of a task with `split` runs its share like pytest, and writes a report in pytest's format."""
+
+    def __init__(self, seed: int, directory: Path) -> None:
+        super().__init__(seed, directory, generator.generate_splitting_contents)
+        self.people.edit = generator.edit_splitting_contents
+        self._follower = generator.with_splits(self._follower, self._rng)
+        self._jobs: dict[tuple[str, str], _Job] = {}  # by run and name
+        self._reports: dict[str, bytes] = {}  # by attempt
+
+    def _actions(self) -> dict[Callable[[], object], float]:
+        return super()._actions() | {self.push_main: 3, self.retry: 6}
+
+    async def work(self) -> bool:
+        leader: Any = self.leader
+        has_split = await SplitResolver(leader, new_digests(self.forge, self._blocks)).resolve_due()
+        return await super().work() or has_split
+
+    def _note_command(self, command: c.Command) -> None:
+        super()._note_command(command)
+        if isinstance(command, c.ResolveTasks) and self.forge.is_api_down:  # the files could not be listed
+            for one in (one for one in command.resolutions if "files of the commit are unknown" in (one.failure or "")):
+                sql = "SELECT name FROM task WHERE run_id = ? AND position = ?"
+                self.oracle.runs[one.run_id].unsteady.add(self.leader.rows(sql, one.run_id, one.position)[0][0])
+        if isinstance(command, c.RetryRun) and command.reruns_failed:
+            for (run_id, name), job in list(self._jobs.items()):
+                if run_id == command.retry_of:
+                    self._jobs[command.run_id, name] = replace(job, files=(), passed=dict(job.passed))
+
+    # --- the agent ---------------------------------------------------------------------------------------------------
+
+    async def _accept(self, task: TaskRow) -> None:
+        await super()._accept(task)
+        assign = self._assigned[task["attempt_id"]]
+        if assign.task.split is None or assign.task.split.share is None:
+            return
+        job, files = self._jobs.setdefault((task["run_id"], task["name"]), _Job()), assign.task.split.share.files
+        if not files or job.files not in {(), files} or (assign.rerun and not job.may_omit):
+            raise Violation("share", f"{task['name']} gets {files} and {assign.rerun} after {job}")
+        job.files = files
+        if assign.rerun is None:
+            job.passed, job.fixed = {}, set()
+
+    async def _finish(self, task: sqlite3.Row) -> None:
+        assign = self._assigned[task["attempt_id"]]
+        may_be_lost = assign.task.split and assign.number <= assign.task.retry.limits.get(FailureClass.LOST, 0)
+        if may_be_lost and not task["cancel_reason"] and self._rng.random() < 0.05:
+            self.leader.apply(c.RecordEvents(events=(c.Finished(**self._about(task), result=_LOST),)))
+            self.reached["attempt lost"] += 1
+        else:
+            await super()._finish(task)
+
+    def _failing_step(self, task: sqlite3.Row, assigned: Task) -> str:
+        if assigned.split is not None and not self._run_tests(self._assigned[task["attempt_id"]]):
+            return assigned.first_step().id
+        return super()._failing_step(task, assigned)
+
+    def _run_tests(self, assign: wire.Assign) -> bool:
+        """Run the files of an attempt, store its report, and return whether the runner exits with 0."""
+        assert assign.git is not None
+        rng, job = self._rng, self._jobs[assign.run_id, assign.task.name]
+        texts = self.forge.commits[assign.git.commit].contents.texts()
+        files = [job.files[at] for at in assign.rerun.failed] if assign.rerun else list(job.files)
+        is_last = assign.number > assign.task.retry.limits.get(FailureClass.FAILURE, 0)
+        luck = 1 if self._is_calm and is_last else rng.choice((1, 1, 0.5))
+        stops_early, is_truncated = (luck < 1 and rng.random() < 0.3 for _ in range(2))
+        cases, failures = [], set()
+        for done, path in enumerate(files, 1):
+            module, time_s = path.removesuffix(".py").replace("/", "."), rng.random() + 5 * ("slowly" in texts[path])
+            fails = texts[path] == "fails" or rng.random() > luck
+            job.passed = {**job.passed, path: "" if fails else texts[path]}
+            for name, result in zip(_TESTS, ("", "<failure/>" * fails), strict=True):
+                cases.append(f'<testcase classname="{module}" name="{name}" time="{time_s}">{result}</testcase>')
+            failures |= {f"{module}: {_TESTS[-1]}"} if fails else set()
+            if fails and stops_early and done < len(files):
+                self.reached["runner stopped early"] += 1
+                break
+        else:
+            stops_early = False
+        ending = "" if is_truncated else "</testsuite>"
+        self._reports[assign.attempt_id] = (
+            f'<testsuite name="pytest">{"".join(cases[: len(cases) - is_truncated])}{ending}'.encode()
+        )
+        job.fixed = (job.fixed | job.failures) - failures if assign.rerun and not is_truncated else set()
+        job.failures, job.may_omit = failures, not (stops_early or is_truncated)
+        self.reached.update({"report truncated": is_truncated, "only failed files": len(files) < len(job.files)})
+        return not failures
+
+    def _with_reports(self, finished: c.Finished, attempt: SimAttempt) -> c.Finished:
+        assign = self._assigned[finished.attempt_id]
+        if (split := assign.task.split) is None or assign.task.reports is None:
+            return finished
+        results = ShareResults(split, assign.rerun)
+        reader, results.tests.is_incomplete = results.tests.reader(), True
+        with suppress(ReportError):
+            reader.feed(self._reports[finished.attempt_id])
+            reader.close()
+            results.tests.is_incomplete = False
+        has_passed = finished.result.state is State.SUCCEEDED
+        share = results.conclude(has_passed=has_passed, may_rerun=attempt.failed == [split.retried_step])
+        reports = summary_of(results.tests, CoverageReport(), share=results.share)
+        return replace(finished, share=share, reports=reports, observed=None if assign.rerun else finished.observed)
+
+    # --- the comparison with an unsplit run --------------------------------------------------------------------------
+
+    async def _check_run(self, run: ObservedRun, state: str) -> None:
+        await super()._check_run(run, state)
+        async with self.leader.snapshot() as snapshot:
+            reports = {one["task"]: one["summary"] for one in await artifact_queries.test_reports(snapshot, run.id)}
+        for task in (one for one in run.request.pipeline.tasks if one.split_jobs):
+            assert run.request.contents is not None
+            files = {path: text for part in task.reads for path, text in run.request.contents.tests_in(part).items()}
+            combinations: dict[str, list[sqlite3.Row]] = {}
+            for row in self.leader.rows(_JOBS, run.id, task.name):
+                combinations.setdefault(row["name"][:-1], []).append(row)
+            for rows in combinations.values():
+                ran = [row for row in rows if row["state"] != "skipped"]
+                if ran and all(row["state"] == "succeeded" for row in ran):
+                    self._check_pass(run, ran, files)
+                    self._check_reports(run, ran, [reports[row["name"]] for row in ran if task.has_reports], len(files))
+
+    def _check_pass(self, run: ObservedRun, rows: list[sqlite3.Row], files: dict[str, str]) -> None:
+        jobs = [self._jobs[row["source"], row["name"]] for row in rows]
+        if Counter(path for job in jobs for path in job.files) != Counter(list(files)):
+            raise Violation("share", f"{run} passes with {[job.files for job in jobs]}, and has {list(files)}")
+        if {path: text for job in jobs for path, text in job.passed.items()} != files:
+            raise Violation("unsplit", f"{rows[0]['name']} of {run} passes with {jobs}, and has {files}")
+        self.reached["split compared"] += 1
+        self.reached["split with hits and misses"] += {row["reuse_state"] for row in rows} == {"hit", "miss"}
+        self.reached["split with kept jobs"] += len({row["source"] for row in rows if not row["reuse_state"]}) > 1
+
+    def _check_reports(self, run: ObservedRun, rows: list[sqlite3.Row], reports: list[Any], files: int) -> None:
+        if not reports or any(one["tests"].get("is_incomplete") for one in reports):
+            return
+        fixed = {name for row in rows for name in self._jobs[row["source"], row["name"]].fixed}
+        passed, flaky = (
+            sum(one["tests"]["passed"] for one in reports),
+            {name for one in reports for name in one["flaky"]},
+        )
+        if passed != len(_TESTS) * files or not fixed <= flaky:
+            raise Violation("report", f"{run} has {files} files and has fixed {fixed}, but shows {json.dumps(reports)}")
+        self.reached["flaky test marked"] += len(fixed)

@@ -1,0 +1,161 @@
+"""Tests of `split` with a real master, agent and Git repository, and with real pytest for the reports."""
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pistage.core.model import Feature
+from tests.support.agent.runtimes.oci import oci_settings
+from tests.support.chaos.cluster import until
+from tests.support.engine import require_engine
+from tests.support.git.watched import FILE, a_watched
+from tests.support.master.fakes import an_agent
+from tests.support.master.reuse import Ended, a_site
+
+HEAD = "name: CI\non: {push: true, pull_request: true}\nimage: busybox\ntasks:\n  test:\n"
+#: Each test file holds its duration, which the step copies into a report.
+TIMED = f"""{HEAD}\
+    split: {{files: 'tests/*.t', jobs: 2}}
+    reports: {{junit: junit.xml}}
+    run: |
+      while read -r file; do
+        echo "$file"; cases="$cases<testcase file='$file' name='$file' time='$(cat "$file")'/>"
+      done <"$PISTAGE_SPLIT"
+      echo "<testsuite>$cases</testsuite>" >junit.xml
+"""
+FILES = {"tests/a.t": "9", "tests/b.t": "1", "tests/c.t": "2", "tests/d.t": "3"}
+BY_COUNT = {"test:1": ["tests/a.t", "tests/c.t"], "test:2": ["tests/b.t", "tests/d.t"]}
+BY_TIME = {"test:1": ["tests/a.t"], "test:2": ["tests/b.t", "tests/c.t", "tests/d.t"]}
+
+
+async def shares_of(run: Ended) -> dict[str, list[str]]:
+    jobs = [name for name, task in run.tasks.items() if task["leg_of"] and task["state"] != "skipped"]
+    return {name: (await run.get(f"logs?task={name}")).splitlines() for name in jobs}
+
+
+async def test_only_the_default_branch_supplies_timings_and_a_retry_keeps_its_shares(tmp_path: Path) -> None:
+    async with a_site(tmp_path, TIMED) as site:
+        first = await site.push(FILES)
+        assert (first.shown["state"], await shares_of(first)) == ("succeeded", BY_COUNT)
+        assert await shares_of(await site.push_from_fork(7, {"tests/b.t": "100"})) == BY_TIME
+        site.watched.tree.git("switch", "-c", "topic")
+        assert await shares_of(await site.push({"tests/c.t": "100"})) == BY_TIME
+        renamed = await site.push({"tests/d.t": None, "tests/new one.t": "1"})
+        assert (await shares_of(renamed))["test:2"] == ["tests/b.t", "tests/c.t", "tests/new one.t"]
+        assert await shares_of(await first.retry()) == BY_COUNT
+
+
+async def test_new_timings_cost_no_hits_and_another_partition_gets_none(tmp_path: Path) -> None:
+    async with a_site(tmp_path, f"{TIMED}    reuse: {{paths: tests}}\n") as site:
+        await site.push(FILES)
+        assert (await site.push({"README": "1"})).hits == ["test:1", "test:2"]
+        assert await shares_of(await site.push({"tests/helper": "1"})) == BY_TIME
+        assert (await site.push({"tests/helper": None})).hits == ["test:1", "test:2"]
+        more = await site.push({FILE: f"{TIMED}    reuse: {{paths: tests}}\n".replace("jobs: 2", "jobs: 3")})
+        assert (more.hits, more.miss("test:3")) == ([], "it has no earlier result")
+
+
+async def test_each_combination_of_a_matrix_gets_all_files_and_empty_jobs_are_skipped(tmp_path: Path) -> None:
+    text = TIMED.replace("jobs: 2", "jobs: 3") + "    matrix: {v: [x, y], include: [{v: z}]}\n"
+    async with a_site(tmp_path, text) as site:
+        run = await site.push({"tests/a.t": "1", "tests/b.t": "1"})
+        expected = {f"test:{v},{n}": [f"tests/{file}.t"] for v in "xyz" for n, file in ((1, "a"), (2, "b"))}
+        assert (run.shown["state"], await shares_of(run)) == ("succeeded", expected)
+        assert run.tasks["test:x,3"]["reason"] == "there are fewer files than jobs"
+        titles = {
+            (one["summary"]["split"]["title"], one["summary"]["split"]["jobs"])
+            for one in (await run.get("tests"))["items"]
+        }
+        assert titles == {("test:x", 2), ("test:y", 2), ("test:z", 2)}
+
+
+async def test_a_pattern_with_a_matrix_value_divides_each_package(tmp_path: Path) -> None:
+    text = TIMED.replace("tests/*.t", "{{ .matrix.p }}/*.t") + "    matrix: {p: [api, web]}\n"
+    async with a_site(tmp_path, text + "    reuse: {paths: '{{ .matrix.p }}'}\n") as site:
+        run = await site.push({"api/a.t": "1", "api/b.t": "1", "web/c.t": "1"})
+        assert await shares_of(run) == {"test:api,1": ["api/a.t"], "test:api,2": ["api/b.t"], "test:web,1": ["web/c.t"]}
+        assert (await site.push({"web/d.t": "1"})).hits == ["test:api,1", "test:api,2"]
+
+
+async def test_a_task_fails_if_a_file_would_be_left_out(tmp_path: Path) -> None:
+    async with a_site(tmp_path, TIMED) as site:
+        empty = await site.push({"README": ""})
+        assert empty.tasks["test"]["reason"] == "'tests/*.t' in split.files matches no file of the task's checkout"
+        generated = await site.push(FILES | {FILE: f"{TIMED}      touch tests/made.t\n"})
+        assert "no job runs them: tests/made.t" in generated.tasks["test:1"]["reason"]
+        maker = "    needs: make\n    files: [make.out]\n  make: {run: touch tests/e.t, artifacts: {out: tests/e.t}}\n"
+        downloaded = await site.push({FILE: TIMED + maker})
+        assert "are not those that were divided" in downloaded.tasks["test:2"]["reason"]
+        assert {one.shown["state"] for one in (empty, generated, downloaded)} == {"failed"}
+
+
+def with_pytest(tmp_path: Path, retries: int) -> str:
+    return f"""{HEAD}\
+    split: {{files: 'tests/test_*.py', jobs: 1, retry: failed}}
+    retry: {retries}
+    reports: {{junit: junit.xml}}
+    env: {{MARK: {tmp_path}/mark, PYTEST_DISABLE_PLUGIN_AUTOLOAD: '1'}}
+    run: xargs -t {sys.executable} -m pytest -q --junitxml=junit.xml <"$PISTAGE_SPLIT"
+"""
+
+
+STEADY = "def test_a(): pass\nclass TestB:\n    def test_b(self): pass\n"
+ONCE = """\
+import os
+def test_fine(): pass
+def test_once():
+    if not os.path.exists(mark := os.environ['MARK']):
+        os.mkdir(mark); """
+
+
+async def last_attempt(run: Ended) -> tuple[list[str], dict[str, Any]]:
+    """Return the files that the last command got, and the last report."""
+    commands = [line for line in (await run.get("logs")).splitlines() if "-m pytest" in line]
+    return [word for word in commands[-1].split() if word.endswith(".py")], (await run.get("tests"))["items"][-1][
+        "summary"
+    ]
+
+
+@pytest.mark.parametrize("retries", [1, 0], ids=["automatic", "by a user"])
+async def test_a_retry_runs_only_the_failed_files_and_keeps_the_other_results(tmp_path: Path, retries: int) -> None:
+    async with a_site(tmp_path, with_pytest(tmp_path, retries)) as site:
+        run = first = await site.push({"tests/test_steady.py": STEADY, "tests/test_flaky.py": f"{ONCE}assert 0\n"})
+        if not retries:
+            assert len((await last_attempt(await first.retry(**{"from": "test"})))[0]) == 2
+            run = await first.retry(failed=True)
+        files, report = await last_attempt(run)
+        assert (run.shown["state"], files) == ("succeeded", ["tests/test_flaky.py"])
+        assert (report["tests"]["passed"], report["flaky"]) == (4, ["tests.test_flaky: test_once"])
+
+
+async def test_a_retry_after_a_crash_runs_every_file_despite_a_committed_report(tmp_path: Path) -> None:
+    cases = "<testcase classname='tests.test_flaky'><failure/></testcase><testcase classname='tests.test_steady'/>"
+    files = {"tests/test_steady.py": STEADY, "tests/test_flaky.py": f"{ONCE}os._exit(1)\n"}
+    async with a_site(tmp_path, with_pytest(tmp_path, 1)) as site:
+        run = await site.push(files | {"junit.xml": f"<testsuite>{cases}</testsuite>"})
+        assert (await last_attempt(run))[0] == sorted(files)
+
+
+async def test_an_older_agent_gets_no_job(tmp_path: Path) -> None:
+    older = tuple(set(Feature) - {Feature.SPLIT})
+    async with a_watched(tmp_path, TIMED) as watched, an_agent(watched.api, features=older):
+        watched.tree.commit(FILES)
+        await watched.look()
+        ((run_id,),) = await watched.rows("SELECT id FROM run")
+        shown = await until(lambda: watched.api.run(run_id), 60, is_there=lambda one: one["tasks"][-1]["waiting"])
+        assert "lacks the key split: upgrade it" in shown["tasks"][-1]["waiting"]
+
+
+@pytest.mark.engine
+@pytest.mark.parametrize("runtime", ["docker", "oci", "sandbox"])
+async def test_a_step_of_any_user_reads_its_share(tmp_path: Path, runtime: str) -> None:
+    settings: dict[str, object] = {"runtime": runtime, "ignore_images": True}
+    if runtime != "sandbox":
+        settings = oci_settings() if runtime == "oci" else {"runtime": runtime, "engine": require_engine()}
+    text = TIMED + "    user: '1000'\n" * (runtime != "sandbox")
+    async with a_site(tmp_path, text, **settings) as site:
+        first = await site.push(FILES)
+        assert await shares_of(first) == BY_COUNT, first.tasks["test:1"]["reason"]
+        assert await shares_of(await site.push()) == BY_TIME

@@ -74,6 +74,7 @@ nav:
           - guides/deployments.md
           - guides/debugging.md
           - guides/statistics.md
+          - guides/task-timing.md
   - Operations:
       - Deploy:
           - operations/deployment.md

@@ -7,12 +7,14 @@ import { plain } from '../said.js'
 import { colourOf, stateIcon, wordOf } from '../states.js'
 import { duration, moment } from '../time.js'
 import { listedOf } from './choice.js'
+import { criticalPathView, phaseSpansOf, phaseTableView } from './phases.js'
 import { isHit, savedBy, stateOfTask } from './reuse.js'
 import { endsOf, marksOf, spansOf } from './spans.js'
 
 // How a bar can look, by its class. The legend names those that are drawn.
 const LOOKS = {
-  waiting: 'waiting', starting: 'preparing', 'is-running': 'running', 'is-waiting': 'paused',
+  waiting: 'waiting', starting: 'preparing', overhead: 'setup and cleanup', pull: 'pull', files: 'checkout and artifacts',
+  services: 'services', cache: 'cache', 'is-running': 'running', 'is-waiting': 'paused',
   'is-succeeded': 'succeeded', 'is-failed': 'failed', 'is-skipped': 'cancelled',
 }
 const MARKS = 5
@@ -31,31 +33,35 @@ export function timelineOf(frame, hrefOf) {
     const ends = endsOf(run.tasks)
     const split = new Set(run.tasks.map(({ leg_of: matrix }) => matrix))
     const tasks = run.tasks.filter(({ name }) => !split.has(name)) // its legs stand for a matrix
-    const rows = listedOf(tasks, null, listed).map((task) => ({ task, spans: spansOf(task, ends, begin, now) }))
+    const rows = listedOf(tasks, null, listed).map((task) => ({ task, spans: task.phases?.length ? phaseSpansOf(task) : spansOf(task, ends, begin, now) }))
+    const critical = new Set(tasks.length > 1 ? run.critical_path : [])
+    const path = [...critical].map((name) => tasks.find((task) => task.name === name)).filter(Boolean)
     const drawn = new Set(rows.flatMap(({ spans }) => spans.map(lookOf)))
     const part = (ms) => `${(ms / length) * 100}%`
     const bar = (from, to, props) => h('span', { ...props, style: { left: part(from - begin), width: part(to - from) } })
     return h('div', { key: 'timeline', class: 'sheet timeline' },
+      path.length > 0 && criticalPathView(path, hrefOf),
       h('p', { class: 'legend quiet' },
         Object.entries(LOOKS).map(([look, word]) => drawn.has(look) && h('span', { key: look }, h('span', { class: ['span', look] }), word)),
         rows.some(({ task }) => stepsOf(task).length) && h('span', { key: 'steps' }, h('span', { class: 'step' }), 'steps')),
       h('div', { class: 'axis', 'aria-hidden': 'true' },
         marksOf(length, MARKS).filter((at) => at < 0.92 * length).map((at) => h('span', { key: at, style: { left: part(at) } }, at ? duration(at) : '0'))),
-      h('ol', {}, rows.map(({ task, spans }) => h('li', { key: task.name }, rowView(task, spans, { bar, now, href: hrefOf({ task: task.name }) })))),
+      h('ol', {}, rows.map(({ task, spans }) => h('li', { key: task.name, class: critical.has(task.name) ? 'is-critical' : '' }, rowView(task, spans, { bar, now, href: hrefOf({ task: task.name }) })))),
       tasks.length > rows.length && h('p', {}, `${rows.length} of ${tasks.length} tasks `,
-        h('button', { on: { click: () => { listed += 5 * LISTED; frame.draw() } } }, 'Show more')))
+        h('button', { on: { click: () => { listed += 5 * LISTED; frame.draw() } } }, 'Show more')),
+      phaseTableView(rows.map(({ task }) => task)))
   }
 }
 
 function rowView(task, spans, { bar, now, href }) {
-  const total = (kind) => spans.filter((span) => span.kind === kind).reduce((sum, { from, to }) => sum + to - from, 0)
-  const [waited, ran] = [total('waiting'), total('running')]
+  const total = (isWait) => spans.filter(({ kind }) => (kind === 'waiting') === isWait).reduce((sum, { from, to }) => sum + to - from, 0)
+  const [waited, ran] = [total(true), total(false)]
   const words = [waited >= 1000 && `waited ${duration(waited)}`, ran && `ran ${duration(ran)}`].filter(Boolean).join(', ')
     || (isHit(task) ? `reused, saved ${savedBy([task])}` : task.kept_from ? 'kept from an earlier run' : plain(task.reason || task.waiting))
   return link(href, [
     h('span', { class: 'who' }, stateIcon(stateOfTask(task)), h('bdi', {}, task.name)),
     h('span', { class: 'track' },
-      spans.map((span, at) => bar(span.from, span.to, { key: at, class: ['span', lookOf(span)], title: `${LOOKS[lookOf(span)]}: ${duration(span.to - span.from)}` })),
+      spans.map((span, at) => bar(span.from, span.to, { key: at, class: ['span', lookOf(span)], title: inText`${span.label ?? LOOKS[lookOf(span)]}: ${duration(span.to - span.from)}` })),
       stepsOf(task).map((step, at) => bar(moment(step.started_at), moment(step.finished_at) ?? now, {
         key: `step ${at}`, class: ['step', `is-${colourOf(step.state)}`], title: inText`${step.name}: ${wordOf(step.state)}`,
       }))),

@@ -13,10 +13,10 @@
  * @property {string} reason
  * @property {string?} outcome
  * @property {string?} by
- * @typedef {Timed & {number: number, steps: Step[], services?: Step[], holds?: Hold[]}} Attempt
+ * @typedef {Timed & {number: number, assigned_at?: string?, steps: Step[], services?: Step[], holds?: Hold[]}} Attempt
  * @typedef {{is_hit: boolean, reason: string, saved_s: number?}} Reuse
  * @typedef {Timed & {name: string, leg_of?: string?, attempts: Attempt[], hold_s?: number, holds?: Hold[], kept_from?: string?,
- *   reuse?: Reuse?}} Task
+ *   reuse?: Reuse?, phases?: {name: string, duration_s: number, step?: string}[]}} Task
  * @typedef {{by: string[], run: string, task: string}} Debugged
  * @typedef {{message: string, hint: string?, line: number?, action: string?}} Warning
  * @typedef {Timed & {id: string, name: string, number: number, project: string, tasks: Task[], warnings?: Warning[]}} Run

@@ -223,6 +223,21 @@ async def test_timeline_legend_lists_only_the_colors_in_use(page: Page) -> None:
     await expect(page.get_by_role("region", name="unit", exact=True)).to_be_visible()
 
 
+async def test_timeline_shows_phases_and_the_critical_path(page: Page) -> None:
+    seconds = {"waiting": 1, "pull": 10, "cache_restore": 5, "step": 44.95, "unknown": 0.05}
+    build = made_task("build", phases=[{"name": name, "duration_s": s} for name, s in seconds.items()])
+    await show_run(page, made_run([build, made_task("lint")], critical_path=["build"]), "timeline")
+    await expect(page.locator(".critical-path")).to_have_text("Critical path: build 1m 1s")
+    await expect(page.locator(".is-critical .who")).to_have_text(["build"])
+    await expect(page.locator(".is-critical .span.cache")).to_have_attribute("title", re.compile(r"cache restore.*5s"))
+    table = page.get_by_role("region", name="Time by phase")
+    await expect(table.locator("thead th")).to_have_text(
+        ["task", "waiting", "pull", "cache restore", "steps", "other", "total"]
+    )
+    await expect(table.locator("td")).to_have_text(["1s", "10s", "5s", "45s", "0.05s", "1m 1s"])
+    assert await barriers_of(page) == []
+
+
 async def test_graph_is_shown_above_the_log_only_if_it_is_small(page: Page) -> None:
     alone, pair = [made_task("a"), made_task("b")], [made_task("a"), made_task("b", ["a"])]
     for tasks, on_top, tabs in ((alone, 0, 0), (pair, 1, 1), (tangled(200, 10, seed=3), 0, 1)):

@@ -38,3 +38,10 @@ async def test_cache_that_spans_the_task_is_saved_after_the_last_step_unless_one
     end = await master.run(task(*steps))
     saved = [sorted(master.files.contents(bundle)) for bundle in master.files.caches.values()]
     assert saved == ([["workspace/packages/one", "workspace/packages/two"]] if last == "true" else []), end
+
+
+async def test_cache_is_saved_after_its_step_has_finished(master: FakeMaster, start_agent: StartAgent) -> None:
+    await start_agent("host")
+    end = await master.run(task(script("echo 1 >one", cache=Cache(paths=("one",), key="k"))))
+    assert [event.kind for event in master.events[-3:]] == ["step_finished", "cache_stored", "finished"]
+    assert "cache_save" in {name for name, _, _ in end.phases}

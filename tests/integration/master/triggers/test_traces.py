@@ -219,6 +219,21 @@ async def test_unfinished_step_span_ends_with_its_attempt(api: Api, collector: F
             assert step.span.start_time_unix_nano <= step.span.end_time_unix_nano <= task.span.end_time_unix_nano
 
 
+async def test_spans_of_phases_and_steps_cover_a_task(
+    api: Api, collector: FakeReceiver, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(spans, "_PHASE_MIN_MS", 1)
+    async with a_real_agent([api.url], tmp_path):
+        ended = await run(api, "name: Cached\nrun: echo 1 >one\ncache: {paths: [one], key: k}")
+    trace = await trace_of(collector, ended.shown["id"])
+    task = trace / "main"
+    assert "cache save" in {one.span.name for one in task.phases}
+    parts = [one.span for one in (*trace.phases, *task.phases, *task.children)]
+    covered_ms = sum(span.end_time_unix_nano - span.start_time_unix_nano for span in parts) // 10**6
+    totals_ms = sum(ms for key, ms in task.about.items() if key.startswith("pistage.phase."))
+    assert covered_ms == totals_ms == (trace.span.end_time_unix_nano - trace.span.start_time_unix_nano) // 10**6
+
+
 async def test_attempt_moved_to_another_agent_is_traced_without_an_error_or_steps(
     api: Api, collector: FakeReceiver
 ) -> None:

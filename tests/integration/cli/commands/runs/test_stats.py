@@ -12,7 +12,7 @@ RUNS = [{"state": state} for state in ("running", "failed", "succeeded", "succee
 FIGURES = {"runs": RUNS, "success_rate": 2 / 3, "usual_s": 75.0, "change": None}
 CI = FIGURES | {"name": "shop/CI", "branch": "main", "usual_wait_s": 0.5, "next_at": "2030-01-02T03:04:00.000Z"}
 DETAILS = {
-    "tasks": [FIGURES | {"name": "test\x1b[2J", "change": 0.25}],
+    "tasks": [FIGURES | {"name": "test\x1b[2J", "change": 0.25, "phases_s": {"pull": 5, "step": 70}}],
     "more_tasks": 0,
     "slowest_steps": [{"task": "test", "name": "pytest", "usual_s": 60, "cpu_s": None, "memory_bytes": 2048}],
     "flaky_tests": [{"name": "test_clock", "runs": 2, "last_run": {"number": 7}}],
@@ -50,7 +50,12 @@ def test_pipelines_are_listed_and_one_is_shown(pistage: Pistage, capsys: pytest.
     shown = capsys.readouterr().out
     assert shown.startswith(listed)
     assert "\x1b" not in shown
-    for row in ("++x. 67% 1m15s +25%", "1m00s - 2.0 KiB test: pytest", "2 #7 test_clock"):
+    for row in (
+        "++x. 67% 1m15s +25%",
+        "1m00s - 2.0 KiB test: pytest",
+        "2 #7 test_clock",
+        "1m15s: pull 5.00s, steps 1m10s",
+    ):
         assert row in " ".join(shown.split())
     assert pistage("stats", "--branch", "main") == 2
 

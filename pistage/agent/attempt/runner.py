@@ -549,7 +549,8 @@ class Runner:
         cases = _CLEANUP if self._steps.has_begun(self._assign.task.body) else NO_CASES
         try:
             async with self._brake.scope(cases=cases):
-                await self._executor.prepare()
+                with self._phases.timed(Phase.SERVICES, applies=self._assign.task.services):  # Docker launches them
+                    await self._executor.prepare()
                 is_new = not self._steps.has_begun(self._assign.task.body)
                 if self._assign.task.needs_engine and not self._steps.has_ended(self._assign.task.body):
                     await all_of((self._provide(is_new=is_new), self._start_engine(is_new=is_new)))

@@ -217,7 +217,7 @@ async def a_pistage(
 # --- the peers --------------------------------------------------------------------------------------------------------
 
 
-def _at_home(directory: Path) -> dict[str, str]:
+def at_home(directory: Path) -> dict[str, str]:
     """The environment of a peer: none of this user's settings, and no file outside `directory`."""
     kept = {key: os.environ[key] for key in ("PATH", "DOCKER_HOST") if key in os.environ}
     return kept | {"HOME": str(directory), "TMPDIR": str(directory), "SHELL": "/bin/sh"}
@@ -239,7 +239,7 @@ class Dagu(Servers, Served):
         settings |= {"HOST": "127.0.0.1", "PORT": self.ports[0], "COORDINATOR_PORT": self.ports[1]}
         settings |= {"COORDINATOR_HOST": "127.0.0.1", "COORDINATOR_ADVERTISE": "127.0.0.1"}
         settings |= {"SCHEDULER_PORT": 0, "COORDINATOR_HEALTH_PORT": 0}  # none: they would listen on all addresses
-        return _at_home(self.directory) | {f"DAGU_{key}": str(value) for key, value in settings.items()}
+        return at_home(self.directory) | {f"DAGU_{key}": str(value) for key, value in settings.items()}
 
     def command(self, node: int) -> list[str]:
         return [self._program, "start-all"]
@@ -313,5 +313,5 @@ class Woodpecker:
         file = self._directory / "work.yaml"
         file.write_text(json.dumps({"when": [{"event": "manual"}], "steps": steps}))
         how = ["--backend-engine", "docker" if work.image else "local", "--pipeline-event", "manual"]
-        environ = _at_home(self._directory) | {"WOODPECKER_DISABLE_UPDATE_CHECK": "true"}
+        environ = at_home(self._directory) | {"WOODPECKER_DISABLE_UPDATE_CHECK": "true"}
         return time_command([self._program, "exec", *how, str(file)], environ, self._directory)[0]

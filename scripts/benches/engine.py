@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from subprocess import PIPE
 
 import aiodocker
 import aiohttp
@@ -35,3 +36,12 @@ async def docker(*words: str) -> None:
     process = await asyncio.create_subprocess_exec("docker", *words, stdout=asyncio.subprocess.DEVNULL)
     if await process.wait():
         raise SystemExit(f"docker {words[0]} failed: scripts/engine starts an engine and makes its images")
+
+
+async def output_of(*words: str, env: dict[str, str] | None = None) -> str:
+    """Run a command and return its standard output. Exit if it fails."""
+    process = await asyncio.create_subprocess_exec(*words, env=env, stdout=PIPE, stderr=PIPE)
+    output, errors = (one.decode(errors="replace").strip() for one in await process.communicate())
+    if process.returncode:
+        raise SystemExit(f"{words[0]} exited with {process.returncode}:\n{output[-2000:]}\n{errors[-2000:]}")
+    return output

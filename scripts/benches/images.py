@@ -18,14 +18,14 @@ from pathlib import Path
 from typing import Any
 
 from benches.contestants import SHELL, ServedPistage, a_master
-from benches.engine import docker
+from benches.engine import docker, output_of
 from benches.groups import TOKEN, an_agent, free_ports, running
 from benches.load import ask, request, spread
 from benches.logs_cluster import IMAGE
 from benches.programs import own_program
 from benches.rounds import add_parts, in_turn, show, timed
 
-_ENGINE = "docker:28-dind"
+ENGINE = "docker:28-dind"
 #: A service with two stages, 40 MB of dependencies and 500 source files. The files are the same every time.
 _PROJECT = f"""
 mkdir -p /workspace/src; cd /workspace; seq 300 >packages.lock
@@ -74,10 +74,14 @@ async def measure(directory: Path, arguments: argparse.Namespace) -> None:
             if "docker" in arguments.parts:
                 await _measure_docker(served, arguments.n)
     finally:
-        for agent_id in (directory / "agent").rglob("id"):
-            label = f"label=pistage.layers={agent_id.read_text().strip()}"
-            for volume in _output("docker", "volume", "ls", "--quiet", "--filter", label).split():
-                await docker("volume", "rm", volume)
+        await remove_layer_caches(directory / "agent")
+
+
+async def remove_layer_caches(agent_directory: Path) -> None:
+    for agent_id in agent_directory.rglob("id"):
+        label = f"label=pistage.layers={agent_id.read_text().strip()}"
+        for volume in (await output_of("docker", "volume", "ls", "--quiet", "--filter", label)).split():
+            await docker("volume", "rm", volume)
 
 
 async def _measure_build(directory: Path, served: ServedPistage, rounds: int) -> None:
@@ -95,7 +99,7 @@ async def _measure_build(directory: Path, served: ServedPistage, rounds: int) ->
 
     async with _an_engine(directory) as (name, pid):
         inside = ("nsenter", "--net", f"--target={pid}")
-        with _a_registry(directory / "own", port, *inside), _a_registry(directory / "agents", port):
+        with a_registry(directory / "own", port, *inside), a_registry(directory / "agents", port):
             own = partial(docker, "exec", name, "docker", *words, *(f"--tag={tag}" for tag in tags), "/workspace")
             calls = {"own": partial(timed, own), "with": with_build}
             calls["without"] = partial(_seconds, served, {"steps": [{"run": _PROJECT}]})
@@ -108,10 +112,8 @@ async def _measure_build(directory: Path, served: ServedPistage, rounds: int) ->
 
 async def _measure_docker(served: ServedPistage, rounds: int) -> None:
     calls = {
-        "without": partial(_seconds, served, {"image": _ENGINE, "run": "true"}),
-        "docker: true": partial(
-            _seconds, served, {"image": _ENGINE, "docker": True, "run": f"docker run {IMAGE} true"}
-        ),
+        "without": partial(_seconds, served, {"image": ENGINE, "run": "true"}),
+        "docker: true": partial(_seconds, served, {"image": ENGINE, "docker": True, "run": f"docker run {IMAGE} true"}),
     }
     await in_turn(calls, 1)
     times = await in_turn(calls, rounds, pause_s=_PAUSE_S)
@@ -140,18 +142,18 @@ async def _an_engine(directory: Path) -> AsyncIterator[tuple[str, str]]:
     """Start an engine that has the project and its base image. Yield the container's id and process id."""
     await docker("save", "--output", archive := str(directory / "base.tar"), IMAGE)
     start = ("docker", "run", "--detach", "--pull=never", "--network=none", *_RIGHTS, *_UNCONFINED)
-    name = _output(*start, f"--volume={archive}:/base.tar:ro", "--entrypoint=sh", _ENGINE, "-c", _DAEMON)
+    name = await output_of(*start, f"--volume={archive}:/base.tar:ro", "--entrypoint=sh", ENGINE, "-c", _DAEMON)
     try:
         wait = "until docker version >/dev/null 2>&1; do sleep 0.1; done"
         async with asyncio.timeout(120):
             await docker("exec", name, "sh", "-ec", f"{wait}; docker load --input /base.tar; {_PROJECT}")
-        yield name, _output("docker", "inspect", "--format={{.State.Pid}}", name)
+        yield name, await output_of("docker", "inspect", "--format={{.State.Pid}}", name)
     finally:
         await docker("rm", "--force", "--volumes", name)
 
 
 @contextmanager
-def _a_registry(home: Path, port: int, *prefix: str) -> Iterator[None]:
+def a_registry(home: Path, port: int, *prefix: str) -> Iterator[None]:
     """Run an open registry on loopback. It starts long before a first build pushes to it."""
     home.mkdir()
     storage = {"filesystem": {"rootdirectory": str(home)}}
@@ -164,7 +166,3 @@ def _a_registry(home: Path, port: int, *prefix: str) -> Iterator[None]:
             yield
         finally:
             process.terminate()
-
-
-def _output(*words: str) -> str:
-    return subprocess.run(words, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()

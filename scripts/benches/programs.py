@@ -38,7 +38,7 @@ def earlier_program(arguments: argparse.Namespace) -> Path:
     words = ["rev-parse", "--verify", "--quiet", "--end-of-options", f"{commit}^{{commit}}"]
     if not (whole := subprocess.run([*git, *words], stdout=subprocess.PIPE, text=True, check=False).stdout.strip()):
         raise SystemExit(f"--against: this repository has no commit {commit}; fetch it, or use --against-program")
-    home = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "pistage-bench" / whole
+    home = cache_directory() / whole
     if not home.exists():
         home.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=home.parent) as scratch:
@@ -49,6 +49,10 @@ def earlier_program(arguments: argparse.Namespace) -> Path:
     if not (home / "launcher" / "build.py").exists():
         raise SystemExit(f"--against: {commit} has no single executable; install it, and use --against-program")
     return built if (built := home / "dist" / "pistage").exists() else _build(home)
+
+
+def cache_directory() -> Path:
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "pistage-bench"
 
 
 def find_program(named: str, source: str) -> Path:

@@ -8,8 +8,9 @@ from pathlib import PurePosixPath
 
 from pistage.core.bounded_cache import compile_regex
 from pistage.core.paths.filters import expression_of_list
+from pistage.core.plans.env_vars import variable_of
 from pistage.core.plans.plan import Context, Step, Task
-from pistage.core.reuse.obstacles import RUN_VARIABLE
+from pistage.core.reuse.obstacles import PARAMETER_VARIABLE, RUN_VARIABLE
 from pistage.core.values.nodes import shortened
 
 _MISSING = re.compile(
@@ -81,6 +82,8 @@ def of_reuse(task: Task, step: Step, last_words: str) -> str:
         return ""
     if (found := RUN_VARIABLE.search(last_words)) is not None:
         return f"a task with 'reuse' has no {found[0]}: pass a value in with 'env', or use it in a later task"
+    if absent := set(PARAMETER_VARIABLE.findall(last_words)) - {variable_of(one.name) for one in step.parameters}:
+        return f"{min(absent)} is not set: if the task has reuse.parameters, add the parameter there"
     if task.checkout is None:
         return ""
     if _NEEDS_GIT.search(last_words):

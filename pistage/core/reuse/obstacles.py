@@ -7,16 +7,18 @@ into its reuse key, such as a mounted volume.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from pistage.core.plans.compat import is_fact_of_run
 from pistage.core.plans.env_files import texts_in
+from pistage.core.plans.env_vars import PARAMETER_PREFIX, variable_of
 from pistage.core.plans.plan import PROVIDER_TOKEN, Step, Task
 from pistage.core.plans.secrets import ID_TOKEN
 
 #: The predefined variables that a task with `reuse` does not get.
 RUN_VARIABLE: Final = re.compile(r"PISTAGE_(?:(?:RUN|GIT)_\w+|ATTEMPT|FENCE|AGENT)")
+PARAMETER_VARIABLE: Final = re.compile(rf"\b{PARAMETER_PREFIX}[A-Z0-9_]+")
 _VARIABLE: Final = re.compile(r"\b(?:PISTAGE|GITHUB|GITLAB|CI)_[A-Z_]+\b")
 _COMMENT: Final = re.compile(r"^[ \t]*#.*", re.MULTILINE)
 _APART: Final = "move that to a task without 'reuse', and pass files to it as artifacts"
@@ -62,6 +64,15 @@ def obstacle_of_action(name: str) -> Obstacle:
     effects.
     """
     return Obstacle(f"the action '{name}' has effects, which a reused result would skip", _APART)
+
+
+def absent_parameters(task: Task, names: Iterable[str]) -> list[str]:
+    """Return the variables of parameters that a task's own steps read, but that `reuse.parameters` leaves out."""
+    given, found = set(map(variable_of, names)), set[str]()
+    for step in (one for one in task.steps() if one.action is None):
+        named = {name for text in texts_in(step) for name in PARAMETER_VARIABLE.findall(_COMMENT.sub("", text))}
+        found |= named - given - {variable_of(one.name) for one in step.parameters}
+    return sorted(found)
 
 
 def absent_variables(step: Step) -> Iterator[str]:

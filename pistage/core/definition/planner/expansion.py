@@ -250,6 +250,7 @@ class Expander(Mutable, kw_only=False):
             spot.task.add_services(settings.services, report, step.node)
             spot.task.add_constraints(own.constraints, _with(use.conditions, verdict))
         reactions = use.reactions.over(self._reactions(step, scope, use))
+        exported, inherited = (spot.task.exported(one, use.scope) for one in (scope, use.scope))
         made = Step(
             id=spot.task.next_id(),
             name=step.name or (title_of(step.node) if program is not None else None) or "",
@@ -260,7 +261,7 @@ class Expander(Mutable, kw_only=False):
             command=self._words(step, "command", scope, use),
             env=settings.env,
             secrets=tuple(settings.secrets.values()),
-            parameters=self.renderer.parameters(scope, report, step.node),
+            parameters=self.renderer.parameters(exported, report, step.node),
             timeout_s=settings.timeout_s,
             when=verdict.when or When.SUCCESS,
             skip_reason=use.skip_reason or verdict.skip_reason,
@@ -279,8 +280,8 @@ class Expander(Mutable, kw_only=False):
             **settings.fields_of(Step),
         )
         made = made if made.name else replace(made, name=default_name(made))
-        made = spot.task.sharing(made, self.renderer.parameters(use.scope, report, step.node), report, step.node)
-        made = self.renderer.hide_secrets(made, scope)
+        made = spot.task.sharing(made, self.renderer.parameters(inherited, report, step.node), report, step.node)
+        made = self.renderer.hide_secrets(made, exported)
         made = spot.task.add_late_values(made, _with(use.conditions, verdict))
         self.budget.spend_step(made, report, step.node)
         return made, NO_CONTAINER if build else PreviousContainer(context=context)

@@ -45,7 +45,7 @@ from pistage.core.definition.readers.plugin_settings import plugin_settings
 from pistage.core.definition.readers.retries import check_growth
 from pistage.core.definition.readers.schedules import crontab_field
 from pistage.core.definition.readers.storage import declared_networks, declared_volumes, directory_field
-from pistage.core.definition.repository.reuse import with_reuse
+from pistage.core.definition.repository.reuse import parameter_names, with_reuse
 from pistage.core.definition.templates.parameter_checks import check_names
 from pistage.core.definition.templates.rendering import LATE_IN_SERVICES, Renderer, with_each_service
 from pistage.core.definition.templates.runtime_expressions import RuntimeNames, RuntimeString, names_of_group
@@ -181,7 +181,7 @@ class _Pipeline(Frozen, kw_only=False):
         has_plugin = any(isinstance(step, MapNode) and step.get("settings") is not None for step in _items(node))
         own = own if own.workspace or not has_plugin else replace(own, workspace=Workspace.SHARED)
         own = replace(own, workspace=workspace_with_files(own.workspace, _files_of(node), report))
-        builder = TaskBuilder(self.budget)
+        builder = TaskBuilder(self.budget, parameter_names=parameter_names(node.get("reuse"), self.given, report))
         builder.add_constraints(own.constraints)
         builder.add_approval(self._approval(node, late), report, node)
         builder.add_environment(deploys_field(report, node.get("deploys")), report, node)
@@ -222,7 +222,8 @@ class _Pipeline(Frozen, kw_only=False):
         kept = self._files_reader().of_group(node.get("artifacts"), node.get("files"), node.get("reports"), needed)
         late_values = (*task.late, *kept.late)
         task = replace(task, artifacts=kept.artifacts, files=kept.files, reports=kept.reports, late=late_values)
-        return with_reuse(task, node.get("reuse"), self.report)
+        names = parameter_names(node.get("reuse"), self.given, self.report)
+        return with_reuse(task, node.get("reuse"), self.report, parameters=names)
 
     def _approval(self, node: MapNode, late: RuntimeNames | None) -> Approval | None:
         def render(message: Node) -> Node | None:
@@ -280,7 +281,7 @@ class _Pipeline(Frozen, kw_only=False):
             command=command_line_field(report, node.get("command"), "command"),
             env=env,
             secrets=tuple((without(settings.secrets, env) | dict(plugin.secrets)).values()),
-            parameters=self.renderer.parameters(self.given, report, node),
+            parameters=self.renderer.parameters(exported := builder.exported(self.given, self.given), report, node),
             workdir=directory_field(report, node.get("workingDir"), "workingDir") or "/workspace",
             timeout_s=own.timeout_s,
             when=_when(node, report),
@@ -292,7 +293,7 @@ class _Pipeline(Frozen, kw_only=False):
             **settings.fields_of(Step),
         )
         made = builder.sharing(made, made.parameters, report, node)
-        made = self.renderer.hide_secrets(made, self.given)
+        made = self.renderer.hide_secrets(made, exported)
         made = builder.add_late_values(made, ())
         self.budget.spend_step(made, report, node)
         return made

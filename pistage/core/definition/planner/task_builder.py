@@ -12,6 +12,7 @@ from pistage.core.definition.keys.settings import SharedSettings
 from pistage.core.definition.readers.agent_labels import RuntimeConstraint
 from pistage.core.definition.readers.artifacts_and_caches import runtime_patterns
 from pistage.core.definition.templates.runtime_expressions import RuntimeString
+from pistage.core.definition.templates.scope import Scope
 from pistage.core.demand import constraint_text
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.artifacts_and_caches import Cache
@@ -133,6 +134,7 @@ class TaskBuilder(Mutable, kw_only=False):
     artifacts: frozenset[str] = frozenset()
     has_reports: bool = False
     has_reuse: bool = False
+    parameter_names: frozenset[str] | None = None  # from `reuse.parameters`
     has_docker: bool = False  # the task or one of its actions has `docker: true`
     actions_with_effects: list[str] = field(default_factory=list)  # called actions that declare `effects`
     todos: list[str] = field(default_factory=list)  # of the task and of the files that it calls
@@ -148,6 +150,7 @@ class TaskBuilder(Mutable, kw_only=False):
     _approval: Approval | None = None
     _deploys: str | None = None
     _steps: int = 0
+    _named: Scope | None = None  # kept, because steps share parameters only if they have the same scope
     _conditional: list[tuple[_Constraints, tuple[RuntimeString, ...]]] = field(default_factory=list)
 
     @property
@@ -159,6 +162,21 @@ class TaskBuilder(Mutable, kw_only=False):
         """Allocate the id of the next step: "1", "2", … in file order."""
         self._steps += 1
         return str(self._steps)
+
+    def exported(self, scope: Scope, of_file: Scope) -> Scope:
+        """Return the part of a step's `scope` that becomes its parameters.
+
+        `reuse.parameters` limits what the step inherits from the root file's scope, `of_file`. What `with` passes to
+        the step or to an action is never removed.
+        """
+        if (names := self.parameter_names) is None or not scope.is_root:
+            return scope
+        if self._named is None:
+            self._named = replace(
+                of_file, entries={name: one for name, one in of_file.entries.items() if name in names}
+            )
+        own = {name: one for name, one in scope.entries.items() if one is not of_file.entries.get(name)}
+        return self._named.with_entries(own)
 
     def sharing(self, step: Step, around: tuple[Parameter, ...], report: DocumentReport, at: SourcePosition) -> Step:
         """Return `step` without the parameters that all steps of its task share, and store those on the task.

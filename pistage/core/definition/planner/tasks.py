@@ -41,7 +41,7 @@ from pistage.core.definition.repository.checkouts import checkout_field
 from pistage.core.definition.repository.files import run_name
 from pistage.core.definition.repository.filters import ChangedFiles, NameFilter
 from pistage.core.definition.repository.job_paths import check_job_paths
-from pistage.core.definition.repository.reuse import with_reuse
+from pistage.core.definition.repository.reuse import parameter_names, with_reuse
 from pistage.core.definition.repository.splits import with_split
 from pistage.core.definition.source.library import Library
 from pistage.core.definition.source.parsing import Definition, TaskSource
@@ -259,6 +259,7 @@ def _task(
         artifacts=names_of_artifacts(group.artifacts),
         has_reports=group.reports is not None,
         has_reuse=group.reuse is not None,
+        parameter_names=parameter_names(group.reuse, use.scope, use.definition.report),
         checkout=_checkout(use.definition, group, expander.library),
         retry=Retry() if use.definition.events is None else WITHOUT_FAILURES,
         takes_matrix=bool(group.has_matrix_of_action),
@@ -306,17 +307,20 @@ def _task(
     )
     task = with_engine(task, settings.workspace, use.definition.report, group.node)
     _check_containers(task, group, expanded.image, expander.renderer, use.definition.report)
-    return _with_files(task, group, expander, use.definition.report, builder.actions_with_effects)
+    return _with_files(task, group, expander, use.definition.report, builder)
 
 
 def _with_files(
-    task: Task, group: TaskSource, expander: Expander, report: DocumentReport, effects: Sequence[str]
+    task: Task, group: TaskSource, expander: Expander, report: DocumentReport, builder: TaskBuilder
 ) -> Task:
     """Check the task's `paths`, and read its `reuse` and `split`. All may use the values of its matrix."""
     knows_matrix = expander.renderer.is_strict or not (expander.renderer.needed or expander.library.missing)
     if group.paths is not None and knows_matrix:
         check_job_paths(task, group.paths.patterns, "paths", group.node, report)
-    task = with_reuse(task, group.reuse, report, actions_with_effects=effects, knows_matrix=knows_matrix)
+    effects, names = builder.actions_with_effects, builder.parameter_names
+    task = with_reuse(
+        task, group.reuse, report, actions_with_effects=effects, knows_matrix=knows_matrix, parameters=names
+    )
     around = task.matrix or Matrix(lists=(), max_parallel=group.max_parallel, fail_fast=group.fail_fast)
     made = with_split(task, group.split, around, report, is_run=expander.renderer.is_strict)
     if made.split is not None and knows_matrix:

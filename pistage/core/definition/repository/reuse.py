@@ -11,12 +11,13 @@ from typing import Final
 
 from pistage.core.definition.document import schemas
 from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
-from pistage.core.definition.document.fields import check_keys, wrong_kind
+from pistage.core.definition.document.fields import check_keys, list_field, wrong_kind
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.readers.artifacts_and_caches import retention_field
 from pistage.core.definition.repository.filter_warnings import check_paths
 from pistage.core.definition.repository.filters import patterns_schema, task_paths_field
 from pistage.core.definition.repository.job_paths import check_job_paths
+from pistage.core.definition.templates.scope import Scope
 from pistage.core.definition.templates.template import is_template
 from pistage.core.paths.filters import expression_of_list
 from pistage.core.paths.matrix_values import MATRIX_VALUE, has_matrix_values
@@ -24,7 +25,7 @@ from pistage.core.paths.selection import root_of
 from pistage.core.plans.plan import Task
 from pistage.core.plans.reuse import Reuse
 from pistage.core.plans.runtime_expressions import LateKind, LateText, LateValue
-from pistage.core.reuse.obstacles import absent_variables, obstacle_of_action, obstacles_of
+from pistage.core.reuse.obstacles import absent_parameters, absent_variables, obstacle_of_action, obstacles_of
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, is_true, shortened
 from pistage.core.values.scalars import ScalarKind
 from pistage.value import replace
@@ -32,6 +33,11 @@ from pistage.value import replace
 REUSE: Final = level_of(
     "reuse",
     KeySpec("paths", "The only files that the task gets; all by default. `!` excludes files.", patterns_schema()),
+    KeySpec(
+        "parameters",
+        "The only parameters of the run and the file that its steps get as variables; all by default.",
+        schemas.list_of(schemas.text()),
+    ),
     KeySpec("for", "How long a result can be reused: a duration, or forever; 7d by default.", schemas.lasting()),
 )
 _PASS_IN: Final = "pass a value in, as in env: {COMMIT: '{{ .git.commit }}'}, or use the variable in a later task"
@@ -41,6 +47,22 @@ def reuse_schema() -> Schema:
     return schemas.any_of(schemas.boolean(), schemas.mapping(REUSE))
 
 
+def parameter_names(node: Node | None, scope: Scope, report: DocumentReport) -> frozenset[str] | None:
+    """Read `reuse.parameters` from the value of `reuse`. Return None if the task gets all parameters."""
+    if not isinstance(node, MapNode) or (written := node.get("parameters")) is None:
+        return None
+    names = set()
+    for item in list_field(report, written, "reuse.parameters", "a list of names, which may be empty"):
+        if not isinstance(item, ScalarNode) or is_template(item.text):
+            wrong_kind(report, item, "an item of reuse.parameters", "a name", "for example, write parameters: [mode]")
+        elif item.text not in scope.entries and not scope.may_take(item.text):
+            message = f"reuse.parameters names '{shortened(item.text, 40)}', which the file does not have"
+            report.error(item, "unknown-name", message, "declare it in 'inputs', or remove it")
+        else:
+            names.add(item.text)
+    return frozenset(names)
+
+
 def with_reuse(
     task: Task,
     node: Node | None,
@@ -48,11 +70,13 @@ def with_reuse(
     *,
     actions_with_effects: Sequence[str] = (),
     knows_matrix: bool = True,
+    parameters: frozenset[str] | None = None,
 ) -> Task:
     """Return `task` with its `reuse` setting, which lets a run use an earlier result instead of running the task.
 
     `node` is the value of the `reuse` key. Report an error if the task is not suitable for reuse. In lint,
-    `knows_matrix` is false if the matrix may depend on a parameter or an action that is missing.
+    `knows_matrix` is false if the matrix may depend on a parameter or an action that is missing. `parameters` is
+    the result of `parameter_names`.
     """
     if node is None or (reuse := _reuse_field(report, node)) is None:
         return task
@@ -68,6 +92,9 @@ def with_reuse(
     for variable in dict.fromkeys(one for step in task.steps() for one in absent_variables(step)):
         message = f"the task '{name}' reads {variable}, which is not set in a task with 'reuse'"
         report.error(node, "not-reusable", message, _PASS_IN)
+    for variable in () if parameters is None else absent_parameters(task, parameters):
+        message = f"the task '{name}' reads {shortened(variable)}, which is not in its reuse.parameters"
+        report.error(node, "not-reusable", message, "add the parameter's name to the list")
     if isinstance(node, MapNode) and (paths := node.get("paths")) is not None:
         _check_files(task, reuse, paths, report)
         if knows_matrix:

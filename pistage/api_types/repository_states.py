@@ -79,6 +79,7 @@ class RepositoryState(TypedDict, total=False):
     # Git provider logins whose runs are untrusted; a strict project adds Dependabot and Renovate.
     untrusted_authors: list[str]
     token_write: list[str]  # the permissions with which provider tokens may write
+    reuse_merged: bool  # the default branch accepts results of merged pull requests
     owner: str
     # Why the repository is stopped (its owner lost access), and how to take it over; "" if it is not stopped.
     stopped: str

@@ -81,6 +81,7 @@ from pistage.master.reuse import releases
 from pistage.master.reuse.contents import ContentDigests
 from pistage.master.reuse.images import ImageCheck
 from pistage.master.reuse.lookups import TagLookups
+from pistage.master.reuse.merges import MergeSources
 from pistage.master.reuse.reuser import ReuseDecider
 from pistage.master.secrets.cluster_key import ClusterKey, read_cluster_keys
 from pistage.master.secrets.credentials import Credentials
@@ -308,7 +309,8 @@ class Master:
     def _reuser(self, context: ApiContext, contents: ContentDigests) -> ReuseDecider:
         lookups = TagLookups(context.replica, context.secrets, context.audit)
         image_check = partial(ImageCheck, context.sessions, is_personal=self._takes_working_trees, lookups=lookups)
-        return ReuseDecider(context.replica, contents, image_check)
+        merges = MergeSources(context.remotes.at_forge, context.watcher.history_of)
+        return ReuseDecider(context.replica, contents, image_check, merges)
 
     def _key_proofs(self) -> tuple[str, ...]:
         """Return, for each cluster key, a value that proves to other masters that this master has the key.

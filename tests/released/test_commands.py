@@ -27,7 +27,7 @@ ADDED[6] = {
 }
 ADDED[6] |= {"rule.environments", "rule.environment_ids"}
 ADDED[6] |= {"tasks.unchanged_since", "repository.token_write"}
-ADDED[6] |= {"tasks.unchanged_jobs"}
+ADDED[6] |= {"tasks.unchanged_jobs", "repository.reuses_merged", "decisions.is_merged"}
 ADDED[6] |= {"contexts.pull", "services.pull", "decisions.notes"}
 ADDED[6] |= {"tasks.has_docker", "children[step].build", "cache.spans_task"}
 ADDED[6] |= {f"events[image_resolved].{name}" for name in ("at", "attempt_id", "fence", "name", "digest", "is_shared")}

@@ -80,12 +80,8 @@ def of_reuse(task: Task, step: Step, last_words: str) -> str:
     """
     if task.reuse is None:
         return ""
-    if (found := RUN_VARIABLE.search(last_words)) is not None:
-        return f"a task with 'reuse' has no {found[0]}: pass a value in with 'env', or use it in a later task"
-    if absent := set(PARAMETER_VARIABLE.findall(last_words)) - {variable_of(one.name) for one in step.parameters}:
-        return f"{min(absent)} is not set: if the task has reuse.parameters, add the parameter there"
-    if task.checkout is None:
-        return ""
+    if (hint := _of_absent_variable(step, last_words)) or task.checkout is None:
+        return hint
     if _NEEDS_GIT.search(last_words):
         return "a task with 'reuse' has no .git: use 'env' to pass in the values that it needs from Git"
     path = PurePosixPath(posixpath.normpath(_missing_file(step, last_words) or "/"))
@@ -96,6 +92,13 @@ def of_reuse(task: Task, step: Step, last_words: str) -> str:
     listed = shortened(", ".join(task.reuse.paths), 100)
     may_lack = task.reuse.paths != ("**",) and _MISSES_SOMETHING.search(last_words)
     return f"the task has only the files of reuse.paths ({listed})" if may_lack else ""
+
+
+def _of_absent_variable(step: Step, last_words: str) -> str:
+    if (found := RUN_VARIABLE.search(last_words)) is not None:
+        return f"a task with 'reuse' has no {found[0]}: pass a value in with 'env', or use it in a later task"
+    absent = set(PARAMETER_VARIABLE.findall(last_words)) - {variable_of(one.name) for one in step.parameters}
+    return f"{min(absent)} is not set: if the task has reuse.parameters, add the parameter there" if absent else ""
 
 
 def _missing_file(step: Step, last_words: str) -> PurePosixPath | None:

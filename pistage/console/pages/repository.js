@@ -121,6 +121,7 @@ const about = (repository) => h('section', { class: 'heads sheet', 'aria-label':
   ['Untrusted branches', repository.untrusted_branches?.map(apart).join(', ')],
   ['Untrusted authors', repository.untrusted_authors?.map(apart).join(', ')],
   ['Provider tokens may write', repository.token_write?.join(', ')],
+  ['Default branch reuses', repository.reuse_merged ? 'results of merged pull requests' : undefined],
   ['Added', [inParts`by ${personOf(repository.owner)}, `, time(repository.created_at)]],
 ]))
 

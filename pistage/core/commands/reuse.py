@@ -34,6 +34,7 @@ class ReuseDecision(Frozen):
     patterns: Annotated[tuple[str, ...], Since(6)] = ()  # the `reuse.paths` patterns that select files
     failure: Annotated[str, Since(6)] = ""
     notes: Annotated[tuple[str, ...], Since(6)] = ()  # added to the run if the result is reused
+    is_merged: Annotated[bool, Since(6)] = False  # the leader has proven that `source_id` is of a merged pull request
 
 
 class DecideReuse(Tagged, tag="decide_reuse", since=5):

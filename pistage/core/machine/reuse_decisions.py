@@ -72,6 +72,8 @@ def _take_result(tx: Transaction, task: TaskKey, decision: c.ReuseDecision) -> b
     Return False if the result was deleted or this run may not read it.
     """
     about = {"run_id": task.run_id, "position": task.position, "at": tx.at}
+    if decision.is_merged:
+        task_results.accept_merged(tx, task.run_id, decision.key, decision.source_id)
     for source_id, source_position, title in tx.db.execute(REUSABLE, (task.run_id, decision.key, tx.at)).fetchall():
         if source_id == decision.source_id:
             details.unpack(tx.db, source_id)

@@ -893,6 +893,7 @@ CREATE TABLE head (
   skips TEXT, -- JSON: the files that need no run, each with the run that it relies on or ''; NULL if unknown
   causes TEXT, -- JSON of the Causes of its commit; NULL if the commit did not arrive through a ref update
   created_at INTEGER, -- tells the ref from earlier ones with its name; NULL if it has not moved since version 6
+  may_have_caches INTEGER NOT NULL DEFAULT 1, -- 0 if no run has stored a cache on the ref since it was created
   PRIMARY KEY (repository_id, ref)
 ) WITHOUT ROWID;
 

@@ -43,6 +43,12 @@ WHERE (task_result.repository_id, ref, file) = (:repository_id, :ref, :file) AND
 AND :retry_of NOT IN (run.id, COALESCE(retry_of, ''))
 """
 _POSITIONS: Final = "SELECT name, position FROM task WHERE run_id = ? AND leg_of IS NULL"
+#: The prefix of the pseudo-ref that holds a second record of a result, which the default branch may accept once the
+#: pull request is merged. No run reads it directly, and it outlives the real ref, which a merge usually deletes.
+IF_MERGED: Final = "if-merged:"
+_REUSES_MERGED: Final = """
+(SELECT json_extract(spec, '$.reuses_merged') FROM repository WHERE repository.id = result.repository_id)
+"""
 #: SQL expression: whether the run `reader` may reuse `result`, which the run `source` stored. The result must be from
 #: the reader's own ref or from the default branch. The source must also be older than the reader, or two runs could
 #: block each other's deletion forever.
@@ -51,6 +57,7 @@ result.key != '' AND source.debugged IS NULL AND source.project = reader.project
 AND result.repository_id = COALESCE(reader.repository_id, '')
 AND result.ref IN (IIF(reader.repository_id IS NULL, '', reader.git_ref),
                    (SELECT '{BRANCHES}' || default_branch FROM repository WHERE id = reader.repository_id))
+AND (result.ref IN ('', source.git_ref) OR {_REUSES_MERGED})
 """
 #: Selects the run, position and title of the results that run ?1 may reuse for key ?2 at time ?3, newest first.
 REUSABLE: Final = f"""
@@ -59,6 +66,37 @@ FROM run AS reader CROSS JOIN task_result AS result INDEXED BY task_result_by_ke
 CROSS JOIN run AS source ON source.id = result.run_id
 WHERE reader.id = ?1 AND result.key = ?2 AND result.until > ?3 AND {IS_READABLE}
 ORDER BY result.until DESC, result.ref
+"""
+#: SQL clauses: the results for key ?2 at time ?3 that run ?1 may accept if their pull request was merged.
+IF_MERGED_RESULTS: Final = f"""
+FROM run AS reader JOIN repository ON repository.id = reader.repository_id
+CROSS JOIN task_result AS result INDEXED BY task_result_by_key CROSS JOIN run AS source ON source.id = result.run_id
+WHERE reader.id = ?1 AND result.key = ?2 AND result.key != '' AND ?3 < result.until AND {_REUSES_MERGED}
+AND reader.git_ref = '{BRANCHES}' || repository.default_branch AND reader.is_untrusted IS NULL
+AND (result.repository_id, result.ref) = (repository.id, '{IF_MERGED}' || source.git_ref)
+AND source.debugged IS NULL AND result.run_id < reader.id
+"""
+_COPY: Final = """
+INSERT OR REPLACE INTO task_result
+  (repository_id, ref, file, task, key, until, run_id, position, commit_id, definitions, files_key, finished_at,
+   agent_id)
+SELECT result.repository_id, {ref}, result.file, result.task, result.key, result.until, result.run_id, result.position,
+  '', '[]', result.files_key, result.finished_at, result.agent_id
+"""
+_ACCEPT: Final = f"{_COPY.format(ref='reader.git_ref')} {IF_MERGED_RESULTS} AND result.run_id = ?4"
+# Only a verdict is offered. A cache that the ref has stored may come from a commit that is never merged, and may since
+# have been replaced or deleted. A run that is older than its ref may have restored such a cache of the former ref.
+_OFFER: Final = f"""{_COPY.format(ref=f"'{IF_MERGED}' || result.ref")}
+FROM task JOIN run ON run.id = task.run_id JOIN repository ON repository.id = run.repository_id
+JOIN task AS planned ON planned.run_id = task.run_id AND planned.position = COALESCE(task.leg_of, task.position)
+JOIN head ON (head.repository_id, head.ref) = (run.repository_id, run.git_ref)
+CROSS JOIN task_result AS result ON (result.repository_id, result.ref, result.file, result.task, result.key)
+ = (run.repository_id, run.git_ref, run.name, task.name, ?3)
+WHERE task.run_id = ?1 AND task.position = ?2 AND {_REUSES_MERGED} AND run.git_event IN ('push', 'pull_request')
+AND run.git_ref != '{BRANCHES}' || repository.default_branch
+AND NOT COALESCE(json_array_length(planned.spec, '$.artifacts'), 0)
+AND NOT COALESCE(json_array_length(planned.spec, '$.outputs'), 0)
+AND NOT (instr(planned.spec, '"cache":{{') AND (head.may_have_caches OR run.created_at < head.created_at))
 """
 #: SQL expression: whether a step of `task` failed, even if the task itself passed.
 HAS_FAILED_STEP: Final = "EXISTS (SELECT 1 FROM step WHERE attempt_id = task.attempt_id AND step.state = 'failed')"
@@ -203,6 +241,13 @@ def note_end(tx: Transaction, task: TaskKey, state: State, observed: ObservedInp
     tx.db.execute(_EXPIRED, (*place, tx.at))
     tx.db.execute(_PASSED, (*place, key, min(tx.at + round(for_s * 1000), INSTANT_MAX), *task.id, tx.at))
     tx.db.execute(_IMAGES, (codec.canonical_json(observed.images), *task.id))
+    tx.db.execute(_EXPIRED, (repository_id, IF_MERGED + ref, pipeline, task.name, tx.at))
+    tx.db.execute(_OFFER, (*task.id, key))
+
+
+def accept_merged(tx: Transaction, run_id: str, key: str, source_id: str) -> None:
+    """Give the default branch a result of the merged run `source_id`, if the run `run_id` may still accept it."""
+    tx.db.execute(_ACCEPT, (run_id, key, tx.at, source_id))
 
 
 def forget_key(tx: Transaction, key: str, ref: str) -> int:

@@ -106,6 +106,7 @@ _SHOWN: Final = {
     "repository.untrusted_branches": "untrusted_branches",
     "repository.untrusted_authors": "untrusted_authors",
     "repository.token_write": "token_write",
+    "repository.reuses_merged": "reuse_merged",
 }
 
 

@@ -52,6 +52,8 @@ class MissExplainer:
             why = "it is untrusted" if same["is_untrusted"] else "it was debugged"
         elif self._run.repository is not None and same["git_ref"] not in self._refs:
             why = f"only {ref_text(same['git_ref'])} can reuse that result"
+            if self._run.repository.settings.reuses_merged and self._refs[0] == self._refs[1]:
+                why += ": it is not proven to be merged, or the task has artifacts, outputs or a cache of that ref"
         elif same["has_failed_step"]:
             why = "one of its steps failed"
         elif same["has_failed_attempt"]:

@@ -18,12 +18,13 @@ from pistage.core.commands import DecideReuse, ReuseDecision, versions
 from pistage.core.machine import Outcome
 from pistage.core.model import AgentInfo
 from pistage.core.plans.plan import Plan, Task
-from pistage.errors import PistageError
+from pistage.errors import Code, PistageError
 from pistage.master.consensus.due_work import DueWorkers
 from pistage.master.consensus.replica import Replica
 from pistage.master.reuse.contents import ContentDigests
 from pistage.master.reuse.images import ImageCheck
 from pistage.master.reuse.inputs import DueRun, KeyedTask, KeyMaker, resolved_task
+from pistage.master.reuse.merges import MergeProof, MergeSources
 from pistage.master.reuse.misses import MissExplainer
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import reuse_queries
@@ -32,6 +33,7 @@ from pistage.value import replace
 
 log = logging.getLogger(__name__)
 
+_Found = tuple[str, str, Row]  # see `reuse_queries.result`
 _RUNS_AT_ONCE: Final = 16  # further runs wait while these query Git or an agent
 _TASKS_AT_ONCE: Final = 200
 _COMMAND_BYTES_MAX: Final = limits.MIB  # above this size, the remaining due tasks wait for the next round
@@ -44,7 +46,14 @@ class ReuseDecider:
     still undecided.
     """
 
-    def __init__(self, replica: Replica, contents: ContentDigests, new_image_check: Callable[[], ImageCheck]) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        contents: ContentDigests,
+        new_image_check: Callable[[], ImageCheck],
+        merges: MergeSources,
+    ) -> None:
+        self._merges = merges
         self._replica, self._contents, self._new_image_check = replica, contents, new_image_check
         self._slots = asyncio.Semaphore(_RUNS_AT_ONCE)
         self._has_held = False  # a run with due tasks is waiting for its concurrency group
@@ -79,7 +88,7 @@ class ReuseDecider:
                 if not (due := await reuse_queries.due_tasks(snapshot, run_id, _TASKS_AT_ONCE)):
                     return False
                 run = await _load_run(snapshot, run_id, due)
-            one_round = _Round(self._replica, self._contents, self._new_image_check(), run)
+            one_round = _Round(self._replica, self._contents, self._new_image_check(), run, self._merges)
             decisions, size = [], 0
             for task in due:
                 decisions.append(await one_round.decision(task))
@@ -94,9 +103,12 @@ class _Round:
     result.
     """
 
-    def __init__(self, replica: Replica, contents: ContentDigests, images: ImageCheck, run: DueRun) -> None:
+    def __init__(
+        self, replica: Replica, contents: ContentDigests, images: ImageCheck, run: DueRun, merges: MergeSources
+    ) -> None:
         self._replica, self._contents, self._images, self._run = replica, contents, images, run.row
         self._keys, self._misses = KeyMaker(replica, contents, run), MissExplainer(replica, contents, run)
+        self._proof = MergeProof(merges, run.repository, run.git.commit) if run.repository and run.git else None
 
     async def decision(self, due: Row) -> ReuseDecision:
         """Decide whether a task can reuse an earlier result or has to run.
@@ -116,9 +128,12 @@ class _Round:
                 made = replace(made, files_key=keyed.files_key)
             if made.failure:
                 return replace(made, reason="a pattern of reuse.paths is stale")
-            source_id, reason = await self._look_up(keyed, is_test=bool(due["is_test"]))
+            if reason := _reason_to_be_fresh(self._run, keyed.task, is_test=bool(due["is_test"])):
+                return replace(made, reason=reason, inputs=keyed.key.inputs)
+            found, notes = await self._look_up(keyed)
+            source_id, reason = await self._checked(keyed, found)
             if source_id and self._replica.command_version >= versions.DIGESTS_SINCE:
-                made = replace(made, notes=self._images.notes)
+                made = replace(made, notes=(*notes, *self._images.notes), is_merged=bool(notes))
         except PistageError as problem:
             return replace(made, reason=problem.message)
         except Exception as bug:
@@ -128,15 +143,24 @@ class _Round:
             replace(made, source_id=source_id) if source_id else replace(made, reason=reason, inputs=keyed.key.inputs)
         )
 
-    async def _look_up(self, keyed: KeyedTask, *, is_test: bool) -> tuple[str, str]:
-        """Find an earlier result that the task can reuse.
-
-        Returns `(run id, "")` on a hit, and `("", reason)` on a miss.
-        """
-        if reason := _reason_to_be_fresh(self._run, keyed.task, is_test=is_test):
-            return "", reason
+    async def _look_up(self, keyed: KeyedTask) -> tuple[_Found | None, tuple[str, ...]]:
+        """Find a result with the task's key. For that of a merged pull request, also return a note that names it."""
+        wanted = (self._run["id"], keyed.key.key, self._replica.now_ms())
         async with self._replica.reader.snapshot() as snapshot:
-            found = await reuse_queries.result(snapshot, self._run["id"], keyed.key.key, self._replica.now_ms())
+            if (found := await reuse_queries.result(snapshot, *wanted)) is not None or self._proof is None:
+                return found, ()
+            offered = await reuse_queries.results_if_merged(snapshot, *wanted)
+        for one in offered:
+            if (number := await self._proof.number_of(one["git_ref"], one["git_commit"])) is not None:
+                async with self._replica.reader.snapshot() as snapshot:
+                    found = await reuse_queries.with_source(snapshot, one)
+                return found, (f"{keyed.task.name}: passed in pull request {number}, which is merged",)
+        if offered and self._proof.problem:
+            raise PistageError(Code.UNAVAILABLE, f"the merge of {offered[0][2]} is not proven: {self._proof.problem}")
+        return None, ()
+
+    async def _checked(self, keyed: KeyedTask, found: _Found | None) -> tuple[str, str]:
+        """Check that the task can reuse a result. Returns `(run id, "")` on a hit, and `("", reason)` on a miss."""
         if found is None:
             return "", await self._misses.reason(keyed)
         source_id, title, source = found

@@ -48,6 +48,7 @@ class ExploredForge(FakeGitHub):
         self.outbox: list[Delivery] = []
         self.deletions, self.default_refs = 0, [MAIN]
         self.has_history = False  # whether the API reports who pushed
+        self.merged_heads: set[tuple[str, str]] = set()  # of pull requests that the default branch has merged
         self.has_app = False  # whether masters connect as a GitHub App
         self._is_api_down = False
         self._pulls: list[dict[str, Any]] = []
@@ -162,6 +163,24 @@ class ExploredForge(FakeGitHub):
         self._pulls.append(pull | {"base": {"ref": "main", "sha": _NONE, "repo": {"id": self.id}}})
         self._emit(by, "pull_request", {"action": "opened", "pull_request": self._pulls[-1]})
 
+    def replace_pull(self, by: Person, pipeline: Pipeline) -> None:
+        """Force-push to the branch of the newest pull request."""
+        pull, commit = self._pulls[-1], self._git.commit(pipeline)
+        self._git.set_ref(BRANCHES + pull["head"]["ref"], commit)
+        self._move(by, f"{PULL_REQUESTS}{pull['number']}", commit, pipeline)
+        pull["head"]["sha"] = commit
+
+    def close_pull(self, by: Person, base: str = "") -> None:
+        """Close the newest pull request. With `base`, squash it onto that ref."""
+        pull = self._pulls[-1]
+        ref, head, pull["is_closed"] = f"{PULL_REQUESTS}{pull['number']}", pull["head"]["sha"], True
+        closed = pull | {"merged_at": None, "merge_commit_sha": self.refs[self.default_refs[-1]]}
+        if base:
+            closed |= {"merged_at": _LONG_AGO, "base": pull["base"] | {"ref": base.removeprefix(BRANCHES)}}
+            closed["merge_commit_sha"] = self.push(by, base, self.pushes[ref, head].pipeline).commit
+        self._merged.append(closed)
+        self.merged_heads |= {(ref, head)} if base == self.default_refs[-1] else set()
+
     def rename_main(self, by: Person) -> None:
         """Rename `main`, and make the new name the default branch."""
         last, trunk = self.pushes[MAIN, self.refs[MAIN]], f"{BRANCHES}trunk-{self.deletions}"
@@ -201,7 +220,8 @@ class ExploredForge(FakeGitHub):
             return web.Response(status=503)
         if request.path.endswith("/pulls"):
             merged = self._merged[::-1] if self.has_history else []
-            return page_of(request, self._pulls if request.query["state"] == "open" else merged, 30)
+            opened = [one for one in self._pulls if "is_closed" not in one]
+            return page_of(request, opened if request.query["state"] == "open" else merged, 30)
         if request.path.endswith("/activity"):
             return page_of(request, self._activity[::-1] if self.has_history else [], 30)
         return await super().answer_api(request, token)

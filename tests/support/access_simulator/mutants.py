@@ -11,6 +11,7 @@ _ASSIGNMENTS = "master.state.queries.assignment_queries"
 _CACHES = "core.machine.runs.cache_owners"
 _IDENTITIES = "core.machine.repositories.identities"
 _INPUTS = "master.reuse.inputs"
+_MERGES = "master.reuse.merges"
 _RESULTS = "core.machine.task_results"
 _SECRETS = "master.secrets.attempt_secrets"
 _OF_ENVIRONMENT = "master.secrets.environment_grants"
@@ -131,6 +132,32 @@ _WRITTEN_REF = "IIF(run.repository_id IS NULL, '', run.git_ref),"
 _TRUSTED_ONLY = " AND run.is_untrusted IS NULL"
 #: Mutants that only histories with `reuse` detect. Where two checks are redundant, the mutant removes both.
 _REUSE_MUTANTS = (
+    _mutant(
+        "a-closed-pull-is-merged",
+        "main accepts the result of a rejected pull request",
+        ("master.repositories.forges.common", "return self.merged_at and (", "return ("),
+    ),
+    _mutant(
+        "any-base-is-main",
+        "main accepts what was merged elsewhere",
+        (_MERGES, " or about.base != self._repository.default_branch", ""),
+    ),
+    _mutant(
+        "a-merged-fork-leaves-a-result",
+        "main accepts the result of a fork",
+        (_RESULTS, _TRUSTED_ONLY, ""),
+        (_MERGES, " or about.is_fork", ""),
+    ),
+    _mutant(
+        "any-head-is-merged",
+        "main accepts a force-pushed head's result",
+        (_MERGES, "if await history.is_ancestor(commit, ", "if bool(commit) or bool("),
+    ),
+    _mutant(
+        "a-merge-cleans-a-cache",
+        "main accepts a result that a discarded commit's cache has shaped",
+        (_RESULTS, "(head.may_have_caches OR ", "("),
+    ),
     _mutant(
         "a-result-is-for-any-ref",
         "main reuses the result of a branch",
@@ -356,6 +383,11 @@ SHOWN_BY = {
     "one-permission-covers-forks": (1, "allows-engine"),
     "layers-belong-to-a-pipeline": (0, "own-layers"),
     "a-result-is-for-any-ref": (0, "result-ref"),
+    "a-closed-pull-is-merged": (22, "result-ref"),
+    "any-base-is-main": (23, "result-ref"),
+    "a-merged-fork-leaves-a-result": (24, "untrusted-changes"),
+    "any-head-is-merged": (25, "result-ref"),
+    "a-merge-cleans-a-cache": (26, "result-ref"),
     "a-tag-is-its-branch": (1, "result-ref"),
     "a-pull-request-writes-to-main": (2, "result-ref"),
     "a-stranger-leaves-a-result": (3, "untrusted-changes"),

@@ -64,6 +64,11 @@ class BuildModel(TaskModel):
     def all_needs(self) -> list[str]:
         return sorted({self.output_of, self.after, *self.artifacts_of} - {""})
 
+    @property
+    def is_check(self) -> bool:
+        """Return whether the task hands on nothing but its verdict."""
+        return self.name in {"lint", "smoke", "each"}
+
     def name_of(self, leg: str) -> str:
         return f"{self.name}:{leg}" if leg else self.name
 
@@ -86,7 +91,7 @@ class BuildModel(TaskModel):
             "files": {f"{one}/": f"{one}.out" for one in self.artifacts_of},
             "artifacts": self.has_artifact and {"out": artifact},
         }
-        always = {"run": self.command, "env": env, "outputs": {"stamp": {"default": ""}}}
+        always = {"run": self.command, "env": env} | ({} if self.is_check else {"outputs": {"stamp": {"default": ""}}})
         return always | {key: value for key, value in optional.items() if value}
 
 

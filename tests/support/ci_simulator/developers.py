@@ -115,7 +115,7 @@ class Developers:
             head, base = self._forge.commits[self._forge.head_of(about)], BRANCHES + about.base
             merged = self._forge.commit(head.contents, self._forge.refs[base], head.id)
             self._forge.set_ref(base, self._rng.choice((merged, head.id)))
-            del self._forge.pulls[about.number]
+            self._forge.note_merge(about, self._forge.refs[base])
 
     def enqueue(self) -> None:
         """Append two squashed pull requests to the merge queue, or remove its first entry."""

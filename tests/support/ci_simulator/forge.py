@@ -15,7 +15,7 @@ from pistage.core.repositories.settings import ForgeKind
 from pistage.core.repositories.statuses import CommitStatus, StatusState
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.http import ForgeRefusalError
-from pistage.master.repositories.forges.interface import OpenPullRequest
+from pistage.master.repositories.forges.interface import MergedPullRequest, OpenPullRequest
 from pistage.wire.git import GitRemote
 from tests.support.ci_simulator.contents import Contents
 from tests.support.git.server import ENVIRONMENT
@@ -41,6 +41,7 @@ class SimForge:
         self.commits: dict[str, CommitModel] = {}
         self.refs: dict[str, str] = {}
         self.pulls: dict[int, PullRequest] = {}  # open pull requests
+        self.merged: list[MergedPullRequest] = []
         self.stale_pulls: list[OpenPullRequest] | None = None  # what the API lists while it lags
         self.is_api_down = False
         self.now_ms: Callable[[], int] = lambda: 0
@@ -141,6 +142,27 @@ class SimForge:
 
     async def fetch_merges(self, pages: int = 1) -> list[Push]:
         return []
+
+    async def fetch_merged_pulls(self) -> list[MergedPullRequest]:
+        self.refuse_if_down()
+        return self.merged[::-1]
+
+    async def fetch_merged_head(self, pull: MergedPullRequest) -> str:
+        return pull.listed_head
+
+    def note_merge(self, about: PullRequest, commit: str) -> None:
+        """Close a pull request as merged. `commit` is what its base has received."""
+        self.merged.append(MergedPullRequest(about=about, merge_commit=commit, listed_head=self.head_of(about)))
+        del self.pulls[about.number]
+
+    def was_merged(self, ref: str, commit: str) -> bool:
+        """Return whether a commit of a ref belongs to a pull request that was merged into `main`, and is no fork's."""
+        return any(
+            (ref in {one.about.ref, BRANCHES + one.about.branch} and commit in self.ancestors_of(one.listed_head))
+            or (f"/pr-{one.about.number}-" in ref and commit in self.ancestors_of(one.merge_commit))
+            for one in self.merged
+            if one.about.base == "main" and not one.about.is_fork
+        )
 
     async def post_status(self, status: CommitStatus) -> None:
         failure = "before" if self.is_api_down else self.post_fails()

@@ -20,6 +20,7 @@ _LEFT = "core.machine.task_results"
 _HITS = "core.machine.reuse_decisions"
 _FILES = "core.machine.runs.artifacts_and_caches"
 _DIGESTS = "master.reuse.releases"
+_MERGES = "master.reuse.merges"
 _REUSER = "master.reuse.reuser"
 
 
@@ -229,6 +230,21 @@ _OF_DEPLOYMENTS = (
     ),
 )
 _OF_REUSE = (
+    _mutant(
+        "any-head-is-merged",
+        "main accepts a force-pushed head's result",
+        _MERGES,
+        "if await history.is_ancestor(commit, ",
+        "if bool(commit) or bool(",
+    ),
+    _mutant(
+        "any-base-is-main",
+        "main accepts what was merged elsewhere",
+        _MERGES,
+        " or about.base != self._repository.default_branch",
+        "",
+    ),
+    _mutant("outputs-are-offered", "main accepts a pull request's outputs", _LEFT, "'$.outputs'", "'$.absent'"),
     _mutant("files-are-not-keyed", "a changed file is a hit", _KEYS, "(FILES, inputs.files),", ""),
     _mutant(
         "names-are-not-keyed",
@@ -390,11 +406,25 @@ _OF_REUSE = (
 )
 _OF_PIPELINES = (
     _mutant(
+        "a-changed-job-is-skipped",
+        "`paths` skips the wrong matrix job",
+        "core.definition.planner.path_filters",
+        "if own not in changed",
+        "if own in changed",
+    ),
+    _mutant(
+        "a-named-parameter-is-absent",
+        "`reuse.parameters` passes none",
+        "core.definition.planner.task_builder",
+        "if name in names}",
+        "if False}",
+    ),
+    _mutant(
         "a-supplier-never-changes",
         "`paths` ignores the files of a supplier without `paths`",
         _SKIPS,
-        "return changes[commit].reason_to_skip(files)",
-        "return name not in filters or changes[commit].reason_to_skip(files)",
+        "else _files_without_paths(flow.tasks[name])",
+        "else ()",
     ),
     _mutant(
         "reuse-hides-the-date",

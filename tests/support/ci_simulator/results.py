@@ -14,6 +14,7 @@ from tests.support.ci_simulator.developers import MAIN
 from tests.support.ci_simulator.stores import SimBlocks, SimSessions
 from tests.support.raft_simulator.violation import Violation
 
+_OFFERED = "offered by "  # prefixes the run of a result that `main` may accept after a merge
 Job = tuple[str, str]  # the id of a run, and the name of a task or a matrix job
 
 
@@ -59,6 +60,7 @@ class Reading:
     found: tuple[Made, ...]  # the results that it may reuse
     sound: tuple[Made, ...]  # those whose blocks exist and whose image is current
     may_lack_key: bool
+    image: str
 
 
 @dataclass
@@ -85,7 +87,10 @@ class ResultOracle:
     It trusts Pistage only for the existing runs and refs, and for whether a run is untrusted or in doubt.
     """
 
-    def __init__(self, blocks: SimBlocks, sessions: SimSessions, reached: Counter[str]) -> None:
+    def __init__(
+        self, blocks: SimBlocks, sessions: SimSessions, reached: Counter[str], was_merged: Callable[[str, str], bool]
+    ) -> None:
+        self._was_merged = was_merged
         self._blocks, self._sessions, self._reached = blocks, sessions, reached
         self.runs: dict[str, BuildRun] = {}
         self.ledger = Ledger()
@@ -107,7 +112,7 @@ class ResultOracle:
 
     def note_refs(self, refs: set[str]) -> None:
         self._refs = refs
-        self._forget("its ref was deleted", lambda ref, _, __: ref not in refs)
+        self._forget("its ref was deleted", lambda ref, _, __: ref not in refs and not ref.startswith(_OFFERED))
 
     def note_retry(self, run_id: str, retry_of: str, kept: Iterable[str]) -> None:
         ledger, self._retried[run_id] = self.ledger, retry_of
@@ -128,6 +133,8 @@ class ResultOracle:
             return
         if job in ledger.keyed and run.changes_results and run.id not in ledger.debugged and run.ref in self._refs:
             ledger.results[run.ref, self.inputs_of(job)] = made
+            if run.ref != MAIN and run.kind != "manual" and run.commit.file.task_of(job[1]).is_check:
+                ledger.results[_OFFERED + run.id, self.inputs_of(job)] = made
             self._fates.pop(self.inputs_of(job), None)
 
     def note_failure(self, job: Job) -> None:
@@ -161,10 +168,15 @@ class ResultOracle:
         found = self._reusable(self.runs[job[0]], inputs, at)
         whole = (one for one in found if not one.bundle or self._blocks.is_whole(one.bundle))
         sound = tuple(one for one in whole if one.image == self._sessions.image)
-        return Reading(job, inputs, found, sound, is_git_down or self.lacks_files(job))
+        return Reading(job, inputs, found, sound, is_git_down or self.lacks_files(job), self._sessions.image)
 
     def check_hit(self, reading: Reading, source_id: str, *, at: int) -> None:
         job, run, source = reading.job, self.runs[reading.job[0]], self.runs[source_id]
+        offer = self.ledger.results.get((_OFFERED + source_id, reading.inputs))
+        if offer and run.ref == MAIN and not run.is_untrusted and self._was_merged(source.ref, source.commit.id):
+            self.ledger.results[MAIN, reading.inputs] = offer
+            reading = replace(reading, sound=(offer,) if offer.image == reading.image else ())
+            self._reached["hit after a merge"] += 1
         made = next((one for one in self._reusable(run, reading.inputs, at) if one.home[0] == source_id), None)
         if made is None:
             theirs, fresh = self.ledger.made.get((source_id, job[1])), run.commit.fresh[job[1]]
@@ -213,7 +225,7 @@ class ResultOracle:
 
     def _cause_of_miss(self, run: BuildRun, reading: Reading, *, stays: bool) -> str:
         """Return why inputs that passed before run again, or "" for new inputs."""
-        refs = {ref for ref, inputs in self.ledger.results if inputs == reading.inputs}
+        refs = {ref for ref, inputs in self.ledger.results if inputs == reading.inputs and not ref.startswith(_OFFERED)}
         if not run.may_reuse:
             return "" if not refs else "doubt" if run.is_in_doubt else run.kind
         if reading.found:
@@ -236,7 +248,8 @@ class ResultOracle:
         """Check a job that Pistage shows as succeeded with this output and artifact."""
         run, made = self.runs[job[0]], self.ledger.made.get(job)
         wanted = made and made.product if run.id in self.ledger.debugged else run.commit.fresh[job[1]]
-        if made is None or wanted is None or output != wanted.output or artifact not in {None, wanted.artifact}:
+        is_same = wanted is not None and output == (None if run.commit.file.task_of(job[1]).is_check else wanted.output)
+        if made is None or wanted is None or not is_same or artifact not in {None, wanted.artifact}:
             raise Violation("fresh", f"{job[1]} of {run} has succeeded with {output!r} and {artifact}, not {wanted}")
         if artifact != wanted.artifact and not self._may_be_gone(made):
             raise Violation("whole", f"{job[1]} of {run} lacks its artifact")

@@ -15,7 +15,7 @@ from typing import Any
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core.machine.cluster import restores
-from pistage.core.plans.git import BRANCHES
+from pistage.core.plans.git import BRANCHES, PullRequest
 from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.retention import Drop
 from pistage.errors import PistageError
@@ -66,7 +66,7 @@ class ReusingWorld(World):
         super().__init__(seed, directory, building_contents)
         self.people.edit = rebuilt
         self._blocks, self._sessions = self.leader.blocks, SimSessions()
-        self.truth = ResultOracle(self._blocks, self._sessions, self.reached)
+        self.truth = ResultOracle(self._blocks, self._sessions, self.reached, self.forge.was_merged)
         self.leader.on_apply = self._note_command
         self._reusers: dict[int, ReuseDecider] = {}  # by term
         self._in_flight: list[_Decisions] = []
@@ -101,6 +101,23 @@ class ReusingWorld(World):
         self.restore()
         await self.come_to_rest()
         await self._lose_results(contents)
+        await self._merge_and_abandon(contents)
+
+    async def _merge_and_abandon(self, contents: BuildContents) -> None:
+        """Let `main` get the files of a squashed pull request, of a force-pushed head, and of another base."""
+        for number, (base, is_replaced) in enumerate((("main", False), ("main", True), ("other", False)), 900):
+            forge, about = self.forge, PullRequest(number=number, branch=f"merging-{number}", base=base, is_fork=False)
+            ref, start = BRANCHES + about.branch, forge.refs[MAIN]
+            changed = replace(contents, extras=(f"tests/{number}",))
+            forge.set_ref(ref, forge.commit(changed, start))
+            forge.pulls[number] = about
+            await self.come_to_rest()
+            if is_replaced:
+                forge.set_ref(ref, forge.commit(contents, start))
+            forge.set_ref(MAIN, forge.commit(changed, start))
+            forge.note_merge(about, forge.refs[MAIN])
+            forge.set_ref(ref, None)
+            await self.come_to_rest()
 
     async def _lose_results(self, contents: BuildContents) -> None:
         """Push repeatedly, each time just after the results that the push would reuse have been lost."""
@@ -292,9 +309,9 @@ class ReusingWorld(World):
             keep_ms = 1_000 * DURATIONS_S[keep] if keep else None
             events.append(c.ArtifactStored(**about, name="out", bundle=bundle, files=1, size=1, keep_ms=keep_ms))
         observed = ObservedInputs(images={"alpine": self._sessions.image})
-        events.append(
-            c.Finished(**about, result=PASSED, outputs=json.dumps({"stamp": product.output}), observed=observed)
-        )
+        is_check = self.truth.runs[task["run_id"]].commit.file.task_of(task["name"]).is_check
+        outputs = "" if is_check else json.dumps({"stamp": product.output})
+        events.append(c.Finished(**about, result=PASSED, outputs=outputs, observed=observed))
         self.leader.apply(c.RecordEvents(events=tuple(events)))
         self.truth.note_success((task["run_id"], task["name"]), product, bundle, at=self.leader.at)
 

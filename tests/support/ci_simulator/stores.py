@@ -11,6 +11,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.files.bundle_reader import BundleReader
 from pistage.master.reuse.contents import ContentDigests
 from pistage.master.reuse.images import ImageCheck
+from pistage.master.reuse.merges import MergeSources
 from pistage.master.reuse.reuser import ReuseDecider
 from pistage.wire.bundles import BundleEntry, BundleRoot, block_of, pack_entries
 from tests.support.ci_simulator.builds import ArtifactModel
@@ -27,7 +28,13 @@ def new_reuser(
     agents: Any = sessions
     replica: Any = SimpleNamespace(reader=leader, now_ms=leader.now_ms, on_applied=leader.on_applied, propose=propose)
     replica.command_version = leader.command_version
-    return ReuseDecider(replica, new_digests(forge, blocks), lambda: ImageCheck(agents, is_personal=False))
+    history: Any = SimHistory(forge)
+
+    async def at_forge(repository: object) -> Any:
+        return forge
+
+    merges = MergeSources(at_forge, lambda _: history)
+    return ReuseDecider(replica, new_digests(forge, blocks), lambda: ImageCheck(agents, is_personal=False), merges)
 
 
 def new_digests(forge: SimForge, blocks: SimBlocks) -> ContentDigests:
@@ -82,6 +89,9 @@ class SimHistory:
     async def list_files(self, commit: str) -> bytes:
         self._forge.refuse_if_down()
         return self._forge.list_files(commit)
+
+    async def is_ancestor(self, commit: str, of: str) -> bool:
+        return commit in self._forge.ancestors_of(of)
 
     async def changed_paths(self, since: str, commit: str) -> tuple[str, ...]:
         old, new = (self._forge.commits[one].contents.texts() for one in (since, commit))

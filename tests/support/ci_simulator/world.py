@@ -135,7 +135,7 @@ class World:
 
     def _set_up(self) -> None:
         forks = self._rng.choice((ForkRule.APPROVE, ForkRule.RUN))
-        repository = Repository(url=self.forge.url, forge="git", path="shop/app", forks=forks)
+        repository = Repository(url=self.forge.url, forge="git", path="shop/app", forks=forks, reuses_merged=True)
         for command in (
             c.RaiseVersion(command_version=self.leader.command_version),
             c.PutForge(**_ABOUT, name="git", forge=Forge(kind=self.forge.kind, url="https://git.example.org")),

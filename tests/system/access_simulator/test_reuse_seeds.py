@@ -12,13 +12,14 @@ from tests.support.access_simulator.reuse.world import ReuseWorld
 
 pytestmark = pytest.mark.usefixtures("in_background")
 
-#: In the nightly run, each rival goes first three times. In seed 44, a pull request goes first.
-SEEDS = range(40, 103) if nightly.IS_NIGHTLY else (40, 44)
+#: In the nightly run, each rival goes first three times. A merge goes first in seed 48, and a pull request in 56.
+SEEDS = range(40, 121) if nightly.IS_NIGHTLY else (48, 56)
 #: The minimum average count of each situation per seed, about half of the actual count. A miss counts only if the named
 #: rule alone explains it.
 REACHED_BY_ONE = {
     "a hit": 6,
     "a hit of main": 3,
+    "a hit after a merge": 0.3,
     "a hit of a fork": 0.5,
     "a hit of a submitted run": 0.5,
     "a hit of an action": 0.4,

@@ -71,6 +71,7 @@ REUSING_SEEDS = nightly.seeds(2, 60)
 REUSED_BY_60 = {
     "compared with a fresh run": 45_000,
     "hit": 2_400,
+    "hit after a merge": 40,
     "hit at another position": 500,
     "hit behind a rebuild": 90,
     "hit behind an output": 750,

@@ -63,6 +63,11 @@ if TYPE_CHECKING:
     metavar="PERMISSION",
     help="Let provider tokens of a GitHub App write, such as contents; repeatable. Replaces the list; '' clears it.",
 )
+@click.option(
+    "--reuse-merged/--no-reuse-merged",
+    default=None,
+    help="Let the default branch accept the results of merged pull requests for tasks that only give a verdict.",
+)
 @click.option("--move", "is_move", is_flag=True, help="Change the URL even though the old URL still works.")
 @options.duration_option(
     "--poll", "poll_s", "Poll at this interval instead of creating a webhook. Default with --url: 30s."
@@ -88,11 +93,13 @@ def add_repository(
     branches: tuple[str, ...] = (),
     authors: tuple[str, ...] = (),
     token_write: tuple[str, ...] = (),
+    reuse_merged: bool | None = None,
     fmt: str = "table",
 ) -> None:
     body: dict[str, Any] = {"forks": forks, "poll_s": poll_s} | ({"move": True} if is_move else {})
     marks = {"untrusted_branches": branches, "untrusted_authors": authors, "token_write": token_write}
     body |= {key: list(filter(None, given)) for key, given in marks.items() if given}
+    body |= {} if reuse_merged is None else {"reuse_merged": reuse_merged}
     body |= {"username": username or "", "password": read_token_file(password_file) if password_file else ""}
     body |= {"authority": read_certificates(ca_file) if ca_file else ""}
     if url is None:

@@ -89,6 +89,8 @@ def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
             yield f"  untrusted {kind}: {line(', '.join(marked))}"
     if written := repository.get("token_write"):
         yield f"  provider tokens may write: {line(', '.join(written))}"
+    if repository.get("reuse_merged"):
+        yield "  the default branch reuses results of merged pull requests"
     yield f"  owner    {line(repository['owner'])}"
 
 

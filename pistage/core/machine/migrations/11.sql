@@ -234,6 +234,7 @@ CREATE INDEX run_of_branch_or_tag ON run (project, name, id)
   WHERE repository_id IS NOT NULL AND pull_request IS NULL AND retry_of IS NULL;
 CREATE INDEX deployment_by_pipeline ON deployment (project, environment, scope, pipeline);
 ALTER TABLE head ADD COLUMN created_at INTEGER;
+ALTER TABLE head ADD COLUMN may_have_caches INTEGER NOT NULL DEFAULT 1;
 ALTER TABLE token ADD COLUMN scope TEXT;
 CREATE TABLE failing_notice (
   project TEXT NOT NULL,

@@ -25,10 +25,10 @@ from pistage.errors import Code, PistageError
 from pistage.value import replace
 
 _PLACE: Final = "SELECT commit_id, json_extract(pull_request, '$.base') FROM head WHERE repository_id = ? AND ref = ?"
-_CREATED_AT: Final = "SELECT created_at FROM head WHERE repository_id = ? AND ref = ?"
+_CREATED_AT: Final = "SELECT created_at, may_have_caches FROM head WHERE repository_id = ? AND ref = ?"
 _PUT: Final = """
-INSERT OR REPLACE INTO head (repository_id, ref, commit_id, at, pull_request, files, skips)
-VALUES (?, ?, ?, ?, ?, ?, ?)
+INSERT OR REPLACE INTO head (repository_id, ref, commit_id, at, pull_request, files, skips, may_have_caches)
+VALUES (?, ?, ?, ?, ?, ?, ?, ?)
 """
 _SET_CAUSES: Final = "UPDATE head SET causes = ? WHERE repository_id = ? AND ref = ?"
 _NOTE: Final = """
@@ -123,7 +123,8 @@ def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Non
     relied = {one.file: passed[one.file].relies_on if one.file in passed else "" for one in move.skips or ()}
     skips = None if move.skips is None else codec.canonical_json(relied)
     former = tx.db.execute(_CREATED_AT, (repository.id, move.ref)).fetchone()
-    tx.db.execute(_PUT, (repository.id, move.ref, move.after, tx.at, pull_request, files, skips))
+    may_have_caches = former[1] if former else command_version(tx.db) < versions.REF_CREATION_SINCE
+    tx.db.execute(_PUT, (repository.id, move.ref, move.after, tx.at, pull_request, files, skips, may_have_caches))
     identities.note_creation(tx, repository, move.ref, (former and former[0]) or tx.at)
     task_results.note_skips(tx, move.ref, move.after, passed.values())
 

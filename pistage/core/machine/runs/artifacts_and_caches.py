@@ -42,6 +42,7 @@ SET run_id = excluded.run_id, bundle = excluded.bundle, files = excluded.files, 
 """
 _CACHE: Final = f"WHERE ({CACHE_KEY}) = (?, ?, ?, ?, ?, ?, ?, ?, ?)"
 _IS_MANUAL: Final = "SELECT 1 FROM run WHERE id = ? AND git_event = 'manual'"
+_MARK_HEAD: Final = "UPDATE head SET may_have_caches = 1 WHERE repository_id = ? AND ref = ?"
 _HAS_HEAD: Final = "SELECT 1 FROM head WHERE repository_id = ? AND ref = ?"
 
 
@@ -81,6 +82,7 @@ def store_cache(tx: Transaction, event: c.CacheStored, *, run_id: str) -> None:
     about = (event.key, event.files_hash, run_id, event.bundle, event.files, event.size, tx.at, tx.at)
     replaced = _release(tx, tx.db.execute(f"SELECT size, bundle FROM cache {_CACHE}", (*astuple(owner), *about[:2])))
     tx.db.execute(_PUT_CACHE, (*astuple(owner), *about))
+    tx.db.execute(_MARK_HEAD, (owner.repository_id, owner.git_ref))
     tx.bundles.append(event.bundle)
     stored_bytes.count(tx, owner.project, event.size - replaced, is_untrusted=owner.is_untrusted)
 

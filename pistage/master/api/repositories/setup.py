@@ -98,7 +98,7 @@ class _Addition(Frozen):
         return ForkRule(self.sent.forks or (self.known.settings.forks if self.known else ForkRule.APPROVE))
 
     def with_marks(self, settings: Repository) -> Repository:
-        """Return a copy of a repository's `settings` with its untrusted branches and authors, and `token_write`.
+        """Return a copy of a repository's `settings` with the security settings that the request has.
 
         Each list is taken from the API request. If the request omits a list, the previously stored list is used.
         """
@@ -109,6 +109,7 @@ class _Addition(Frozen):
             untrusted_branches=known.untrusted_branches if branches is None else tuple(branches),
             untrusted_authors=known.untrusted_authors if authors is None else tuple(authors),
             token_write=known.token_write if written is None else tuple(sorted(set(written))),
+            reuses_merged=known.reuses_merged if self.sent.reuse_merged is None else self.sent.reuse_merged,
         )
 
 
@@ -137,9 +138,9 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         answers={201: AddedRepository, 200: AddedRepository},
     )
     @summary("""Add or repair a repository: {"forge", "path"}, or for cluster administrators {"url", "username",
-    "password", "authority"}; "poll_s", "forks", "untrusted_branches", "untrusted_authors", "token_write". Creates
-    and tests its webhook, and lints the files of its default branch. Its address changes with "move": true, or if the
-    server no longer has it at the previous address.""")
+    "password", "authority"}; "poll_s", "forks", "untrusted_branches", "untrusted_authors", "token_write",
+    "reuse_merged". Creates and tests its webhook, and lints the files of its default branch. Its address changes with
+    "move": true, or if the server no longer has it at the previous address.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         check_name(name, "a repository", has_slashes=True)
@@ -389,6 +390,9 @@ def _refuse_bad_marks(sent: RepositoryBody) -> None:
     for name in set(sent.token_write or ()) - set(TOKEN_PERMISSIONS):
         hint = f"the permissions are {', '.join(TOKEN_PERMISSIONS)}"
         raise PistageError(Code.INVALID, f"token_write: there is no permission {name[:100]!r}", hint=hint)
+    if sent.reuse_merged and not sent.forge:
+        message = "reuse_merged: only a Git provider reports which pull requests were merged"
+        raise PistageError(Code.INVALID, message, hint="add the repository as PROVIDER/OWNER/NAME instead of by URL")
     if sent.untrusted_authors and not sent.forge:
         raise PistageError(
             Code.INVALID,

@@ -68,6 +68,7 @@ class RepositoryView(Frozen, kw_only=False):
             "untrusted_branches": list(settings.untrusted_branches),
             "untrusted_authors": list(settings.untrusted_authors),
             "token_write": list(settings.token_write),
+            "reuse_merged": settings.reuses_merged,
             "owner": row["owner"],
             "stopped": await dependent_queries.stop_reason(
                 self.snapshot, DependentKind.REPOSITORY, row["project"], row["name"], row["owner"]

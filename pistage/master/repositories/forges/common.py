@@ -7,12 +7,17 @@ from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Final, TypeVar
 
 from pistage.core import limits
-from pistage.core.plans.git import BRANCHES, PullRequest
+from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, PullRequest
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.core.values.text import truncate_end
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError, Item
-from pistage.master.repositories.forges.interface import ForgeCredentials, IncompleteMergesError, OpenPullRequest
+from pistage.master.repositories.forges.interface import (
+    ForgeCredentials,
+    IncompleteMergesError,
+    MergedPullRequest,
+    OpenPullRequest,
+)
 from pistage.validation import AlternativeKeys, Model
 from pistage.value import replace
 
@@ -70,6 +75,46 @@ class ClosedPull(Model):
         ]
 
 
+class _Repository(Model):
+    id: int | None = None
+
+
+class _Side(_Base):
+    label: str | None = None
+    sha: str = ""
+    repo: _Repository | None = None
+
+    @property
+    def branch(self) -> str:
+        """Return the name of the branch. Gitea has it only in `label` once the branch is deleted."""
+        return (self.label or "") if self.ref.startswith(PULL_REQUESTS) else self.ref
+
+
+class ListedPull(ClosedPull):
+    """A closed pull request with its source, as the providers list it."""
+
+    number: Annotated[int, AlternativeKeys(("number", "iid"))] = 0
+    head: _Side | None = None
+    base: _Side | None = None
+    source_branch: str = ""
+    source_project_id: int | None = None
+    target_project_id: int | None = None
+
+    @property
+    def merged(self) -> MergedPullRequest | None:
+        if self.head is None or self.base is None:
+            branch, base, head = self.source_branch, self.target_branch, self.sha or ""
+            is_own = self.source_project_id is not None and self.source_project_id == self.target_project_id
+        else:
+            branch, base, head = self.head.branch, self.base.ref, self.head.sha
+            is_own = self.head.repo not in (None, _Repository()) and self.head.repo == self.base.repo
+        about = PullRequest(number=self.number, branch=branch, base=base, is_fork=not is_own)
+        commit = self.commit or ""
+        return (
+            MergedPullRequest(about=about, merge_commit=commit, listed_head=head) if _COMMIT.fullmatch(commit) else None
+        )
+
+
 class _Config(Model):
     url: str = ""
 
@@ -115,6 +160,13 @@ class RestRepository:
         if any(one.merged_at and not one.commit for one in closed):
             raise IncompleteMergesError(self.url, pushes)
         return pushes
+
+    async def fetch_merged_pulls(self) -> Sequence[MergedPullRequest]:
+        closed = await self._fetch_newest(ListedPull, f"{self._CLOSED}&", 1, _MERGES)
+        return [merged for one in closed if (merged := one.merged) is not None]
+
+    async def fetch_merged_head(self, pull: MergedPullRequest) -> str:
+        return checked_commit(pull.listed_head)
 
     async def fetch_hooks(self) -> Mapping[str, str]:
         hooks = await self._fetch_all(_Hook, "/hooks?", _HOOKS_MAX)
@@ -162,6 +214,13 @@ class RestRepository:
             if error.code is Code.TOO_LARGE:
                 error.hint = f"at most {limits.PULL_REQUESTS_MAX} pull requests may be open"
             raise
+
+
+def checked_commit(text: str) -> str:
+    """Return the head of a merged pull request, or raise PistageError if it is not a commit id."""
+    if not _COMMIT.fullmatch(text):
+        raise PistageError(Code.UNAVAILABLE, "the Git provider does not report the pull request's last commit")
+    return text
 
 
 def commit_in(text: str | None) -> str:

@@ -16,12 +16,19 @@ from pistage.core.repositories.statuses import CommitStatus, StatusState
 from pistage.master.repositories.forges.common import (
     ForgeUser,
     RestRepository,
+    checked_commit,
     commit_in,
     open_pull_requests_of,
     status_text,
 )
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError
-from pistage.master.repositories.forges.interface import ForgeAccess, ForgeCredentials, ForgeRepository, OpenPullRequest
+from pistage.master.repositories.forges.interface import (
+    ForgeAccess,
+    ForgeCredentials,
+    ForgeRepository,
+    MergedPullRequest,
+    OpenPullRequest,
+)
 from pistage.validation import InvalidValueError, Model
 from pistage.value import field, replace
 
@@ -75,6 +82,11 @@ class _Pull(ForgeItem):
         repository, but without a branch.
         """
         return bool(self.head.label) and not self.head.ref.startswith(PULL_REQUESTS)
+
+
+class _Reference(Model):
+    ref: str
+    target: _Side = field(name="object")
 
 
 class _Head(Model):
@@ -139,6 +151,12 @@ class _Repository(RestRepository):
                 raise
             return []
         return [one for pull in pulls for one in self._opened(pull)]
+
+    async def fetch_merged_head(self, pull: MergedPullRequest) -> str:
+        """Read the pull request's own ref. The listed head may follow the branch even after the merge."""
+        ref = f"{pull.about.ref}/head"
+        found = await self._http.fetch(list[_Reference], f"{self._path}/git/{ref}", await self._token())
+        return checked_commit(next((one.target.sha for one in found if one.ref == ref), ""))
 
     async def post_status(self, status: CommitStatus) -> None:
         texts = {"context": status_text(status.context, 255), "description": status_text(status.description, 255)}

@@ -63,6 +63,14 @@ class OpenPullRequest(Frozen):
     author: ForgeAccount | None = None
 
 
+class MergedPullRequest(Frozen):
+    """A merged pull request. `merge_commit` is the last commit that the merge, squash or rebase put on its base."""
+
+    about: PullRequest
+    merge_commit: str
+    listed_head: str  # see `fetch_merged_head`
+
+
 class ForgeRepository(Protocol):
     """The API of one repository at a Git provider. Every call has a timeout.
 
@@ -94,6 +102,12 @@ class ForgeRepository(Protocol):
 
         Raises `IncompleteMergesError` if the commit of a merge is missing.
         """
+
+    async def fetch_merged_pulls(self) -> Sequence[MergedPullRequest]:
+        """Return the merged pull requests among the most recently updated closed ones."""
+
+    async def fetch_merged_head(self, pull: MergedPullRequest) -> str:
+        """Return the commit that was the head of a pull request when it was merged."""
 
     async def post_status(self, status: CommitStatus) -> None:
         """Set a commit status. Posting the same status again is not an error."""

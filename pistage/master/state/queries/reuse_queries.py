@@ -15,7 +15,7 @@ from pistage.core.machine.deployment_tests import IS_TEST
 from pistage.core.machine.last_passes import REUSE_NAME
 from pistage.core.machine.runs.cache_owners import OWNER_OF_TASK, CacheOwner, cache_owner
 from pistage.core.machine.runs.matrix import SPEC
-from pistage.core.machine.task_results import HAS_FAILED_STEP, IS_READABLE, REUSABLE
+from pistage.core.machine.task_results import HAS_FAILED_STEP, IF_MERGED_RESULTS, IS_READABLE, REUSABLE
 from pistage.core.paths.matrix_values import has_matrix_values, pattern_for_job
 from pistage.core.plans.resolved_tasks import texts_of
 from pistage.core.values.parameters import loads
@@ -68,6 +68,10 @@ SELECT task_key.images, attempt.runtime, attempt.agent_id, agent.info,
   (SELECT json_group_array(bundle) FROM artifact WHERE run_id = ?1 AND position = ?2) AS bundles
 FROM task_key JOIN task USING (run_id, position) JOIN attempt ON attempt.id = task.attempt_id
 LEFT JOIN agent ON agent.id = attempt.agent_id WHERE task_key.run_id = ?1 AND task_key.position = ?2
+"""
+_IF_MERGED: Final = f"""
+SELECT result.run_id, result.position, source.name || '#' || source.number, source.git_ref, source.git_commit
+{IF_MERGED_RESULTS} ORDER BY result.until DESC, result.ref LIMIT 20
 """
 _LAST_WITH_KEY: Final = f"""
 SELECT run.id AS run_id, {HAS_FAILED_STEP} AS has_failed_step,
@@ -166,10 +170,18 @@ async def result(snapshot: Snapshot, run_id: str, key: str, now_ms: int) -> tupl
     earlier run, row with details of the earlier task), or None if there is no such result.
     """
     found = await snapshot.row(REUSABLE, (run_id, key, now_ms))
-    if found is None:
-        return None
-    [source] = await (await snapshot.of_runs([found[0]])).rows(_SOURCE, (found[0], found[1]))
-    return found[0], found[2], source
+    return None if found is None else await with_source(snapshot, found)
+
+
+async def results_if_merged(snapshot: Snapshot, run_id: str, key: str, now_ms: int) -> list[Row]:
+    """List the newest results of other refs that a run of the default branch may accept if they were merged."""
+    return await snapshot.rows(_IF_MERGED, (run_id, key, now_ms))
+
+
+async def with_source(snapshot: Snapshot, found: Row) -> tuple[str, str, Row] | None:
+    """Complete a row of `results_if_merged` to the form that `result` returns, unless its run was removed."""
+    source = await (await snapshot.of_runs([found[0]])).row(_SOURCE, (found[0], found[1]))
+    return None if source is None else (found[0], found[2], source)
 
 
 async def last_with_key(snapshot: Snapshot, key: str) -> Row | None:

@@ -8,7 +8,8 @@ A result is influenced by the task that ran, and by every task whose cache reach
     result-debugged    no user opened a shell in them, and the task did not pause
     result-submitted   submitted runs and repository runs share nothing
     result-repository  the result is from the same repository at the provider, which has not been removed since
-    result-ref         the result is from the same ref or the default branch
+    result-ref         the result is from the same ref or the default branch, or from a merged head without a cache of
+                       its own
     result-action      a run of a registered action reuses only results of that action version
     result-accepted    an unaccepted action influenced the result only if the task itself calls that version
     result-code        the steps and inputs were the same

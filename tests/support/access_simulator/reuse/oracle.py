@@ -32,6 +32,8 @@ class ResultOracle:
         self._oracle.check_secrets(as_if_run, source.values)
         self._oracle.passed |= {(run.push.commit, run.manual is not None)} if run.push else set()
         self.reached.update(("a hit", f"a hit of {self._kind_of(run)}"))
+        merged = source.run.push and (source.run.push.ref, source.run.push.commit) in self._forge.merged_heads
+        self.reached["a hit after a merge"] += bool(merged)
         self.reached["a hit with a secret"] += bool(source.values)
         self.reached["a hit with a cache"] += source.cache is not None
 
@@ -77,7 +79,9 @@ class ResultOracle:
             and all(one.repository_id == run.push.repository_id for one in pushes),
             # A cache may come from the branch that was the default when it was restored.
             "ref": all(
-                one.ref in {run.push.ref, *(defaults if at else defaults[-1:])} for at, one in enumerate(pushes)
+                one.ref in {run.push.ref, *(defaults if at else defaults[-1:])}
+                or (not at and (one.ref, one.commit) in self._forge.merged_heads)
+                for at, one in enumerate(pushes)
             ),
             "action": not _is_action(run) or all(_is_action(one) and one.codes == run.codes for one in makers),
             "accepted": unaccepted <= set(run.codes),

@@ -8,7 +8,7 @@ import json
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from itertools import cycle, islice
-from typing import Any
+from typing import Any, ClassVar
 
 from pistage.core.plans.git import BRANCHES, TAGS
 from tests.support.access_simulator.cluster import Cluster
@@ -32,6 +32,7 @@ class ReuseWorld(World):
 
     stage_kind = ReuseStage
     stage: ReuseStage
+    repository_settings: ClassVar[dict[str, object]] = {"reuse_merged": True}
 
     def __init__(self, seed: int, cluster: Cluster, forge: ExploredForge) -> None:
         super().__init__(seed, cluster, forge)
@@ -45,7 +46,16 @@ class ReuseWorld(World):
         rivals = [self.push_branch, self.push_tag, self.open_pull, self.open_fork, self.submit, self.start_by_hand]
         rivals += [self.start_stray, self.open_shell, self.pause, self.break_fork, self.break_main, self.add_again]
         rivals += [self.race_action, self.call_unaccepted, self.submit_twice, self.submit_untrusted]
-        return [*rivals, self.change_value, self.ask_for_secret, self.lose_main, self.swap_action, self.impersonate]
+        rivals += [self.change_value, self.ask_for_secret, self.lose_main, self.swap_action, self.impersonate]
+        return [
+            *rivals,
+            self.merge_pull,
+            self.close_pull,
+            self.merge_elsewhere,
+            self.merge_fork,
+            self.merge_replaced,
+            self.merge_poisoned,
+        ]
 
     async def play(self, events: int) -> None:
         """Run the events, and raise `Violation` if an invariant is violated."""
@@ -199,6 +209,53 @@ class ReuseWorld(World):
             self._forge.outbox.clear()
         await self._deliver_all()
         await self.poll()
+
+    # --- merges ------------------------------------------------------------------------------------------------------
+
+    async def merge_pull(self) -> None:
+        await self._open_without_cache(self.open_pull)
+        await self._close(self._forge.default_refs[-1])
+
+    async def close_pull(self) -> None:
+        await self._open_without_cache(self.open_pull)
+        await self._close("")
+
+    async def merge_elsewhere(self) -> None:
+        """Merge a pull request into another branch, and fast-forward the default branch to that."""
+        await self._open_without_cache(self.open_pull)
+        await self._close(base := f"{BRANCHES}base-{self.stage.now}")
+        self._forge.push(self._a_developer(), self._forge.default_refs[-1], self._task, self._forge.refs[base])
+        await self._deliver_some()
+
+    async def merge_fork(self) -> None:
+        await self._open_without_cache(self.open_fork)
+        await self._close(self._forge.default_refs[-1])
+
+    async def merge_replaced(self) -> None:
+        """Replace the commit that has run the task by a force push, and merge the new one."""
+        await self._open_without_cache(self.open_pull)
+        other = self._a_code(self._a_developer(), is_guarded=True)
+        self._forge.replace_pull(self._a_developer(), Pipeline(own=other, reuse="files"))
+        await self._play(self._deliver_some)
+        await self._close(self._forge.default_refs[-1])
+
+    async def merge_poisoned(self) -> None:
+        """Let a pull request's first commit store a cache, which the commit that is merged restores."""
+        self._use_task(has_cache=True)
+        await self._play(self.open_pull)
+        self._use_task(has_cache=True)
+        self._forge.replace_pull(self._a_developer(), self._task)
+        await self._play(self._deliver_some)
+        await self._close(self._forge.default_refs[-1])
+
+    async def _open_without_cache(self, opening: Event) -> None:
+        self._use_task()
+        self._task.own.has_cache = False
+        await self._play(opening)
+
+    async def _close(self, base: str) -> None:
+        self._forge.close_pull(self._a_developer(), base)
+        await self._play(self._deliver_some)
 
     # --- runs of commits ---------------------------------------------------------------------------------------------
 

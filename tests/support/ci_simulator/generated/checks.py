@@ -44,15 +44,20 @@ class PipelineOracle(Oracle):
     def check_skips(self, run: ObservedRun) -> None:
         """Check the tasks that `paths` skips in a new run."""
         fresh = interpret(run.request)
-        for name, job in (one for task in sorted(run.skipped) for one in fresh.jobs_of(task).items()):
+        for name, job in (
+            one for one in fresh.jobs.items() if {one[0].partition(sign)[0] for sign in ":,"} & run.skipped
+        ):
             if not {(name, job.steps, False), (name, job.steps, run.is_untrusted)} & self._proofs:
                 raise Violation("skip", f"{run} skips {name}, which has never passed with {job.steps}")
             task = run.request.pipeline.task_of(name)
+            self.reached["skip of one matrix job"] += task.name not in run.skipped
             self.reached.update(["skip", *["skip behind a supplier"] * bool(task.artifacts_of or task.stamp_of)])
 
     def check_hit(self, run: ObservedRun, job: str, source: ObservedRun, image: str) -> None:
         wanted, result = self._wanted(run, job), self._results.get((source.id, job))
-        if source.is_untrusted or source.ref not in {run.ref, MAIN}:
+        task = run.request.pipeline.task_of(job)
+        is_accepted = not (task.has_artifact or task.has_outputs) and self._forge.was_merged(source.ref, source.commit)
+        if source.is_untrusted or not (source.ref in {run.ref, MAIN} or is_accepted):
             raise Violation("hit", f"{job} of {run} reuses {source}, which it must not read")
         if result is None:
             raise Violation("failure", f"{job} of {run} reuses {source}, but has failed with the same files")

@@ -77,6 +77,16 @@ class GeneratedTask(TaskModel):
     def has_docker(self) -> bool:
         return self.image == "debian" and not self.reuse
 
+    @property
+    def has_job_files(self) -> bool:
+        """Return whether each matrix job also reads a directory that is named after its value."""
+        return (
+            bool(self.values and self.reads and self.flag) and self.has_checkout and not (self.found_of or self.deploys)
+        )
+
+    def directories_of(self, value: str) -> list[str]:
+        return [*self.reads, *[f"job{value}"] * self.has_job_files]
+
     def is_build(self, step: GeneratedStep) -> bool:
         """Return whether a step is written as `build`, whose arguments then carry its command and its stamp."""
         return (
@@ -84,7 +94,9 @@ class GeneratedTask(TaskModel):
         )
 
     def arguments_of(self, step: GeneratedStep) -> str:
-        return " ".join((step.command, *self.options, *(self.reads if self.has_checkout else ())))
+        return " ".join(
+            (step.command, *self.options, *["--own"] * self.has_job_files, *(self.reads if self.has_checkout else ()))
+        )
 
     def written(self) -> Document:
         conditions = [
@@ -96,6 +108,8 @@ class GeneratedTask(TaskModel):
             "DAY": self.has_day and "{{ .schedule.date }}",
             "STAMP": self.stamp_of and _output(self.stamp_of, "stamp"),
         }
+        paths = self.directories_of("{{ .matrix.n }}")
+        parameters = {"parameters": ["mode"] * ("--mode" in self.options)} if self.flag == "a" else {}
         keys: Document = {
             "needs": self.all_needs,
             "when": " and ".join(filter(None, conditions)),
@@ -103,8 +117,8 @@ class GeneratedTask(TaskModel):
             "pull": self.pull,
             "docker": self.has_docker,
             "env": _present(env),
-            "paths": self.has_paths and list(self.reads),
-            "reuse": {"paths": list(self.reads)} if self.reuse == "paths" else bool(self.reuse),
+            "paths": self.has_paths and paths,
+            "reuse": {"paths": paths} | parameters if self.reuse == "paths" else bool(self.reuse),
             "artifacts": self.has_artifact and {"out": "out"},
             "files": {f"{one}/": f"{one}.out" for one in self.artifacts_of},
             "outputs": self.has_outputs and _OUTPUTS,
@@ -176,7 +190,7 @@ class GeneratedPipeline(FileModel):
         return found - {deployment, *(name for name in cleanup if later & self.upstream_of(name))}
 
     def document(self) -> Document:
-        paths = self.has_paths and sorted({part for task in self.tasks for part in task.reads})
+        paths = self.has_paths and sorted({part for task in self.tasks for part in task.directories_of("*")})
         events = {"push": self.push, "pull_request": self.pull_request, "tag": True, "manual": True, "paths": paths}
         tasks = self.tasks[::-1] if self.is_reversed else self.tasks
         keys = {
@@ -215,7 +229,13 @@ class GeneratedContents(Contents):
 
     @cached_property
     def _texts(self) -> dict[str, str]:
-        return super().texts() | dict(self.tests) | {f".pistage/{ACTION}": json.dumps(action_document(self.tool))}
+        of_jobs = {f"job{value}/code": version for value, version in enumerate(self.parts, 1)}
+        return (
+            super().texts()
+            | of_jobs
+            | dict(self.tests)
+            | {f".pistage/{ACTION}": json.dumps(action_document(self.tool))}
+        )
 
 
 def action_document(tool: str) -> Document:

@@ -49,7 +49,7 @@ class ObservedRun:
 
     def files_of(self, job: str) -> object:
         """Identify a job together with its checkout."""
-        checkout = self.request.checkout_of(self.request.pipeline.task_of(job))
+        checkout = self.request.checkout_of(self.request.pipeline.task_of(job), job.partition(":")[2].partition(",")[0])
         return self.request.pipeline.stem, job, sorted(checkout.items())
 
     def __str__(self) -> str:

@@ -48,6 +48,7 @@ def read_inputs(
 ) -> StepInputs:
     """Select what a script reads. Its arguments name directories, and its options name further variables."""
     words = script.split()
+    words += [f"job{env.get(MATRIX)}"] * ("--own" in words)
     names = ["FLAG", "STAMP", "DAY", MATRIX, *[DATE] * ("--dated" in words), *[MODE] * ("--mode" in words)]
     variables = {name: env[name] for name in names if env.get(name)}
     variables = {name: text for name, text in variables.items() if name not in {"DAY", DATE} or f"{YEAR}-" in text}

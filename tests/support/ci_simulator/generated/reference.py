@@ -39,10 +39,14 @@ class RunRequest:
             "not strict": self.mode != "strict",
         }.get(condition, True)
 
-    def checkout_of(self, task: GeneratedTask) -> dict[str, str]:
-        """Return the files that a task gets."""
+    def checkout_of(self, task: GeneratedTask, value: str = "") -> dict[str, str]:
+        """Return the files that a task, or its matrix job with this value, gets."""
         texts = self.contents.texts() if self.contents and task.has_checkout else {}
-        return {path: text for path, text in texts.items() if task.reuse != "paths" or path.split("/")[0] in task.reads}
+        return {
+            path: text
+            for path, text in texts.items()
+            if task.reuse != "paths" or path.split("/")[0] in task.directories_of(value)
+        }
 
 
 @dataclass(frozen=True)
@@ -65,7 +69,8 @@ class JobResult:
 class ReferenceRun:
     """The results of a run. With only a `request` it is a fresh run, in which nothing is skipped, reused or flaky.
 
-    Tasks in `skipped` are omitted as if their condition were false. Jobs in `forced` end in the given state.
+    Tasks and matrix jobs in `skipped` are omitted as if their condition were false. Jobs in `forced` end in the given
+    state.
     `kept` has the jobs of the run that a rollback repeats: their results, or None for those that run again.
     """
 
@@ -111,6 +116,8 @@ class ReferenceRun:
         if values and not numbers:
             self.jobs[task.name] = JobResult("failed")
         for value, number in product(values, numbers):
+            if f"{task.name}:{value}" in self.skipped:
+                continue
             label = ",".join(filter(None, (value, number)))
             name, job = f"{task.name}:{label}" if label else task.name, self._run_job(task, value)
             job = self.kept.get(name) or job
@@ -140,7 +147,7 @@ class ReferenceRun:
         env |= {"STAMP": self._output(task.stamp_of, "stamp")} if task.stamp_of else {}
         jobs = {name: job for supplier in task.artifacts_of for name, job in self.jobs_of(supplier).items()}
         artifacts = {name.replace(":", "/"): job.artifact for name, job in jobs.items() if job.state == "succeeded"}
-        checkout = request.checkout_of(task)
+        checkout = request.checkout_of(task, value)
         for step in task.steps:
             if request.holds(step.when) and (step.when == "always" or has_failed == (step.when == "failure")):
                 script, variables = task.arguments_of(step), env

@@ -43,6 +43,10 @@ FROM task LEFT JOIN task_values USING (run_id, position) WHERE run_id = ? AND na
 _BESIDE_ROLLBACK = """
 SELECT name, is_skip_planned FROM task WHERE run_id = ? AND leg_of IS NULL AND reason LIKE 'this run only rolls back %'
 """
+_UNCHANGED_JOBS = """
+SELECT name, json_extract(spec, '$.unchanged_jobs.patterns') AS patterns FROM task
+WHERE run_id = ? AND leg_of IS NULL AND patterns NOT NULL
+"""
 _DEPLOYED = "SELECT task FROM deployment WHERE run_id = ? AND state = 'succeeded'"
 _SUPERSEDED = "SELECT run_id, task, reason FROM deployment WHERE state = 'superseded' ORDER BY id"
 _HISTORY = "SELECT run_id, state FROM deployment WHERE environment = ? AND begun NOT NULL ORDER BY begun"
@@ -146,6 +150,8 @@ class GeneratingWorld(World):
         request = RunRequest(contents.files[0], contents, event, branch, **asked)
         run = ObservedRun(row["id"], row["title"], request, row["git_commit"], ref, bool(row["is_untrusted"]))
         run.skipped = frozenset(one["task"] for one in plan.get("fingerprints", ()) if one.get("relies_on"))
+        for task, text in self.leader.rows(_UNCHANGED_JOBS, run.id):
+            run.skipped |= {f"{task}:{patterns[-1].removeprefix('job')}" for patterns in json.loads(text)}
         run.is_by_person = row["id"] in self._manual
         self.oracle.check_skips(run)
         return run

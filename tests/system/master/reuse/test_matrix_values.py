@@ -47,6 +47,12 @@ async def test_a_moved_directory_stays_a_failure_while_other_jobs_pass(tmp_path:
         assert (await site.push({FILE: text.replace("api, ", "")})).shown["state"] == "succeeded"
 
 
+async def test_paths_runs_every_job_of_a_deployment(tmp_path: Path) -> None:
+    async with a_site(tmp_path, a_file(f"{PATHS}, deploys: production")) as site:
+        await site.push(FILES)
+        assert ran(await site.push({"p/api/f": "new"})) == ["[id]", "api"]
+
+
 async def test_paths_runs_every_job_of_a_matrix_that_passes_data_on(tmp_path: Path) -> None:
     report = "report: {needs: test, env: {JOBS: '{{ .needs.test.legs | tojson }}'}, run: 'true'}"
     async with a_site(tmp_path, a_file(PATHS, report)) as site:

@@ -1,0 +1,68 @@
+"""Proves that a result comes from a pull request that was merged into the default branch.
+
+The Git provider says which pull requests were merged, because squashes and rebases leave no trace of that in Git. Git
+then shows that the result's commit belongs to the pull request, and that the merge is in the history of the run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.plans.git import BRANCHES
+from pistage.core.repositories.merge_queue import queued_in
+from pistage.errors import PistageError
+from pistage.master.repositories.forges.interface import ForgeRepository, MergedPullRequest
+from pistage.master.repositories.history import CommitHistory
+from pistage.value import Frozen
+
+_PROOF_S: Final = 20.0
+
+
+class MergeSources(Frozen, kw_only=False):
+    """Access to the Git provider and the commit history of any repository."""
+
+    at_forge: Callable[[StoredRepository], Awaitable[ForgeRepository | None]]
+    history_of: Callable[[StoredRepository], CommitHistory]
+
+
+class MergeProof:
+    """Checks results for one round of decisions about a run of `commit` on the default branch."""
+
+    def __init__(self, sources: MergeSources, repository: StoredRepository, commit: str) -> None:
+        self._sources, self._repository, self._commit = sources, repository, commit
+        self._pulls: Sequence[MergedPullRequest] | None = None
+        self._known: dict[tuple[str, str], int | None] = {}
+        self.problem = ""  # why a proof could not be completed; none is tried after that
+
+    async def number_of(self, ref: str, commit: str) -> int | None:
+        """Return the number of the merged pull request for which `commit` ran on `ref`, or None if none is proven."""
+        if (ref, commit) not in self._known and not self.problem:
+            try:
+                async with asyncio.timeout(_PROOF_S):
+                    self._known[ref, commit] = await self._prove(ref, commit)
+            except TimeoutError:
+                self.problem = f"no answer within {_PROOF_S:g} s"
+            except PistageError as problem:
+                self.problem = problem.message
+        return self._known.get((ref, commit))
+
+    async def _prove(self, ref: str, commit: str) -> int | None:
+        if (forge := await self._sources.at_forge(self._repository)) is None:
+            return None
+        if self._pulls is None:
+            self._pulls = await forge.fetch_merged_pulls()
+        history, queued = self._sources.history_of(self._repository), queued_in(ref, {})
+        for pull in self._pulls:
+            about = pull.about
+            is_its_ref = queued.number == about.number if queued else ref in {about.ref, BRANCHES + about.branch}
+            if not is_its_ref or about.is_fork or about.base != self._repository.default_branch:
+                continue
+            if not await history.is_ancestor(pull.merge_commit, self._commit):
+                continue
+            # A merge queue tests the very commit that it then puts on the branch.
+            if await history.is_ancestor(commit, self._commit if queued else await forge.fetch_merged_head(pull)):
+                return about.number
+        return None

@@ -38,22 +38,29 @@ ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"
 async def test_old_and_new_agents_share_files_throughout_a_rolling_upgrade(tmp_path: Path) -> None:
     with directory_for_programs() as programs:
         async with an_upgraded_team(tmp_path, install_release(programs / "release")) as team:
-            how = ("--runtime", "host", "--allow-host-runtime", "--masters", ",".join(team.masters.urls.values()))
-            for age, command in (("old", team.old), ("new", team.new)):
-                team.masters.program = command
-                team.masters._start(age, "serve", "--role", "agent", "--name", age, "--label", f"age={age}", *how)
+            start_agent(team, "old", team.old)
+            start_agent(team, "new", team.new)
             for stage, name in enumerate(team.masters.founders):
                 await exchange(team, 2 * stage)
                 assert not compressed_blocks(team)
                 await asyncio.to_thread(team.masters.stop, name)
                 team.serve(name, team.new)
                 await team.agree()
+                # After a rejection, an agent sends plain blocks for a while. A new process tries compression again.
+                await asyncio.to_thread(team.masters.stop, "new")
+                start_agent(team, "new", team.new)
             for number in (6, 8):
                 run_id = await exchange(team, number)
             assert compressed_blocks(team)
             await team.old_cli(f"artifact get {run_id} fill/all -o got")
             assert (tmp_path / "got/9-aa").read_text().split() == [str(9_000_000 + at) for at in range(5_000)]
             await team.old_cli("cluster backup backups")
+
+
+def start_agent(team: UpgradedTeam, age: str, command: tuple[str, ...]) -> None:
+    how = ("--runtime", "host", "--allow-host-runtime", "--masters", ",".join(team.masters.urls.values()))
+    team.masters.program = command
+    team.masters._start(age, "serve", "--role", "agent", "--name", age, "--labels", f"age={age}", *how)
 
 
 async def exchange(team: UpgradedTeam, number: int) -> str:

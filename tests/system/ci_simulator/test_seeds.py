@@ -140,6 +140,16 @@ RELEASED_BY_24 = {
     "test before a promotion": 80,
     "test of its own deployment": 370,
 }
+SPLITTING_SEEDS = nightly.seeds(1, 40)
+#: The minimum counts for 40 seeds with generated pipelines that split their tests.
+SPLIT_BY_40 = {
+    "attempt lost": 60,
+    "flaky test marked": 30,
+    "only failed files": 30,
+    "report truncated": 100,
+    "runner stopped early": 30,
+    "split compared": 300,
+}
 #: Bugs of release 0.4.0 that appear only when two pipeline keys are combined, with the invariant that each violates.
 WHERE_KEYS_MEET = {
     "a-supplier-never-changes": "skip",
@@ -185,6 +195,13 @@ def test_only_tested_releases_are_promoted_and_rollbacks_stay() -> None:
     assert nightly.idle(report.reached, RELEASED_BY_24, RELEASING_SEEDS / 24) == {}
 
 
+@pytest.mark.timeout(nightly.seeds(900, 14_400))
+def test_a_split_task_has_the_verdict_and_report_of_an_unsplit_one() -> None:
+    report = runs.run(range(SPLITTING_SEEDS), mode="splits")
+    assert report.failures == []
+    assert nightly.idle(report.reached, SPLIT_BY_40, SPLITTING_SEEDS / 40) == {}
+
+
 def test_the_reference_interpreter_imports_nothing_of_pistage() -> None:
     code = (
         "import sys, tests.support.ci_simulator.generated.reference; print([m for m in sys.modules if 'pistage' in m])"
@@ -200,7 +217,7 @@ def test_simulated_file_listing_matches_git(tmp_path: Path) -> None:
     assert forge.list_files(commit) == subprocess.run(command, env=ENVIRONMENT, capture_output=True, check=True).stdout
 
 
-@pytest.mark.parametrize("mode", ["", *nightly.only("deploys", "reuse", "pipelines", "releases")])
+@pytest.mark.parametrize("mode", ["", *nightly.only("deploys", "reuse", "pipelines", "releases", "splits")])
 def test_same_seed_produces_the_same_history(mode: str) -> None:
     assert runs.run([1], events=100, mode=mode) == runs.run([1], events=100, mode=mode)
 

@@ -73,3 +73,16 @@ async def test_truncated_report_is_not_shown_as_a_success(cluster: Served, page:
     for said in ("incomplete", "1 passed", "is truncated at line 1"):
         await expect(tests).to_contain_text(said)
     await expect(tests.locator(".is-succeeded")).to_have_count(0)
+
+
+async def test_the_jobs_of_a_split_task_are_shown_as_one_report(cluster: Served, page: Page) -> None:
+    text = """{name: Parts, tasks: {test: {matrix: {n: [1, 2]}, reports: {junit: a.xml},
+      run: "echo '<testsuite><testcase/></testsuite>' >a.xml"}}}"""
+    run = await cluster.ended(text)
+    reports = await cluster.client.fetch_test_reports(run["id"])
+    for report in reports["items"]:  # `split` itself needs a repository
+        report["summary"]["split"] = {"title": "test", "jobs": 2}
+    await page.route("**/api/v1/runs/*/tests*", lambda route: route.fulfill(json=reports))
+    await page.goto(f"/runs/{run['id']}?view=tests")
+    await expect(page.locator(".report .counts")).to_contain_text("2 passed")
+    await expect(page.locator(".report").get_by_role("link")).to_have_text(["test:1", "test:2"])

@@ -61,10 +61,12 @@ def with_split(task: Task, node: Node | None, matrix: Matrix, report: DocumentRe
         hint = "put the file in .pistage/ of a repository, and do not write 'checkout: false'"
         report.slip(node, "bad-split", "'split' divides the files of a checkout, and the task has none", hint)
         return task
-    if not isinstance(node, MapNode) or node.get("files") is None or node.get("jobs") is None:
+    if not isinstance(node, MapNode):
         wrong_kind(report, node, "split", "a mapping with 'files' and 'jobs'", _EXAMPLE)
         return task
     check_keys(report, node, SPLIT)
+    if node.get("files") is None or node.get("jobs") is None:
+        report.error(node, "bad-split", "'split' needs 'files' and 'jobs'", _EXAMPLE)
     files = task_paths_field(report, node.get("files"), "split.files")
     jobs = count_field(report, node.get("jobs"), "split.jobs", limits.SPLIT_JOBS_MAX, 1)
     unit = choice_field(report, node.get("by"), "split.by", _Unit)

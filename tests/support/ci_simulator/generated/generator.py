@@ -58,7 +58,7 @@ def edit_releasing_contents(contents: GeneratedContents, rng: Random) -> Generat
 def generate_splitting_contents(rng: Random) -> GeneratedContents:
     """Generate a first commit with test files, in which most tasks have `split`."""
     contents = generate_contents(rng)
-    tests = [(f"{part}/{TEST_PREFIX}{at}.py", "passes") for part in PARTS for at in range(rng.randint(2, 4))]
+    tests = [(f"{part}/{TEST_PREFIX}{at}.py", "passes") for part in PARTS for at in range(rng.randint(3, 5))]
     return replace(contents, files=(with_splits(contents.files[0], rng),), tests=tuple(tests))
 
 
@@ -76,8 +76,10 @@ def edit_splitting_contents(contents: GeneratedContents, rng: Random) -> Generat
         tests[new if chance < 0.6 else old] = rng.choice(("passes", "passes", "passes slowly", "fails"))
     elif chance < 0.9:
         tests[new] = tests.pop(old, "passes")
-    else:
+    elif chance < 0.98:
         tests.pop(old, None)
+    else:
+        tests = {path: text for path, text in tests.items() if path not in contents.tests_in(part)}
     return replace(contents, tests=tuple(sorted(tests.items())))
 
 
@@ -87,7 +89,7 @@ def with_splits(pipeline: GeneratedPipeline, rng: Random) -> GeneratedPipeline:
         replace(
             task,
             split_jobs=rng.choice((0, 0, 1, 1, 2, 2, 2, 4)),
-            reruns_failed=rng.random() < 0.7,
+            reruns_failed=rng.random() < 0.85,
             has_reports=rng.random() < 0.9,
             retries=rng.choice((None, 1, 2, 2)),
         )

@@ -110,8 +110,8 @@ class SplittingWorld(GeneratingWorld):
         texts = self.forge.commits[assign.git.commit].contents.texts()
         files = [job.files[at] for at in assign.rerun.failed] if assign.rerun else list(job.files)
         is_last = assign.number > assign.task.retry.limits.get(FailureClass.FAILURE, 0)
-        luck = 1 if self._is_calm and is_last else rng.choice((1, 1, 0.5))
-        stops_early, is_truncated = (luck < 1 and rng.random() < 0.3 for _ in range(2))
+        luck = 1 if self._is_calm and is_last else rng.choice((1, 0.6))
+        stops_early, is_truncated = (luck < 1 and rng.random() < 0.2 for _ in range(2))
         cases, failures = [], set()
         for done, path in enumerate(files, 1):
             module, time_s = path.removesuffix(".py").replace("/", "."), rng.random() + 5 * ("slowly" in texts[path])

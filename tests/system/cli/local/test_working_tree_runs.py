@@ -77,3 +77,27 @@ async def test_one_dev_cluster_serves_several_working_trees(tmp_path: Path) -> N
     finally:
         dev.terminate()
         await asyncio.to_thread(dev.wait, 120)
+
+
+async def test_a_retry_of_a_split_job_omits_passed_files_only_while_the_tree_is_unchanged(tmp_path: Path) -> None:
+    tree = WorkingTree(tmp_path / "tree")
+    # Each attempt fails in `bad`. The second one edits a file of the working tree, and the third one adds one.
+    text = f"""\
+on: push
+tasks:
+  test:
+    split: {{files: t, jobs: 1, retry: failed}}
+    reports: {{junit: junit.xml}}
+    retry: 3
+    run: |
+      files=$(xargs <"$PISTAGE_SPLIT"); echo "attempt $PISTAGE_ATTEMPT got $files."
+      for file in $files; do echo "<testcase file='$file'>$(cat $file)</testcase>"; done >cases
+      echo "<testsuite>$(cat cases)</testsuite>" >junit.xml
+      case $PISTAGE_ATTEMPT in 2) echo >>{tree.directory}/t/good;; 3) touch {tree.directory}/t/new;; esac
+      exit 1
+"""
+    tree.commit({".pistage/ci.yaml": text, "t/bad": "<failure/>"})
+    (tree.directory / "t/good").touch()
+    said = await call(tmp_path, tree.directory, "run", "--runtime", "host", code=1)
+    for line in ("1 got t/bad t/good.", "2 got t/bad.", "3 got t/bad t/good.", "are not those that were divided"):
+        assert line in said

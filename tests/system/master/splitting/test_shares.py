@@ -1,17 +1,23 @@
 """Tests of `split` with a real master, agent and Git repository, and with real pytest for the reports."""
 
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from pistage.core.commands import versions
 from pistage.core.model import Feature
+from pistage.errors import PistageError
 from tests.support.agent.runtimes.oci import oci_settings
 from tests.support.chaos.cluster import until
 from tests.support.engine import require_engine
 from tests.support.git.watched import FILE, a_watched
-from tests.support.master.fakes import an_agent
+from tests.support.kubernetes.agents import settings_in
+from tests.support.kubernetes.cluster import require_cluster
+from tests.support.master.backup.clusters import back_up, restore
+from tests.support.master.fakes import a_master, an_agent
 from tests.support.master.reuse import Ended, a_site
 
 HEAD = "name: CI\non: {push: true, pull_request: true}\nimage: busybox\ntasks:\n  test:\n"
@@ -148,6 +154,27 @@ async def test_an_older_agent_gets_no_job(tmp_path: Path) -> None:
         assert "lacks the key split: upgrade it" in shown["tasks"][-1]["waiting"]
 
 
+async def test_no_job_runs_until_every_master_is_upgraded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with a_site(tmp_path, TIMED) as site:
+        with monkeypatch.context() as patch:
+            patch.setattr(type(site.watched.api.master.context.replica), "command_version", versions.SPLITS_SINCE - 1)
+            with pytest.raises(PistageError, match="upgrade the others first"):
+                await site.push(FILES)
+        assert await shares_of(await site.look()) == BY_COUNT
+
+
+async def test_a_restored_cluster_has_the_reports_and_timings(tmp_path: Path) -> None:
+    sql = "SELECT * FROM split_timing"
+    async with a_site(tmp_path, TIMED) as site:
+        run = await site.push(FILES)
+        reports, timings = (await run.get("tests"))["items"], await site.watched.rows(sql)
+        await back_up(site.watched.api, tmp_path / "backup")
+    restore(tmp_path / "restored", tmp_path / "backup")
+    async with a_master(tmp_path / "restored", cluster_key_file=tmp_path / "key") as api:
+        assert (await Ended(api, run.shown).get("tests"))["items"] == reports
+        assert await replace(site.watched, api=api).rows(sql) == timings != []
+
+
 @pytest.mark.engine
 @pytest.mark.parametrize("runtime", ["docker", "oci", "sandbox"])
 async def test_a_step_of_any_user_reads_its_share(tmp_path: Path, runtime: str) -> None:
@@ -159,3 +186,13 @@ async def test_a_step_of_any_user_reads_its_share(tmp_path: Path, runtime: str) 
         first = await site.push(FILES)
         assert await shares_of(first) == BY_COUNT, first.tasks["test:1"]["reason"]
         assert await shares_of(await site.push()) == BY_TIME
+
+
+@pytest.mark.kubernetes
+@pytest.mark.nightly("tests/system/master/splitting/test_shares.py")
+async def test_a_pod_reads_its_share(tmp_path: Path) -> None:
+    async with (
+        require_cluster().namespace(tmp_path, security="restricted") as namespace,
+        a_site(tmp_path, TIMED, **settings_in(namespace)) as site,
+    ):
+        assert await shares_of(await site.push(FILES)) == BY_COUNT

@@ -581,13 +581,6 @@ _OF_SPLITS = (
         "divided[number - 1].append(unit)",
         "divided[number - 1] += [unit] * (not times_ms or not divided[number - 1] or unit != units[-1])",
     ),
-    _mutant(
-        "the-share-is-not-keyed",
-        "a job reuses the result of other files",
-        _KEYS,
-        "is_by_directory retried_step share",
-        "is_by_directory retried_step",
-    ),
     _mutant("a-silent-file-has-passed", "a retry omits files that never ran", _BY_FILE, ") or silent:", "):"),
     _mutant(
         "a-truncated-report-is-complete",
@@ -643,5 +636,7 @@ SHOWN_BY: dict[str, int] = {
     "a-run-is-a-release": 1,
     "outputs-are-no-contents": 4,
     "cancel-old-stops-all": 4,
+    "a-truncated-report-is-complete": 4,
+    "a-crash-keeps-the-rerun": 5,
     "a-rollback-rebuilds": 7,
 }

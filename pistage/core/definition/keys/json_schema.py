@@ -92,7 +92,8 @@ def definition_schema() -> Schema:
 
 def only_with_matrix(*keys: str) -> Schema:
     """Return a schema that rejects `keys` in a task without `matrix` or `split`, where they have no effect."""
-    without: Schema = {"properties": {"matrix": NULL, "split": NULL}}
+    without: Schema = {"not": {"required": ["matrix"], "properties": {"matrix": {"not": NULL}}}}
+    without["properties"] = {"split": NULL}
     return {"if": without, "then": {"properties": {key: {"enum": [None, False]} for key in keys}}}
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 
@@ -43,6 +43,7 @@ from pistage.wire import now_ms
 
 _STOP = "stop"  # journal key: the request to stop the attempt, once it has affected a step's result
 _COMMANDS = "commands:"  # journal key prefix, plus a step id: the number of commands started, if above one
+_SAVING = "saving:"  # journal key prefix, plus a step id: whether caches may still have to be saved after the step
 _KILL_AGAIN_S = 10.0
 _LAUNCH_S = 5.0  # time for the engine to confirm the start of a command that must be stopped
 
@@ -98,7 +99,11 @@ class StepRunner:
         self._has_ended = asyncio.Event()
         self._finished = {event.step: event for event in entry.events if isinstance(event, StepFinished)}
         steps = list(self._assign.task.steps())
-        self._left = Counter(step.context for step in steps if step.id not in self._finished)
+        self._spanning: defaultdict[str, list[Step]] = defaultdict(list)  # by container, the steps with `save: task`
+        for step in steps:
+            if step.cache is not None and step.cache.spans_task:
+                self._spanning[step.context].append(step)
+        self._left = Counter(step.context for step in steps if step.id not in self._finished or self._is_saving(step))
         #: Whether stopping the attempt has had no effect so far: every step ran or was skipped as it would have anyway.
         self.was_untouched = entry.read(_STOP) is None
 
@@ -172,6 +177,8 @@ class StepRunner:
     async def run(self, step: Step, *, skip_reason: str | None, cases: Cases = NO_CASES) -> bool:
         """Run a step and report its result. Return whether later steps may treat it as a success."""
         if (known := self._finished.get(step.id)) is not None:
+            if self._is_saving(step):  # an earlier agent process was interrupted
+                return await self._wrap_up(step, known.result, cases)
             return self._note(step, known.result)
         reason = skip_reason or step.skip_reason
         if reason is not None:
@@ -284,6 +291,8 @@ class StepRunner:
         self, step: Step, result: Result, ends: tuple[StreamEnd, StreamEnd] | None, cases: Cases = NO_CASES
     ) -> bool:
         stdout, stderr = ends or (None, None)
+        if step.cache is not None or self._spanning[step.context]:
+            self._entry.write(_SAVING + step.id, True)
         await self._report(
             StepFinished(
                 at=now_ms(),
@@ -297,17 +306,26 @@ class StepRunner:
             )
         )
         await self.holds.note_finished(step)
+        return await self._wrap_up(step, result, cases)
+
+    async def _wrap_up(self, step: Step, result: Result, cases: Cases) -> bool:
+        """Save the caches that are due after a finished step, and retire its container if no step is left there."""
         if result.state is State.SUCCEEDED and step.cache is not None and not step.cache.spans_task:
             await self._store_cache(step, cases)
         self._left[step.context] -= 1
         is_ok = self._note(step, result)
-        if not self._left[step.context]:
-            for one in () if self._failures else self._assign.task.steps():
-                if one.context == step.context and one.cache is not None and one.cache.spans_task:
-                    await self._store_cache(one, NO_CASES)
+        is_last = not self._left[step.context]
+        for one in self._spanning[step.context] if is_last and not self._failures else ():
+            await self._store_cache(one, NO_CASES)
+        if self._is_saving(step):
+            self._entry.write(_SAVING + step.id, False)
+        if is_last:
             await self.shells.end(step.context)
             self._executor.retire(self._assign.task.context_of(step))
         return is_ok
+
+    def _is_saving(self, step: Step) -> bool:
+        return bool(self._entry.read(_SAVING + step.id))
 
     def _home_of(self, step: Step) -> str:
         return {**step.env, **self._variables.for_step(step)}.get("HOME", "")

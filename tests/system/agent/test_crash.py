@@ -329,6 +329,23 @@ async def test_interrupted_artifact_upload_completes_after_a_restart(master: Fak
 
 
 @pytest.mark.engine
+@pytest.mark.parametrize("spans_task", [False, True])
+async def test_interrupted_cache_save_completes_after_a_restart(
+    master: FakeMaster, lasting: AgentProcess, spans_task: bool
+) -> None:
+    master.files.is_full = True
+    cache = Cache(paths=("file",), key="k", spans_task=spans_task)
+    assign = await master.assign(task(script("echo ran >>file", cache=cache)))
+    await master.until(lambda: master.files.calls["put"] > 0)
+    lasting.kill()
+    master.files.is_full = False
+    lasting.start()
+    end = await master.finished(assign)
+    assert (end.result.state, end.notes) == (State.SUCCEEDED, ())
+    assert [master.files.contents(one) for one in master.files.caches.values()] == [{"workspace/file": b"ran\n"}]
+
+
+@pytest.mark.engine
 async def test_interrupted_download_completes_before_the_first_step(master: FakeMaster, lasting: AgentProcess) -> None:
     kept = Artifact(name="file", paths=("dir",))
     text = "mkdir dir; head -c 9000000 /dev/zero >dir/large; echo text >dir/small"

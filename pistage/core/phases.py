@@ -23,6 +23,7 @@ class Phase(StrEnum):
     STEP = "step"
     CAPACITY = "capacity"  # the task has an agent, whose runtime has no room for it yet
     PULL = "pull"
+    CONTAINER = "container"  # a container or pod is created and started
     CHECKOUT = "checkout"
     DOWNLOADS = "downloads"
     CACHE_RESTORE = "cache_restore"
@@ -31,7 +32,7 @@ class Phase(StrEnum):
     ENGINE = "engine"  # the start of the private engine
     UPLOADS = "uploads"
     CLEANUP = "cleanup"
-    SETUP = "setup"  # the rest of the agent's work before and between steps, mostly starting containers
+    SETUP = "setup"  # the rest of the agent's work before and between steps
     OTHER = "other"  # time of an attempt that no report explains
     APPROVAL = "approval"
     WAITING = "waiting"

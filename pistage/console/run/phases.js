@@ -17,6 +17,7 @@ const PHASES = {
   capacity: ['waiting for capacity', 'waiting'],
   setup: ['setup', 'overhead'],
   pull: ['pull', 'pull'],
+  container: ['container start', 'overhead'],
   checkout: ['checkout', 'files'],
   downloads: ['downloads', 'files'],
   services: ['services', 'services'],

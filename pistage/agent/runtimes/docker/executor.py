@@ -58,6 +58,7 @@ from pistage.agent.runtimes.docker.supervised_service import ExecService, needs_
 from pistage.agent.runtimes.gateway.attempt import AttemptGateway
 from pistage.agent.runtimes.supervisor.ports import forward_argv, wait_until_forwarding
 from pistage.background import all_of
+from pistage.core.phases import Phase
 from pistage.core.plans.env_files import ENV
 from pistage.core.plans.plan import Context, RegistryAuth, Service, Step
 from pistage.core.plans.registries import digest_in
@@ -240,7 +241,8 @@ class DockerExecutor:
             if self._has_keeper(context) or await self._needs_keeper(context, command):
                 await self._forward_ports(context)
                 return await self._shared_container(context).start(command)
-            return await self._start_own(context, command)
+            with self.pulls.timed(Phase.CONTAINER):
+                return await self._start_own(context, command)
 
     async def shell(self, context: Context, command: StepCommand) -> ShellLauncher:
         command = output_files.with_directories(self._assign.task, command)
@@ -320,6 +322,7 @@ class DockerExecutor:
                 users=tuple(step.user or "" for step in steps),
                 marked=partial(marked_if_private, self._assign.task, context, self.known_user),
                 keys={step.id for step in steps},
+                timed=partial(self.pulls.timed, Phase.CONTAINER),
             )
         return self._shared[context.id]
 
@@ -368,10 +371,11 @@ class DockerExecutor:
                     has_network=False,
                     mounts=[one for one in mounts if f"{one.target}/".startswith(f"{WORKSPACE}/")],
                 )
-                await self._create(name, spec, context.auth, vetted)
-                # An inherited container may have the supervisor of an older agent, or none yet.
-                await self._engine.unpack(name, supervisor.archive(self._engine.architecture))
-                await retry_during_shortage(lambda: self._engine.start(name))
+                with self.pulls.timed(Phase.CONTAINER):
+                    await self._create(name, spec, context.auth, vetted)
+                    # An inherited container may have the supervisor of an older agent, or none yet.
+                    await self._engine.unpack(name, supervisor.archive(self._engine.architecture))
+                    await retry_during_shortage(lambda: self._engine.start(name))
                 self._workspace_container = name
         return name
 

@@ -80,6 +80,7 @@ class SharedContainer:
         users: Sequence[str],
         marked: Callable[[Sequence[str]], Awaitable[list[str]]] | None = None,  # see `marked_if_private`
         keys: Collection[str] | None = None,
+        timed: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext,  # measures its start
     ) -> None:
         self._engine = engine
         self._notebook = notebook
@@ -92,6 +93,7 @@ class SharedContainer:
         self._users = users
         self._marked = marked
         self._keys = keys  # key prefixes of this container's commands; None matches all
+        self._timed = timed
         self._lock = asyncio.Lock()
         self._container = ""
         self._config: dict[str, Any] = {}
@@ -112,7 +114,8 @@ class SharedContainer:
         """Return the id of the running container, creating and starting it if necessary."""
         async with self._lock:
             if not self._container:
-                await self._open()
+                with self._timed():
+                    await self._open()
         return self._container
 
     async def shell(self, command: StepCommand) -> ShellLauncher:

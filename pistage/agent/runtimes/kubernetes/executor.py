@@ -46,6 +46,7 @@ from pistage.agent.runtimes.kubernetes.services import PodService
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.requests import bundle_orders, directory_orders, secret_orders, secret_removals
 from pistage.background import run_concurrently
+from pistage.core.phases import Phase
 from pistage.core.plans.env_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, OnPartition, Service, Step, Task
 from pistage.core.plans.registries import digest_in
@@ -133,9 +134,10 @@ class KubernetesExecutor:
         if self._running is not None:
             return False
         specs.refuse_unless_possible(self._assign, self._site.settings)
-        with self.pulls.timed():
+        with self.pulls.timed(Phase.PULL):
             await run_concurrently(*(self._tags.pin(name, auth) for name, auth in self._tags.used_images().items()))
-        state = await self._placement.place(tell, self.pulls.tell, self._pinned_task())
+        with self.pulls.timed(Phase.CONTAINER):
+            state = await self._placement.place(tell, self.pulls.tell, self._pinned_task())
         for one in self._containers.values():
             pulled = as_pulled(one.image, state.containers[one.name].image_id)
             if digest_in(pulled) and not self._tags.pin_of(one.image):

@@ -52,6 +52,7 @@ from pistage.agent.runtimes.supervisor.requests import (
     secret_removals,
 )
 from pistage.agent.runtimes.supervisor.socket_pipes import SocketPipes
+from pistage.core.phases import Phase
 from pistage.core.plans.env_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, Step
 from pistage.value import replace
@@ -218,7 +219,7 @@ class OciExecutor:
             for step in self._assign.task.steps_in(context)
             if step.program is not None and step.program.requirements
         ]
-        with mounts_of(self._machine, self._assign, context) as mounts:
+        with self.pulls.timed(Phase.CONTAINER), mounts_of(self._machine, self._assign, context) as mounts:
             resources = possible_resources(context.resources, self._machine)
             wish = OciContainerOptions(mounts=[*mounts, *packages], resources=resources, shm_bytes=context.shm_bytes)
             if reaches_engine(self._assign.task, context):
@@ -267,7 +268,7 @@ class OciExecutor:
         user = step.user or (await self._image(context)).configuration.user
 
         async def make(container: OciContainer) -> None:
-            with mounts_of(self._machine, self._assign, context) as mounts:
+            with self.pulls.timed(Phase.CONTAINER), mounts_of(self._machine, self._assign, context) as mounts:
                 below = [one for one in mounts if f"{one.target}/".startswith(f"{WORKSPACE}/")]
                 await container.start(await self._image(context), OciContainerOptions(mounts=below), None)
             own = [one for one in own_volumes(self._assign, context) if f"{one}/".startswith(f"{WORKSPACE}/")]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from pistage.agent.service import AgentService
-from pistage.core.commands import ArtifactStored, CacheStored, StepStarted
+from pistage.core.commands import Accepted, ArtifactStored, CacheStored, StepStarted
 from pistage.core.model import State
 from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, KeepWhen, ReportPaths
 from pistage.core.plans.plan import Node, Task
@@ -253,6 +253,16 @@ async def test_an_unchanged_cache_is_not_stored_again(master: FakeMaster) -> Non
 
 
 @pytest.mark.by_day("host")
+async def test_starting_a_container_for_files_is_a_phase_of_its_own(master: FakeMaster) -> None:
+    cached = script("echo 1 >one", cache=Cache(paths=("one",), key="k", files=("lock",)))
+    end = await master.run(task(cached, artifacts=(Artifact(name="one", paths=("one",)),), shares_workspace=True))
+    [started] = (event for event in master.events if isinstance(event, StepStarted))
+    [runtime] = (event.runtime for event in master.events if isinstance(event, Accepted))
+    has_started_one = ["container" in {name for name, _, _ in event.phases} for event in (started, end)]
+    # Without a pod, the artifact is read through a second container.
+    assert has_started_one == [runtime in {"docker", "oci", "kubernetes"}, runtime in {"docker", "oci"}]
+
+
 async def test_cache_errors_never_fail_a_step(master: FakeMaster) -> None:
     master.files.is_full = True
     end = await master.run(task(script("echo 1 >one", cache=Cache(paths=("one",), key="a"))))

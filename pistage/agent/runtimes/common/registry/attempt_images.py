@@ -12,6 +12,7 @@ from pistage.agent.runtimes.common.pulls import AttemptPulls, PullProgress
 from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.registry.logins import AttemptLogins, mask_password
 from pistage.background import run_concurrently
+from pistage.core.phases import Phase
 from pistage.core.plans.plan import FailureClass, RegistryAuth
 from pistage.core.plans.registries import digest_in, registry_of
 from pistage.wire import Assign
@@ -89,7 +90,7 @@ class AttemptImages(Generic[Image_co]):
         If `auth` contains no credentials, those that the masters store for the registry are used.
         """
         require_image(name)
-        with self.pulls.timed():
+        with self.pulls.timed(Phase.PULL):
             if self._tags is not None and not self._tags.pin_of(name):
                 self._images.forget(name)
                 await self._tags.pin(name, auth, partial(self._ensure, name, name, auth))

@@ -7,9 +7,11 @@ import tempfile
 
 import pytest
 
+from pistage.core.attempt_events import StepFinished
 from pistage.core.model import State
 from pistage.core.plans.artifacts_and_caches import Cache
 from pistage.core.plans.plan import When
+from pistage.wire import Cancel
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent
 
@@ -45,3 +47,18 @@ async def test_cache_is_saved_after_its_step_has_finished(master: FakeMaster, st
     end = await master.run(task(script("echo 1 >one", cache=Cache(paths=("one",), key="k"))))
     assert [event.kind for event in master.events[-3:]] == ["step_finished", "cache_stored", "finished"]
     assert "cache_save" in {name for name, _, _ in end.phases}
+
+
+async def test_cancellation_ends_a_cache_save_and_skips_the_next_step(
+    master: FakeMaster, start_agent: StartAgent
+) -> None:
+    await start_agent("host")
+    master.files.is_full = True
+    steps = (script("echo 1 >one", cache=Cache(paths=("one",), key="k")), script("true", id="2"))
+    assign = await master.assign(task(*steps))
+    await master.until(lambda: master.files.calls["put"] > 0)
+    await master.send(Cancel(attempt_id=assign.attempt_id, reason="asked"))
+    end = await master.finished(assign)
+    states = [event.result.state for event in master.events if isinstance(event, StepFinished)]
+    assert (states, end.result.state) == ([State.SUCCEEDED, State.SKIPPED], State.CANCELLED)
+    assert not master.files.caches

@@ -47,12 +47,6 @@ GONE_WITH_CACHES = {
     "pistage.master.planning.recent_plans",
     "pistage.wire.packing.end_of_value",
 }
-#: The tar stream for the engine's archive API. The supervisor writes the files instead.
-GONE_WITH_TAR_STREAM = {
-    f"pistage.agent.runtimes.{module}.{name}"
-    for module in ("tar_stream", "docker.engine.tar_stream")
-    for name in ("Owner", "tar_stream")
-}
 
 
 @pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.stem)
@@ -65,8 +59,7 @@ def test_every_name_of_a_release_is_found(record: Path) -> None:
             continue
         found = importlib.import_module(module)
         missing |= {f"{module}.{name}" for name in names if not hasattr(found, name)}
-    gone = {"names-fdf35c0": GONE, "names-a0cac2ee": GONE_WITH_CACHES}.get(record.stem, set())
-    assert missing - GONE_WITH_TAR_STREAM == gone
+    assert missing == {"names-fdf35c0": GONE, "names-a0cac2ee": GONE_WITH_CACHES}.get(record.stem, set())
 
 
 def test_name_that_never_existed_is_still_an_import_error() -> None:

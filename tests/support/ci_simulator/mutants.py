@@ -244,7 +244,13 @@ _OF_REUSE = (
         " or about.base != self._repository.default_branch",
         "",
     ),
-    _mutant("outputs-are-offered", "main accepts a pull request's outputs", _LEFT, "'$.outputs'", "'$.absent'"),
+    _mutant(
+        "outputs-are-offered",
+        "main accepts a pull request's outputs and artifacts",
+        _LEFT,
+        "'$.artifacts'), 0)\nAND NOT COALESCE(json_array_length(planned.spec, '$.outputs'",
+        "'$.absent'",
+    ),
     _mutant("files-are-not-keyed", "a changed file is a hit", _KEYS, "(FILES, inputs.files),", ""),
     _mutant(
         "names-are-not-keyed",
@@ -622,6 +628,8 @@ SHOWN_BY: dict[str, int] = {
     "an-unrun-holder-counts": 4,
     "a-newer-run-is-reused": 6,
     "a-supplier-never-changes": 5,
+    "a-changed-job-is-skipped": 4,
+    "a-named-parameter-is-absent": 6,
     "reuse-hides-the-date": 1,
     "the-date-is-not-keyed": 1,
     "a-failure-ends-one-key": 4,

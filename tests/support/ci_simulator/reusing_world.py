@@ -108,7 +108,7 @@ class ReusingWorld(World):
         for number, (base, is_replaced) in enumerate((("main", False), ("main", True), ("other", False)), 900):
             forge, about = self.forge, PullRequest(number=number, branch=f"merging-{number}", base=base, is_fork=False)
             ref, start = BRANCHES + about.branch, forge.refs[MAIN]
-            changed = replace(contents, extras=(f"tests/{number}",))
+            changed = replace(contents, extras=(f"docs/{number}", f"tests/{number}"))
             forge.set_ref(ref, forge.commit(changed, start))
             forge.pulls[number] = about
             await self.come_to_rest()

@@ -67,6 +67,9 @@ def edit_splitting_contents(contents: GeneratedContents, rng: Random) -> Generat
     chance, tests = rng.random(), dict(contents.tests)
     if chance < 0.07:
         return replace(contents, files=(with_splits(contents.files[0], rng),))
+    if chance < 0.2:  # the same inputs get another partition
+        tasks = [replace(one, split_jobs=one.split_jobs and one.split_jobs % 2 + 1) for one in contents.files[0].tasks]
+        return replace(contents, files=(_with_tasks(contents.files[0], tasks),))
     if chance < 0.45:
         return edit_contents(contents, rng)
     part = min(rng.sample(PARTS, 2), key=lambda one: len(contents.tests_in(one)))

@@ -74,7 +74,9 @@ class AttemptShare:
         if rerun is not None and rerun.inputs == checkout.inputs_digest_in(self._entry):
             texts[name + _FAILED] = lines_of(split, (split.share.files[at] for at in rerun.failed)).encode()
             note_failed_try(self._entry)
-            self._remarks.add(f"the retry ran only the failed files: {len(rerun.failed)} of {len(split.share.files)}")
+            self._remarks.add(
+                f"the retry ran the failed and unfinished files: {len(rerun.failed)} of {len(split.share.files)}"
+            )
         now_ns = time.time_ns()
         entries = [BundleEntry(path=path, size=len(text), mtime_ns=now_ns) for path, text in texts.items()]
         await tree.write(entries, _chunks(list(texts.values())))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
@@ -24,6 +25,7 @@ class ShareResults:
         self._index = FileIndex(split.share.files, is_by_directory=split.is_by_directory)
         self._passed, self._skipped, self._failed = Counter[int](), Counter[int](), Counter[int]()
         self._time_s: dict[int, float] = {}  # has every file with a test in the reports
+        self._reported = Counter[int]()  # for each file, a digest of its tests that ignores their order
         self._suspects: set[int] = set()  # every file that a failed test may belong to
         self._fixed: dict[str, None] = {}  # earlier failures that have passed
         self._is_doubtful = False
@@ -55,9 +57,14 @@ class ShareResults:
         if self._earlier is not None:
             self.tests.is_incomplete |= bool(silent)
             self._add_earlier(self._earlier, counts, set(everything) - ran - self._time_s.keys())
+        fingerprints = tuple(
+            _digest(f"{content} {self._reported[at]}").hex() if at in ran else ""
+            for at, content in enumerate(self.share.contents)
+        )
         # A file without any test in the reports may never have started, as after a crash or with `--bail`.
         if not (may_rerun and is_attributed and self._suspects) or silent:
-            return ShareReport(times_ms=times_ms)
+            is_complete = has_passed and is_attributed and not self._suspects
+            return ShareReport(times_ms=times_ms, fingerprints=fingerprints if is_complete else ())
         rerun = Rerun(
             failed=tuple(sorted(self._suspects)),
             counts=tuple(counts),
@@ -65,7 +72,7 @@ class ShareResults:
             flaky=tuple(self.tests.flaky),
             inputs=inputs,
         )
-        return ShareReport(times_ms=times_ms, rerun=rerun)
+        return ShareReport(times_ms=times_ms, rerun=rerun, fingerprints=fingerprints)
 
     def _add_earlier(self, earlier: Rerun, counts: list[FileCounts], omitted: set[int]) -> None:
         tests = self.tests
@@ -96,6 +103,8 @@ class ShareResults:
                 self._time_s[owner] = self._time_s.get(owner, 0.0) + time_s
 
     def _count(self, test: ReportedTest, owner: int, candidates: Sequence[int]) -> None:
+        # Some runners report the tests that they have not reached as skipped.
+        self._reported[owner] += int.from_bytes(_digest(f"{test.is_skipped} {test.name}"), "big")
         if test.has_failed:
             self._failed[owner] += 1
             self._suspects.update(candidates)
@@ -105,3 +114,7 @@ class ShareResults:
             self._passed[owner] += 1
             if self._earlier is not None and test.name in self._earlier.failures:
                 self._fixed[test.name] = None
+
+
+def _digest(text: str) -> bytes:
+    return hashlib.blake2b(text.encode(errors="replace"), digest_size=8).digest()

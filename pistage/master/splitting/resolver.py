@@ -24,7 +24,7 @@ from pistage.core.plans.resolved_tasks import with_runtime_values
 from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.splits import SPLIT_NUMBER, Share
 from pistage.core.reuse.files import digest_of_files
-from pistage.core.splitting.partition import divide, listing_of, matching_files, units_of
+from pistage.core.splitting.partition import contents_of, divide, listing_of, matching_files, units_of
 from pistage.core.values.parameters import loads
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.due_work import DueWorkers
@@ -38,6 +38,12 @@ from pistage.value import replace
 log = logging.getLogger(__name__)
 
 _RUNS_AT_ONCE: Final = 8  # further runs wait while these query Git
+_GIT_TRIES: Final = 40
+_GIT_RETRY_S: Final = 15.0
+
+
+class _GitUnavailableError(PistageError):
+    """The commit could not be fetched, but a later try may succeed."""
 
 
 class SplitResolver:
@@ -46,7 +52,7 @@ class SplitResolver:
     def __init__(self, replica: Replica, contents: ContentDigests) -> None:
         self._replica, self._contents = replica, contents
         self._slots = asyncio.Semaphore(_RUNS_AT_ONCE)
-        self._workers = DueWorkers(replica, self._due, self._resolve, waiting="test splitting is delayed")
+        self._workers = DueWorkers(replica, self._due, self._resolve_patiently, waiting="test splitting is delayed")
 
     async def serve(self) -> None:
         """Resolve tasks as they become due, until cancelled."""
@@ -60,7 +66,17 @@ class SplitResolver:
         async with self._replica.reader.single() as snapshot:
             return await task_queries.runs_due_to_split(snapshot)
 
-    async def _resolve(self, run_id: str) -> bool:
+    async def _resolve_patiently(self, run_id: str) -> bool:
+        """Wait for an unavailable Git server, without holding a slot. The last try fails the task."""
+        for _ in range(_GIT_TRIES):
+            try:
+                return await self._resolve(run_id, may_wait=True)
+            except _GitUnavailableError as problem:
+                log.warning("run=%s test splitting is delayed: %s", run_id, problem.message)
+            await asyncio.sleep(_GIT_RETRY_S)
+        return await self._resolve(run_id)
+
+    async def _resolve(self, run_id: str, *, may_wait: bool = False) -> bool:
         async with self._slots:
             async with self._replica.reader.snapshot() as snapshot:
                 row, run = await task_queries.due_to_split(snapshot, run_id), await split_queries.run(snapshot, run_id)
@@ -75,6 +91,8 @@ class SplitResolver:
                     divider = _Divider(self._replica, _Source(self._contents, git, repository), tuple(run[1:]))
                     made = await divider.with_shares(made, codec.from_json(Task, row["spec"]))
             except PistageError as problem:
+                if may_wait and isinstance(problem, _GitUnavailableError):
+                    raise
                 made = replace(made, legs=(), failure=problem.message[: limits.REASON_CHARS_MAX])
             except Exception as bug:  # an exception would stop this leader, and then each of its successors
                 log.exception("run=%s cannot divide the files of task %d", run_id, made.position)
@@ -90,29 +108,30 @@ class _Source:
         if git is None or (repository is None and git.event is not GitEvent.LOCAL):
             raise PistageError(Code.NOT_FOUND, "its files cannot be divided, because the run has no repository")
         self._contents, self._git, self._repository = contents, git, repository
-        self._paths: list[str] | None = None
+        self._versions: dict[str, str] = {}
 
-    async def files_of(self, task: Task) -> tuple[list[str], str]:
-        """Return the matching files of a job's checkout, and for `reuse` a digest of the whole checkout."""
+    async def files_of(self, task: Task) -> tuple[dict[str, str], str]:
+        """Return the digests of the matching files of a job's checkout, and for `reuse` that of the whole checkout."""
         assert task.split is not None and task.checkout is not None, "the planner has checked this"
         given = task.reuse.paths if task.reuse else task.split.patterns
         if self._repository is None:
             has_submodules = task.checkout.has_submodules
             digests = await self._contents.of_tree(self._git.directory, given, has_submodules=has_submodules)
-            paths, digest = list(digests), digest_of_files(sorted(digests), digests)
+            digest = digest_of_files(sorted(digests), digests)
         else:
-            paths, digest = await self._read_commit(self._repository, task)
-        checked_out = filter(expression_of_list(given).fullmatch, paths)
-        return await asyncio.to_thread(matching_files, task.split, checked_out), digest
+            digests, digest = await self._read_commit(self._repository, task)
+        checked_out = filter(expression_of_list(given).fullmatch, digests)
+        return {one: digests[one] for one in await asyncio.to_thread(matching_files, task.split, checked_out)}, digest
 
-    async def _read_commit(self, repository: StoredRepository, task: Task) -> tuple[list[str], str]:
+    async def _read_commit(self, repository: StoredRepository, task: Task) -> tuple[dict[str, str], str]:
         contents, commit = self._contents, self._git.commit
         try:
-            self._paths = self._paths or await contents.paths_in(repository, commit)
+            self._versions = self._versions or await contents.versions_in(repository, commit)
             [digest] = await contents.of_commit(repository, commit, [task.reuse.paths]) if task.reuse else [""]
         except PistageError as problem:
-            raise PistageError(problem.code, f"the files of the commit are unknown: {problem.message}") from None
-        return self._paths, digest
+            error = _GitUnavailableError if problem.code is Code.UNAVAILABLE else PistageError
+            raise error(problem.code, f"the files of the commit are unknown: {problem.message}") from None
+        return self._versions, digest
 
 
 class _Divider:
@@ -148,7 +167,8 @@ class _Divider:
 
     async def _shares(self, task: Task, title: str) -> list[Share]:
         assert task.split is not None and task.matrix is not None, "the planner has checked this"
-        files, inputs = await self._source.files_of(task)
+        digests, inputs = await self._source.files_of(task)
+        files = list(digests)
         units, jobs = await asyncio.to_thread(units_of, task.split, files), task.matrix.split_jobs
         key = hashlib.sha256(json.dumps([self._pipeline, title, inputs, jobs, units]).encode()).hexdigest()
         async with self._replica.reader.snapshot() as snapshot:
@@ -162,4 +182,8 @@ class _Divider:
         for unit, number in zip(units, numbers, strict=True):
             divided[number - 1].append(unit)
         listing = listing_of(files)
-        return [Share(files=tuple(one), listing=listing, title=title, jobs=max(numbers)) for one in divided]
+        shares = [Share(files=tuple(one), listing=listing, title=title, jobs=max(numbers)) for one in divided]
+        if not task.split.retried_step:
+            return shares
+        contents = await asyncio.to_thread(contents_of, task.split, digests)
+        return [replace(one, contents=tuple(contents[unit] for unit in one.files)) for one in shares]

@@ -587,6 +587,13 @@ _OF_SPLITS = (
         "divided[number - 1].append(unit)",
         "divided[number - 1] += [unit] * (not times_ms or not divided[number - 1] or unit != units[-1])",
     ),
+    _mutant(
+        "the-share-is-not-keyed",
+        "a job reuses the result of other files",
+        _KEYS,
+        "is_by_directory retried_step share",
+        "is_by_directory retried_step",
+    ),
     _mutant("a-silent-file-has-passed", "a retry omits files that never ran", _BY_FILE, ") or silent:", "):"),
     _mutant(
         "a-truncated-report-is-complete",
@@ -607,7 +614,7 @@ _OF_SPLITS = (
         "a retry after a crash runs only some files",
         "core.machine.runs.splits",
         "tx.db.execute(_SET_RERUN,",
-        "report.rerun and tx.db.execute(_SET_RERUN,",
+        "rerun and tx.db.execute(_SET_RERUN,",
     ),
 )
 MUTANTS = (*_OF_VERDICTS, *_OF_DEPLOYMENTS, *_OF_REUSE, *_OF_PIPELINES, *_OF_RELEASES, *_OF_SPLITS)

@@ -41,8 +41,6 @@ SPLIT: Final = level_of(
 )
 _EXAMPLE: Final = "for example, write split: {files: 'tests/**/test_*.py', jobs: 4}"
 _READS_SHARE: Final = re.compile(rf"\b{SPLIT_VARIABLE}\b")
-# With several workers, pytest then leaves files half done, and its report does not show that.
-_STOPS_EARLY: Final = re.compile(r"pytest\b(?:[^\n]|\\\n){0,1000}?\s(-[qvs]*x[qvs]*|--exitfirst|--maxfail)\b")
 
 
 def split_schema() -> Schema:
@@ -97,8 +95,6 @@ def _retried_step(task: Task, at: SourcePosition, report: DocumentReport) -> str
     elif len(readers) != 1:
         problem = f"needs exactly one command that reads ${SPLIT_VARIABLE}, and the task has {len(readers)}"
         hint = "name the variable once, in the command that writes the report"
-    elif found := _STOPS_EARLY.search(readers[0].script or ""):
-        problem, hint = f"needs a report of all tests, but {found[1]} stops pytest early", f"remove {found[1]}"
     else:
         return readers[0].id
     if task.skip_reason is None:

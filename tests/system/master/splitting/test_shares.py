@@ -9,7 +9,9 @@ import pytest
 
 from pistage.core.commands import versions
 from pistage.core.model import Feature
-from pistage.errors import PistageError
+from pistage.errors import Code, PistageError
+from pistage.master.repositories.history import CommitHistory
+from pistage.master.splitting import resolver
 from tests.support.agent.runtimes.oci import oci_settings
 from tests.support.chaos.cluster import until
 from tests.support.engine import require_engine
@@ -97,6 +99,24 @@ async def test_a_task_fails_if_a_file_would_be_left_out(tmp_path: Path) -> None:
         assert {one.shown["state"] for one in (empty, generated, downloaded)} == {"failed"}
 
 
+@pytest.mark.parametrize(("outages", "state"), [(2, "succeeded"), (3, "failed")])
+async def test_a_task_waits_a_limited_time_for_the_git_server(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, outages: int, state: str
+) -> None:
+    list_files, errors = CommitHistory.list_files, [PistageError(Code.UNAVAILABLE, "git fetch failed")] * outages
+
+    async def unreliable(history: CommitHistory, commit: str) -> bytes:
+        if errors:
+            raise errors.pop()
+        return await list_files(history, commit)
+
+    monkeypatch.setattr(CommitHistory, "list_files", unreliable)
+    monkeypatch.setattr(resolver, "_GIT_TRIES", 2)
+    monkeypatch.setattr(resolver, "_GIT_RETRY_S", 0.01)
+    async with a_site(tmp_path, TIMED) as site:
+        assert ((await site.push(FILES)).shown["state"], errors) == (state, [])
+
+
 def with_pytest(tmp_path: Path, retries: int) -> str:
     return f"""{HEAD}\
     split: {{files: 'tests/test_*.py', jobs: 1, retry: failed}}
@@ -127,13 +147,39 @@ async def last_attempt(run: Ended) -> tuple[list[str], dict[str, Any]]:
 @pytest.mark.parametrize("retries", [1, 0], ids=["automatic", "by a user"])
 async def test_a_retry_runs_only_the_failed_files_and_keeps_the_other_results(tmp_path: Path, retries: int) -> None:
     async with a_site(tmp_path, with_pytest(tmp_path, retries)) as site:
-        run = first = await site.push({"tests/test_steady.py": STEADY, "tests/test_flaky.py": f"{ONCE}assert 0\n"})
+        await site.push({"tests/test_steady.py": STEADY})
+        run = first = await site.push({"tests/test_flaky.py": f"{ONCE}assert 0\n"})
         if not retries:
             assert len((await last_attempt(await first.retry(**{"from": "test"})))[0]) == 2
             run = await first.retry(failed=True)
         files, report = await last_attempt(run)
         assert (run.shown["state"], files) == ("succeeded", ["tests/test_flaky.py"])
         assert (report["tests"]["passed"], report["flaky"]) == (4, ["tests.test_flaky: test_once"])
+
+
+#: The fixture makes pytest alternate between the files, so that a failure in one leaves the other half done.
+ALTERNATING = {
+    "pytest.ini": "[pytest]\naddopts = -x\n",
+    "conftest.py": "import pytest\nn = pytest.fixture(scope='session', params=[1, 2])(lambda request: request.param)\n",
+    "tests/test_a.py": "import os\ndef test_a(n): assert n == 1 or not os.path.exists('broken')\n",
+    "tests/test_b.py": "def test_b(n): pass\n",
+}
+
+
+@pytest.mark.parametrize("earlier", ["no pass", "the same file", "a file with only the first test"])
+async def test_a_retry_repeats_a_file_that_the_runner_has_left_half_done(tmp_path: Path, earlier: str) -> None:
+    shorter = {"tests/test_a.py": "import pytest\n@pytest.mark.parametrize('n', [1])\ndef test_a(n): pass\n"}
+    flaky = {"tests/test_b.py": f"{ONCE.replace('test_once()', 'test_once(n)')}assert 0\n"}
+    async with a_site(tmp_path, with_pytest(tmp_path, 1)) as site:
+        if earlier != "no pass":
+            passed = await site.push(ALTERNATING | ({} if earlier == "the same file" else shorter))
+            assert passed.shown["state"] == "succeeded"
+        run = await site.push(ALTERNATING | flaky | {"broken": ""})
+        report = (await last_attempt(run))[1]
+        assert (run.shown["state"], [one["name"] for one in report["failures"]]) == (
+            "failed",
+            ["tests.test_a: test_a[2]"],
+        )
 
 
 async def test_a_retry_after_a_crash_runs_every_file_despite_a_committed_report(tmp_path: Path) -> None:

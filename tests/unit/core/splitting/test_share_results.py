@@ -106,3 +106,20 @@ def test_results_and_flaky_tests_survive_a_series_of_retries() -> None:
     assert (tests.passed, tests.skipped, tests.time_s, tests.is_incomplete) == (2, 1, 3, False)
     assert tests.flaky == ["tests.test_a: t", "tests.test_b: t"]
     assert read(files, of_pytest(), earlier=rerun)[0].tests.is_incomplete
+
+
+def test_a_fingerprint_covers_the_content_and_each_test_but_not_their_order() -> None:
+    def fingerprints(content: str, *cases: str) -> tuple[str, ...]:
+        share = Share(files=PYTHON[:1], listing="", title="test", jobs=1, contents=(content,))
+        results = ShareResults(Split(patterns=("**",), share=share))
+        reader = results.tests.reader()
+        reader.feed(of_pytest(*cases).encode())
+        reader.close()
+        return results.conclude(has_passed=True, may_rerun=False).fingerprints
+
+    first, second = case("tests.test_a.First"), case("tests.test_a.Second")
+    assert fingerprints("1", first, second) == fingerprints("1", second, first) != ()
+    others = [(first,), (first, case("tests.test_a.Third")), (first, case("tests.test_a.Second", "<skipped/>"))]
+    found = {fingerprints("1", *one) for one in [(first, second), *others]} | {fingerprints("2", first, second)}
+    assert len(found) == 5
+    assert fingerprints("1", first, case("tests.test_a.Second", "<failure/>")) == ()

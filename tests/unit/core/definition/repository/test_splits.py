@@ -38,8 +38,6 @@ def test_a_split_task_is_a_matrix_for_its_settings_its_dependents_and_only() -> 
         ("split: {files: t, jobs: 2, retry: failed}, run: x $PISTAGE_SPLIT", "needs a test report"),
         (f"{NARROW}, run: make test", "the task has 0"),
         (f"{NARROW}, run: 'unit $PISTAGE_SPLIT && slow $PISTAGE_SPLIT'", "the task has 2"),
-        (f"{NARROW}, run: xargs pytest -n 2 -qx <$PISTAGE_SPLIT", "-qx stops pytest early"),
-        (f"{NARROW}, run: xargs pytest --maxfail=3 <$PISTAGE_SPLIT", "--maxfail stops pytest early"),
     ],
     ids=lambda text: text[:40],
 )

@@ -594,6 +594,13 @@ _OF_SPLITS = (
         "is_by_directory retried_step share",
         "is_by_directory retried_step",
     ),
+    _mutant(
+        "a-half-done-file-has-passed",
+        "a retry omits a file that the runner did not finish",
+        "core.machine.runs.splits",
+        "if one and one != passed[at]",
+        "if False",
+    ),
     _mutant("a-silent-file-has-passed", "a retry omits files that never ran", _BY_FILE, ") or silent:", "):"),
     _mutant(
         "a-truncated-report-is-complete",

@@ -125,6 +125,10 @@ class SplittingWorld(GeneratingWorld):
                 break
         else:
             stops_early = False
+            if failures and len(files) > 1 and job.passed[files[0]] and rng.random() < 0.5:
+                del cases[1]  # a parallel runner stops at the failure, and leaves the first file half done
+                job.passed[files[0]] = ""
+                self.reached["file half done"] += 1
         ending = "" if is_truncated else "</testsuite>"
         self._reports[assign.attempt_id] = (
             f'<testsuite name="pytest">{"".join(cases[: len(cases) - is_truncated])}{ending}'.encode()

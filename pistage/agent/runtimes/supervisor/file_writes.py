@@ -20,6 +20,7 @@ from pistage.wire.bundles import BundleEntry, FileKind
 # The supervisor confirms each batch of requests, so these two bound both the memory and the wait for a response.
 _BATCH_BYTES: Final = 4 * limits.MIB
 _BATCH_PARTS: Final = 6_000
+_PING_S: Final = 60.0  # the supervisor exits after five minutes without a request (IDLE_TENTHS in attend.c)
 _HEAD: Final = struct.Struct(">cI").pack
 _FILE, _APPEND, _MODE = (one.encode() for one in (SupervisorOrder.FILE, SupervisorOrder.APPEND, SupervisorOrder.MODE))
 
@@ -48,7 +49,13 @@ async def write_files(
         await batches.put(b"")
 
     async def send() -> None:
-        while batch := await batches.get():
+        while True:
+            try:
+                async with asyncio.timeout(_PING_S):
+                    if not (batch := await batches.get()):
+                        return
+            except TimeoutError:  # the download is slow, and an empty batch keeps the supervisor waiting
+                batch = b""
             await carry_out(batch)
 
     await run_concurrently(encode(), send())

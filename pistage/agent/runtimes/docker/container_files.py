@@ -84,7 +84,8 @@ class ContainerTree(ListedTree):
         """Write as root, so that a cache can be restored into a directory that the step's user cannot create."""
         with translated_errors():
             async with self._helper(await self._opened(), "attend") as stream:
-                owner = order(SupervisorOrder.OWNER, self._user)
+                user, _, group = self._user.partition(":")  # engines allow either part to be empty
+                owner = order(SupervisorOrder.OWNER, f"{user or 0}:{group}".removesuffix(":"))
                 await write_files(partial(_carry_out, stream), entries, contents, top=self._top, before=owner)
 
     async def _fetch_home(self) -> str:

@@ -365,3 +365,11 @@ async def test_checkpoint_stores_a_prefix_of_a_growing_file(master: FakeMaster) 
     await master.finished(assign)
     assert len(files["a-model"]) == 3_000_000
     assert set(files["log"].splitlines()) == {b"line"}
+
+
+@pytest.mark.parametrize("agent", [pytest.param("docker", marks=pytest.mark.engine)], indirect=True)
+async def test_restore_accepts_a_user_with_an_empty_group(master: FakeMaster) -> None:
+    cache = Cache(paths=("/tmp/packages",), key="k")
+    await master.run(task(script("mkdir /tmp/packages; echo 1 >/tmp/packages/one", cache=cache)))
+    end = await master.run(task(script("stat -c %u /tmp/packages/one", user="1000:", cache=cache)))
+    assert (master.stdout(end.attempt_id), end.notes) == (b"1000\n", ())

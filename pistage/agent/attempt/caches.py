@@ -104,8 +104,7 @@ class StepCaches:
             return
         try:
             places = await _Places.of(step, await self._executor.files_of(step), home)
-            if before.stored is not None and await places.fingerprint(places.selection) == before.seen:
-                await self._record(step.cache, before, before.stored)
+            if before.is_exact and await places.fingerprint(places.selection) == before.seen:
                 return
             store = partial(self._store, step.cache, places, before)
             if restless := await store_when_stable(places.all, store, lambda *_: None):
@@ -122,18 +121,13 @@ class StepCaches:
                 f"the cache {cache.key} was not stored: there is no file at {abbreviate_names(cache.paths)}"
             )
             return
-        stored = before.stored
-        # Files that are reached through a symbolic link turn out to be unchanged only now.
-        if stored is None or await run_in_thread(fingerprint_of, entries) != before.seen:
-            size = sum(entry.size for entry in files)
-            await self._transfers.announce(UploadRequest(**self._about, size=size, files=len(files)))
-            stored = await self._transfers.send(places, entries, named=places.named, is_kept=True, is_cut_by_path=True)
-        await self._record(cache, before, stored)
-
-    async def _record(self, cache: Cache, before: _Before, stored: StoredBundle) -> None:
-        """Report a stored cache, unless the masters already have it for the same `files`."""
-        if before.is_exact and stored == before.stored:
+        # Files that are reached through a symbolic link turn out to be unchanged only now. After a partial hit, the
+        # contents are always read: another version of a package can have the same sizes and fixed times.
+        if before.is_exact and await run_in_thread(fingerprint_of, entries) == before.seen:
             return
+        size = sum(entry.size for entry in files)
+        await self._transfers.announce(UploadRequest(**self._about, size=size, files=len(files)))
+        stored = await self._transfers.send(places, entries, named=places.named, is_kept=True, is_cut_by_path=True)
         await self._report(
             CacheStored(
                 **self._about,
@@ -171,7 +165,7 @@ class _Places(LinkedTree):
     def __init__(self, step: Step, tree: FileTree, home: str) -> None:
         super().__init__(tree)
         assert step.cache is not None, "the step must have a cache"
-        #: The fingerprint of the files that `write` was given.
+        #: The fingerprint of the files that `write` has restored.
         self.written = ""
         self._workdir = step.workdir
         self._home = home.strip("/")
@@ -213,6 +207,8 @@ class _Places(LinkedTree):
         """
         await run_concurrently(self.follow(named_by(self.selection)), run_in_thread(self._check, entries))
         await super().write(entries, contents)
+        if self.keeps_files:  # the files that were kept differ from `entries`, although no step has changed them
+            self.written = await run_in_thread(fingerprint_of, await self.all())
 
     def _check(self, entries: Sequence[BundleEntry]) -> None:
         if not all(self.selection.takes(entry.path) for entry in entries):

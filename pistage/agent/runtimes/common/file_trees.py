@@ -36,6 +36,8 @@ class FileTree(Protocol):
 
     #: The absolute paths under which steps see the root of the tree.
     names: Sequence[str]
+    #: Whether `write` may leave existing files as they are, because other programs share them.
+    keeps_files: bool
 
     async def home(self) -> str:
         """Return the absolute path of the home directory of the step's user."""

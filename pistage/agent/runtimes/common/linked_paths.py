@@ -39,6 +39,7 @@ class LinkedTree:
         self._tree = tree
         self._targets: dict[str, str] = {}  # resolved targets, keyed by the original path
         self.names = tree.names
+        self.keeps_files = tree.keeps_files
 
     async def home(self) -> str:
         return await self._tree.home()

@@ -30,6 +30,7 @@ class DirectoryTree:
         self._places = sorted(places, key=lambda place: -len(place.path))
         self._home = home
         self.names = names
+        self.keeps_files = any(place.is_shared for place in places)
 
     async def home(self) -> str:
         return self._home

@@ -72,6 +72,7 @@ class ListedTree(ABC):
     def __init__(self, top: str) -> None:
         self._top = top.rstrip("/")
         self.names: Sequence[str] = (top,)
+        self.keeps_files = False
 
     @abstractmethod
     def listing(self, words: Sequence[str]) -> AbstractAsyncContextManager[SupervisorCommandStreams]:

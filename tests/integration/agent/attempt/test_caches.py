@@ -3,7 +3,9 @@
 They use a real agent and a fake master.
 """
 
+import os
 import tempfile
+from pathlib import Path
 
 import pytest
 
@@ -62,3 +64,27 @@ async def test_cancellation_ends_a_cache_save_and_skips_the_next_step(
     states = [event.result.state for event in master.events if isinstance(event, StepFinished)]
     assert (states, end.result.state) == ([State.SUCCEEDED, State.SKIPPED], State.CANCELLED)
     assert not master.files.caches
+
+
+async def test_files_that_the_host_keeps_do_not_count_as_changes(
+    master: FakeMaster, start_agent: StartAgent, tmp_path: Path
+) -> None:
+    await start_agent("host")
+    (file := tmp_path / "package").write_text("1")
+    work = task(script("true", cache=Cache(paths=(str(file),), key="k")))
+    await master.run(work)
+    os.utime(file, (1_000, 1_000))  # as on another agent, which has downloaded the same package at another time
+    end = await master.run(work)
+    assert (end.result.state, end.notes, len(master.files.uploads)) == (State.SUCCEEDED, (), 1)
+
+
+async def test_partial_hit_stores_new_contents_with_the_same_size_and_time(
+    master: FakeMaster, start_agent: StartAgent
+) -> None:
+    await start_agent("host")
+    cache = Cache(paths=("package",), key="k", files=("lock",))
+    install = script("cat lock >package; touch -t 198510260815 package", id="2", cache=cache)
+    for version in ("1.0.1", "1.0.2"):
+        await master.run(task(script(f"printf {version} >lock"), install))
+    saved = [master.files.contents(bundle) for bundle in master.files.caches.values()]
+    assert saved == [{"workspace/package": b"1.0.1"}, {"workspace/package": b"1.0.2"}]

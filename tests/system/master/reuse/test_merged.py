@@ -1,5 +1,7 @@
 """Tests of `reuse_merged` against a real Gitea: the default branch accepts the verdicts of merged commits only."""
 
+import asyncio
+import subprocess
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -39,9 +41,15 @@ class Scene:
     async def push(self, branch: str, name: str) -> Ended:
         return await self.ended(await self.site.push(PATH, {name: name}, branch), branch)
 
-    async def merge(self, branch: str, style: str, *, deletes_branch: bool = True) -> Ended:
-        gitea, pull = self.site.gitea, {"head": branch, "base": "main", "title": branch}
-        path = f"/repos/{PATH}/pulls/{(await gitea.call('POST', f'/repos/{PATH}/pulls', pull))['number']}"
+    async def open(self, branch: str, base: str = "main") -> str:
+        """Open a pull request, and return its path in the API."""
+        pull = await self.site.gitea.call(
+            "POST", f"/repos/{PATH}/pulls", {"head": branch, "base": base, "title": branch}
+        )
+        return f"/repos/{PATH}/pulls/{pull['number']}"
+
+    async def merge(self, branch: str, style: str, *, base: str = "main", deletes_branch: bool = True) -> Ended:
+        gitea, path = self.site.gitea, await self.open(branch, base)
         login = {"Authorization": aiohttp.encode_basic_auth("bot", PASSWORD)}
 
         async def is_merged() -> bool:  # Gitea refuses while it checks for conflicts
@@ -50,7 +58,7 @@ class Scene:
                 return answer.ok
 
         await until(is_merged, 120)
-        return await self.ended((await gitea.call("GET", path))["merge_commit_sha"], "main")
+        return await self.ended((await gitea.call("GET", path))["merge_commit_sha"], base)
 
 
 @pytest.fixture
@@ -83,3 +91,27 @@ async def test_main_accepts_the_verdicts_of_merged_commits_only(scene: Scene) ->
     await add_repository(scene.api, PATH, reuse_merged=False)
     assert (await scene.merge("off", "squash")).hits == []
     assert "reuse_merged" in str((await scene.api.call("GET", "/api/v1/audit"))[1])
+
+
+@pytest.mark.gitea
+@pytest.mark.nightly("tests/system/access_simulator/test_reuse_seeds.py")
+@pytest.mark.timeout(900)
+async def test_main_refuses_the_verdicts_of_commits_that_it_did_not_merge(scene: Scene, tmp_path: Path) -> None:
+    gitea, clone = scene.site.gitea, tmp_path / "clone"
+    clone.mkdir()
+    await scene.push("forced", "src/forced")
+    url = f"{gitea.url.replace('//', f'//bot:{PASSWORD}@')}/{PATH}.git"
+    for words in (["clone", "--bare", url, "."], ["push", "--force", url, "main:forced"]):
+        await asyncio.to_thread(subprocess.run, ["git", *words], cwd=clone, check=True, capture_output=True)
+    await scene.push("forced", "docs/forced")
+    await scene.merge("forced", "squash")
+    assert "not proven to be merged" in (await scene.push("main", "src/forced")).miss("test")
+
+    await scene.push("closed", "src/closed")
+    await gitea.call("PATCH", await scene.open("closed"), {"state": "closed"})
+    assert "not proven to be merged" in (await scene.push("main", "src/closed")).miss("test")
+
+    await scene.push("release", "docs/release")
+    await scene.push("backport", "src/backport")
+    await scene.merge("backport", "merge", base="release")
+    assert "not proven to be merged" in (await scene.push("main", "src/backport")).miss("test")

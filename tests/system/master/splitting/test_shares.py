@@ -157,6 +157,16 @@ async def test_a_retry_runs_only_the_failed_files_and_keeps_the_other_results(tm
         assert (report["tests"]["passed"], report["flaky"]) == (4, ["tests.test_flaky: test_once"])
 
 
+async def test_a_retry_that_leaves_out_files_stores_no_result(tmp_path: Path) -> None:
+    async with a_site(tmp_path, with_pytest(tmp_path, 0) + "    reuse: {paths: tests}\n") as site:
+        await site.push({"tests/test_steady.py": STEADY})
+        run = await (await site.push({"tests/test_flaky.py": f"{ONCE}assert 0\n"})).retry(failed=True)
+        assert (run.shown["state"], (await last_attempt(run))[0]) == ("succeeded", ["tests/test_flaky.py"])
+        await site.watched.look()  # finds the retry
+        assert (await site.push({"README": "1"})).hits == []
+        assert (await site.push({"README": "2"})).hits == ["test:1"]
+
+
 #: The fixture makes pytest alternate between the files, so that a failure in one leaves the other half done.
 ALTERNATING = {
     "pytest.ini": "[pytest]\naddopts = -x\n",

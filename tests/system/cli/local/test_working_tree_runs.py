@@ -93,11 +93,14 @@ tasks:
       files=$(xargs <"$PISTAGE_SPLIT"); echo "attempt $PISTAGE_ATTEMPT got $files."
       for file in $files; do echo "<testcase file='$file'>$(cat $file)</testcase>"; done >cases
       echo "<testsuite>$(cat cases)</testsuite>" >junit.xml
+      test -s t/bad || exit 0
       case $PISTAGE_ATTEMPT in 2) echo >>{tree.directory}/t/good;; 3) touch {tree.directory}/t/new;; esac
       exit 1
 """
-    tree.commit({".pistage/ci.yaml": text, "t/bad": "<failure/>"})
+    tree.commit({".pistage/ci.yaml": text, "t/bad": ""})
     (tree.directory / "t/good").touch()
+    await call(tmp_path, tree.directory, "run", "--runtime", "host")  # a retry omits only files that once passed
+    (tree.directory / "t/bad").write_text("<failure/>", encoding="utf-8")
     said = await call(tmp_path, tree.directory, "run", "--runtime", "host", code=1)
     for line in ("1 got t/bad t/good.", "2 got t/bad.", "3 got t/bad t/good.", "are not those that were divided"):
         assert line in said

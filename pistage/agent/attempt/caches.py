@@ -74,6 +74,7 @@ class StepCaches:
         if step.cache is None or self._entry.read(_NOTE + step.id) is not None:
             return
         before: _Before | None = None
+        places: _Places | None = None
         try:
             places = await _Places.of(step, await self._executor.files_of(step), home)
             before = _Before(f"{places.digest}:{await places.hash_of(step.cache.files)}")
@@ -84,6 +85,8 @@ class StepCaches:
                     before = replace(before, stored=stored, is_exact=found.is_exact, seen=places.written)
         except ExecutionError as error:
             self._remarks.add(f"the cache {step.cache.key} was not restored: {error.reason}")
+            if places is not None and places.is_writing:  # a truncated file must not reach other runs
+                return
         if before is not None:  # recorded last, so that an interrupted restore is repeated
             self._note(step, before)
 
@@ -167,6 +170,7 @@ class _Places(LinkedTree):
         assert step.cache is not None, "the step must have a cache"
         #: The fingerprint of the files that `write` has restored.
         self.written = ""
+        self.is_writing = False  # stays true if `write` fails
         self._workdir = step.workdir
         self._home = home.strip("/")
         paths = step.cache.paths
@@ -206,7 +210,9 @@ class _Places(LinkedTree):
         Raises _OtherPathsError, before writing anything, if one of them is outside the paths that the step caches.
         """
         await run_concurrently(self.follow(named_by(self.selection)), run_in_thread(self._check, entries))
+        self.is_writing = True
         await super().write(entries, contents)
+        self.is_writing = False
         if self.keeps_files:  # the files that were kept differ from `entries`, although no step has changed them
             self.written = await run_in_thread(fingerprint_of, await self.all())
 

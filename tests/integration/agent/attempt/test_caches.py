@@ -9,10 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.process.directory_files import DirectoryTree
 from pistage.core.attempt_events import StepFinished
 from pistage.core.model import State
 from pistage.core.plans.artifacts_and_caches import Cache
-from pistage.core.plans.plan import When
+from pistage.core.plans.plan import FailureClass, When
 from pistage.wire import Cancel
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent
@@ -88,3 +90,19 @@ async def test_partial_hit_stores_new_contents_with_the_same_size_and_time(
         await master.run(task(script(f"printf {version} >lock"), install))
     saved = [master.files.contents(bundle) for bundle in master.files.caches.values()]
     assert saved == [{"workspace/package": b"1.0.1"}, {"workspace/package": b"1.0.2"}]
+
+
+async def test_cache_is_not_saved_after_a_restore_that_failed_while_writing(
+    master: FakeMaster, start_agent: StartAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*_: object) -> None:
+        raise ExecutionError(FailureClass.FAILURE, "the disk is full")
+
+    await start_agent("host")
+    cache = Cache(paths=("one",), key="k")
+    await master.run(task(script("echo whole >one", cache=cache)))
+    monkeypatch.setattr(DirectoryTree, "write", fail)
+    end = await master.run(task(script("printf who >one", cache=cache)))
+    assert (end.result.state, "was not restored: the disk is full" in end.notes[0]) == (State.SUCCEEDED, True)
+    [bundle] = master.files.caches.values()
+    assert master.files.contents(bundle) == {"workspace/one": b"whole\n"}

@@ -113,7 +113,7 @@ class Runner:
         self.images = ImageReports(entry.assign, self._report)
         self._executor.pulls.record, self._executor.pulls.remark = self.images.record, self._remarks.add
         self._phases = PhaseTimer()
-        self._executor.pulls.timed = self._phases.timed
+        self._executor.pulls.time_pull_or_start = self._phases.timed
         self._share = AttemptShare(entry, self._executor, self._remarks, is_on_host=runtime.name == "host")
         self._reports = ReportFiles(entry, self._executor, self._remarks, self._share)
         self._checkout = AttemptCheckout(entry, self._executor, checkouts, self._remarks)

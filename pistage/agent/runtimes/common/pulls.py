@@ -45,15 +45,15 @@ class AttemptPulls:
     The reports go to optional callbacks, which the caller sets as attributes. `tell` periodically receives a
     progress message, and "" when pulling ends. `remark` receives warnings to display with the run. `record` receives a
     resolved image's name, the digest, and whether all jobs of a matrix must use the same image. `record` returns the
-    digest that the attempt must use. `timed` measures a block as a phase: the wait for an image, or the start of a
-    container from it.
+    digest that the attempt must use. `time_pull_or_start` measures a block as a phase: the wait for an image, or the
+    start of a container from it.
     """
 
     def __init__(self) -> None:
         self.tell: Callable[[str], Awaitable[None]] | None = None
         self.remark: Callable[[str], None] = lambda _: None
         self.record: Callable[[str, str, bool], Awaitable[str]] = _unrecorded
-        self.timed: Callable[[Phase], AbstractContextManager[object]] = nullcontext
+        self.time_pull_or_start: Callable[[Phase], AbstractContextManager[object]] = nullcontext
         self._awaited: list[tuple[str, PullProgress]] = []
         self._notes: dict[str, str] = {}
 

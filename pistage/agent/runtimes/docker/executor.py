@@ -241,7 +241,7 @@ class DockerExecutor:
             if self._has_keeper(context) or await self._needs_keeper(context, command):
                 await self._forward_ports(context)
                 return await self._shared_container(context).start(command)
-            with self.pulls.timed(Phase.CONTAINER):
+            with self.pulls.time_pull_or_start(Phase.CONTAINER):
                 return await self._start_own(context, command)
 
     async def shell(self, context: Context, command: StepCommand) -> ShellLauncher:
@@ -322,7 +322,7 @@ class DockerExecutor:
                 users=tuple(step.user or "" for step in steps),
                 marked=partial(marked_if_private, self._assign.task, context, self.known_user),
                 keys={step.id for step in steps},
-                timed=partial(self.pulls.timed, Phase.CONTAINER),
+                timed=partial(self.pulls.time_pull_or_start, Phase.CONTAINER),
             )
         return self._shared[context.id]
 
@@ -371,7 +371,7 @@ class DockerExecutor:
                     has_network=False,
                     mounts=[one for one in mounts if f"{one.target}/".startswith(f"{WORKSPACE}/")],
                 )
-                with self.pulls.timed(Phase.CONTAINER):
+                with self.pulls.time_pull_or_start(Phase.CONTAINER):
                     await self._create(name, spec, context.auth, vetted)
                     # An inherited container may have the supervisor of an older agent, or none yet.
                     await self._engine.unpack(name, supervisor.archive(self._engine.architecture))

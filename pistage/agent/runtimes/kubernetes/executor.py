@@ -134,9 +134,9 @@ class KubernetesExecutor:
         if self._running is not None:
             return False
         specs.refuse_unless_possible(self._assign, self._site.settings)
-        with self.pulls.timed(Phase.PULL):
+        with self.pulls.time_pull_or_start(Phase.PULL):
             await run_concurrently(*(self._tags.pin(name, auth) for name, auth in self._tags.used_images().items()))
-        with self.pulls.timed(Phase.CONTAINER):
+        with self.pulls.time_pull_or_start(Phase.CONTAINER):
             state = await self._placement.place(tell, self.pulls.tell, self._pinned_task())
         for one in self._containers.values():
             pulled = as_pulled(one.image, state.containers[one.name].image_id)

@@ -219,7 +219,7 @@ class OciExecutor:
             for step in self._assign.task.steps_in(context)
             if step.program is not None and step.program.requirements
         ]
-        with self.pulls.timed(Phase.CONTAINER), mounts_of(self._machine, self._assign, context) as mounts:
+        with self.pulls.time_pull_or_start(Phase.CONTAINER), mounts_of(self._machine, self._assign, context) as mounts:
             resources = possible_resources(context.resources, self._machine)
             wish = OciContainerOptions(mounts=[*mounts, *packages], resources=resources, shm_bytes=context.shm_bytes)
             if reaches_engine(self._assign.task, context):
@@ -268,7 +268,10 @@ class OciExecutor:
         user = step.user or (await self._image(context)).configuration.user
 
         async def make(container: OciContainer) -> None:
-            with self.pulls.timed(Phase.CONTAINER), mounts_of(self._machine, self._assign, context) as mounts:
+            with (
+                self.pulls.time_pull_or_start(Phase.CONTAINER),
+                mounts_of(self._machine, self._assign, context) as mounts,
+            ):
                 below = [one for one in mounts if f"{one.target}/".startswith(f"{WORKSPACE}/")]
                 await container.start(await self._image(context), OciContainerOptions(mounts=below), None)
             own = [one for one in own_volumes(self._assign, context) if f"{one}/".startswith(f"{WORKSPACE}/")]

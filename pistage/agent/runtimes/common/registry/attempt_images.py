@@ -90,7 +90,7 @@ class AttemptImages(Generic[Image_co]):
         If `auth` contains no credentials, those that the masters store for the registry are used.
         """
         require_image(name)
-        with self.pulls.timed(Phase.PULL):
+        with self.pulls.time_pull_or_start(Phase.PULL):
             if self._tags is not None and not self._tags.pin_of(name):
                 self._images.forget(name)
                 await self._tags.pin(name, auth, partial(self._ensure, name, name, auth))

@@ -125,7 +125,10 @@ class ScopedBlobs:
         """Return the size of a blob and mark it as used, or return None if it is missing."""
         with suppress(FileNotFoundError):
             os.utime(path := self._path_of(digest), ns=(time.time_ns(),) * 2)
-            return path.stat().st_size
+            algorithm, _, expected = digest.partition(":")
+            if (size := path.stat().st_size) or hashlib.new(algorithm).hexdigest() == expected:
+                return size
+            path.unlink()  # a crash has emptied the file, and a response of length 0 has no chunk to withhold
         return None
 
     async def store(self, send: SendBlob, expected: str = "") -> str:
@@ -165,17 +168,26 @@ class ScopedBlobs:
                     raise
 
     async def chunks(self, digest: str) -> AsyncGenerator[bytes]:
-        """Yield a blob. Files are not synced to disk, so a damaged one is detected here, and removed."""
+        """Yield a blob. Files are not synced to disk, so a damaged one is detected here, and removed.
+
+        The last chunk is withheld until the digest is verified. A receiver therefore never gets all of a damaged file,
+        and the file is gone before the receiver sees the transfer fail.
+        """
         path, hashed = self._path_of(digest), hashlib.new(digest.partition(":")[0])
         if self.size_of(digest) is None:
             raise RegistryError(f"{digest} is not on this agent")
+        withheld = b""
         with path.open("rb") as file:
             while chunk := await run_in_thread(file.read, limits.MIB):
                 hashed.update(chunk)
-                yield chunk
+                if withheld:
+                    yield withheld
+                withheld = chunk
         if hashed.hexdigest() != digest.partition(":")[2]:
             path.unlink(missing_ok=True)
             raise RegistryError(f"the agent's copy of {digest} was damaged")
+        if withheld:
+            yield withheld
 
     async def find_image(self, digest: str) -> ImageContents | None:
         """Return the image that the manifest `digest` has for this machine, or None if a part of it is missing."""

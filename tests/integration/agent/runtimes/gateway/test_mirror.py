@@ -205,7 +205,15 @@ async def test_a_damaged_file_is_downloaded_again(pullers: Pullers, registry: Fa
     puller, name = await pullers(), registry.push("shop", [BASE])
     await puller.layers(name)
     next(file for file in tmp_path.glob("image_files/*") if file.read_bytes() == BASE.blob).write_bytes(b"cut")
+    with pytest.raises(ClientError):
+        await puller.layers(name)
+    assert await puller.layers(name) == [BASE.blob]
+
+
+async def test_an_emptied_file_is_downloaded_again(pullers: Pullers, registry: FakeRegistry, tmp_path: Path) -> None:
+    puller, name = await pullers(), registry.push("shop", [BASE])
     await puller.layers(name)
+    next(file for file in tmp_path.glob("image_files/*") if file.read_bytes() == BASE.blob).write_bytes(b"")
     assert await puller.layers(name) == [BASE.blob]
 
 

@@ -96,7 +96,8 @@ WHERE task.run_id = ?1 AND task.position = ?2 AND {_REUSES_MERGED} AND run.git_e
 AND run.git_ref != '{BRANCHES}' || repository.default_branch
 AND NOT COALESCE(json_array_length(planned.spec, '$.artifacts'), 0)
 AND NOT COALESCE(json_array_length(planned.spec, '$.outputs'), 0)
-AND NOT (instr(planned.spec, '"cache":{{') AND (head.may_have_caches OR run.created_at < head.created_at))
+AND NOT ((head.may_have_caches OR run.created_at < head.created_at) AND EXISTS (
+  SELECT 1 FROM json_tree(planned.spec, '$.body') AS node WHERE (node.key, node.type) = ('cache', 'object')))
 """
 #: SQL expression: whether a step of `task` failed, even if the task itself passed.
 HAS_FAILED_STEP: Final = "EXISTS (SELECT 1 FROM step WHERE attempt_id = task.attempt_id AND step.state = 'failed')"

@@ -130,10 +130,13 @@ class _Round:
                 return replace(made, reason="a pattern of reuse.paths is stale")
             if reason := _reason_to_be_fresh(self._run, keyed.task, is_test=bool(due["is_test"])):
                 return replace(made, reason=reason, inputs=keyed.key.inputs)
-            found, notes = await self._look_up(keyed)
+            found, pull_number = await self._look_up(keyed)
             source_id, reason = await self._checked(keyed, found)
             if source_id and self._replica.command_version >= versions.DIGESTS_SINCE:
-                made = replace(made, notes=(*notes, *self._images.notes), is_merged=bool(notes))
+                made = replace(made, notes=tuple(self._images.notes))
+                if pull_number is not None:
+                    note = f"{keyed.task.name}: passed in pull request {pull_number}, which is merged"
+                    made = replace(made, is_merged=True, notes=(note, *made.notes))
         except PistageError as problem:
             return replace(made, reason=problem.message)
         except Exception as bug:
@@ -143,21 +146,21 @@ class _Round:
             replace(made, source_id=source_id) if source_id else replace(made, reason=reason, inputs=keyed.key.inputs)
         )
 
-    async def _look_up(self, keyed: KeyedTask) -> tuple[_Found | None, tuple[str, ...]]:
-        """Find a result with the task's key. For that of a merged pull request, also return a note that names it."""
+    async def _look_up(self, keyed: KeyedTask) -> tuple[_Found | None, int | None]:
+        """Find a result with the task's key. If the result belongs to a merged pull request, also return its number."""
         wanted = (self._run["id"], keyed.key.key, self._replica.now_ms())
         async with self._replica.reader.snapshot() as snapshot:
             if (found := await reuse_queries.result(snapshot, *wanted)) is not None or self._proof is None:
-                return found, ()
+                return found, None
             offered = await reuse_queries.results_if_merged(snapshot, *wanted)
         for one in offered:
             if (number := await self._proof.number_of(one["git_ref"], one["git_commit"])) is not None:
                 async with self._replica.reader.snapshot() as snapshot:
                     found = await reuse_queries.with_source(snapshot, one)
-                return found, (f"{keyed.task.name}: passed in pull request {number}, which is merged",)
+                return found, number
         if offered and self._proof.problem:
             raise PistageError(Code.UNAVAILABLE, f"the merge of {offered[0][2]} is not proven: {self._proof.problem}")
-        return None, ()
+        return None, None
 
     async def _checked(self, keyed: KeyedTask, found: _Found | None) -> tuple[str, str]:
         """Check that the task can reuse a result. Returns `(run id, "")` on a hit, and `("", reason)` on a miss."""

@@ -22,7 +22,7 @@ from pistage.errors import Code, PistageError
 from pistage.platforms import IS_WINDOWS
 from pistage.wire.git import GitRemote
 
-_TIMEOUT_S: Final = 120.0
+COMMAND_S: Final = 120.0
 _OUTPUT_BYTES_MAX: Final = 64 * limits.MIB
 _ERRORS_BYTES_KEPT: Final = 4 * limits.KIB
 _PROXIES: Final = ("http_proxy", "https_proxy", "no_proxy")
@@ -69,7 +69,7 @@ async def run_git(
     settings: Mapping[str, str] | None = None,
     variables: Mapping[str, str] | None = None,
     stdin: bytes = b"",
-    timeout_s: float = _TIMEOUT_S,
+    timeout_s: float = COMMAND_S,
     output_bytes_max: int = _OUTPUT_BYTES_MAX,
     may_cut: bool = False,
     lock: int | None = None,

@@ -9,11 +9,14 @@ from typing import Final, TypeVar
 
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.errors import Code, PistageError
-from pistage.master.repositories.mirror import MasterMirror
+from pistage.git.program import COMMAND_S
+from pistage.master.repositories.mirror import FETCH_S, MasterMirror
 from pistage.master.repositories.polling import PollContext
 from pistage.wire.git import GitRemote
 
 T = TypeVar("T")
+#: A deadline for a query that may also wait for the mirror's lock. It allows for one fetch and one Git command.
+QUERY_S: Final = FETCH_S + COMMAND_S
 # Git's errors for a missing commit, in protocol 2 and earlier.
 _GONE: Final = re.compile("not our ref|unadvertised object")
 

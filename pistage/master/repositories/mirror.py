@@ -22,7 +22,7 @@ from pistage.master.repositories.mirror_space import MirrorSpace
 from pistage.value import Frozen
 from pistage.wire.git import GitRemote
 
-_FETCH_S: Final = 900.0
+FETCH_S: Final = 900.0
 _MEASURE_EVERY_S: Final = 0.2
 _UNUSED_KEPT_S: Final = 30 * 86_400
 _CHANGE_BYTES: Final = 250  # average size of one changed path with its modes and ids
@@ -218,7 +218,7 @@ class MasterMirror:
             there = (await self._git("for-each-ref", "--format=%(refname)")).decode().split()
             if gone := set(there) - set(map(_local_name, kept)):
                 await self._git("update-ref", "--stdin", stdin="".join(f"delete {ref}\n" for ref in gone).encode())
-            await self._git("gc", "--auto", "--quiet", timeout_s=_FETCH_S)
+            await self._git("gc", "--auto", "--quiet", timeout_s=FETCH_S)
 
     async def _ensure(self, commit: str) -> None:
         if not await self.has(commit):
@@ -234,7 +234,7 @@ class MasterMirror:
             raise PistageError(Code.STORAGE, f"its mirror cannot be written: {error.strerror}") from None
         words = ("fetch", "--quiet", "--no-tags", "--", self._remote.url, f"+{git_ref}:{_local_name(git_ref)}")
         async with running(self._watch_size()):
-            await self._git(*words, remote=self._remote, settings=_IN_PACKS, timeout_s=_FETCH_S)
+            await self._git(*words, remote=self._remote, settings=_IN_PACKS, timeout_s=FETCH_S)
         await self._refuse_unless_small()
 
     async def _watch_size(self) -> None:

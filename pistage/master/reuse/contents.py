@@ -17,15 +17,15 @@ from pistage.core.paths.filters import expression_of_list, reached_submodules
 from pistage.core.reuse.files import CommitFiles, digest_of_file, shapes_checkout
 from pistage.errors import Code, PistageError
 from pistage.git import working_files as tree
+from pistage.git.program import COMMAND_S
 from pistage.git.user_git import run_git_in_tree
 from pistage.master.files.bundle_reader import BundleReader
-from pistage.master.repositories.history import CommitHistory
+from pistage.master.repositories.history import QUERY_S, CommitHistory
 from pistage.value import Frozen
 from pistage.wire import StoredFiles
 from pistage.wire.bundles import BundleEntry
 
 Patterns = tuple[str, ...]
-_GIT_S: Final = 60.0
 _RECENT_BYTES: Final = 16 * limits.MIB
 _MODES: Final = {tree.REGULAR: 0o644, tree.EXECUTABLE: 0o755, tree.LINK: 0o777}
 
@@ -87,10 +87,10 @@ class ContentDigests:
 
     async def _list_files(self, repository: StoredRepository, commit: str) -> bytes:
         try:
-            async with asyncio.timeout(_GIT_S):
+            async with asyncio.timeout(QUERY_S):
                 return await self._history_of(repository).list_files(commit)
         except TimeoutError:
-            raise PistageError(Code.UNAVAILABLE, f"the commit was not fetched within {_GIT_S:g} s") from None
+            raise PistageError(Code.UNAVAILABLE, f"the commit was not fetched within {QUERY_S:g} s") from None
 
     async def list_earlier_files(self, repository: StoredRepository, commit: str, other: str | None) -> bytes:
         """List the files of an earlier commit, as `git ls-tree` output, to compare with a run's files.
@@ -115,7 +115,7 @@ class ContentDigests:
         prefixes = [""]
         try:
             for prefix in prefixes:  # the list grows as submodules are found
-                listed = await tree.list_tree(partial(run_git_in_tree, Path(top, prefix), timeout_s=_GIT_S))
+                listed = await tree.list_tree(partial(run_git_in_tree, Path(top, prefix), timeout_s=COMMAND_S))
                 files = await asyncio.to_thread(list, tree.working_files(Path(top, prefix), listed))
                 found |= await asyncio.to_thread(_digests_of, top, prefix, files, patterns)
                 linked = (prefix + one.path for one in files if one.mode == tree.SUBMODULE and has_submodules)

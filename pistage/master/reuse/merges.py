@@ -8,17 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final
 
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.plans.git import BRANCHES
 from pistage.core.repositories.merge_queue import queued_in
 from pistage.errors import PistageError
 from pistage.master.repositories.forges.interface import ForgeRepository, MergedPullRequest
-from pistage.master.repositories.history import CommitHistory
+from pistage.master.repositories.history import QUERY_S, CommitHistory
 from pistage.value import Frozen
-
-_PROOF_S: Final = 20.0
 
 
 class MergeSources(Frozen, kw_only=False):
@@ -41,10 +38,10 @@ class MergeProof:
         """Return the number of the merged pull request for which `commit` ran on `ref`, or None if none is proven."""
         if (ref, commit) not in self._known and not self.problem:
             try:
-                async with asyncio.timeout(_PROOF_S):
+                async with asyncio.timeout(QUERY_S):
                     self._known[ref, commit] = await self._prove(ref, commit)
             except TimeoutError:
-                self.problem = f"no answer within {_PROOF_S:g} s"
+                self.problem = f"no answer within {QUERY_S:g} s"
             except PistageError as problem:
                 self.problem = problem.message
         return self._known.get((ref, commit))

@@ -38,7 +38,7 @@ from pistage.value import replace
 log = logging.getLogger(__name__)
 
 _RUNS_AT_ONCE: Final = 8  # further runs wait while these query Git
-_GIT_TRIES: Final = 40
+_GIT_PATIENCE_S: Final = 600.0
 _GIT_RETRY_S: Final = 15.0
 
 
@@ -68,7 +68,9 @@ class SplitResolver:
 
     async def _resolve_patiently(self, run_id: str) -> bool:
         """Wait for an unavailable Git server, without holding a slot. The last try fails the task."""
-        for _ in range(_GIT_TRIES):
+        now = asyncio.get_running_loop().time
+        deadline = now() + _GIT_PATIENCE_S
+        while now() < deadline:
             try:
                 return await self._resolve(run_id, may_wait=True)
             except _GitUnavailableError as problem:

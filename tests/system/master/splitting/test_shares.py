@@ -99,9 +99,9 @@ async def test_a_task_fails_if_a_file_would_be_left_out(tmp_path: Path) -> None:
         assert {one.shown["state"] for one in (empty, generated, downloaded)} == {"failed"}
 
 
-@pytest.mark.parametrize(("outages", "state"), [(2, "succeeded"), (3, "failed")])
+@pytest.mark.parametrize(("patience_s", "outages", "state"), [(600, 3, "succeeded"), (0, 1, "failed")])
 async def test_a_task_waits_a_limited_time_for_the_git_server(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, outages: int, state: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, patience_s: float, outages: int, state: str
 ) -> None:
     list_files, errors = CommitHistory.list_files, [PistageError(Code.UNAVAILABLE, "git fetch failed")] * outages
 
@@ -111,7 +111,7 @@ async def test_a_task_waits_a_limited_time_for_the_git_server(
         return await list_files(history, commit)
 
     monkeypatch.setattr(CommitHistory, "list_files", unreliable)
-    monkeypatch.setattr(resolver, "_GIT_TRIES", 2)
+    monkeypatch.setattr(resolver, "_GIT_PATIENCE_S", patience_s)
     monkeypatch.setattr(resolver, "_GIT_RETRY_S", 0.01)
     async with a_site(tmp_path, TIMED) as site:
         assert ((await site.push(FILES)).shown["state"], errors) == (state, [])

@@ -26,6 +26,7 @@ from pistage.master.reuse.images import ImageCheck
 from pistage.master.reuse.inputs import DueRun, KeyedTask, KeyMaker, resolved_task
 from pistage.master.reuse.merges import MergeProof, MergeSources
 from pistage.master.reuse.misses import MissExplainer
+from pistage.master.reuse.slots import RepositorySlots
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import reuse_queries
 from pistage.master.state.queries.repositories import repository_queries, result_queries
@@ -34,7 +35,7 @@ from pistage.value import replace
 log = logging.getLogger(__name__)
 
 _Found = tuple[str, str, Row]  # see `reuse_queries.result`
-_RUNS_AT_ONCE: Final = 16  # further runs wait while these query Git or an agent
+_RUNS_AT_ONCE: Final = 16  # per repository; further runs wait while these query Git or an agent
 _TASKS_AT_ONCE: Final = 200
 _COMMAND_BYTES_MAX: Final = limits.MIB  # above this size, the remaining due tasks wait for the next round
 
@@ -55,7 +56,7 @@ class ReuseDecider:
     ) -> None:
         self._merges = merges
         self._replica, self._contents, self._new_image_check = replica, contents, new_image_check
-        self._slots = asyncio.Semaphore(_RUNS_AT_ONCE)
+        self._slots = RepositorySlots(replica, _RUNS_AT_ONCE)
         self._has_held = False  # a run with due tasks is waiting for its concurrency group
         waiting = "result reuse decisions are delayed"
         self._workers = DueWorkers(replica, self._due, self._decide, is_new=self._is_new, waiting=waiting)
@@ -83,7 +84,7 @@ class ReuseDecider:
         return outcome.has_due_tasks or (self._has_held and any(isinstance(one, RunEnded) for one in outcome.changes))
 
     async def _decide(self, run_id: str) -> bool:
-        async with self._slots:
+        async with self._slots.hold(run_id):
             async with self._replica.reader.snapshot() as snapshot:
                 if not (due := await reuse_queries.due_tasks(snapshot, run_id, _TASKS_AT_ONCE)):
                     return False

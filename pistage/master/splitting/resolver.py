@@ -31,13 +31,14 @@ from pistage.master.consensus.due_work import DueWorkers
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.runtime_expressions import groups_read, load_due_task, resolution_of
 from pistage.master.reuse.contents import ContentDigests
+from pistage.master.reuse.slots import RepositorySlots
 from pistage.master.state.queries import split_queries, task_queries
 from pistage.master.state.queries.repositories import repository_queries
 from pistage.value import replace
 
 log = logging.getLogger(__name__)
 
-_RUNS_AT_ONCE: Final = 8  # further runs wait while these query Git
+_RUNS_AT_ONCE: Final = 8  # per repository; further runs wait while these query Git
 _GIT_PATIENCE_S: Final = 600.0
 _GIT_RETRY_S: Final = 15.0
 
@@ -51,7 +52,7 @@ class SplitResolver:
 
     def __init__(self, replica: Replica, contents: ContentDigests) -> None:
         self._replica, self._contents = replica, contents
-        self._slots = asyncio.Semaphore(_RUNS_AT_ONCE)
+        self._slots = RepositorySlots(replica, _RUNS_AT_ONCE)
         self._workers = DueWorkers(replica, self._due, self._resolve_patiently, waiting="test splitting is delayed")
 
     async def serve(self) -> None:
@@ -79,7 +80,7 @@ class SplitResolver:
         return await self._resolve(run_id)
 
     async def _resolve(self, run_id: str, *, may_wait: bool = False) -> bool:
-        async with self._slots:
+        async with self._slots.hold(run_id):
             async with self._replica.reader.snapshot() as snapshot:
                 row, run = await task_queries.due_to_split(snapshot, run_id), await split_queries.run(snapshot, run_id)
                 if row is None or run is None:

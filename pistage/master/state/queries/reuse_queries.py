@@ -120,6 +120,12 @@ async def first_run_id(snapshot: Snapshot, run_id: str) -> str:
     return str((await snapshot.rows(_FIRST_RUN, (run_id,)))[0][0])
 
 
+async def repository_id_of(snapshot: Snapshot, run_id: str) -> str | None:
+    """Return the id of a run's repository, or None if it has none or the run was deleted."""
+    found: str | None = await snapshot.value("SELECT repository_id FROM run WHERE id = ?", (run_id,))
+    return found
+
+
 async def run(snapshot: Snapshot, run_id: str) -> Row:
     """Load the details of a run that the leader needs to decide whether its tasks can reuse earlier results.
 

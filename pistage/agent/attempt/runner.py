@@ -534,8 +534,7 @@ class Runner:
     async def _tell_waiting(self, reason: str, *, is_pull: bool = False) -> None:
         reason = reason[: limits.REASON_CHARS_MAX]
         self._is_unplaced = bool(reason) and not is_pull
-        # Kubernetes reveals a pull only in the text of a pod's events, among other kinds of progress.
-        self._phases.switch(Phase.CAPACITY if self._is_unplaced else Phase.PULL if "Pulling" in reason else None)
+        self._phases.switch(Phase.CAPACITY if self._is_unplaced else None)
         if reason != self._waits_for() and self.finished is None:
             waits = AttemptWaits(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, reason=reason)
             await self._report(replace(waits, is_pull=is_pull))

@@ -137,7 +137,9 @@ class KubernetesExecutor:
         with self.pulls.time_pull_or_start(Phase.PULL):
             await run_concurrently(*(self._tags.pin(name, auth) for name, auth in self._tags.used_images().items()))
         with self.pulls.time_pull_or_start(Phase.CONTAINER):
-            state = await self._placement.place(tell, self.pulls.tell, self._pinned_task())
+            state = await self._placement.place(
+                tell, self.pulls.tell, self._pinned_task(), self.pulls.time_pull_or_start
+            )
         for one in self._containers.values():
             pulled = as_pulled(one.image, state.containers[one.name].image_id)
             if digest_in(pulled) and not self._tags.pin_of(one.image):

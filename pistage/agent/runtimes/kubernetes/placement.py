@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from http import HTTPStatus
 from typing import Final
 
@@ -16,6 +16,7 @@ from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, Kubern
 from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState, PodState
 from pistage.agent.runtimes.kubernetes.namespace import AgentNamespace
 from pistage.core.backoff import BackoffDelay
+from pistage.core.phases import Phase
 from pistage.core.plans.plan import FailureClass, RegistryAuth, Task
 from pistage.core.plans.registries import registry_of
 from pistage.value import replace
@@ -70,13 +71,18 @@ class PodPlacement:
         self._told = ("", 0, 0.0)  # last reported reason, number of reports, time of the last report
 
     async def place(
-        self, tell: ReportWaiting | None, tell_progress: ReportWaiting | None = None, task: Task | None = None
+        self,
+        tell: ReportWaiting | None,
+        tell_progress: ReportWaiting | None = None,
+        task: Task | None = None,
+        timed: Callable[[Phase], AbstractContextManager[object]] = nullcontext,
     ) -> PodState:
         """Create the attempt's pod, wait until all its containers run, and return the pod's state.
 
         Raise `ExecutionError` if the containers will never run. During the wait, the callback `tell` receives problems
         that block the pod, so that the task can be moved to another agent. The callback `tell_progress` receives
         ordinary progress messages. The optional `task` replaces the assigned task as the definition of the pod.
+        `timed` measures the kubelet's image pulls.
         """
         self._assign = replace(self._assign, task=task or self._assign.task)
         self._tell, self._tell_progress = tell, tell and (tell_progress or tell)
@@ -88,7 +94,8 @@ class PodPlacement:
         async with self._site.pending:
             if watched.state is None:
                 await self._create()
-            state = await self._wait_until_running()
+            with ExitStack() as pull:
+                state = await self._wait_until_running(pull, timed)
         self._site.begin(self._forget_logins_if_possible())
         return state
 
@@ -185,7 +192,9 @@ class PodPlacement:
 
     # --- from pending to running ----------------------------------------------------------------------------
 
-    async def _wait_until_running(self) -> PodState:
+    async def _wait_until_running(
+        self, pull: ExitStack, timed: Callable[[Phase], AbstractContextManager[object]]
+    ) -> PodState:
         watched, now = self._site.watch.follow(self._name), asyncio.get_running_loop().time
         most_s, backoff = self._site.settings.pull_timeout, BackoffDelay(_EVENTS_MIN_S, _EVENTS_MAX_S)
         since = looked_at = now()
@@ -205,8 +214,11 @@ class PodPlacement:
                 reason = f"its pod did not start within the pull_timeout of {most_s:g} s: {self._told[0]}"
                 raise ExecutionError(FailureClass.PULL, reason)
             elif now() - looked_at >= backoff.delay_s:
-                reason, is_stuck = await self._reason_in_events(state)
-                await self._say(reason, is_stuck=is_stuck)
+                reason, phase = await self._reason_in_events(state)
+                pull.close()
+                if phase is Phase.PULL:
+                    pull.enter_context(timed(phase))
+                await self._say(reason, is_stuck=phase is Phase.CAPACITY)
                 looked_at = now()
                 backoff.increase()
             if state is watched.state:
@@ -268,8 +280,8 @@ class PodPlacement:
             self._throttled.discard(name)
         return name in self._throttled
 
-    async def _reason_in_events(self, state: PodState) -> tuple[str, bool]:
-        """Return a message that explains why the pod is not running yet, and whether that is a problem.
+    async def _reason_in_events(self, state: PodState) -> tuple[str, Phase]:
+        """Return a message that explains why the pod is not running yet, and the phase: `CAPACITY` for a problem.
 
         The explanation comes from the pod's Kubernetes events, because the pod's status usually shows only that the pod
         is being created.
@@ -280,21 +292,23 @@ class PodPlacement:
             starting += f", and waits for the init container {state.blocker[0]}"
             awaited = dict([state.blocker])
         if put_off := next(filter(_is_put_off, awaited.values()), None):
-            return f"{starting}: {put_off.message}", True
+            return f"{starting}: {put_off.message}", Phase.CAPACITY
         try:
             events = await self._api.listed("events", fieldSelector=f"involvedObject.uid={state.uid}")
         except (KubernetesError, KubernetesGoneError):
-            return starting, False
+            return starting, Phase.CONTAINER
         telling = [one for one in events if one.get("type") == "Warning" or one.get("reason") in _PROGRESS]
         telling = [one for one in telling if one.get("reason") not in {"FailedScheduling", "MissingClusterDNS"}]
         last = max(
             reversed(telling), key=lambda one: one.get("lastTimestamp") or one.get("eventTime") or "", default={}
         )
         if last.get("reason", "Pulled") == "Pulled":
-            return starting, False
+            return starting, Phase.CONTAINER
         name = last["involvedObject"].get("fieldPath", "").partition("{")[2].removesuffix("}")
         about = f"container {name}: " if name and name not in awaited else ""
-        return f"{starting}: {about}{last.get('message', '')}", last.get("type") == "Warning"
+        reason = f"{starting}: {about}{last.get('message', '')}"
+        progress = Phase.PULL if last["reason"] == "Pulling" else Phase.CONTAINER
+        return reason, Phase.CAPACITY if last.get("type") == "Warning" else progress
 
 
 def _cannot_start(container: ContainerState) -> bool:

@@ -4,6 +4,8 @@ They use pod states that the test cluster cannot produce, such as a throttled im
 """
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, cast
 
 import pytest
@@ -17,6 +19,7 @@ from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState, Pod
 from pistage.agent.runtimes.kubernetes.namespace import AgentNamespace
 from pistage.agent.runtimes.kubernetes.placement import PodPlacement
 from pistage.config.services import AgentConfig
+from pistage.core.phases import Phase
 from pistage.core.plans.plan import FailureClass
 from tests.support.agent.fake_master import an_assign, script, task
 from tests.support.agent.fake_notes import NoNotes
@@ -82,6 +85,47 @@ async def test_scheduled_pod_must_start_within_the_pull_timeout() -> None:
     with pytest.raises(ExecutionError, match="did not start within the pull_timeout") as failure:
         await placed(ContainerState(waits="ContainerCreating"), pull_timeout=0.1)
     assert failure.value.failure is FailureClass.PULL
+
+
+async def test_pulls_are_timed_by_the_reason_of_events(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pistage.agent.runtimes.kubernetes.placement._EVENTS_MIN_S", 0.0)
+    events = [
+        {"reason": "Started", "message": "Started container Pulling"},
+        {"reason": "Pulling", "message": "fetching busybox"},
+        {"reason": "Failed", "type": "Warning", "message": "Pulling failed"},
+        {"reason": "Pulling", "message": "fetching postgres"},
+    ]
+    seen: list[str] = []
+
+    class Events(KubernetesApi):
+        async def listed(self, kind: str, **query: str) -> list[dict[str, Any]]:
+            event = events.pop(0)
+            containers = {"c1": ContainerState(is_running=not events)}
+            watched.update(PodState(uid="u", node="n1", containers=containers))
+            return [event | {"involvedObject": {}}]
+
+    @contextmanager
+    def timed(phase: Phase) -> Iterator[None]:
+        seen.append(phase)
+        yield
+        seen.append("end")
+
+    async def tell(reason: str) -> None:
+        seen.append(reason.partition(": ")[2])
+
+    api = Events(ApiAccess(server=ServerEntry(server="https://kubernetes.invalid"), user=UserEntry(), namespace="n"))
+    assign = an_assign(task(script("true")))
+    async with asyncio.TaskGroup() as group:
+        site = AgentNamespace(api, AgentConfig(), "a", group, lambda: 60.0)
+        (watched := site.watch.follow(specs.pod_name(assign))).update(PodState(uid="u", node="n1"))
+        placement = PodPlacement(site, assign, cast(Any, NoNotes()), AttemptLogins(assign, no_login), {})
+        await placement.place(tell, timed=timed)
+    assert seen == [
+        "Started container Pulling",
+        *(Phase.PULL, "fetching busybox", "end"),
+        "Pulling failed",
+        *(Phase.PULL, "fetching postgres", "end"),
+    ]
 
 
 def with_init(*statuses: dict[str, Any]) -> PodState:

@@ -344,7 +344,7 @@ class Replica:
         - `unavailable` if this master is not the leader, 64 MiB of proposals are waiting, or the outcome is unknown;
         - `storage` if the disk is full.
         """
-        self._refuse_unless_possible(command)
+        self.refuse_unless_possible(command)
         if isinstance(command, TurnBack):
             self._clock.turn_back(command.at, command.was)
         else:
@@ -408,7 +408,8 @@ class Replica:
         """Return the newest timestamp among the applied commands, or 0 if there are none."""
         return self._driver.state.position.at
 
-    def _refuse_unless_possible(self, command: Command) -> None:
+    def refuse_unless_possible(self, command: Command) -> None:
+        """Raise PistageError if `propose` would reject the command at once."""
         if self._driver.is_closed:
             raise _stopping()
         if self.is_disk_full and self.is_alone:

@@ -97,6 +97,12 @@ class _Addition(Frozen):
     def forks(self) -> ForkRule:
         return ForkRule(self.sent.forks or (self.known.settings.forks if self.known else ForkRule.APPROVE))
 
+    def command_for(self, settings: Repository) -> PutRepository:
+        marked = self.with_marks(settings)
+        return PutRepository(
+            id=wire.new_id(), project=self.project, owner=self.owner, name=self.name, repository=marked
+        )
+
     def with_marks(self, settings: Repository) -> Repository:
         """Return a copy of a repository's `settings` with the security settings that the request has.
 
@@ -239,6 +245,8 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         is_move = addition.is_move_to(settings)
         if not self.secrets.is_shared:
             raise key_not_shared_error()
+        # A rejection after the webhook has been replaced would leave it with a secret that no master knows.
+        self.replica.refuse_unless_possible(addition.command_for(settings))
         async with _asking(at_forge):
             access = await at_forge.fetch_access()
         warnings = (
@@ -297,10 +305,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
 
         If `credentials` is None, the repository's existing credentials stay unchanged.
         """
-        settings = addition.with_marks(settings)
-        command = PutRepository(
-            id=wire.new_id(), project=addition.project, owner=addition.owner, name=addition.name, repository=settings
-        )
+        command = addition.command_for(settings)
         forge_id = addition.forge_id if self.replica.command_version >= versions.PUSHES_SINCE else ""
         command = replace(command, is_move=addition.is_move_to(settings), forge_id=forge_id, known_by=addition.known_by)
         if credentials is None:

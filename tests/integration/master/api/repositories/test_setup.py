@@ -62,6 +62,17 @@ async def test_concurrent_adds_leave_exactly_one_webhook(forge: FakeGitHub, api:
     assert [hook["events"] for hook in forge.repositories[PATH].hooks.values()] == [["push", "pull_request"]]
 
 
+@pytest.mark.parametrize("setting", [{"reuse_merged": True}, {"token_write": ["contents"]}])
+async def test_a_setting_that_an_older_master_lacks_leaves_the_webhook_working(
+    forge: FakeGitHub, api: Api, monkeypatch: pytest.MonkeyPatch, setting: dict[str, object]
+) -> None:
+    await add_repository(api, PATH)
+    monkeypatch.setattr(type(api.master.context.replica), "command_version", 5)
+    status, said = await api.call("PUT", ROUTE, json=AT_FORGE | setting)
+    assert (status, "upgrade the others first" in str(said)) == (503, True)
+    assert await forge.tell(forge.repositories[PATH], "ping") == [202]
+
+
 async def test_a_strict_project_warns_of_a_private_repository_without_a_clone_token(api: Api) -> None:
     assert (await add_repository(api, PATH))["warnings"] == []
     await a_project(api, "default", is_strict=True)

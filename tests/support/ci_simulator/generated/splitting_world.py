@@ -30,7 +30,7 @@ from tests.support.raft_simulator.violation import Violation
 _TESTS = ("test_first", "test_second")  # of each file
 _LOST = Result(state=State.LOST, failure=FailureClass.LOST, reason="the agent was lost")
 _JOBS = """
-SELECT job.name, job.state, job.reuse_state, COALESCE(job.kept_from, job.run_id) AS source
+SELECT job.name, job.state, job.reuse_state, COALESCE(job.kept_from, job.run_id) AS source, task.state AS task_state
 FROM task AS job JOIN task USING (run_id) WHERE run_id = ? AND task.name = ? AND job.leg_of = task.position
 """
 
@@ -167,6 +167,8 @@ class SplittingWorld(GeneratingWorld):
                 combinations.setdefault(row["name"][:-1], []).append(row)
             for rows in combinations.values():
                 ran = [row for row in rows if row["state"] != "skipped"]
+                if run.rolls_back and rows[0]["task_state"] == "skipped":
+                    continue  # the task has no verdict, although the rollback keeps those of its jobs that have passed
                 if ran and all(row["state"] == "succeeded" for row in ran):
                     self._check_pass(run, ran, files)
                     self._check_reports(run, ran, [reports[row["name"]] for row in ran if task.has_reports], len(files))

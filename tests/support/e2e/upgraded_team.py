@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shlex
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -42,12 +43,16 @@ class UpgradedTeam:
         """Start all servers with the last release."""
         for name in self.masters.founders:
             self.serve(name, self.old)
+        self.start_agent(self.old)
+        await self.log_in("root", TOKEN)
+        await self.agree()
+
+    def start_agent(self, command: tuple[str, ...]) -> None:
+        self.masters.program = command
         how = ("--runtime", "host", "--allow-host-runtime", "--ignore-images", "--slots", "8", "--cpus", "8")
         self.masters._start(
             "agent", "serve", "--role", "agent", "--masters", ",".join(self.masters.urls.values()), *how
         )
-        await self.log_in("root", TOKEN)
-        await self.agree()
 
     def serve(self, name: str, command: tuple[str, ...], peers: str | None = None) -> None:
         self.masters.program = command
@@ -97,6 +102,12 @@ class UpgradedTeam:
             (path := self.masters.directory / "snapshot.db").write_bytes((await response.read())[:-_DIGEST_BYTES])
         return read_tables(path)
 
+    async def upgrade(self, name: str) -> None:
+        """Restart a master with this version."""
+        await asyncio.to_thread(self.masters.stop, name)
+        self.serve(name, self.new)
+        await self.agree()
+
     async def elect(self, name: str) -> None:
         if await self.ask.leader() != name:
             await self.root.transfer_leadership(self.masters.urls[name])
@@ -118,7 +129,10 @@ class UpgradedTeam:
     async def push(self, pipeline: str, version: str, branch: str = "main") -> str:
         """Push a pipeline and the file `version`, and return the id of the run."""
         files = {".pistage/ci.yaml": pipeline.replace("TARGET", str(self.target)), "version": version}
-        commit = await self.forge.push(REPOSITORY, files, branch)
+        return await self.run_of(await self.forge.push(REPOSITORY, files, branch))
+
+    async def run_of(self, commit: str) -> str:
+        """Wait until a commit has a run, and return its id."""
 
         async def runs() -> list[Any]:
             return list((await self.root.fetch_runs(git={"commit": commit}))["items"])

@@ -100,7 +100,8 @@ class FakeGitHub(FakeForge):
                     request, [_pushed(one, "actor") | {"timestamp": one.time} for one in kept.history[::-1]], 30
                 )
             case "GET", ["pulls"]:
-                pulls = [_shown(kept, one) for one in kept.pulls if request.query["state"] == "open"]
+                is_closed = request.query["state"] == "closed"
+                pulls = [_shown(kept, one) for one in kept.pulls if bool(one.merge) == is_closed]
                 return page_of(request, pulls if request.query.get("direction") == "asc" else pulls[::-1], 30)
             case "POST", ["statuses", commit] if self.may_write:
                 return _set_status(kept, commit, await request.json())
@@ -174,6 +175,8 @@ def _shown(kept: Kept, pull: Pull) -> dict[str, Any]:
         "number": pull.number,
         "title": f"Merge {pull.branch}",
         "user": {"login": "bob"},
+        "merged_at": pull.merge and pull.merge.time,
+        "merge_commit_sha": pull.merge and pull.merge.after,
         "head": {"ref": pull.branch, "sha": pull.commit, "repo": repository},
         "base": {"ref": "main", "sha": "0" * 40, "repo": {"id": kept.id}},
     }

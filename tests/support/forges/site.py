@@ -52,6 +52,7 @@ class Pull:
     branch: str
     commit: str
     head_id: int | None  # id of the source repository
+    merge: "Moved | None" = None
 
 
 @dataclass
@@ -129,6 +130,25 @@ class FakeForge:
         kept.pulls.append(Pull(number, branch, commit, kept.id + 500 if is_fork else kept.id))
         await self.tell(kept, "pull_request")
         return number, commit
+
+    async def squash(self, path: str, branch: str) -> str:
+        """Merge a branch into `main` as one commit through a new pull request, delete it, and return that commit."""
+        kept = self.repositories[path]
+        git, number = kept.tree.git, len(kept.pulls) + 1
+
+        def merge() -> Pull:
+            before, head = git("rev-parse", "main", branch).split()
+            commit = git("commit-tree", "-m", "Squash", "-p", before, git("merge-tree", "--write-tree", before, head))
+            git("update-ref", self.PULL_REF.format(number), head)
+            return Pull(number, branch, head, kept.id, Moved("main", before, commit, "ada"))
+
+        kept.pulls.append(pull := await asyncio.to_thread(merge))
+        assert pull.merge is not None
+        await asyncio.to_thread(git, "update-ref", "refs/heads/main", pull.merge.after)
+        kept.history.append(pull.merge)
+        await self.tell(kept, "push", pull.merge)
+        await self.delete_branch(path, branch)
+        return pull.merge.after
 
     async def delete_fork(self, path: str) -> None:
         kept = self.repositories[path]

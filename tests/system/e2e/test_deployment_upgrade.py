@@ -69,13 +69,13 @@ async def test_cluster_deploys_as_before_during_and_after_a_rolling_upgrade(tmp_
 
             refusals = {}
             for name in ("m1", "m2"):
-                await upgrade(team, name)
+                await team.upgrade(name)
                 for leader in ("m3", name):
                     await team.elect(leader)
                     await work(team, f"{name}-{leader}")
                     refusals[name, leader] = await try_new_options(team)
             mixed = await records(team)
-            await upgrade(team, "m3")
+            await team.upgrade("m3")
             await until(lambda: accepts_new_options(team))
 
             assert await records(team) == mixed
@@ -103,12 +103,6 @@ async def set_up(team: UpgradedTeam) -> None:
     await team.root.put_repository(REPOSITORY, {"forge": "git", "path": REPOSITORY})
     await team.old_cli(f"environment set production --repo {REPOSITORY} --branch main")
     await team.old_cli(f"secret set deploy-key --repo {REPOSITORY} --branch main --approved-by ops", stdin=KEY)
-
-
-async def upgrade(team: UpgradedTeam, name: str) -> None:
-    await asyncio.to_thread(team.masters.stop, name)
-    team.serve(name, team.new)
-    await team.agree()
 
 
 async def work(team: UpgradedTeam, stage: str) -> None:

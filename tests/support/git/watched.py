@@ -16,7 +16,7 @@ from pistage.core.repositories.pushes import Push
 from pistage.core.repositories.settings import Forge, ForgeKind, Repository
 from pistage.core.repositories.statuses import CommitStatus
 from pistage.errors import PistageError
-from pistage.master.repositories.forges.interface import OpenPullRequest
+from pistage.master.repositories.forges.interface import MergedPullRequest, OpenPullRequest
 from pistage.wire.git import GitRemote
 from tests.support.git.server import GitServer, WorkingTree, a_git_server
 from tests.support.master.fakes import Api, a_master
@@ -42,6 +42,7 @@ class FakeForge:
     id: str = "1"
     pushes: list[Push] = field(default_factory=list)
     merges: list[Push] = field(default_factory=list)
+    merged: list[MergedPullRequest] = field(default_factory=list)
 
     def open(self, number: int, branch: str, commit: str, *, is_fork: bool = False, base: str = "main") -> None:
         about = PullRequest(number=number, branch=branch, base=base, is_fork=is_fork)
@@ -65,6 +66,13 @@ class FakeForge:
     async def fetch_merges(self, pages: int = 1) -> list[Push]:
         self._fail()
         return self.merges
+
+    async def fetch_merged_pulls(self) -> list[MergedPullRequest]:
+        self._fail()
+        return self.merged
+
+    async def fetch_merged_head(self, pull: MergedPullRequest) -> str:
+        return pull.listed_head
 
     async def post_status(self, status: CommitStatus) -> None:
         self._fail()

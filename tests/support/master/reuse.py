@@ -139,7 +139,8 @@ def forge_of(watched: Watched) -> Any:
     """Return a replacement for `Remotes.load_forge`, because the fake provider has no credentials."""
 
     async def load(project: str, name: str) -> Any:
-        return SimpleNamespace(settings=Forge(kind=ForgeKind.GITEA, url=watched.server.url))
+        api = SimpleNamespace(repository=lambda path: watched.forge)
+        return SimpleNamespace(settings=Forge(kind=ForgeKind.GITEA, url=watched.server.url), api=api)
 
     return load
 

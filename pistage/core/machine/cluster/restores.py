@@ -69,6 +69,8 @@ def mark_restored(db: sqlite3.Connection, mark: RestoreMark, *, skipped: int) ->
     meta.put(db, {meta.RESTORE: codec.to_json(RestoreMark, mark)})
     # A later failure or `cache rm` may have invalidated any reusable result.
     db.execute("DELETE FROM task_result WHERE key != ''")
+    # An attempt that continues may have restored a cache that its ref stored after the backup.
+    db.execute("UPDATE head SET may_have_caches = 1")
     one_task_agents.spend_all(db)
     if skipped:
         number = db.execute(_HIGHEST).fetchone()[0] + skipped

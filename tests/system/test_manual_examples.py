@@ -45,6 +45,8 @@ PAGES = [
 ]
 EXAMPLES = [example for page in PAGES for example in examples_of(page)]
 DEFINITIONS = [example for example in EXAMPLES if example.language in {"yaml", "json"}]
+#: Examples that are planned, but not run. `changed` would need an earlier commit.
+OF_CHECKS = [one for one in examples_of("concepts/checks") if one.language == "yaml" and "changed:" not in one.text]
 COMMANDS = [example for example in EXAMPLES if example.language == "sh"]
 ACTIONS: Mapping[str, str] = predefined_actions() | {
     document_name(one.text): one.text for one in DEFINITIONS if not one.is_of_repository
@@ -55,7 +57,7 @@ def action_called(name: str) -> ActionText | None:
     return ActionText(name=name, text=ACTIONS[name], version=1) if name in ACTIONS else None
 
 
-@pytest.mark.parametrize("example", DEFINITIONS, ids=lambda example: example.at)
+@pytest.mark.parametrize("example", DEFINITIONS + OF_CHECKS, ids=lambda example: example.at)
 def test_every_example_pipeline_is_planned_without_warnings(example: Example) -> None:
     commit = a_commit(example.text) if example.is_of_repository else None
     planned = make_plan(example.text, actions=action_called, default_image="alpine:3", commit=commit)

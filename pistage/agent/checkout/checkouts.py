@@ -125,7 +125,7 @@ class Checkouts:
             if entries:
                 async with aclosing(files.contents(entries)) as contents:
                     await tree.write(entries, contents)
-            if choose is None:
+            if choose is None and files.repositories:
                 await refresh_indexes(files, entries, tree, has_mounts=bool(mounted))
         except PistageError as error:
             raise ExecutionError(FailureClass.PULL, error.message) from None

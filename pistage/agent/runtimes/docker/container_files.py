@@ -14,17 +14,17 @@ from functools import partial
 from typing import Final
 
 from pistage.agent.runtimes import supervisor
-from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.contract import STDOUT, ExecutionError
 from pistage.agent.runtimes.common.file_trees import ContentChunk, FoundFiles
 from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream, transport_of
 from pistage.agent.runtimes.docker.engine.attached import close
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineGoneError
-from pistage.agent.runtimes.docker.engine.tar_stream import archive_of
 from pistage.agent.runtimes.docker.failures import translated_errors
 from pistage.agent.runtimes.supervisor.file_writes import write_files
 from pistage.agent.runtimes.supervisor.frames import FrameReader, SupervisorAnswer, SupervisorOrder, order
-from pistage.agent.runtimes.supervisor.listed_files import ListedTree
+from pistage.agent.runtimes.supervisor.listed_files import ListedTree, OutputChunkLike, SupervisorCommandOutput
+from pistage.agent.runtimes.supervisor.requests import file_orders
 from pistage.core.paths.selection import Selection
 from pistage.core.plans.plan import FailureClass
 from pistage.wire.bundles import BundleEntry
@@ -69,13 +69,13 @@ class ContainerTree(ListedTree):
             yield stream
 
     @asynccontextmanager
-    async def reading(self, rows: bytes) -> AsyncIterator[Stream]:
+    async def reading(self, rows: bytes) -> AsyncIterator[_Subcommand]:
+        name = f"{_HOME}/{os.urandom(8).hex()}"
         with translated_errors():
-            container = await self._opened()
-            name = f"{_HOME}/{os.urandom(8).hex()}"
-            await self._engine.unpack(container, archive_of(name.strip("/"), rows))
-            async with self._helper(container, "contents", name) as stream:
-                yield stream
+            async with self._helper(await self._opened(), "attend") as stream:
+                await _carry_out(stream, b"".join(file_orders(name, rows)))
+                await stream.write_in(order(SupervisorOrder.VERB, "contents", name))
+                yield _Subcommand(stream)
 
     def broken(self, what: str) -> Exception:
         return EngineGoneError(what)
@@ -114,6 +114,22 @@ class ContainerTree(ListedTree):
             raise EngineGoneError(str(error)) from None
         finally:
             await close(stream)
+
+
+class _Subcommand:
+    """The streams of a subcommand that `attend` has started. Its output follows the response to that request."""
+
+    def __init__(self, stream: Stream) -> None:
+        self._stream, self.write_in = stream, stream.write_in
+        self._response: FrameReader | None = FrameReader(EngineGoneError)
+
+    async def read_out(self) -> OutputChunkLike | None:
+        while (message := await self._stream.read_out()) and self._response and message.stream == STDOUT:
+            self._response.feed(message.data)
+            if self._response.next() is not None:
+                output, self._response = self._response.rest(), None
+                return SupervisorCommandOutput(STDOUT, output)
+        return message
 
 
 async def _carry_out(stream: Stream, orders: bytes) -> None:

@@ -42,6 +42,7 @@ from pistage.agent.runtimes.docker.container_files import ContainerTree
 from pistage.agent.runtimes.docker.container_log import ContainerLog
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.resource_exhaustion import retry_during_shortage
+from pistage.agent.runtimes.docker.engine.tar_stream import without_padding
 from pistage.agent.runtimes.docker.failures import removed_externally, translated_errors
 from pistage.agent.runtimes.docker.image_configuration import ConfiguredImages
 from pistage.agent.runtimes.docker.inits import SYSTEM_INITS, brings_init, is_missing
@@ -108,6 +109,7 @@ class DockerExecutor:
         self._made: set[str] = set()
         self._removals: dict[str, asyncio.Task[bool]] = {}
         self._shared: dict[str, SharedContainer] = {}
+        self._trees: dict[str, FileTree] = {}  # by step id
         # single-command containers into which the supervisor was copied for a debug shell.
         self._supervised: set[str] = set()
         self._supervisor_lock = asyncio.Lock()
@@ -322,6 +324,7 @@ class DockerExecutor:
                 users=tuple(step.user or "" for step in steps),
                 marked=partial(marked_if_private, self._assign.task, context, self.known_user),
                 keys={step.id for step in steps},
+                archives=self._output_archives(context),
                 timed=partial(self.pulls.time_pull_or_start, Phase.CONTAINER),
             )
         return self._shared[context.id]
@@ -346,10 +349,12 @@ class DockerExecutor:
         return None
 
     async def files_of(self, step: Step) -> FileTree:
-        context = self._assign.task.context_of(step)
-        user = step.user or await self._image_user(context)
-        opened = self._shared_container(context).opened
-        return ContainerTree(self._engine, opened, top="/", user=user)
+        if step.id not in self._trees:  # a tree remembers the home directory, which takes a process to look up
+            context = self._assign.task.context_of(step)
+            user = step.user or await self._image_user(context)
+            opened = self._shared_container(context).opened
+            self._trees[step.id] = ContainerTree(self._engine, opened, top="/", user=user)
+        return self._trees[step.id]
 
     async def _image_user(self, context: Context) -> str:
         with translated_errors():
@@ -419,10 +424,11 @@ class DockerExecutor:
         container = await self._create_step(context, spec)
         if container is None:
             return await self._found(f"{self._prefix}-{context.id}", command)
-        if command.archive:
-            await self._engine.unpack(container, command.archive)
+        archives = self._output_archives(context) + ([command.archive] if command.archive else [])
         if spec.entrypoint == (supervisor.PATH,):
-            await self._engine.unpack(container, supervisor.archive(self._engine.architecture))
+            archives.append(supervisor.archive(self._engine.architecture))
+        if archives:  # in one request, because the engine starts a process for each
+            await self._engine.unpack(container, without_padding(*archives))
         log = self._log_of(container, command)
         return await retry_during_shortage(lambda: MainProcess.start(self._engine, log, command.launch))
 
@@ -465,10 +471,12 @@ class DockerExecutor:
             shm_bytes=context.shm_bytes,
             has_secret_files=any(use.is_file for step in self._assign.task.steps_in(context) for use in step.secrets),
         )
-        container = await self._create(f"{self._prefix}-{context.id}", spec, context.auth, vetted)
-        if container is not None and (directories := output_files.directories_of(self._assign.task, context)):
-            await self._engine.unpack(container, output_files.empty_directory(directories))
-        return container
+        return await self._create(f"{self._prefix}-{context.id}", spec, context.auth, vetted)
+
+    def _output_archives(self, context: Context) -> list[bytes]:
+        """Return the archives that create $PISTAGE_OUTPUTS and $PISTAGE_ENV in a new step container."""
+        directories = output_files.directories_of(self._assign.task, context)
+        return [output_files.empty_directory(directories)] if directories else []
 
     async def _create_service(self, suffix: str, spec: policy.ContainerSpec) -> str | None:
         service = self._assign.task.services[int(suffix.removeprefix("s"))]

@@ -37,6 +37,7 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.process_end import has_seen_kill
 from pistage.agent.runtimes.docker.engine.resource_exhaustion import retry_during_shortage
+from pistage.agent.runtimes.docker.engine.tar_stream import without_padding
 from pistage.agent.runtimes.docker.main_process import wait_for_engine
 from pistage.agent.runtimes.docker.shell_exec import ShellExec
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
@@ -80,6 +81,7 @@ class SharedContainer:
         users: Sequence[str],
         marked: Callable[[Sequence[str]], Awaitable[list[str]]] | None = None,  # see `marked_if_private`
         keys: Collection[str] | None = None,
+        archives: Sequence[bytes] = (),  # unpacked before it starts
         timed: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext,  # measures its start
     ) -> None:
         self._engine = engine
@@ -93,6 +95,7 @@ class SharedContainer:
         self._users = users
         self._marked = marked
         self._keys = keys  # key prefixes of this container's commands; None matches all
+        self._archives = archives
         self._timed = timed
         self._lock = asyncio.Lock()
         self._container = ""
@@ -173,11 +176,12 @@ class SharedContainer:
         self._container = container
 
     async def _begin(self, container: str) -> None:
-        await self._install(container)
+        await self._install(container, *self._archives)
         await retry_during_shortage(lambda: self._engine.start(container))
 
-    async def _install(self, container: str, *, is_ready: bool = False) -> None:
-        await self._engine.unpack(container, supervisor.archive(self._engine.architecture, is_ready=is_ready))
+    async def _install(self, container: str, *others: bytes, is_ready: bool = False) -> None:
+        archive = supervisor.archive(self._engine.architecture, is_ready=is_ready)
+        await self._engine.unpack(container, without_padding(*others, archive))
         self._notebook.write(_SUPERVISOR + self._name, supervisor.version())
 
     async def _inherited(self, fresh: str | None) -> str:

@@ -9,14 +9,12 @@ from typing import Final
 _BLOCK: Final = 512
 
 
-def without_padding(archive: bytes) -> bytes:
-    """Return an uncompressed tar archive without the zeros that follow its end marker.
+def without_padding(*archives: bytes) -> bytes:
+    """Join uncompressed tar archives into one that has no zeros after its end marker.
 
     Podman stops reading at the marker, and then sometimes fails the upload with a broken pipe.
     """
-    with tarfile.open(fileobj=io.BytesIO(archive), mode="r:") as tar:
-        tar.getmembers()
-        return archive[: tar.offset + 2 * _BLOCK]
+    return b"".join(map(_members_of, archives)) + bytes(2 * _BLOCK)
 
 
 def archive_of(name: str, content: bytes) -> bytes:
@@ -24,3 +22,9 @@ def archive_of(name: str, content: bytes) -> bytes:
     member = tarfile.TarInfo(name)
     member.size = len(content)
     return member.tobuf() + content + bytes(-len(content) % _BLOCK + 2 * _BLOCK)
+
+
+def _members_of(archive: bytes) -> bytes:
+    with tarfile.open(fileobj=io.BytesIO(archive), mode="r:") as tar:
+        tar.getmembers()
+        return archive[: tar.offset]

@@ -42,12 +42,13 @@ class LastCheckout:
         self.history = mirror.directory / "history"
         self._variables = {"GIT_WORK_TREE": str(self._files), "GIT_INDEX_FILE": str(self._tree / "index")}
 
-    async def move_to(self, history: History, entries: Sequence[TreeEntry]) -> None:
+    async def move_to(self, history: History, entries: Sequence[TreeEntry], *, with_history: bool = True) -> None:
         """Update the agent's cached copy of a repository's files and Git data to the commit and history in `history`.
 
-        `entries` lists the files of that commit.
+        `entries` lists the files of that commit. Without `with_history`, only the files are updated.
         """
-        await run_concurrently(self._write_history(history), self._write_tree(history.commit, entries))
+        writes = [self._write_history(history)] if with_history else []
+        await run_concurrently(*writes, self._write_tree(history.commit, entries))
 
     async def _write_history(self, history: History) -> None:
         stamp = _stamp_of(history)

@@ -72,6 +72,7 @@ class _Collection(Mutable, kw_only=False):
     parts: list[_Part]
     allowed: list[str] = field(default_factory=list)
     patterns: tuple[str, ...] = ("**",)  # `reuse.paths`: submodules without a match are not fetched
+    with_history: bool = True  # a task with `reuse` gets no `.git`
 
 
 class ServerSource:
@@ -98,7 +99,8 @@ class ServerSource:
             default_branch=git.default_branch,
         )
         work = _Collection(checkout, files, [top])
-        work.patterns = assign.task.reuse.paths if assign.task.reuse is not None else work.patterns
+        if assign.task.reuse is not None:
+            work.patterns, work.with_history = assign.task.reuse.paths, False
         for part in work.parts:  # submodules are appended during the loop
             await self._collect_part(assign, work, part)
 
@@ -146,6 +148,8 @@ async def _add(work: _Collection, part: _Part, mirror: Mirror, access: CheckoutA
         lfs = await last.lfs_objects(access.remote, part.commit, work.files)
     await run_in_thread(last.add_to, work.files, entries, part.prefix, lfs)
     urls = await _follow_submodules(work, part, mirror, access, entries) if work.checkout.has_submodules else {}
+    if not work.with_history:
+        return
     place = CheckoutRepository(
         prefix=part.prefix,
         url=part.url or access.remote.url,
@@ -161,14 +165,15 @@ async def _check_out(
     work: _Collection, part: _Part, mirror: Mirror, remote: GitRemote
 ) -> tuple[History, NamedRefs, list[TreeEntry]]:
     history = await _fetch_history(work, part, mirror, remote)
-    refs = await _fetch_refs(work, part, mirror, remote) if part.depth or part.url else NamedRefs.of(b"")
+    needs_refs = work.with_history and (part.depth or part.url)
+    refs = await _fetch_refs(work, part, mirror, remote) if needs_refs else NamedRefs.of(b"")
     history = await mirror.with_refs(remote, history, refs)
     if tip := history.refs.get(REMOTE_BRANCHES + refs.default_branch):  # a submodule gets a local default branch
         history = replace(history, refs={**history.refs, BRANCHES + refs.default_branch: tip})
     listed = await mirror.git("ls-tree", "-r", "-t", "-l", "-z", part.commit)
     entries = await run_in_thread(listing.tree_entries, listed)
     work.files.refuse_unless_room(len(entries), sum(entry.size for entry in entries))  # before anything is written
-    await LastCheckout(mirror).move_to(history, entries)
+    await LastCheckout(mirror).move_to(history, entries, with_history=work.with_history)
     return history, refs, entries
 
 

@@ -70,7 +70,7 @@ def node(read: Read, *, tool: str = "npm") -> Recipe:
     version = int(found[1]) if found else 22
     corepack = "corepack enable" if version < 25 else "npm install --global --force corepack"
     install, cached = {
-        "npm": (("npm install" if read("package-lock.json") is None else "npm ci",), "~/.npm"),
+        "npm": (("npm install" if read("package-lock.json") is None else "npm ci",), "~/.npm/_cacache"),
         "pnpm": ((corepack, "pnpm install --frozen-lockfile"), "~/.cache/node, ~/.local/share/pnpm, .pnpm-store"),
         "yarn": ((corepack, "yarn install --frozen-lockfile"), f"~/.cache/node, {_YARN_CACHES}"),
     }[tool]

@@ -20,6 +20,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from aiohttp.test_utils import RawTestServer
+
 from benches.engine import docker, output_of
 from benches.groups import free_ports
 from benches.images import ENGINE, a_registry
@@ -30,6 +32,7 @@ from benches.push_contestants import (
     Contestant,
     PushedPistage,
     Site,
+    WebhookReceiver,
     bare_commands,
     pushed_pistage,
     pushed_woodpecker,
@@ -40,7 +43,7 @@ from tests.support.gitea.server import ADMINISTRATOR, a_gitea
 
 _NODE = "node:22-slim"
 _BARE, _OURS, _PEER = "the bare commands", "Pistage", "Woodpecker"
-_PUSH, _OWN = "git push", "all but the push and the steps"
+_PUSH, _WEBHOOK, _OWN = "git push", "until Gitea sends its webhook", "all but Gitea and the steps"
 #: The packages that each case changes.
 _CASES = {"cold": PACKAGES, "warm": PACKAGES, "one": PACKAGES[:1]}
 _TITLES = {"cold": "cold: nothing is cached", "warm": "warm: every package changed", "one": "one package changed"}
@@ -130,12 +133,17 @@ def _critical_path(pistage: PushedPistage) -> dict[str, float]:
         ]
         until = _time_of(job["attempts"][0], "started_at")
     parts = defaultdict(float, {_PUSH: pistage.pushed_at - pistage.began_at})
-    parts["until the run is created"] = created_at - pistage.pushed_at
+    # A poll may find the push before the webhook arrives.
+    delivered_at = min(pistage.site.receiver.delivered_at[pistage.project.name], created_at)
+    parts[_WEBHOOK] = delivered_at - pistage.pushed_at
+    parts["until the run is created"] = created_at - delivered_at
     for name, seconds in phases:
         parts[name] += seconds
     parts["between jobs"] = finished_at - created_at - sum(seconds for _, seconds in phases)
     parts["until the status is green"] = pistage.green_at - finished_at
-    own_s = sum(seconds for name, seconds in parts.items() if name != _PUSH and not name.endswith(": step"))
+    own_s = sum(
+        seconds for name, seconds in parts.items() if name not in {_PUSH, _WEBHOOK} and not name.endswith(": step")
+    )
     return parts | {_OWN: own_s}
 
 
@@ -146,10 +154,11 @@ def _time_of(record: dict[str, Any], key: str) -> float:
 @asynccontextmanager
 async def _a_site(directory: Path) -> AsyncIterator[tuple[Site, str]]:
     """Start Gitea and a registry. Also yield a Node image in that registry, which trusts this machine's CAs."""
-    port = free_ports(1)[0]
+    port, hook_port = free_ports(2)
+    receiver = WebhookReceiver(hook_port)
     image = f"127.0.0.1:{port}/node:22"
     with a_registry(directory / "registry", port):
-        async with a_gitea(directory / "gitea") as gitea:
+        async with a_gitea(directory / "gitea") as gitea, RawTestServer(receiver.handle, port=hook_port):
             made = await gitea.call("POST", f"/users/{ADMINISTRATOR}/tokens", {"name": "bench", "scopes": ["all"]})
             container = await output_of("docker", "create", "--pull=never", _NODE)
             try:
@@ -161,7 +170,8 @@ async def _a_site(directory: Path) -> AsyncIterator[tuple[Site, str]]:
             try:
                 await docker("push", image)
                 home = directory / "registry"
-                yield Site(gitea=gitea, token=made["sha1"], registry=f"127.0.0.1:{port}", registry_home=home), image
+                address, token = f"127.0.0.1:{port}", made["sha1"]
+                yield Site(gitea=gitea, token=token, registry=address, registry_home=home, receiver=receiver), image
             finally:
                 await docker("image", "rm", "--force", image)
 

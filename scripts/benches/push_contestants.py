@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+from aiohttp import web
 
 from benches.contestants import at_home
 from benches.engine import docker, output_of
@@ -33,6 +34,18 @@ SLOTS = 2
 _WAIT_S = 1_200.0
 
 
+class WebhookReceiver:
+    """Records when Gitea last delivered a webhook for each project. No CI system can start earlier."""
+
+    def __init__(self, port: int) -> None:
+        self.url = f"http://127.0.0.1:{port}"
+        self.delivered_at: dict[str, float] = {}
+
+    async def handle(self, request: web.BaseRequest) -> web.Response:
+        self.delivered_at[request.path.strip("/")] = time.time()
+        return web.Response()
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Site:
     """The servers that all contestants share. `token` belongs to Gitea's administrator."""
@@ -41,6 +54,7 @@ class Site:
     token: str
     registry: str
     registry_home: Path
+    receiver: WebhookReceiver
 
 
 class Contestant(ABC):
@@ -89,6 +103,10 @@ class Pushed(Contestant):
         await self._git("push", "--quiet", "origin", "main")
         while (await self._get(f"/repos/{self.path}"))["empty"]:
             await asyncio.sleep(0.1)
+        hook = {"url": f"{self.site.receiver.url}/{self.project.name}", "content_type": "json"}
+        await self.site.gitea.call(
+            "POST", f"/repos/{self.path}/hooks", {"type": "gitea", "active": True, "config": hook}
+        )
         return int(made["id"])
 
     async def deliver(self, changed: Sequence[str]) -> tuple[float, str]:
@@ -139,7 +157,7 @@ class PushedPistage(Pushed):
         super().__init__(site, project)
         self._master, name = master, "{{ .matrix.name }}"
         install, *others = commands_of("$PISTAGE_MATRIX_NAME")
-        cache = {"paths": ["~/.npm"], "key": "npm", "files": ["package-lock.json"]}
+        cache = {"paths": ["~/.npm/_cacache"], "key": "npm", "files": ["package-lock.json"]}
         packages = {
             "image": project.image,
             "matrix": {"name": PACKAGES},

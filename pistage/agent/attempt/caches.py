@@ -6,6 +6,7 @@ Cache errors become warnings and never fail a step.
 from __future__ import annotations
 
 import asyncio
+import glob
 import hashlib
 import posixpath
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -19,16 +20,17 @@ from pistage.agent.files.chunking import block_lengths
 from pistage.agent.files.transfers import FileTransfers, StoredBundle
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
-from pistage.agent.runtimes.common.file_trees import ContentChunk, FileTree, fingerprint_of
-from pistage.agent.runtimes.common.linked_paths import LinkedTree, named_by
+from pistage.agent.runtimes.common.file_trees import ContentChunk, FileTree, display_path, fingerprint_of
+from pistage.agent.runtimes.common.linked_paths import LinkedTree, named_by, way_to
+from pistage.agent.runtimes.common.volumes import own_volumes
 from pistage.background import run_concurrently, run_in_thread
 from pistage.core.attempt_events import AttemptEvent, CacheStored
 from pistage.core.paths.selection import Selection
 from pistage.core.plans.artifacts_and_caches import Cache
-from pistage.core.plans.plan import Step
+from pistage.core.plans.plan import FailureClass, Step
 from pistage.core.values.sizes import size_text
 from pistage.value import Frozen, replace
-from pistage.wire import now_ms, pack_value
+from pistage.wire import Assign, now_ms, pack_value
 from pistage.wire.bundles import BundleEntry, FileKind
 from pistage.wire.stored_files import CacheRequest, UploadRequest
 
@@ -76,7 +78,7 @@ class StepCaches:
         before: _Before | None = None
         places: _Places | None = None
         try:
-            places = await _Places.of(step, await self._executor.files_of(step), home)
+            places = await _Places.of(self._entry.assign, step, await self._executor.files_of(step), home)
             before = _Before(f"{places.digest}:{await places.hash_of(step.cache.files)}")
             wanted = CacheRequest(**self._about, key=step.cache.key, files_hash=before.files_hash)
             if (found := await self._transfers.cache(wanted)) is not None:
@@ -106,7 +108,7 @@ class StepCaches:
         if step.cache is None or before is None:
             return
         try:
-            places = await _Places.of(step, await self._executor.files_of(step), home)
+            places = await _Places.of(self._entry.assign, step, await self._executor.files_of(step), home)
             if before.is_exact and await places.fingerprint(places.selection) == before.seen:
                 return
             store = partial(self._store, step.cache, places, before)
@@ -159,13 +161,33 @@ class _OtherPathsError(Exception):
     """A stored cache contains files outside the step's cache paths."""
 
 
+class _Mounts:
+    """The volumes and binds of a step's container, by their paths relative to its root."""
+
+    def __init__(self, assign: Assign, step: Step) -> None:
+        context = assign.task.context_of(step)
+        self.targets = {_relative(mount.target) for mount in context.mounts}
+        self._foreign = self.targets - set(map(_relative, own_volumes(assign, context)))
+
+    def left_out(self, starts: Sequence[str]) -> list[str]:
+        """Return patterns for the mounts below the cache paths `starts` that are neither saved nor restored.
+
+        These are binds, external volumes and read-only volumes, unless a cache path leads into them. Their files may be
+        credentials, or newer than the cache.
+        """
+        named = {part for start in starts for part in way_to(start)}
+        return sorted(
+            glob.escape(target) for target in self._foreign - named if not {"", *way_to(target)}.isdisjoint(starts)
+        )
+
+
 class _Places(LinkedTree):
     """Reads and writes the files that a step caches, as selected by the paths in its `cache` key.
 
     Paths under `~/` are stored with that prefix, so they are restored into the home directory wherever it is.
     """
 
-    def __init__(self, step: Step, tree: FileTree, home: str) -> None:
+    def __init__(self, assign: Assign, step: Step, tree: FileTree, home: str) -> None:
         super().__init__(tree)
         assert step.cache is not None, "the step must have a cache"
         #: The fingerprint of the files that `write` has restored.
@@ -174,16 +196,19 @@ class _Places(LinkedTree):
         self._workdir = step.workdir
         self._home = home.strip("/")
         paths = step.cache.paths
-        self.selection = Selection(map(self._absolute, paths))
+        self._mounts = _Mounts(assign, step)
+        left_out = self._mounts.left_out(Selection(map(self._absolute, paths)).starts)
+        self.selection = Selection(map(self._absolute, paths), left_out)
         self._at_home = Selection(self._absolute(path) for path in paths if path.startswith(f"{_HOME}/"))
         meant = sorted(
             {posixpath.normpath(path if path.startswith(f"{_HOME}/") else self._absolute(path)) for path in paths}
         )
+        meant += [f"!{pattern}" for pattern in left_out]
         #: Distinguishes caches that have the same key but different paths.
         self.digest = hashlib.sha256(pack_value([_bytes(path) for path in meant])).hexdigest()[:_PATHS_DIGEST_CHARS]
 
     @classmethod
-    async def of(cls, step: Step, tree: FileTree, home: str) -> _Places:
+    async def of(cls, assign: Assign, step: Step, tree: FileTree, home: str) -> _Places:
         """Create the object that reads and writes the files that `step` caches, within the file system `tree`.
 
         `home` is the value of the step's HOME variable, which is used to expand `~` in cache paths. If it is empty, the
@@ -191,9 +216,9 @@ class _Places(LinkedTree):
         """
         assert step.cache is not None, "the step must have a cache"
         if home:
-            return cls(step, tree, posixpath.normpath(posixpath.join(step.workdir, home)))
+            return cls(assign, step, tree, posixpath.normpath(posixpath.join(step.workdir, home)))
         is_needed = any(path.startswith(f"{_HOME}/") for path in (*step.cache.paths, *step.cache.files))
-        return cls(step, tree, await tree.home() if is_needed else "")  # asking a container takes a process
+        return cls(assign, step, tree, await tree.home() if is_needed else "")  # asking a container takes a process
 
     def _absolute(self, path: str) -> str:
         if path.startswith(f"{_HOME}/"):
@@ -202,7 +227,15 @@ class _Places(LinkedTree):
 
     async def all(self) -> Sequence[BundleEntry]:
         """List the files, directories and links that currently exist under the paths that the step caches."""
-        return (await self.find(self.selection)).entries
+        entries = (await self.find(self.selection)).entries
+        if not self._targets:
+            return entries
+        left_out = self._left_out()
+        return await run_in_thread(list, (entry for entry in entries if not left_out.takes(self._real(entry.path))))
+
+    def _left_out(self) -> Selection:
+        """Return the mounts that are no part of the cache, given the symbolic links that were last followed."""
+        return Selection(self._mounts.left_out([self._real(start) for start in self.selection.starts]))
 
     async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
         """Write the files of a restored cache to disk.
@@ -210,16 +243,28 @@ class _Places(LinkedTree):
         Raises _OtherPathsError, before writing anything, if one of them is outside the paths that the step caches.
         """
         await run_concurrently(self.follow(named_by(self.selection)), run_in_thread(self._check, entries))
+        if self._mounts.targets:
+            await run_in_thread(self._refuse_to_replace_mounts, entries)
         self.is_writing = True
-        await super().write(entries, contents)
+        await run_concurrently(super().write(entries, contents), self._record(entries))
         self.is_writing = False
         if self.keeps_files:  # the files that were kept differ from `entries`, although no step has changed them
-            self.written = await run_in_thread(fingerprint_of, await self.all())
+            await self._record(await self.all())
+
+    async def _record(self, entries: Sequence[BundleEntry]) -> None:
+        self.written = await run_in_thread(fingerprint_of, entries)
 
     def _check(self, entries: Sequence[BundleEntry]) -> None:
         if not all(self.selection.takes(entry.path) for entry in entries):
             raise _OtherPathsError
-        self.written = fingerprint_of(entries)
+
+    def _refuse_to_replace_mounts(self, entries: Sequence[BundleEntry]) -> None:
+        """Raise ExecutionError if a cache that was saved without a mount would overwrite or delete its files."""
+        left_out = self._left_out()
+        ways = {part for target in self._mounts.targets for part in way_to(target)}
+        for entry in self._as_they_are(entries):
+            if (entry.path in ways and entry.kind is not FileKind.DIRECTORY) or left_out.takes(entry.path):
+                raise ExecutionError(FailureClass.FAILURE, f"/{display_path(entry.path)} would replace a mount")
 
     def named(self, path: str) -> str:
         """Return the path under which a local file is stored in a step's cache.
@@ -247,6 +292,10 @@ class _Places(LinkedTree):
             async for piece in contents:
                 await asyncio.to_thread(digest.update, piece)
         return digest.hexdigest()
+
+
+def _relative(path: str) -> str:
+    return posixpath.normpath(path).strip("/")
 
 
 def _bytes(path: str) -> bytes:

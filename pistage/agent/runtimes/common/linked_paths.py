@@ -61,11 +61,11 @@ class LinkedTree:
         for _ in range(_LINKS_IN_A_ROW_MAX):
             if not waiting:
                 return
-            seen = await self._tree.look_at(sorted({part for path in waiting.values() for part in _way_to(path)}))
+            seen = await self._tree.look_at(sorted({part for path in waiting.values() for part in way_to(path)}))
             links = {entry.path: entry for entry in seen if entry.kind is FileKind.LINK}
             further = {}
             for path, reached in waiting.items():
-                link = next((links[part] for part in _way_to(reached) if part in links), None)
+                link = next((links[part] for part in way_to(reached) if part in links), None)
                 if link is None:
                     self._targets |= {} if reached == path else {path: reached}
                 elif (target := self._target_of(link)) is not None:
@@ -113,7 +113,7 @@ class LinkedTree:
 
         Only the links that earlier calls to `follow` resolved are known.
         """
-        return max((part for part in _way_to(path) if part in self._targets), default=None)
+        return max((part for part in way_to(path) if part in self._targets), default=None)
 
 
 def named_by(selection: Selection) -> set[str]:
@@ -122,7 +122,7 @@ def named_by(selection: Selection) -> set[str]:
     For each pattern in `selection`, the result has the part before the first wildcard, such as `a/b` for `a/b/*.txt`. A
     parent directory, such as `a`, is included too if the patterns select that directory.
     """
-    return {part for start in selection.starts for part in _way_to(start) if part == start or selection.takes(part)}
+    return {part for start in selection.starts for part in way_to(start) if part == start or selection.takes(part)}
 
 
 def _possible_links(selection: Selection, found: Sequence[BundleEntry]) -> list[str]:
@@ -134,7 +134,7 @@ def _possible_links(selection: Selection, found: Sequence[BundleEntry]) -> list[
     ]
 
 
-def _way_to(path: str) -> Iterator[str]:
+def way_to(path: str) -> Iterator[str]:
     """Yield each prefix of `path`, shortest first: for `a/b/c`, these are `a`, `a/b` and `a/b/c`."""
     at = -1
     while (at := path.find("/", at + 1)) >= 0:

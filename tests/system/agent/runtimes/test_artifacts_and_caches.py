@@ -7,6 +7,7 @@ while the task runs, so that a retry can resume from it.
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -14,8 +15,8 @@ from pistage.agent.service import AgentService
 from pistage.core.commands import Accepted, ArtifactStored, CacheStored, StepStarted
 from pistage.core.model import State
 from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, KeepWhen, ReportPaths
-from pistage.core.plans.plan import Node, Task
-from pistage.wire import Cancel, Evict, StoredFiles
+from pistage.core.plans.plan import Context, Mount, Node, Task, Volume
+from pistage.wire import Cancel, Evict, Release, StoredFiles
 from tests.support import nightly
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, nothing_left
@@ -40,18 +41,21 @@ async def agent(
 ) -> AsyncIterator[AgentService]:
     (tmp_path / "home").mkdir()
     monkeypatch.setenv("HOME", str(tmp_path / "home"))  # used by the runtimes without containers
+    (tmp_path / "bound").mkdir()
+    bind_paths = tuple(str(tmp_path / "bound" / name) for name in ("", "token", "shared"))  # sandboxes need each
+    settings: dict[str, Any] = {"output_wait": 2.0, "bind_paths": bind_paths}
     if request.param == "oci":
-        async with an_oci_agent(start_agent, tmp_path, output_wait=2.0) as agent:
+        async with an_oci_agent(start_agent, tmp_path, **settings) as agent:
             yield agent
         return
     if request.param == "kubernetes":
         yield await start_agent(**settings_in(request.getfixturevalue("restricted"), output_wait=2.0))
         return
     if request.param != "docker":
-        yield await start_agent(request.param, output_wait=2.0)
+        yield await start_agent(request.param, **settings)
         return
     engine = request.getfixturevalue("engine")
-    agent = await start_agent("docker", engine=engine, output_wait=2.0, pull="missing")  # no note about the registry
+    agent = await start_agent("docker", engine=engine, pull="missing", **settings)  # no note about the registry
     yield agent
     await nothing_left(engine, agent.agent_id)
 
@@ -373,3 +377,58 @@ async def test_restore_accepts_a_user_with_an_empty_group(master: FakeMaster) ->
     await master.run(task(script("mkdir /tmp/packages; echo 1 >/tmp/packages/one", cache=cache)))
     end = await master.run(task(script("stat -c %u /tmp/packages/one", user="1000:", cache=cache)))
     assert (master.stdout(end.attempt_id), end.notes) == (b"1000\n", ())
+
+
+@pytest.fixture
+def bound(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    """Return a directory that tasks may mount."""
+    if request.node.callspec.params["agent"] in {"host", "kubernetes"}:
+        pytest.skip("this runtime has no binds")
+    return tmp_path / "bound"
+
+
+def mounting(text: str, paths: tuple[str, ...], *mounts: Mount) -> Task:
+    step = script(text, cache=Cache(paths=paths, key="k"))
+    return task(step, contexts=(Context(id=step.context, image="busybox", mounts=mounts),))
+
+
+async def test_binds_below_a_cache_path_are_neither_saved_nor_overwritten(master: FakeMaster, bound: Path) -> None:
+    (bound / "shared").mkdir()
+    mounts = (
+        Mount(kind="bind", source=str(bound / "token"), target="/tmp/c/[token]", is_read_only=True),
+        Mount(kind="bind", source=str(bound / "shared"), target="/tmp/c/shared/"),
+        Mount(kind="volume", source="own", target="/tmp/c/volume"),
+    )
+    text = "cd /tmp/c; cat ?token? shared/file; if [ -e z ]; then cat volume/v z; else echo v >volume/v; echo z >z; fi"
+    for content, output in (("old ", b"old old "), ("new ", b"new new v\nz\n")):
+        for name in ("token", "shared/file"):
+            (bound / name).write_text(content)
+        assign = await master.assign(mounting(text, ("/tmp/c",), *mounts), volumes=(Volume(name="own"),))
+        end = await master.finished(assign)
+        await master.send(Release(run_id=assign.run_id))
+        assert (master.stdout(end.attempt_id), end.notes) == (output, ())
+    [stored] = caches(master)
+    assert set(master.files.contents(stored.bundle)) == {"tmp/c/volume/v", "tmp/c/z"}
+
+
+async def test_bind_is_cached_if_a_cache_path_names_it(master: FakeMaster, bound: Path) -> None:
+    mount = Mount(kind="bind", source=str(bound), target="/tmp/c/shared")
+    for text in ("echo 1 >/tmp/c/shared/file", "true"):
+        (bound / "file").unlink(missing_ok=True)
+        end = await master.run(mounting(text, ("/tmp/c", "/tmp/c/shared"), mount))
+        assert ((bound / "file").read_text(), end.notes) == ("1\n", ())
+
+
+async def test_bind_below_a_linked_cache_path_is_not_saved(master: FakeMaster, bound: Path) -> None:
+    (bound / "token").write_text("secret")
+    mount = Mount(kind="bind", source=str(bound), target="/tmp/real/shared")
+    await master.run(mounting("ln -s real /tmp/c; echo z >/tmp/c/z", ("/tmp/c",), mount))
+    assert [set(master.files.contents(stored.bundle)) for stored in caches(master)] == [{"tmp/c/z"}]
+
+
+async def test_cached_file_does_not_replace_a_mount(master: FakeMaster, bound: Path) -> None:
+    (bound / "file").write_text("kept")
+    await master.run(mounting("echo 1 >/tmp/c", ("/tmp/c",)))
+    end = await master.run(mounting("true", ("/tmp/c",), Mount(kind="bind", source=str(bound), target="/tmp/c")))
+    assert end.notes == ("a task: the cache k was not restored: /tmp/c would replace a mount",)
+    assert (bound / "file").read_text() == "kept"

@@ -36,7 +36,7 @@ class FileKind(IntEnum):
     LINK = 2
 
 
-class Inode(Frozen, kw_only=False):
+class Inode(Frozen, kw_only=False, gc=False):
     """The inode fields that Git compares, in addition to size and mtime, to detect that a file is unchanged."""
 
     number: int
@@ -46,7 +46,7 @@ class Inode(Frozen, kw_only=False):
     ctime_fraction_ns: int
 
 
-class BundleEntry(Frozen, not_compared="inode"):
+class BundleEntry(Frozen, not_compared="inode", gc=False):
     """A file, directory or symbolic link in a stored artifact or cache.
 
     `path` is a relative path. Bytes in the path that are not valid UTF-8 appear as surrogate escapes.
@@ -62,7 +62,7 @@ class BundleEntry(Frozen, not_compared="inode"):
     inode: Inode | None = None  # set for files found in a file tree; not stored
 
 
-class _Row(Frozen, kw_only=False, array_like=True):
+class _Row(Frozen, kw_only=False, array_like=True, gc=False):
     """A `BundleEntry` as it is stored."""
 
     path: bytes

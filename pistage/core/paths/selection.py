@@ -34,11 +34,12 @@ class Selection:
         self.roots: Sequence[str] = _outermost(self.starts)
         self._wanted = _expression(_text(pattern) for pattern in clean)
         self._unwanted = _expression(_text(pattern) for pattern in unwanted)
+        self._has_unwanted = bool(unwanted)
         self._way = _expression((part for pattern in clean for part in _ways(pattern)), is_whole=True)
 
     def takes(self, path: str) -> bool:
         """Return whether the file or directory `path` is selected."""
-        return self._wanted.fullmatch(path) is not None and self._unwanted.fullmatch(path) is None
+        return self._wanted.fullmatch(path) is not None and not (self._has_unwanted and self._unwanted.fullmatch(path))
 
     def enters(self, directory: str) -> bool:
         """Return whether `directory` may contain a selected file, and so must be scanned."""

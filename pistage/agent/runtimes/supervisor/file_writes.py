@@ -82,7 +82,9 @@ class _Encoder:
 
     def next_batch(self, chunks: Sequence[bytes | bytearray]) -> bytes:
         """Take more contents, and return the next requests, or nothing after the last one."""
-        self._chunks.extend(memoryview(chunk) for chunk in chunks if chunk)
+        self._chunks += (
+            memoryview(chunk)[at : at + _BATCH_BYTES] for chunk in chunks for at in range(0, len(chunk), _BATCH_BYTES)
+        )
         self.unused_bytes += sum(map(len, chunks))
         next(self._progress, None)
         batch = b"".join(self._parts)
@@ -91,7 +93,7 @@ class _Encoder:
 
     def _encode(self, entries: Sequence[BundleEntry], top: str) -> Iterator[None]:
         """Append requests to the batch. Pause whenever it is full or the contents run out."""
-        parts = self._parts
+        parts, chunk, at = self._parts, memoryview(b""), 0
         for entry in entries:
             if entry.kind is FileKind.FILE:
                 path = f"{top}/{entry.path}\0".encode("utf-8", "surrogateescape")
@@ -100,10 +102,16 @@ class _Encoder:
                 parts.append(_HEAD(_FILE, len(path)) + path)
                 left = entry.size
                 while left:
-                    if not self._chunks:
-                        yield
-                        assert self._chunks, "a file has no contents"
-                    left -= self._append(min(left, _BATCH_BYTES))
+                    if at == len(chunk):
+                        if not self._chunks:
+                            yield
+                            assert self._chunks, "a file has no contents"
+                        chunk, at = self._chunks.popleft(), 0
+                    size = len(piece := chunk[at : at + left])
+                    parts += (_HEAD(_APPEND, size), piece)
+                    at += size
+                    left -= size
+                    self.unused_bytes -= size
                 mode = b"%b%d\0%d\0%d\0" % (path, entry.mode, *_time_of(entry))
                 parts.append(_HEAD(_MODE, len(mode)) + mode)
             elif entry.kind is FileKind.DIRECTORY:
@@ -112,7 +120,7 @@ class _Encoder:
                 parts.append(order(SupervisorOrder.LINK, f"{top}/{entry.path}", entry.target, *_time_of(entry)))
             if len(parts) >= _BATCH_PARTS:
                 yield
-        assert not self._chunks, "there are more contents than files"
+        assert not self.unused_bytes, "there are more contents than files"
         # Directories come last, innermost first: they may be read-only, and writes change their times.
         for entry in reversed(entries):
             if entry.kind is FileKind.DIRECTORY:
@@ -120,16 +128,6 @@ class _Encoder:
                 if len(parts) >= _BATCH_PARTS:
                     yield
 
-    def _append(self, most: int) -> int:
-        """Append a request with up to `most` bytes of the contents, and return their number."""
-        piece = self._chunks.popleft()
-        if len(piece) > most:
-            self._chunks.appendleft(piece[most:])
-            piece = piece[:most]
-        self._parts += (_HEAD(_APPEND, size := len(piece)), piece)
-        self.unused_bytes -= size
-        return size
-
 
 def _time_of(entry: BundleEntry) -> tuple[int, int]:
-    return divmod(max(0, entry.mtime_ns), 1_000_000_000)
+    return divmod(entry.mtime_ns, 1_000_000_000) if entry.mtime_ns > 0 else (0, 0)

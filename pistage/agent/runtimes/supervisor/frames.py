@@ -71,10 +71,10 @@ def order(kind: SupervisorOrder, *words: object) -> bytes:
 
     Raises ExecutionError if an argument contains a NUL byte.
     """
-    encoded = [str(word).encode("utf-8", "surrogateescape") for word in words]
-    if any(b"\0" in word for word in encoded):
+    text = "%s\0" * len(words) % words
+    if text.count("\0") > len(words):
         raise ExecutionError(FailureClass.FAILURE, "a variable, an argument or a path has a zero byte")
-    return frame(kind, b"".join(word + b"\0" for word in encoded))
+    return frame(kind, text.encode("utf-8", "surrogateescape"))
 
 
 def frame(kind: SupervisorOrder | SupervisorAnswer, data: bytes | bytearray | memoryview) -> bytes:

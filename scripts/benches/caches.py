@@ -13,7 +13,7 @@ import random
 import shlex
 import shutil
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -26,7 +26,7 @@ from pistage.wire import codecs
 
 _RUNTIMES = ("docker", "oci")
 _DEPENDENCIES = "react-scripts@5.0.1"
-_WELL_KNOWN = ("ajv", "immer", "postcss")  # among the dependencies of the above
+_ANY_TRIPLES, _LARGE_TRIPLES = 7, 3
 _WAIT_S = 600.0
 
 
@@ -38,11 +38,9 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 async def measure(directory: Path, arguments: argparse.Namespace) -> None:
     """Measure hits and unchanged saves on each runtime, and then uploads on the last one."""
     tree = (arguments.tree or await _install(directory / "project")).absolute()
-    others = sorted(one.name for one in tree.iterdir() if one.name[0] not in ".@" and one.name not in _WELL_KNOWN)
-    drawn = random.Random(0).sample(others, 3 * arguments.n)
-    triples = [drawn[at : at + 3] for at in range(0, len(drawn), 3)]
+    samples = _draw_packages(tree)
     (archives := directory / "archives").mkdir()
-    later = [f"--exclude=./{name}" for name in (*drawn, *_WELL_KNOWN)]
+    later = [f"--exclude=./{name}" for names in samples.values() for name in names]
     await _call("tar", "-cf", archives / "tree.tar", "--format=posix", *later, "-C", tree, ".")
     for runtime in arguments.parts:
         async with a_pistage(directory / runtime, runtime, flags=("--bind-paths", str(archives))) as served:
@@ -51,7 +49,7 @@ async def measure(directory: Path, arguments: argparse.Namespace) -> None:
             print(f"{runtime}: the first save took {saved_s:.2f} s and stored {cache.stored_bytes() / 1e6:.1f} MB")
             await _measure_hits(cache, directory / "unpacked", arguments.n)
             if runtime == arguments.parts[-1]:
-                await _measure_uploads(cache, tree, triples)
+                await _measure_uploads(cache, tree, samples)
 
 
 class _Cache:
@@ -88,8 +86,11 @@ async def _measure_hits(cache: _Cache, unpacked: Path, rounds: int) -> None:
         await asyncio.to_thread(shutil.rmtree, unpacked)
         return {"cache_restore": restore_s, "cache_save": save_s, "files": files}
 
+    stored = cache.stored_bytes()
     # The pause lets the agent remove the previous workspace.
     results = await in_turn({"bare": bare, "own": partial(cache.run, "test -d node_modules")}, rounds, pause_s=3.0)
+    if cache.stored_bytes() != stored:
+        raise SystemExit("an unchanged cache was stored again")
     for phase, baseline, title in (
         ("cache_restore", "tar x", f"a hit of {results['bare'][0]['files']:,} files (target ≤ 1.5)"),
         ("cache_save", "find -ls", "saving it unchanged (target ≤ 3)"),
@@ -99,20 +100,37 @@ async def _measure_hits(cache: _Cache, unpacked: Path, rounds: int) -> None:
     print(f"  the agent's CPU for the whole run: {spread((one['cpu'] for one in results['own']), 2)} s")
 
 
-async def _measure_uploads(cache: _Cache, tree: Path, triples: Sequence[Sequence[str]]) -> None:
+async def _measure_uploads(cache: _Cache, tree: Path, samples: Mapping[str, Sequence[str]]) -> None:
     async def uploaded_by(script: str) -> int:
         before = cache.stored_bytes()
         await cache.run(script)
         return cache.stored_bytes() - before
 
-    print("bytes uploaded after adding three packages, against their tar file in zstd (target ≤ 3)")
-    for names in (_WELL_KNOWN, *triples):
+    async def ratio_of(names: Sequence[str]) -> float:
         await _call("tar", "-cf", cache.archives / "added.tar", "-C", tree, "--", *names)
         own = len(codecs.compress(codecs.Codec.ZSTD, (cache.archives / "added.tar").read_bytes()))
         sent = await uploaded_by("tar -xf /archives/added.tar -C node_modules")
         print(f"  {', '.join(names):<72} {own / 1e3:>6.0f} kB, uploaded {sent / 1e3:>6.0f} kB, ratio {sent / own:.2f}")
+        return sent / own
+
+    for title, names in samples.items():
+        print(f"bytes uploaded after adding three {title}, against their tar file in zstd (target ≤ 3)")
+        ratios = [await ratio_of(names[at : at + 3]) for at in range(0, len(names), 3)]
+        print(f"  ratio {spread(ratios, 2)}; n={len(ratios)}")
     sent = await uploaded_by("find node_modules -type f -exec touch {} +")
-    print(f"  new modification times for all files, as after a reinstall: uploaded {sent / 1e3:.0f} kB")
+    print(f"new modification times for all files, as after a reinstall: uploaded {sent / 1e3:.0f} kB")
+
+
+def _draw_packages(tree: Path) -> dict[str, list[str]]:
+    """Return two random samples of packages, by their titles. No package is in both."""
+
+    def size_of(name: str) -> int:
+        return sum(path.lstat().st_size for path in (tree / name).rglob("*") if not path.is_dir())
+
+    rng, names = random.Random(0), sorted(one.name for one in tree.iterdir() if one.name[0] not in ".@")
+    ordinary = rng.sample(names, 3 * _ANY_TRIPLES)
+    largest = sorted((name for name in names if name not in ordinary), key=size_of)[-len(names) // 10 :]
+    return {"packages of any size": ordinary, "of the largest tenth": rng.sample(largest, 3 * _LARGE_TRIPLES)}
 
 
 async def _install(project: Path) -> Path:

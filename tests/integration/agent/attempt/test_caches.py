@@ -106,3 +106,14 @@ async def test_cache_is_not_saved_after_a_restore_that_failed_while_writing(
     assert (end.result.state, "was not restored: the disk is full" in end.notes[0]) == (State.SUCCEEDED, True)
     [bundle] = master.files.caches.values()
     assert master.files.contents(bundle) == {"workspace/one": b"whole\n"}
+
+
+async def test_edit_that_keeps_size_and_time_is_saved_only_together_with_another_change(
+    master: FakeMaster, start_agent: StartAgent
+) -> None:
+    await start_agent("host")
+    saved = []
+    for text in ("printf 1 >a", "printf 2 >a", "printf 3 >a; printf 3 >b"):
+        await master.run(task(script(f"{text}; touch -t 198510260815 a", cache=Cache(paths=("a", "b"), key="k"))))
+        saved += [list(master.files.contents(bundle).values()) for bundle in master.files.caches.values()]
+    assert saved == [[b"1"], [b"1"], [b"3", b"3"]]  # each is a state that a step has left, never a mixture

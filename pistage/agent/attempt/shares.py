@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final
 
 from pistage.agent.attempt import checkout, results
 from pistage.agent.attempt.reuse_inputs import note_failed_try
+from pistage.agent.attempt.step_logs import StepOutput
 from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.containers import WORKSPACE
@@ -23,11 +25,13 @@ from pistage.core.paths.selection import Selection
 from pistage.core.plans.plan import FailureClass, Step
 from pistage.core.plans.splits import SPLIT_VARIABLE, ShareReport, Split
 from pistage.core.splitting.partition import lines_of, listing_of, matching_files
+from pistage.core.splitting.runner_summaries import RunnerOutput, RunnerSummary
 from pistage.core.splitting.share_results import ShareResults
-from pistage.value import Frozen
+from pistage.value import Frozen, replace
 from pistage.wire.bundles import BundleEntry, FileKind
 
 _NOTE: Final = "share"  # journal key: a `_Prepared`
+_SUMMARY: Final = "runner-summary"  # journal key: a `RunnerSummary`
 _NAME: Final = ".pistage-split"
 _FAILED: Final = "-failed"  # suffix of the file with only the failed files
 #: Directories in which steps install dependencies and caches. Test runners do not search them either.
@@ -49,6 +53,19 @@ def share_variables(entry: JournalEntry, step: Step) -> dict[str, str]:
     if (split := entry.assign.task.split) is None or (prepared := _prepared_in(entry)) is None:
         return {}
     return {SPLIT_VARIABLE: prepared.path + _FAILED * (prepared.is_rerun and step.id == split.retried_step)}
+
+
+@contextmanager
+def watching_runner(entry: JournalEntry, step: Step, output: StepOutput) -> Iterator[None]:
+    """Record the test runner's summary from the output of the step that runs in this context, for `retry: failed`."""
+    if (split := entry.assign.task.split) is None or step.id != split.retried_step:
+        yield
+        return
+    runner = RunnerOutput()
+    output.on_output = runner.feed
+    yield
+    summary = replace(runner.summary, tests=None) if output.has_gaps else runner.summary
+    entry.write(_SUMMARY, codec.to_jsonable(RunnerSummary, summary))
 
 
 class AttemptShare:
@@ -74,9 +91,8 @@ class AttemptShare:
         if rerun is not None and rerun.inputs == checkout.inputs_digest_in(self._entry):
             texts[name + _FAILED] = lines_of(split, (split.share.files[at] for at in rerun.failed)).encode()
             note_failed_try(self._entry)
-            self._remarks.add(
-                f"the retry ran the failed and unfinished files: {len(rerun.failed)} of {len(split.share.files)}"
-            )
+            count = f"{len(rerun.failed)} of {len(split.share.files)}"
+            self._remarks.add(f"the retry ran only the files with failed or skipped tests: {count}")
         now_ns = time.time_ns()
         entries = [BundleEntry(path=path, size=len(text), mtime_ns=now_ns) for path, text in texts.items()]
         await tree.write(entries, _chunks(list(texts.values())))
@@ -90,10 +106,13 @@ class AttemptShare:
         self._entry.write(_NOTE, codec.to_jsonable(_Prepared, prepared))
 
     async def checked(self, result: Result) -> Result:
-        """Return `result`, or a failure if the steps have created test files, which no job has in its share."""
+        """Return `result`, or a failure if a retry has missed tests, or the steps have created test files."""
         prepared = _prepared_in(self._entry)
         if self._task.split is None or prepared is None or result.state is not State.SUCCEEDED:
             return result
+        if prepared.is_rerun and _summary_in(self._entry).passes > 1:  # the failure had prevented the later commands
+            reason = "the step has several test commands, and the later ones have run only the retried files"
+            return results.failed(FailureClass.FAILURE, f"{reason}: use one command, or 'retry: all' in 'split'")
         try:
             files = await self._matching(self._task.split, _INSTALLED)
         except ExecutionError as error:
@@ -117,7 +136,11 @@ class AttemptShare:
         except ExecutionError:
             may_rerun = False
         inputs = checkout.inputs_digest_in(self._entry)
-        return found.conclude(has_passed=result.state is State.SUCCEEDED, may_rerun=may_rerun, inputs=inputs)
+        has_passed = result.state is State.SUCCEEDED
+        report = found.conclude(_summary_in(self._entry), has_passed=has_passed, may_rerun=may_rerun, inputs=inputs)
+        if found.obstacle and not has_passed and self._task.split and self._task.split.retried_step:
+            self._remarks.add(f"a retry runs all files, because {found.obstacle}")
+        return report
 
     async def _may_rerun(self, result: Result) -> bool:
         """Return whether only the step with the tests has failed, with an exit code, and has written the reports."""
@@ -149,6 +172,11 @@ class AttemptShare:
 def _prepared_in(entry: JournalEntry) -> _Prepared | None:
     note = entry.read(_NOTE)
     return None if note is None else codec.from_plain(_Prepared, note)
+
+
+def _summary_in(entry: JournalEntry) -> RunnerSummary:
+    summary: RunnerSummary = codec.from_plain(RunnerSummary, entry.read(_SUMMARY) or {})
+    return summary
 
 
 async def _chunks(texts: Sequence[bytes]) -> AsyncIterator[bytes]:

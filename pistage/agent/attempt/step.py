@@ -19,7 +19,7 @@ from pistage.agent.attempt.phases import PhaseTimer
 from pistage.agent.attempt.private_engine import AttemptEngine
 from pistage.agent.attempt.reuse_inputs import note_failed_try
 from pistage.agent.attempt.secrets import AttemptSecrets
-from pistage.agent.attempt.shares import share_variables
+from pistage.agent.attempt.shares import share_variables, watching_runner
 from pistage.agent.attempt.shells import AttemptShells
 from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.attempt.step_logs import StepOutput
@@ -193,7 +193,8 @@ class StepRunner:
             self._outbox, self._assign.attempt_id, step.id, is_new=is_new, masks=self.masks
         )
         try:
-            result = await self._outcome(step, output, cases)
+            with watching_runner(self._entry, step, output):
+                result = await self._outcome(step, output, cases)
             result = await self._with_outputs(step, result)
             return await self._finish(step, result, output.ends(), cases)
         finally:

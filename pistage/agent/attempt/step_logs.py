@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from pistage.agent.logs.masking import Masker, Masks
 from pistage.agent.logs.outbox import Outbox, StreamKey
@@ -47,6 +47,7 @@ class StepOutput:
         self._outbox = outbox
         self.masks = masks  # a change applies from the next command on
         self.tail_bytes = _TAIL_BYTES
+        self.on_output: Callable[[int, bytes], None] | None = None  # receives each stream's chunks, before masking
         self.commands = 0  # commands started or reattached so far
         self.is_cut_off = False  # the end of a command's output may be missing
         self._streams = {number: _Stream(StreamKey(attempt_id, step, number)) for number in (STDOUT, STDERR)}
@@ -56,6 +57,11 @@ class StepOutput:
     @property
     def keys(self) -> Iterable[StreamKey]:
         return [stream.key for stream in self._streams.values()]
+
+    @property
+    def has_gaps(self) -> bool:
+        """Return whether output of the current command may be missing."""
+        return self.is_cut_off or any(stream.gap_at >= 0 for stream in self._streams.values())
 
     def begin_part(self) -> None:
         """Prepare to capture the output of the step's next command, such as a retry or a hook, by resetting the byte
@@ -130,6 +136,8 @@ class StepOutput:
                 raise ExecutionError(FailureClass.LOST, f"the container engine lost {-skipped} bytes of the step's log")
             fresh = chunk[skipped:] if skipped else chunk
             target.taken += len(fresh)
+            if self.on_output is not None:
+                self.on_output(stream, fresh)
             await self._send(target, target.masker.feed(fresh) if target.masker is not None else fresh)
 
     async def note_gap(self, stream: int, offset: int) -> None:

@@ -1012,7 +1012,6 @@ CREATE TABLE split_timing (
   project TEXT NOT NULL,
   pipeline TEXT NOT NULL, -- the pipeline's file; for a working tree, its name
   title TEXT NOT NULL, -- the task's name, with the values of a surrounding matrix
-  fingerprints TEXT NOT NULL DEFAULT '{}',  -- JSON: each file's content and tests when it last passed
   times_ms TEXT NOT NULL, -- JSON: milliseconds by `timing_key`, oldest first
   at INTEGER NOT NULL,
   PRIMARY KEY (repository_id, project, pipeline, title)

@@ -27,7 +27,6 @@ class Share(Frozen):
     listing: str  # digest of all matching files, by which an agent detects that its workspace has others
     title: str  # the task's name, with the values of a surrounding matrix
     jobs: int  # the number of jobs with this title that have files
-    contents: tuple[str, ...] = ()  # with `retry: failed`, a digest of each file
 
 
 class Split(Frozen):
@@ -40,17 +39,16 @@ class Split(Frozen):
 
 
 class FileCounts(Frozen):
-    """The tests of one file that did not fail, and the duration of all its tests."""
+    """The passed tests of one file, and the duration of all its tests."""
 
     passed: _Amount = 0
-    skipped: _Amount = 0
     time_ms: _Amount = 0
 
 
 class Rerun(Frozen):
     """What a failed attempt with a complete report leaves to the next one, which runs only the files in `failed`."""
 
-    failed: Annotated[tuple[_Amount, ...], _PER_FILE]  # indexes into the share; the masters add unfinished files
+    failed: Annotated[tuple[_Amount, ...], _PER_FILE]  # indexes into the share, also of files with skipped tests
     counts: Annotated[tuple[FileCounts, ...], _PER_FILE]  # for each file of the share
     failures: tuple[str, ...] = ()  # names of the failed tests
     flaky: tuple[str, ...] = ()  # names of the tests that have passed after a failure
@@ -62,6 +60,3 @@ class ShareReport(Frozen):
 
     times_ms: Annotated[tuple[Annotated[int, Meta(ge=UNMEASURED, le=1 << 53)], ...], _PER_FILE] = ()
     rerun: Rerun | None = None
-    # For each file, a digest of its content and its reported tests, or "" if the attempt has left the file out.
-    # Set only with `rerun`, or if all tests have passed.
-    fingerprints: Annotated[tuple[Annotated[str, Meta(max_length=16)], ...], _PER_FILE] = ()

@@ -51,9 +51,9 @@ class CommitFiles:
         of_git = (path for path in special if shapes_checkout(patterns, path, submodules))
         return _hashed([*map(self._digest_of_term, terms), *(special[path] for path in (*submodules, *of_git))])
 
-    def versions(self) -> dict[str, str]:
-        """Return, by path, a text that changes with each file or link. Submodules are omitted."""
-        return {path: str(line) for path, line in zip(*self._sorted, strict=True) if not line.startswith(_SUBMODULE)}
+    def paths(self) -> list[str]:
+        """Return the paths of the files and links, without submodules."""
+        return [path for path, line in zip(*self._sorted, strict=True) if not line.startswith(_SUBMODULE)]
 
     def empty_patterns(self, patterns: Sequence[str]) -> tuple[str, ...]:
         """Return the patterns that select no file.

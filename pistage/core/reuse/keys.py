@@ -86,8 +86,7 @@ NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
     },
     Step: {"build": "a task with a build cannot have `reuse`"},
     Reuse: {"is_fresh": "a fresh result replaces the earlier one"},
-    Share: dict.fromkeys(("listing", "title", "jobs"), "it describes the other jobs")
-    | {"contents": "the checkout is an input of its own"},
+    Share: dict.fromkeys(("listing", "title", "jobs"), "it describes the other jobs"),
     Parameter: {"origin": "it is only for display"},
 }
 

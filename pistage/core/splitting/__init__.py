@@ -2,5 +2,6 @@
 
 The leader selects the files and divides them once per run (`partition`), so no two jobs can disagree. An agent
 attributes the tests of its JUnit reports to its files (`attribution`), and derives their durations and what a retry
-must repeat (`share_results`). See docs/guides/test-splitting.md.
+must repeat (`share_results`), if the runner's output shows that it has finished (`runner_summaries`).
+See docs/guides/test-splitting.md.
 """

@@ -37,7 +37,7 @@ def units_of(split: Split, files: Sequence[str]) -> list[str]:
     if empty or not files:
         pattern = shortened((empty or split.patterns)[0])
         raise PistageError(Code.INVALID, f"{pattern!r} in split.files matches no file of the task's checkout")
-    units = sorted({_unit_of(split, one) for one in files})
+    units = sorted({posixpath.dirname(one) or "." for one in files}) if split.is_by_directory else list(files)
     if len(units) > limits.SPLIT_FILES_MAX:
         message = f"split.files matches {len(units):,} files; the limit is {limits.SPLIT_FILES_MAX:,}"
         raise PistageError(Code.TOO_LARGE, f"{message}: use several tasks, or 'by: directory'")
@@ -45,19 +45,6 @@ def units_of(split: Split, files: Sequence[str]) -> list[str]:
         message = f"{shortened(odd)!a} matches split.files, but has a line break or is not UTF-8"
         raise PistageError(Code.INVALID, f"{message}: rename it, or exclude it with '!'")
     return units
-
-
-def contents_of(split: Split, digests: Mapping[str, str]) -> dict[str, str]:
-    """Return a short digest of each unit, given the digests of the matching files by path."""
-    found: dict[str, str] = {}
-    for path in sorted(digests):
-        unit = _unit_of(split, path)
-        found[unit] = hashlib.blake2b(ascii((found.get(unit), path, digests[path])).encode(), digest_size=8).hexdigest()
-    return found
-
-
-def _unit_of(split: Split, path: str) -> str:
-    return (posixpath.dirname(path) or ".") if split.is_by_directory else path
 
 
 def timing_key(unit: str) -> str:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from pistage.core.plans.splits import UNMEASURED, FileCounts, Rerun, ShareReport, Split
 from pistage.core.reports.junit import FAILURES_MAX, JUnitResults, ReportedTest, seconds_in
 from pistage.core.splitting.attribution import FileIndex
+from pistage.core.splitting.runner_summaries import RunnerSummary
 
 
 class ShareResults:
@@ -21,24 +21,27 @@ class ShareResults:
         assert split.share is not None, "only a job has results"
         self.share = split.share
         self.tests = JUnitResults(on_suite=self._add_suite)
+        self.obstacle = ""  # after `conclude`, why a retry cannot leave out any file
         self._earlier = earlier
         self._index = FileIndex(split.share.files, is_by_directory=split.is_by_directory)
-        self._passed, self._skipped, self._failed = Counter[int](), Counter[int](), Counter[int]()
+        self._passed, self._failed = Counter[int](), Counter[int]()
         self._time_s: dict[int, float] = {}  # has every file with a test in the reports
-        self._reported = Counter[int]()  # for each file, a digest of its tests that ignores their order
         self._suspects: set[int] = set()  # every file that a failed test may belong to
+        self._unfinished: set[int] = set()  # files with tests that a failure elsewhere may have kept from running
         self._fixed: dict[str, None] = {}  # earlier failures that have passed
-        self._is_doubtful = False
+        self._failed_suites = 0
+        self._is_doubtful = self._has_errors = False
 
     @property
     def is_partial(self) -> bool:
         """Return whether the attempt has run only some of the task's files."""
         return self.share.jobs > 1 or self._earlier is not None
 
-    def conclude(self, *, has_passed: bool, may_rerun: bool, inputs: str = "") -> ShareReport:
+    def conclude(self, summary: RunnerSummary, *, has_passed: bool, may_rerun: bool, inputs: str = "") -> ShareReport:
         """Add the earlier results of files that did not run to `tests`, and return the report for the masters.
 
-        `may_rerun` states that only failed tests can have failed the attempt. `inputs` is a working tree's digest.
+        `summary` comes from the runner's output. `may_rerun` states that only the step with the tests has failed, and
+        has written the reports. `inputs` is a working tree's digest.
         """
         everything = range(len(self.share.files))
         ran = set(everything if self._earlier is None else self._earlier.failed)
@@ -46,40 +49,48 @@ class ShareResults:
             not (self.tests.is_incomplete or self._is_doubtful) and self._failed.total() == self.tests.failed
         )
         silent = ran - self._time_s.keys()
+        self.obstacle = self._obstacle(summary, may_rerun=may_rerun, is_complete=is_attributed and not silent)
         measured = dict.fromkeys(silent if is_attributed and has_passed else (), 0.0) | self._time_s
         times_ms = tuple(round(1000 * measured[at]) if at in measured else UNMEASURED for at in everything)
-        counts = [
-            FileCounts(passed=self._passed[at], skipped=self._skipped[at], time_ms=max(0, times_ms[at]))
-            for at in everything
-        ]
+        counts = [FileCounts(passed=self._passed[at], time_ms=max(0, times_ms[at])) for at in everything]
         if self.tests.is_incomplete:
             times_ms = ()
         if self._earlier is not None:
             self.tests.is_incomplete |= bool(silent)
             self._add_earlier(self._earlier, counts, set(everything) - ran - self._time_s.keys())
-        fingerprints = tuple(
-            _digest(f"{content} {self._reported[at]}").hex() if at in ran else ""
-            for at, content in enumerate(self.share.contents)
-        )
-        # A file without any test in the reports may never have started, as after a crash or with `--bail`.
-        if not (may_rerun and is_attributed and self._suspects) or silent:
-            is_complete = has_passed and is_attributed and not self._suspects
-            return ShareReport(times_ms=times_ms, fingerprints=fingerprints if is_complete else ())
+        if self.obstacle:
+            return ShareReport(times_ms=times_ms)
         rerun = Rerun(
-            failed=tuple(sorted(self._suspects)),
+            failed=tuple(sorted(self._suspects | self._unfinished)),
             counts=tuple(counts),
             failures=tuple(one.name for one in self.tests.failures),
             flaky=tuple(self.tests.flaky),
             inputs=inputs,
         )
-        return ShareReport(times_ms=times_ms, rerun=rerun, fingerprints=fingerprints)
+        return ShareReport(times_ms=times_ms, rerun=rerun)
+
+    def _obstacle(self, summary: RunnerSummary, *, may_rerun: bool, is_complete: bool) -> str:
+        """Return why the files without a failed test may not have passed, or "" if they have."""
+        if not (may_rerun and self.tests.failed):
+            return "the attempt did not fail only because of tests in a report that it wrote"
+        if summary.tests is None:
+            return (
+                "the output does not show that the runner has finished: "
+                "let pytest, Jest or gotestsum print its summary, and remove options such as -x or --bail"
+            )
+        if self._has_errors:
+            return "the reports have an error outside a test, such as in collection or in a fixture"
+        if not is_complete:
+            return "the reports are incomplete, have no test of some file, or have a test of no known file"
+        if summary.tests != self.tests.count or summary.failed_suites not in {None, self._failed_suites}:
+            return "the runner's summary differs from the reports: run all files in one command"
+        return ""
 
     def _add_earlier(self, earlier: Rerun, counts: list[FileCounts], omitted: set[int]) -> None:
         tests = self.tests
         for at in sorted(omitted):
             counts[at] = earlier.counts[at]
             tests.passed += counts[at].passed
-            tests.skipped += counts[at].skipped
             tests.time_s += counts[at].time_ms / 1000
         failing = {one.name for one in tests.failures}
         flaky = dict.fromkeys((*earlier.flaky, *self._fixed, *tests.flaky))
@@ -93,9 +104,14 @@ class ShareResults:
             owners = [at for at in map(self._index.find, names) if at is not None]
             owner = next(iter(owners), None)
             times_s[owner] = times_s.get(owner, 0.0) + seconds_in(test.time)
-            self._is_doubtful |= owner is None or (test.is_error and test.message == "collection failure")
+            self._is_doubtful |= owner is None
+            self._has_errors |= test.is_error
+            # A test can be skipped because another has failed. gotestsum has no time for a package that it has killed.
+            if test.is_skipped or not seconds_in(suite.get("time", "")):
+                self._unfinished.update(owners)
             if owner is not None:
                 self._count(test, owner, owners)
+        self._failed_suites += any(test.has_failed for test in tests)
         if len(times_s) == 1:  # a suite's own time includes its setup, and counts parallel tests and subtests once
             times_s = {owner: seconds_in(suite.get("time", "")) or time_s for owner, time_s in times_s.items()}
         for owner, time_s in times_s.items():
@@ -103,18 +119,10 @@ class ShareResults:
                 self._time_s[owner] = self._time_s.get(owner, 0.0) + time_s
 
     def _count(self, test: ReportedTest, owner: int, candidates: Sequence[int]) -> None:
-        # Some runners report the tests that they have not reached as skipped.
-        self._reported[owner] += int.from_bytes(_digest(f"{test.is_skipped} {test.name}"), "big")
         if test.has_failed:
             self._failed[owner] += 1
             self._suspects.update(candidates)
-        elif test.is_skipped:
-            self._skipped[owner] += 1
-        else:
+        elif not test.is_skipped:
             self._passed[owner] += 1
             if self._earlier is not None and test.name in self._earlier.failures:
                 self._fixed[test.name] = None
-
-
-def _digest(text: str) -> bytes:
-    return hashlib.blake2b(text.encode(errors="replace"), digest_size=8).digest()

@@ -81,9 +81,9 @@ class ContentDigests:
             self._selections.keep((repository.id, commit, patterns), selected, sum(map(len, patterns)))
         return found
 
-    async def versions_in(self, repository: StoredRepository, commit: str) -> dict[str, str]:
-        """Return, by path, a text that changes with each of a commit's files and links."""
-        return await asyncio.to_thread(CommitFiles(await self._list_files(repository, commit)).versions)
+    async def paths_in(self, repository: StoredRepository, commit: str) -> list[str]:
+        """Return the paths of a commit's files and links."""
+        return await asyncio.to_thread(CommitFiles(await self._list_files(repository, commit)).paths)
 
     async def _list_files(self, repository: StoredRepository, commit: str) -> bytes:
         try:

@@ -24,7 +24,7 @@ from pistage.core.plans.resolved_tasks import with_runtime_values
 from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.splits import SPLIT_NUMBER, Share
 from pistage.core.reuse.files import digest_of_files
-from pistage.core.splitting.partition import contents_of, divide, listing_of, matching_files, units_of
+from pistage.core.splitting.partition import divide, listing_of, matching_files, units_of
 from pistage.core.values.parameters import loads
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.due_work import DueWorkers
@@ -111,30 +111,30 @@ class _Source:
         if git is None or (repository is None and git.event is not GitEvent.LOCAL):
             raise PistageError(Code.NOT_FOUND, "its files cannot be divided, because the run has no repository")
         self._contents, self._git, self._repository = contents, git, repository
-        self._versions: dict[str, str] = {}
+        self._paths: list[str] = []
 
-    async def files_of(self, task: Task) -> tuple[dict[str, str], str]:
-        """Return the digests of the matching files of a job's checkout, and for `reuse` that of the whole checkout."""
+    async def files_of(self, task: Task) -> tuple[list[str], str]:
+        """Return the matching files of a job's checkout, and for `reuse` a digest of the whole checkout."""
         assert task.split is not None and task.checkout is not None, "the planner has checked this"
         given = task.reuse.paths if task.reuse else task.split.patterns
         if self._repository is None:
             has_submodules = task.checkout.has_submodules
             digests = await self._contents.of_tree(self._git.directory, given, has_submodules=has_submodules)
-            digest = digest_of_files(sorted(digests), digests)
+            paths, digest = list(digests), digest_of_files(sorted(digests), digests)
         else:
-            digests, digest = await self._read_commit(self._repository, task)
-        checked_out = filter(expression_of_list(given).fullmatch, digests)
-        return {one: digests[one] for one in await asyncio.to_thread(matching_files, task.split, checked_out)}, digest
+            paths, digest = await self._read_commit(self._repository, task)
+        checked_out = filter(expression_of_list(given).fullmatch, paths)
+        return await asyncio.to_thread(matching_files, task.split, checked_out), digest
 
-    async def _read_commit(self, repository: StoredRepository, task: Task) -> tuple[dict[str, str], str]:
+    async def _read_commit(self, repository: StoredRepository, task: Task) -> tuple[list[str], str]:
         contents, commit = self._contents, self._git.commit
         try:
-            self._versions = self._versions or await contents.versions_in(repository, commit)
+            self._paths = self._paths or await contents.paths_in(repository, commit)
             [digest] = await contents.of_commit(repository, commit, [task.reuse.paths]) if task.reuse else [""]
         except PistageError as problem:
             error = _GitUnavailableError if problem.code is Code.UNAVAILABLE else PistageError
             raise error(problem.code, f"the files of the commit are unknown: {problem.message}") from None
-        return self._versions, digest
+        return self._paths, digest
 
 
 class _Divider:
@@ -170,8 +170,7 @@ class _Divider:
 
     async def _shares(self, task: Task, title: str) -> list[Share]:
         assert task.split is not None and task.matrix is not None, "the planner has checked this"
-        digests, inputs = await self._source.files_of(task)
-        files = list(digests)
+        files, inputs = await self._source.files_of(task)
         units, jobs = await asyncio.to_thread(units_of, task.split, files), task.matrix.split_jobs
         key = hashlib.sha256(json.dumps([self._pipeline, title, inputs, jobs, units]).encode()).hexdigest()
         async with self._replica.reader.snapshot() as snapshot:
@@ -185,8 +184,4 @@ class _Divider:
         for unit, number in zip(units, numbers, strict=True):
             divided[number - 1].append(unit)
         listing = listing_of(files)
-        shares = [Share(files=tuple(one), listing=listing, title=title, jobs=max(numbers)) for one in divided]
-        if not task.split.retried_step:
-            return shares
-        contents = await asyncio.to_thread(contents_of, task.split, digests)
-        return [replace(one, contents=tuple(contents[unit] for unit in one.files)) for one in shares]
+        return [Share(files=tuple(one), listing=listing, title=title, jobs=max(numbers)) for one in divided]

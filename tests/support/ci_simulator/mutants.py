@@ -597,11 +597,18 @@ _OF_SPLITS = (
     _mutant(
         "a-half-done-file-has-passed",
         "a retry omits a file that the runner did not finish",
-        "core.machine.runs.splits",
-        "if one and one != passed[at]",
-        "if False",
+        "core.splitting.runner_summaries",
+        "self._has_stopped = True",
+        "pass",
     ),
-    _mutant("a-silent-file-has-passed", "a retry omits files that never ran", _BY_FILE, ") or silent:", "):"),
+    _mutant(
+        "a-skipped-test-has-passed",
+        "a retry omits a test that was skipped because of the failure",
+        _BY_FILE,
+        "if test.is_skipped or not",
+        "if not",
+    ),
+    _mutant("a-silent-file-has-passed", "a retry omits files that never ran", _BY_FILE, " and not silent)", ")"),
     _mutant(
         "a-truncated-report-is-complete",
         "a retry omits a failure at the end of a report",
@@ -621,7 +628,7 @@ _OF_SPLITS = (
         "a retry after a crash runs only some files",
         "core.machine.runs.splits",
         "tx.db.execute(_SET_RERUN,",
-        "rerun and tx.db.execute(_SET_RERUN,",
+        "report.rerun and tx.db.execute(_SET_RERUN,",
     ),
 )
 MUTANTS = (*_OF_VERDICTS, *_OF_DEPLOYMENTS, *_OF_REUSE, *_OF_PIPELINES, *_OF_RELEASES, *_OF_SPLITS)

@@ -37,7 +37,6 @@ CREATE TABLE split_timing (
   project TEXT NOT NULL,
   pipeline TEXT NOT NULL,
   title TEXT NOT NULL,
-  fingerprints TEXT NOT NULL DEFAULT '{}',
   times_ms TEXT NOT NULL,
   at INTEGER NOT NULL,
   PRIMARY KEY (repository_id, project, pipeline, title)

@@ -17,14 +17,11 @@ from pistage.core.plans.plan import Task
 from pistage.core.plans.resolved_tasks import with_runtime_values
 from pistage.core.plans.splits import UNMEASURED, Rerun, ShareReport
 from pistage.core.splitting.partition import timing_key
-from pistage.value import replace
 
 #: SQL expression: the columns of `split_timing` that identify the pipeline of `run`.
 PIPELINE: Final = "COALESCE(run.repository_id, ''), run.project, IIF(run.repository_id IS NULL, run.name, run.git_file)"
-#: Selects the durations and the fingerprints for a pipeline and the title of a share.
-TIMES: Final = """
-SELECT times_ms, fingerprints FROM split_timing WHERE (repository_id, project, pipeline, title) = (?, ?, ?, ?)
-"""
+#: Selects the durations for a pipeline and the title of a share.
+TIMES: Final = "SELECT times_ms FROM split_timing WHERE (repository_id, project, pipeline, title) = (?, ?, ?, ?)"
 _JOB: Final = f"""
 SELECT task.run_id, task.position, {SPEC}, task_values.late,
   run.is_untrusted IS NULL AND run.debugged IS NULL AND (run.repository_id IS NULL
@@ -34,8 +31,7 @@ JOIN run ON run.id = task.run_id WHERE attempt.id = ?
 """
 _SET_RERUN: Final = "UPDATE task_values SET rerun = ? WHERE run_id = ? AND position = ?"
 _PUT_TIMES: Final = """
-INSERT OR REPLACE INTO split_timing (repository_id, project, pipeline, title, times_ms, fingerprints, at)
-VALUES (?, ?, ?, ?, ?, ?, ?)
+INSERT OR REPLACE INTO split_timing (repository_id, project, pipeline, title, times_ms, at) VALUES (?, ?, ?, ?, ?, ?)
 """
 _PUT_PARTITION: Final = """
 INSERT OR REPLACE INTO split_partition (key, numbers, at) SELECT ?, ?, ? FROM run WHERE id = ? AND is_untrusted IS NULL
@@ -50,7 +46,7 @@ _UNUSED_MS: Final = 1000 * limits.SPLIT_UNUSED_S
 
 
 def note_report(tx: Transaction, attempt_id: str, report: ShareReport) -> None:
-    """Record what the job's next attempt must run, and what a trusted run of the default branch has found."""
+    """Record what the job's next attempt must run, and the durations of a trusted run of the default branch."""
     if (row := tx.db.execute(_JOB, (attempt_id,)).fetchone()) is None:
         return
     run_id, position, spec, late, is_measuring, *pipeline = row
@@ -58,32 +54,14 @@ def note_report(tx: Transaction, attempt_id: str, report: ShareReport) -> None:
     split = with_runtime_values(task, json.loads(late)).split if task else None
     if split is None or split.share is None:
         return
-    keys, task_key = [timing_key(unit) for unit in split.share.files], (*pipeline, split.share.title)
-    times_ms, fingerprints = map(json.loads, tx.db.execute(TIMES, task_key).fetchone() or ("{}", "{}"))
-    rerun = _with_unfinished(report, [fingerprints.get(key) for key in keys])
-    tx.db.execute(_SET_RERUN, (rerun and codec.to_json(Rerun, rerun), run_id, position))
-    measured = {key: time_ms for key, time_ms in zip(keys, report.times_ms, strict=False) if time_ms != UNMEASURED}
-    if is_measuring and measured:
-        passed = {key: one for key, one in zip(keys, report.fingerprints, strict=False) if one and not report.rerun}
-        tx.db.execute(_PUT_TIMES, (*task_key, _renewed(times_ms, measured), _renewed(fingerprints, passed), tx.at))
+    tx.db.execute(_SET_RERUN, (report.rerun and codec.to_json(Rerun, report.rerun), run_id, position))
+    measured = zip(split.share.files, report.times_ms, strict=False)
+    if is_measuring and (new := {timing_key(unit): time_ms for unit, time_ms in measured if time_ms != UNMEASURED}):
+        (text,) = tx.db.execute(TIMES, (*pipeline, split.share.title)).fetchone() or ("{}",)
+        older = [one for one in json.loads(text).items() if one[0] not in new]
+        times_ms = json.dumps(dict([*older, *new.items()][-limits.SPLIT_FILES_MAX :]))  # removed files drop out
+        tx.db.execute(_PUT_TIMES, (*pipeline, split.share.title, times_ms, tx.at))
         tx.db.execute("DELETE FROM split_timing WHERE at < ?", (tx.at - _UNUSED_MS,))
-
-
-def _with_unfinished(report: ShareReport, passed: Sequence[str | None]) -> Rerun | None:
-    """Add the files that may be half done to those that have failed. `passed` has their fingerprints at the last pass.
-
-    A runner may stop at a failure, and no report shows that. A file therefore counts as finished only if it has the
-    same content and the same reported tests as in an attempt without any failure.
-    """
-    if report.rerun is None or len(report.fingerprints) != len(passed):
-        return None
-    unfinished = (at for at, one in enumerate(report.fingerprints) if one and one != passed[at])
-    return replace(report.rerun, failed=tuple(sorted({*report.rerun.failed, *unfinished})))
-
-
-def _renewed(old: Mapping[str, object], new: Mapping[str, object]) -> str:
-    older = [one for one in old.items() if one[0] not in new]
-    return json.dumps(dict([*older, *new.items()][-limits.SPLIT_FILES_MAX :]))  # removed files drop out
 
 
 def note_partitions(tx: Transaction, run_id: str, partitions: Mapping[str, Sequence[int]]) -> None:

@@ -16,6 +16,7 @@ from pistage.core import commands as c
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, Task
 from pistage.core.reports import CoverageReport, ReportError, summary_of
+from pistage.core.splitting.runner_summaries import RunnerOutput
 from pistage.core.splitting.share_results import ShareResults
 from pistage.master.splitting.resolver import SplitResolver
 from pistage.master.state.queries import artifact_queries
@@ -47,7 +48,7 @@ class _Job:
 
 
 class SplittingWorld(GeneratingWorld):
-    """The first step of a task with `split` runs its share like pytest, and writes a report in pytest's format."""
+    """The first step of a task with `split` runs its share like pytest, and has pytest's report and output."""
 
     def __init__(self, seed: int, directory: Path) -> None:
         super().__init__(seed, directory, generator.generate_splitting_contents)
@@ -55,6 +56,7 @@ class SplittingWorld(GeneratingWorld):
         self._follower = generator.with_splits(self._follower, self._rng)
         self._jobs: dict[tuple[str, str], _Job] = {}  # by run and name
         self._reports: dict[str, bytes] = {}  # by attempt
+        self._printed: dict[str, str] = {}  # by attempt
 
     def _actions(self) -> dict[Callable[[], object], float]:
         return super()._actions() | {self.push_main: 3, self.retry: 6}
@@ -112,7 +114,7 @@ class SplittingWorld(GeneratingWorld):
         is_last = assign.number > assign.task.retry.limits.get(FailureClass.FAILURE, 0)
         luck = 1 if self._is_calm and is_last else rng.choice((1, 0.6))
         stops_early, is_truncated = (luck < 1 and rng.random() < 0.2 for _ in range(2))
-        cases, failures = [], set()
+        cases, failures, is_announced = [], set(), True
         for done, path in enumerate(files, 1):
             module, time_s = path.removesuffix(".py").replace("/", "."), rng.random() + 5 * ("slowly" in texts[path])
             fails = texts[path] == "fails" or rng.random() > luck
@@ -122,16 +124,23 @@ class SplittingWorld(GeneratingWorld):
             failures |= {f"{module}: {_TESTS[-1]}"} if fails else set()
             if fails and stops_early and done < len(files):
                 self.reached["runner stopped early"] += 1
+                is_announced = rng.random() < 0.5  # otherwise a wrapper has dropped the other files
                 break
         else:
             stops_early = False
             if failures and len(files) > 1 and job.passed[files[0]] and rng.random() < 0.5:
-                del cases[1]  # a parallel runner stops at the failure, and leaves the first file half done
                 job.passed[files[0]] = ""
+                if stops_early := rng.random() < 0.6:  # a parallel runner leaves the first file half done
+                    del cases[1]
+                else:  # a plugin skips a test because of the failure
+                    cases[1] = cases[1].replace("></", "><skipped/></")
                 self.reached["file half done"] += 1
+        banner = "!!! stopping after 1 failures !!!\n" * (stops_early and is_announced)
+        totals = f"{len(failures)} failed, {len(cases) - len(failures)} passed in 1.00s"
+        self._printed[assign.attempt_id] = f"{banner}{totals}\n"
         ending = "" if is_truncated else "</testsuite>"
         self._reports[assign.attempt_id] = (
-            f'<testsuite name="pytest">{"".join(cases[: len(cases) - is_truncated])}{ending}'.encode()
+            f'<testsuite name="pytest" time="1">{"".join(cases[: len(cases) - is_truncated])}{ending}'.encode()
         )
         job.fixed = (job.fixed | job.failures) - failures if assign.rerun and not is_truncated else set()
         job.failures, job.may_omit = failures, not (stops_early or is_truncated)
@@ -149,7 +158,11 @@ class SplittingWorld(GeneratingWorld):
             reader.close()
             results.tests.is_incomplete = False
         has_passed = finished.result.state is State.SUCCEEDED
-        share = results.conclude(has_passed=has_passed, may_rerun=attempt.failed == [split.retried_step])
+        output = RunnerOutput()
+        output.feed(1, self._printed[finished.attempt_id].encode())
+        share = results.conclude(
+            output.summary, has_passed=has_passed, may_rerun=attempt.failed == [split.retried_step]
+        )
         reports = summary_of(results.tests, CoverageReport(), share=results.share)
         return replace(finished, share=share, reports=reports, observed=None if assign.rerun else finished.observed)
 

@@ -81,7 +81,8 @@ async def test_one_dev_cluster_serves_several_working_trees(tmp_path: Path) -> N
 
 async def test_a_retry_of_a_split_job_omits_passed_files_only_while_the_tree_is_unchanged(tmp_path: Path) -> None:
     tree = WorkingTree(tmp_path / "tree")
-    # Each attempt fails in `bad`. The second one edits a file of the working tree, and the third one adds one.
+    # The step imitates gotestsum. Each attempt fails in `bad`.
+    # The second one edits a file of the working tree, and the third one adds one.
     text = f"""\
 on: push
 tasks:
@@ -92,15 +93,13 @@ tasks:
     run: |
       files=$(xargs <"$PISTAGE_SPLIT"); echo "attempt $PISTAGE_ATTEMPT got $files."
       for file in $files; do echo "<testcase file='$file'>$(cat $file)</testcase>"; done >cases
-      echo "<testsuite>$(cat cases)</testsuite>" >junit.xml
-      test -s t/bad || exit 0
+      echo "<testsuite time='1'>$(cat cases)</testsuite>" >junit.xml
+      echo "DONE $(grep -c . cases) tests, 1 failure in 1.000s"
       case $PISTAGE_ATTEMPT in 2) echo >>{tree.directory}/t/good;; 3) touch {tree.directory}/t/new;; esac
       exit 1
 """
-    tree.commit({".pistage/ci.yaml": text, "t/bad": ""})
+    tree.commit({".pistage/ci.yaml": text, "t/bad": "<failure/>"})
     (tree.directory / "t/good").touch()
-    await call(tmp_path, tree.directory, "run", "--runtime", "host")  # a retry omits only files that once passed
-    (tree.directory / "t/bad").write_text("<failure/>", encoding="utf-8")
     said = await call(tmp_path, tree.directory, "run", "--runtime", "host", code=1)
     for line in ("1 got t/bad t/good.", "2 got t/bad.", "3 got t/bad t/good.", "are not those that were divided"):
         assert line in said

@@ -134,6 +134,7 @@ def test_fine(): pass
 def test_once():
     if not os.path.exists(mark := os.environ['MARK']):
         os.mkdir(mark); """
+WITH_FLAKY = {"tests/test_steady.py": STEADY, "tests/test_flaky.py": f"{ONCE}assert 0\n"}
 
 
 async def last_attempt(run: Ended) -> tuple[list[str], dict[str, Any]]:
@@ -147,8 +148,7 @@ async def last_attempt(run: Ended) -> tuple[list[str], dict[str, Any]]:
 @pytest.mark.parametrize("retries", [1, 0], ids=["automatic", "by a user"])
 async def test_a_retry_runs_only_the_failed_files_and_keeps_the_other_results(tmp_path: Path, retries: int) -> None:
     async with a_site(tmp_path, with_pytest(tmp_path, retries)) as site:
-        await site.push({"tests/test_steady.py": STEADY})
-        run = first = await site.push({"tests/test_flaky.py": f"{ONCE}assert 0\n"})
+        run = first = await site.push(WITH_FLAKY)
         if not retries:
             assert len((await last_attempt(await first.retry(**{"from": "test"})))[0]) == 2
             run = await first.retry(failed=True)
@@ -159,37 +159,63 @@ async def test_a_retry_runs_only_the_failed_files_and_keeps_the_other_results(tm
 
 async def test_a_retry_that_leaves_out_files_stores_no_result(tmp_path: Path) -> None:
     async with a_site(tmp_path, with_pytest(tmp_path, 0) + "    reuse: {paths: tests}\n") as site:
-        await site.push({"tests/test_steady.py": STEADY})
-        run = await (await site.push({"tests/test_flaky.py": f"{ONCE}assert 0\n"})).retry(failed=True)
+        run = await (await site.push(WITH_FLAKY)).retry(failed=True)
         assert (run.shown["state"], (await last_attempt(run))[0]) == ("succeeded", ["tests/test_flaky.py"])
         await site.watched.look()  # finds the retry
         assert (await site.push({"README": "1"})).hits == []
         assert (await site.push({"README": "2"})).hits == ["test:1"]
 
 
-#: The fixture makes pytest alternate between the files, so that a failure in one leaves the other half done.
-ALTERNATING = {
-    "pytest.ini": "[pytest]\naddopts = -x\n",
-    "conftest.py": "import pytest\nn = pytest.fixture(scope='session', params=[1, 2])(lambda request: request.param)\n",
-    "tests/test_a.py": "import os\ndef test_a(n): assert n == 1 or not os.path.exists('broken')\n",
-    "tests/test_b.py": "def test_b(n): pass\n",
+#: pytest runs both files for each word in `cases`, so a failure in `test_b.py` can leave `test_a.py` half done.
+GROUPED = "import pytest\npytestmark = pytest.mark.xdist_group('one worker')\n"
+GENERATED = {
+    "conftest.py": """\
+import pathlib, pytest
+@pytest.fixture(scope='session', params=pathlib.Path('cases').read_text().split())
+def case(request): return request.param
+""",
+    "tests/test_a.py": f"{GROUPED}def test_a(case): assert case == 'old'\n",
+    "tests/test_c.py": STEADY,
+    "cases": "old",
 }
+XDIST = "-p xdist.plugin -n 2 --dist loadgroup"
+NIGHTLY = pytest.mark.nightly("tests/unit/core/splitting/test_runner_summaries.py")
 
 
-@pytest.mark.parametrize("earlier", ["no pass", "the same file", "a file with only the first test"])
-async def test_a_retry_repeats_a_file_that_the_runner_has_left_half_done(tmp_path: Path, earlier: str) -> None:
-    shorter = {"tests/test_a.py": "import pytest\n@pytest.mark.parametrize('n', [1])\ndef test_a(n): pass\n"}
-    flaky = {"tests/test_b.py": f"{ONCE.replace('test_once()', 'test_once(n)')}assert 0\n"}
+@pytest.mark.parametrize("options", ["-x", pytest.param(f"-x {XDIST}", marks=NIGHTLY)], ids=["serial", "xdist"])
+async def test_a_retry_runs_the_new_cases_that_the_runner_has_not_reached(tmp_path: Path, options: str) -> None:
+    flaky = GROUPED + ONCE.replace("test_once()", "test_once(case)") + "assert 0\n"
+    steady = {"tests/test_c.py": None} if options == "-x" else {}  # only another worker reaches this file
     async with a_site(tmp_path, with_pytest(tmp_path, 1)) as site:
-        if earlier != "no pass":
-            passed = await site.push(ALTERNATING | ({} if earlier == "the same file" else shorter))
-            assert passed.shown["state"] == "succeeded"
-        run = await site.push(ALTERNATING | flaky | {"broken": ""})
-        report = (await last_attempt(run))[1]
-        assert (run.shown["state"], [one["name"] for one in report["failures"]]) == (
-            "failed",
-            ["tests.test_a: test_a[2]"],
-        )
+        passed = await site.push(GENERATED | {"pytest.ini": f"[pytest]\naddopts = {options}\n"})
+        run = await site.push({"cases": "old new", "tests/test_b.py": flaky} | steady)
+        assert (passed.shown["state"], run.shown["state"]) == ("succeeded", "failed")
+        [failure] = (await last_attempt(run))[1]["failures"]
+        assert failure["name"].startswith("tests.test_a: test_a[new]")
+        assert any("does not show that the runner has finished" in note for note in run.shown["notes"])
+
+
+@NIGHTLY
+async def test_a_retry_omits_the_files_that_xdist_has_finished(tmp_path: Path) -> None:
+    async with a_site(tmp_path, with_pytest(tmp_path, 1)) as site:
+        run = await site.push(WITH_FLAKY | {"pytest.ini": f"[pytest]\naddopts = {XDIST} --color=yes\n"})
+        assert (run.shown["state"], (await last_attempt(run))[0]) == ("succeeded", ["tests/test_flaky.py"])
+
+
+async def test_a_retry_fails_if_a_later_command_of_the_step_has_missed_the_omitted_files(tmp_path: Path) -> None:
+    command = f'{sys.executable} -m pytest -q "$@"'
+    script = f"{command} -k 'not slow' --junitxml=junit.xml && {command} -k slow\n"
+    text = with_pytest(tmp_path, 1).replace(f"{sys.executable} -m pytest -q --junitxml=junit.xml", "sh test.sh")
+    files = {
+        "tests/test_steady.py": f"{STEADY}def test_slow(): assert 0\n",
+        "tests/test_flaky.py": f"{ONCE}assert 0\ndef test_slow(): pass\n",
+    }
+    async with a_site(tmp_path, text) as site:
+        run = await site.push(files | {"test.sh": script})
+        assert run.shown["state"] == "failed"
+        assert "the step has several test commands" in run.tasks["test:1"]["reason"]
+        again = await run.retry(failed=True)
+        assert "FAILED tests/test_steady.py::test_slow" in await again.get("logs")
 
 
 async def test_a_retry_after_a_crash_runs_every_file_despite_a_committed_report(tmp_path: Path) -> None:

@@ -132,7 +132,7 @@ TASK = Task(
     approval=Approval(by=("ada",), inputs="{}"),
     deploys="production",
     reuse=Reuse(),
-    split=Split(patterns=("p",), share=Share(files=("f",), listing="l", title="t", jobs=1, contents=("1",))),
+    split=Split(patterns=("p",), share=Share(files=("f",), listing="l", title="t", jobs=1)),
     unchanged_jobs=UnchangedJobs(paths=("p",), patterns=(("p",),), passed_in="CI#1"),
     checkout=Checkout(),
 )

@@ -6,6 +6,7 @@ import pytest
 
 from pistage.core.plans.splits import UNMEASURED, Rerun, Share, ShareReport, Split
 from pistage.core.splitting.attribution import FileIndex
+from pistage.core.splitting.runner_summaries import RunnerSummary
 from pistage.core.splitting.share_results import ShareResults
 
 PYTHON = ("tests/test_a.py", "tests/test_b.py")
@@ -15,19 +16,26 @@ def case(group: str, inner: str = "", more: str = "") -> str:
     return f'<testcase classname="{group}" name="t" time="1" {more}>{inner}</testcase>'
 
 
-def read(
-    files: tuple[str, ...], suites: str, *, earlier: Rerun | None = None, is_go: bool = False
-) -> tuple[ShareResults, ShareReport]:
+def parsed(files: tuple[str, ...], suites: str, earlier: Rerun | None = None, *, is_go: bool = False) -> ShareResults:
     share = Share(files=files, listing="", title="test", jobs=1)
     results = ShareResults(Split(patterns=("**",), is_by_directory=is_go, share=share), earlier)
     reader = results.tests.reader()
     reader.feed(f"<testsuites>{suites}</testsuites>".encode())
     reader.close()
-    return results, results.conclude(has_passed=not results.tests.failed, may_rerun=True)
+    return results
+
+
+def read(
+    files: tuple[str, ...], suites: str, *, earlier: Rerun | None = None, is_go: bool = False
+) -> tuple[ShareResults, ShareReport]:
+    """Conclude the report of a runner that has finished."""
+    results = parsed(files, suites, earlier, is_go=is_go)
+    summary = RunnerSummary(tests=results.tests.count)
+    return results, results.conclude(summary, has_passed=not results.tests.failed, may_rerun=True)
 
 
 def of_pytest(*cases: str) -> str:
-    return f'<testsuite name="pytest">{"".join(cases)}</testsuite>'
+    return f'<testsuite name="pytest" time="{len(cases)}">{"".join(cases)}</testsuite>'
 
 
 @pytest.mark.parametrize(
@@ -80,7 +88,7 @@ def test_a_report_without_file_names_gives_no_timings() -> None:
         "",
         case("tests.test_b") + case("tests.other", "<failure/>"),
         case("tests.test_b") + "<testcase/>",
-        '<testcase classname="" name="tests.test_b"><error message="collection failure"/></testcase>',
+        '<testcase classname="" name="tests.test_b"><error message="in any words"/></testcase>',
         case("tests.test_b") + '</testsuite><testsuite name="unnamed" failures="2">',
     ],
     ids=["a file has not run", "a failure has no file", "interrupted", "collection error", "unnamed failures"],
@@ -88,6 +96,35 @@ def test_a_report_without_file_names_gives_no_timings() -> None:
 def test_a_doubtful_report_leaves_the_whole_share_to_the_retry(rest: str) -> None:
     assert read(PYTHON, of_pytest(case("tests.test_a", "<failure/>"), case("tests.test_b")))[1].rerun is not None
     assert read(PYTHON, of_pytest(case("tests.test_a", "<failure/>"), rest))[1].rerun is None
+
+
+@pytest.mark.parametrize(
+    ("summary", "obstacle"),
+    [
+        (RunnerSummary(tests=2), ""),
+        (RunnerSummary(tests=2, failed_suites=1), ""),
+        (RunnerSummary(), "the output does not show that the runner has finished"),
+        (RunnerSummary(tests=1), "the runner's summary differs from the reports"),
+        (RunnerSummary(tests=3), "the runner's summary differs from the reports"),
+        (RunnerSummary(tests=2, failed_suites=2), "the runner's summary differs from the reports"),
+    ],
+)
+def test_a_retry_omits_files_only_if_the_summary_matches(summary: RunnerSummary, obstacle: str) -> None:
+    results = parsed(PYTHON, of_pytest(case("tests.test_a", "<failure/>"), case("tests.test_b")))
+    rerun = results.conclude(summary, has_passed=False, may_rerun=True).rerun
+    assert (results.obstacle.partition(":")[0], rerun and rerun.failed) == (obstacle, None if obstacle else (0,))
+
+
+@pytest.mark.parametrize(
+    ("time", "inner", "repeated"),
+    [("3.029000", "", (0,)), ("3.029000", "<skipped/>", (0, 1)), ("0.000000", "", (0, 1))],
+    ids=["passed", "skipped", "killed"],
+)
+def test_a_retry_repeats_what_a_failure_may_have_cut_short(time: str, inner: str, repeated: tuple[int, ...]) -> None:
+    suites = f'<testsuite name="m/a" time="1">{case("m/a", "<failure/>")}</testsuite>'
+    suites += f'<testsuite name="m/b" time="{time}">{case("m/b")}{case("m/b", inner)}</testsuite>'
+    rerun = read(("a", "b"), suites, is_go=True)[1].rerun
+    assert rerun is not None and rerun.failed == repeated
 
 
 def test_an_inherited_test_repeats_both_the_file_that_defines_it_and_the_one_that_runs_it() -> None:
@@ -98,28 +135,11 @@ def test_an_inherited_test_repeats_both_the_file_that_defines_it_and_the_one_tha
 
 def test_results_and_flaky_tests_survive_a_series_of_retries() -> None:
     files, failure = (*PYTHON, "tests/test_c.py"), "<failure/>"
-    first = of_pytest(case("tests.test_a", failure), case("tests.test_b", failure), case("tests.test_c", "<skipped/>"))
+    first = of_pytest(case("tests.test_a", failure), case("tests.test_b", failure), case("tests.test_c"))
     second = of_pytest(case("tests.test_a"), case("tests.test_b", failure))
     rerun = read(files, second, earlier=read(files, first)[1].rerun)[1].rerun
     assert rerun is not None and rerun.failed == (1,)
     tests = read(files, of_pytest(case("tests.test_b")), earlier=rerun)[0].tests
-    assert (tests.passed, tests.skipped, tests.time_s, tests.is_incomplete) == (2, 1, 3, False)
+    assert (tests.passed, tests.skipped, tests.time_s, tests.is_incomplete) == (3, 0, 3, False)
     assert tests.flaky == ["tests.test_a: t", "tests.test_b: t"]
     assert read(files, of_pytest(), earlier=rerun)[0].tests.is_incomplete
-
-
-def test_a_fingerprint_covers_the_content_and_each_test_but_not_their_order() -> None:
-    def fingerprints(content: str, *cases: str) -> tuple[str, ...]:
-        share = Share(files=PYTHON[:1], listing="", title="test", jobs=1, contents=(content,))
-        results = ShareResults(Split(patterns=("**",), share=share))
-        reader = results.tests.reader()
-        reader.feed(of_pytest(*cases).encode())
-        reader.close()
-        return results.conclude(has_passed=True, may_rerun=False).fingerprints
-
-    first, second = case("tests.test_a.First"), case("tests.test_a.Second")
-    assert fingerprints("1", first, second) == fingerprints("1", second, first) != ()
-    others = [(first,), (first, case("tests.test_a.Third")), (first, case("tests.test_a.Second", "<skipped/>"))]
-    found = {fingerprints("1", *one) for one in [(first, second), *others]} | {fingerprints("2", first, second)}
-    assert len(found) == 5
-    assert fingerprints("1", first, case("tests.test_a.Second", "<failure/>")) == ()

@@ -39,7 +39,8 @@ def with_runtime_values(task: Task, values: Sequence[str]) -> Task:
         task,
         late=(),
         unchanged_jobs=None,
-        reuse=task.reuse and replace(task.reuse, paths=_patterns(task.reuse.paths, "", known, LateKind.REUSE_PATH)),
+        reuse=task.reuse
+        and replace(task.reuse, paths=_patterns(task.reuse.paths, "", known, LateKind.CHECKOUT_PATTERN)),
         split=task.split and _split(task.split, known),
         contexts=tuple(
             replace(context, image=known.get((LateKind.IMAGE, context.id, ""), context.image))
@@ -98,7 +99,8 @@ def _service(service: Service, at: str, known: _Values) -> Service:
 
 
 def _split(split: Split, known: _Values) -> Split:
-    text, patterns = known.get((LateKind.SHARE, "", "")), _patterns(split.patterns, "", known, LateKind.REUSE_PATH)
+    text = known.get((LateKind.SHARE, "", ""))
+    patterns = _patterns(split.patterns, "", known, LateKind.CHECKOUT_PATTERN)
     return replace(split, patterns=patterns, share=codec.from_json(Share, text) if text else None)
 
 

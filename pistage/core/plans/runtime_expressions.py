@@ -74,13 +74,13 @@ class LateKind(StrEnum):
     MATRIX = "matrix"  # the list `name` of the matrix, or its `include` or `exclude`
     CACHE = "cache"  # the cache key of the step `at`
     PATTERN = "pattern"  # the file glob `name`, in the cache of the step `at` or in the task's artifacts and reports
-    REUSE_PATH = "reuse_path"  # the pattern `name` in the task's `reuse.paths` or `split.files`
+    CHECKOUT_PATTERN = "checkout_pattern"  # the pattern `name` in the task's `reuse.paths` or `split.files`
     SHARE = "share"  # the files of a job with `split`, as JSON; it has no template
     MESSAGE = "message"  # the message of the task's approval
 
 
-def _is_reuse_path(kind: LateKind) -> bool:
-    return kind is LateKind.REUSE_PATH
+def _is_checkout_pattern(kind: LateKind) -> bool:
+    return kind is LateKind.CHECKOUT_PATTERN
 
 
 class LateValue(Frozen):
@@ -89,7 +89,7 @@ class LateValue(Frozen):
     Until the expression is evaluated, that part holds the unevaluated template.
     """
 
-    kind: Annotated[LateKind, Since(6, _is_reuse_path)]
+    kind: Annotated[LateKind, Since(6, _is_checkout_pattern)]
     at: Annotated[str, Since(5, is_service_step)] = ""
     name: str = ""
     text: LateText

@@ -184,7 +184,7 @@ def _resolved(
     for one in task.late:
         if one.kind is LateKind.WHEN:
             values.append(skipped.get(one.at, ""))
-        elif one.kind is LateKind.REUSE_PATH:
+        elif one.kind is LateKind.CHECKOUT_PATTERN:
             values.append(_for_job(one.name, matrix))
         elif one.kind is LateKind.IMAGE and one.at not in contexts and not is_service_step(one.at):
             values.append(shortened(one.text.template))

@@ -100,7 +100,7 @@ def with_reuse(
         if knows_matrix:
             check_job_paths(task, reuse.paths, "reuse.paths", paths, report)
     per_job = (one for one in dict.fromkeys(reuse.paths) if task.skip_reason is None and has_matrix_values([one]))
-    late = (LateValue(kind=LateKind.REUSE_PATH, name=one, text=LateText(template=one)) for one in per_job)
+    late = (LateValue(kind=LateKind.CHECKOUT_PATTERN, name=one, text=LateText(template=one)) for one in per_job)
     return replace(task, reuse=reuse, late=(*task.late, *late))
 
 

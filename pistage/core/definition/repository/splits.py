@@ -77,7 +77,7 @@ def with_split(task: Task, node: Node | None, matrix: Matrix, report: DocumentRe
         return task
     step = _retried_step(task, node.keys["retry"], report) if repeated is _Repeated.FAILED else ""
     per_job = [one for one in dict.fromkeys(files.patterns) if has_matrix_values([one])]
-    late = [LateValue(kind=LateKind.REUSE_PATH, name=one, text=LateText(template=one)) for one in per_job]
+    late = [LateValue(kind=LateKind.CHECKOUT_PATTERN, name=one, text=LateText(template=one)) for one in per_job]
     late.append(LateValue(kind=LateKind.SHARE, text=LateText(template="")))
     return replace(
         task,

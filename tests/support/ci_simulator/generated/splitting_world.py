@@ -139,9 +139,8 @@ class SplittingWorld(GeneratingWorld):
         totals = f"{len(failures)} failed, {len(cases) - len(failures)} passed in 1.00s"
         self._printed[assign.attempt_id] = f"{banner}{totals}\n"
         ending = "" if is_truncated else "</testsuite>"
-        self._reports[assign.attempt_id] = (
-            f'<testsuite name="pytest" time="1">{"".join(cases[: len(cases) - is_truncated])}{ending}'.encode()
-        )
+        written = cases[: len(cases) - (is_truncated and rng.random() < 0.5)]
+        self._reports[assign.attempt_id] = f'<testsuite name="pytest" time="1">{"".join(written)}{ending}'.encode()
         job.fixed = (job.fixed | job.failures) - failures if assign.rerun and not is_truncated else set()
         job.failures, job.may_omit = failures, not (stops_early or is_truncated)
         self.reached.update({"report truncated": is_truncated, "only failed files": len(files) < len(job.files)})

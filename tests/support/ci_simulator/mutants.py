@@ -667,6 +667,7 @@ SHOWN_BY: dict[str, int] = {
     "cancel-old-stops-all": 4,
     "a-truncated-report-is-complete": 4,
     "a-crash-keeps-the-rerun": 5,
+    "a-half-done-file-has-passed": 4,
     "a-silent-file-has-passed": 5,
     "a-rollback-rebuilds": 7,
 }

@@ -20,7 +20,7 @@ UNUSED: Any = SimpleNamespace()
 async def problem_of_listing(fetch: Any) -> str:
     history: Any = SimpleNamespace(list_files=fetch)
     with pytest.raises(PistageError) as problem:
-        await ContentDigests(UNUSED, lambda _: history).versions_in(UNUSED, "a" * 40)
+        await ContentDigests(UNUSED, lambda _: history).paths_in(UNUSED, "a" * 40)
     return problem.value.message
 
 

@@ -124,7 +124,7 @@ class SplittingWorld(GeneratingWorld):
             failures |= {f"{module}: {_TESTS[-1]}"} if fails else set()
             if fails and stops_early and done < len(files):
                 self.reached["runner stopped early"] += 1
-                is_announced = rng.random() < 0.5  # otherwise a wrapper has dropped the other files
+                is_announced = rng.random() < 0.1  # otherwise a wrapper has dropped the other files
                 break
         else:
             stops_early = False

@@ -169,6 +169,13 @@ class _Mounts:
         self.targets = {_relative(mount.target) for mount in context.mounts}
         self._foreign = self.targets - set(map(_relative, own_volumes(assign, context)))
 
+    async def resolve(self, tree: FileTree) -> None:
+        """Add the real paths of the mounts, because an engine follows symbolic links in a mount's target."""
+        if self._foreign:
+            await (linked := LinkedTree(tree)).follow(self.targets)
+            self.targets |= set(map(linked.real_path, self.targets))
+            self._foreign |= set(map(linked.real_path, self._foreign))
+
     def left_out(self, starts: Sequence[str]) -> list[str]:
         """Return patterns for the mounts below the cache paths `starts` that are neither saved nor restored.
 
@@ -187,7 +194,7 @@ class _Places(LinkedTree):
     Paths under `~/` are stored with that prefix, so they are restored into the home directory wherever it is.
     """
 
-    def __init__(self, assign: Assign, step: Step, tree: FileTree, home: str) -> None:
+    def __init__(self, step: Step, tree: FileTree, home: str, mounts: _Mounts) -> None:
         super().__init__(tree)
         assert step.cache is not None, "the step must have a cache"
         #: The fingerprint of the files that `write` has restored.
@@ -196,7 +203,7 @@ class _Places(LinkedTree):
         self._workdir = step.workdir
         self._home = home.strip("/")
         paths = step.cache.paths
-        self._mounts = _Mounts(assign, step)
+        self._mounts = mounts
         left_out = self._mounts.left_out(Selection(map(self._absolute, paths)).starts)
         self.selection = Selection(map(self._absolute, paths), left_out)
         self._at_home = Selection(self._absolute(path) for path in paths if path.startswith(f"{_HOME}/"))
@@ -215,10 +222,11 @@ class _Places(LinkedTree):
         default home directory of `tree` is used.
         """
         assert step.cache is not None, "the step must have a cache"
+        await (mounts := _Mounts(assign, step)).resolve(tree)
         if home:
-            return cls(assign, step, tree, posixpath.normpath(posixpath.join(step.workdir, home)))
+            return cls(step, tree, posixpath.normpath(posixpath.join(step.workdir, home)), mounts)
         is_needed = any(path.startswith(f"{_HOME}/") for path in (*step.cache.paths, *step.cache.files))
-        return cls(assign, step, tree, await tree.home() if is_needed else "")  # asking a container takes a process
+        return cls(step, tree, await tree.home() if is_needed else "", mounts)  # asking a container takes a process
 
     def _absolute(self, path: str) -> str:
         if path.startswith(f"{_HOME}/"):
@@ -231,11 +239,11 @@ class _Places(LinkedTree):
         if not self._targets:
             return entries
         left_out = self._left_out()
-        return await run_in_thread(list, (entry for entry in entries if not left_out.takes(self._real(entry.path))))
+        return await run_in_thread(list, (entry for entry in entries if not left_out.takes(self.real_path(entry.path))))
 
     def _left_out(self) -> Selection:
         """Return the mounts that are no part of the cache, given the symbolic links that were last followed."""
-        return Selection(self._mounts.left_out([self._real(start) for start in self.selection.starts]))
+        return Selection(self._mounts.left_out([self.real_path(start) for start in self.selection.starts]))
 
     async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
         """Write the files of a restored cache to disk.

@@ -74,6 +74,11 @@ class LinkedTree:
         if waiting:
             raise ExecutionError(FailureClass.FAILURE, f"{display_path(min(waiting))} is a symbolic link loop")
 
+    def real_path(self, path: str) -> str:
+        """Return where `path` leads, given the symbolic links that were last followed."""
+        root = self._followed(path)
+        return path if root is None else _moved(path, root, self._targets[root])
+
     def _target_of(self, link: BundleEntry) -> str | None:
         """Return the path that a link points to, or None if it is outside the tree."""
         if link.target.startswith("/"):
@@ -102,11 +107,7 @@ class LinkedTree:
         await self._tree.write([entry for entry in self._as_they_are(entries) if entry.path], contents)
 
     def _as_they_are(self, entries: Sequence[BundleEntry]) -> Sequence[BundleEntry]:
-        return [replace(entry, path=self._real(entry.path)) for entry in entries] if self._targets else entries
-
-    def _real(self, path: str) -> str:
-        root = self._followed(path)
-        return path if root is None else _moved(path, root, self._targets[root])
+        return [replace(entry, path=self.real_path(entry.path)) for entry in entries] if self._targets else entries
 
     def _followed(self, path: str) -> str | None:
         """Return the longest prefix of `path` that is known to resolve elsewhere through a symlink, or None.

@@ -432,3 +432,15 @@ async def test_cached_file_does_not_replace_a_mount(master: FakeMaster, bound: P
     end = await master.run(mounting("true", ("/tmp/c",), Mount(kind="bind", source=str(bound), target="/tmp/c")))
     assert end.notes == ("a task: the cache k was not restored: /tmp/c would replace a mount",)
     assert (bound / "file").read_text() == "kept"
+
+
+@pytest.mark.parametrize("agent", [pytest.param("docker", marks=pytest.mark.engine)], indirect=True)
+async def test_bind_whose_target_is_behind_a_link_is_not_saved(master: FakeMaster, bound: Path) -> None:
+    (bound / "token").write_text("secret")
+    link = script("mkdir real; ln -s real link")
+    fill = script("cat real/shared/token; echo z >real/z", id="2", context="c2", cache=Cache(paths=("real",), key="k"))
+    mount = Mount(kind="bind", source=str(bound), target="/workspace/link/shared")
+    contexts = (Context(id=link.context, image="busybox"), Context(id="c2", image="busybox", mounts=(mount,)))
+    end = await master.run(task(link, fill, contexts=contexts, shares_workspace=True))
+    assert master.stdout(end.attempt_id, "2") == b"secret"
+    assert [set(master.files.contents(stored.bundle)) for stored in caches(master)] == [{"workspace/real/z"}]

@@ -11,7 +11,9 @@ from aiohttp import web
 from pistage.agent.checkout.git_config import git_environment
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.core.plans.plan import FailureClass
+from pistage.core.plans.reuse import Reuse
 from tests.support.agent.checkouts import LOGIN, CheckingOut, CheckoutServer, a_checkout_server
+from tests.support.agent.fake_master import script, task
 from tests.support.git.server import ENVIRONMENT, WorkingTree
 from tests.support.master.repositories import a_pull_request
 
@@ -200,3 +202,27 @@ async def test_lfs_files_are_unchanged_until_a_step_changes_them(
             (made.directory / name).unlink()
         with pytest.raises(subprocess.CalledProcessError):
             git("reset", "--hard")
+
+
+@pytest.mark.parametrize("depth", [0, 1])
+@pytest.mark.parametrize("has_lfs", [False, pytest.param(True, marks=needs_lfs)])
+async def test_checkouts_with_and_without_reuse_share_a_mirror(
+    server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut, depth: int, has_lfs: bool
+) -> None:
+    library, reusing = server.repository("library"), task(script("true"), reuse=Reuse())
+    asked = {"depth": depth, "has_submodules": True, "has_lfs": has_lfs}
+    for number, version in enumerate(("v1", "v2"), start=1):
+        pointer = server.pointer_to(version.encode())
+        prices.commit({".gitattributes": "*.png filter=lfs -text\n", "a.png": pointer})
+        inner = library.commit({"a": version})
+        commit = with_submodule(prices, "lib", "../library.git", inner)
+        for tree in (prices, library):
+            tree.git("tag", "-a", "-m", version, version)
+        bare, full = await check_out(commit, reusing, **asked), await check_out(commit, **asked)
+        for made in (bare, full):
+            assert (made.read("lib/a"), made.read("a.png")) == (version, version if has_lfs else pointer)
+        assert list(bare.directory.rglob(".git")) == []
+        assert (full.git("rev-parse", "HEAD"), full.git("-C", "lib", "rev-parse", "HEAD")) == (commit, inner)
+        assert full.git("describe") == full.git("-C", "lib", "describe") == version
+        assert int(full.git("rev-list", "--count", "HEAD")) == (depth or 2 * number)
+        assert full.git("fsck", "--strict", "--unreachable") == ""

@@ -37,6 +37,7 @@ packages:
     resolution:
       integrity: sha512-41Cifkg6e8TylSpdtTpeLVMqvSBEVzTttHvERD741+pnZ8ANv0004MRL43QKPDlK9cGvNp6NZWZUBlbGXYxxng==
 """
+_NPM_LOCK = {"lockfileVersion": 3, "packages": {"": {"name": "sums"}, "node_modules/is-number": {"version": "7.0.0"}}}
 _JAVA = {
     "src/main/java/Sums.java": "class Sums { static int add(int a, int b) { return a + b; } }\n",
     "src/test/java/SumsTest.java": dedent("""\
@@ -110,7 +111,7 @@ TOOLCHAINS = {
         },
         dependencies={"own": "file:own"},
     ),
-    "package-lock.json": _node({"package-lock.json": '{"lockfileVersion": 3, "packages": {"": {"name": "sums"}}}'}),
+    "package-lock.json": _node({"package-lock.json": json.dumps(_NPM_LOCK)}, dependencies={"is-number": "7.0.0"}),
     "Cargo.toml": Project(
         files={
             "Cargo.toml": '[package]\nname = "sums"\nversion = "1.0.0"\nedition = "2021"\n[dependencies]\nitoa = "1"\n',

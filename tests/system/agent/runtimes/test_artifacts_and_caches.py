@@ -379,6 +379,15 @@ async def test_restore_accepts_a_user_with_an_empty_group(master: FakeMaster) ->
     assert (master.stdout(end.attempt_id), end.notes) == (b"1000\n", ())
 
 
+@pytest.mark.parametrize("agent", [pytest.param("docker", marks=pytest.mark.engine)], indirect=True)
+async def test_step_can_write_beside_a_restored_cache_path(master: FakeMaster) -> None:
+    cache = Cache(paths=("/tmp/tool/packages",), key="k")
+    text = "mkdir -p /tmp/tool/packages /tmp/tool/logs; cd /tmp/tool; cat packages/one || echo 1 >packages/one"
+    for expected in (b"", b"1\n"):
+        end = await master.run(task(script(text, user="1000", cache=cache)))
+        assert (end.result.state, master.stdout(end.attempt_id), end.notes) == (State.SUCCEEDED, expected, ())
+
+
 @pytest.fixture
 def bound(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     """Return a directory that tasks may mount."""

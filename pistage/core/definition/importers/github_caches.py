@@ -25,7 +25,7 @@ _CACHES: Final = {
     "pipenv": ("~/.cache/pipenv", "Pipfile.lock"),
     "poetry": ("~/.cache/pypoetry/cache ~/.cache/pypoetry/artifacts", "poetry.lock"),
     "uv": ("~/.cache/uv", "uv.lock pyproject.toml"),
-    "npm": ("~/.npm", "**/package-lock.json"),
+    "npm": ("~/.npm/_cacache", "**/package-lock.json"),
     "pnpm": ("~/.pnpm-store", "**/pnpm-lock.yaml"),
     "yarn": ("/usr/local/share/.cache/yarn ~/.yarn/berry/cache", "**/yarn.lock"),
     "maven": ("~/.m2/repository", "**/pom.xml"),

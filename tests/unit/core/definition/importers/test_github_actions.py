@@ -249,6 +249,11 @@ def test_each_cache_spans_the_task() -> None:
     assert {task.context_of(step).image for step in cached} == {"golang:1"}
 
 
+def test_npm_cache_omits_the_logs_that_change_in_every_run() -> None:
+    task = task_of("{uses: actions/setup-node@v4, with: {cache: npm}}, {run: x}")
+    assert [step.cache.paths for step in task.steps() if step.cache] == [("~/.npm/_cacache",)]
+
+
 def test_cache_is_restored_even_if_the_next_script_is_skipped() -> None:
     steps = "{uses: actions/cache@v4, with: {path: a, key: k}}, {run: x, if: github.ref_type == 'tag'}, {run: y}"
     assert [step.cache is not None for step in what_runs(workflow(steps))["a"]] == [True, False]

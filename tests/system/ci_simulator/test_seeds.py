@@ -143,12 +143,13 @@ RELEASED_BY_24 = {
 SPLITTING_SEEDS = nightly.seeds(1, 40)
 #: The minimum counts for 40 seeds with generated pipelines that split their tests.
 SPLIT_BY_40 = {
-    "attempt lost": 60,
-    "flaky test marked": 30,
-    "only failed files": 30,
-    "report truncated": 100,
-    "runner stopped early": 30,
-    "split compared": 300,
+    "attempt lost": 90,
+    "flaky test marked": 190,
+    "only failed files": 160,
+    "report truncated": 115,
+    "runner stopped early": 65,
+    "split compared": 640,
+    "split with hits and misses": 14,
 }
 #: Bugs of release 0.4.0 that appear only when two pipeline keys are combined, with the invariant that each violates.
 WHERE_KEYS_MEET = {

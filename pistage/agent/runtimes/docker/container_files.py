@@ -31,6 +31,7 @@ from pistage.wire.bundles import BundleEntry
 
 _HOME: Final = posixpath.dirname(supervisor.PATH)
 _WHO: Final = re.compile(r"[0-9a-f]+ [0-9a-f]+ (.*)", re.DOTALL)
+_UNKNOWN_USER: Final = b"no matching entries in "  # the engine's error continues with "passwd file" or "group file"
 
 
 class ContainerTree(ListedTree):
@@ -95,6 +96,9 @@ class ContainerTree(ListedTree):
             while (message := await stream.read_out()) is not None:
                 text += message.data
         if (found := _WHO.fullmatch(text.decode("utf-8", "surrogateescape"))) is None:
+            if _UNKNOWN_USER in text:  # no retry can succeed
+                reason = f"its image has no user or group {self._user}: set 'user' to one that it has, or to a number"
+                raise ExecutionError(FailureClass.FAILURE, reason)
             raise self.broken(f"the user {self._user} could not be looked up: {text[:200].decode(errors='replace')}")
         return found[1] or "/"
 

@@ -1,4 +1,4 @@
-"""Tests that a container's files are read correctly, however the engine divides the supervisor's output."""
+"""Tests how a container's file tree handles divided, incomplete and unexpected output of the supervisor."""
 
 from collections import deque
 from collections.abc import Sequence
@@ -83,3 +83,10 @@ async def test_incomplete_contents_are_lost(output: bytes) -> None:
 async def test_read_in_a_full_container_reports_the_cause() -> None:
     with pytest.raises(ExecutionError, match="No space left on device"):
         await read_file((STDOUT, frame(SupervisorAnswer.ERROR, b"/.pistage/1: No space left on device")))
+
+
+async def test_unknown_user_is_a_failure_instead_of_an_engine_outage() -> None:
+    engine: Any = ScriptedEngine([(STDOUT, b"unable to find user node: no matching entries in passwd file\r\n")])
+    with pytest.raises(ExecutionError, match="its image has no user or group node") as caught:
+        await ContainerTree(engine, engine.opened, top="/", user="node").home()
+    assert caught.value.failure is FailureClass.FAILURE

@@ -133,8 +133,9 @@ def _critical_path(pistage: PushedPistage) -> dict[str, float]:
         ]
         until = _time_of(job["attempts"][0], "started_at")
     parts = defaultdict(float, {_PUSH: pistage.pushed_at - pistage.began_at})
-    # A poll may find the push before the webhook arrives.
-    delivered_at = min(pistage.site.receiver.delivered_at[pistage.project.name], created_at)
+    delivered_at = pistage.site.receiver.delivered_at.get(pistage.project.name, 0)
+    if not pistage.pushed_at < delivered_at < created_at:  # a poll has found the push, so all of the wait counts
+        delivered_at = pistage.pushed_at
     parts[_WEBHOOK] = delivered_at - pistage.pushed_at
     parts["until the run is created"] = created_at - delivered_at
     for name, seconds in phases:

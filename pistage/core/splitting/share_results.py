@@ -60,10 +60,12 @@ class ShareResults:
             self._add_earlier(self._earlier, counts, set(everything) - ran - self._time_s.keys())
         if self.obstacle:
             return ShareReport(times_ms=times_ms)
+        # A test that has failed and was then skipped is still flaky if a later attempt passes it.
+        unresolved = [name for name in (self._earlier.failures if self._earlier else ()) if name not in self._fixed]
         rerun = Rerun(
             failed=tuple(sorted(self._suspects | self._unfinished)),
             counts=tuple(counts),
-            failures=tuple(one.name for one in self.tests.failures),
+            failures=tuple(dict.fromkeys([*(one.name for one in self.tests.failures), *unresolved]))[:FAILURES_MAX],
             flaky=tuple(self.tests.flaky),
             inputs=inputs,
         )

@@ -127,6 +127,14 @@ def test_a_retry_repeats_what_a_failure_may_have_cut_short(time: str, inner: str
     assert rerun is not None and rerun.failed == repeated
 
 
+def test_a_failed_test_that_is_skipped_and_then_passes_is_flaky() -> None:
+    earlier, failure = None, "<failure/>"
+    for a, b in ((failure, failure), ("<skipped/>", failure), ("", "")):
+        results, report = read(PYTHON[:2], of_pytest(case("tests.test_a", a), case("tests.test_b", b)), earlier=earlier)
+        earlier = report.rerun
+    assert len(results.tests.flaky) == 2
+
+
 def test_an_inherited_test_repeats_both_the_file_that_defines_it_and_the_one_that_runs_it() -> None:
     inherited = case("tests.test_b.TestB", "<failure/>", 'file="tests/test_a.py"')
     rerun = read(PYTHON, of_pytest(case("tests.test_a"), case("tests.test_b"), inherited))[1].rerun

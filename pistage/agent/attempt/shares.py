@@ -64,7 +64,7 @@ def watching_runner(entry: JournalEntry, step: Step, output: StepOutput) -> Iter
     runner = RunnerOutput()
     output.on_output = runner.feed
     yield
-    summary = replace(runner.summary, tests=None) if output.has_gaps else runner.summary
+    summary = replace(runner.summary, tests=None) if output.has_gaps or output.is_cut_off else runner.summary
     entry.write(_SUMMARY, codec.to_jsonable(RunnerSummary, summary))
 
 

@@ -50,6 +50,7 @@ class StepOutput:
         self.on_output: Callable[[int, bytes], None] | None = None  # receives each stream's chunks, before masking
         self.commands = 0  # commands started or reattached so far
         self.is_cut_off = False  # the end of a command's output may be missing
+        self.has_gaps = False  # output is missing from the middle of any command, including earlier ones
         self._streams = {number: _Stream(StreamKey(attempt_id, step, number)) for number in (STDOUT, STDERR)}
         for stream in self._streams.values():
             outbox.open(stream.key, is_new=is_new)
@@ -57,11 +58,6 @@ class StepOutput:
     @property
     def keys(self) -> Iterable[StreamKey]:
         return [stream.key for stream in self._streams.values()]
-
-    @property
-    def has_gaps(self) -> bool:
-        """Return whether output of the current command may be missing."""
-        return self.is_cut_off or any(stream.gap_at >= 0 for stream in self._streams.values())
 
     def begin_part(self) -> None:
         """Prepare to capture the output of the step's next command, such as a retry or a hook, by resetting the byte
@@ -149,7 +145,7 @@ class StepOutput:
         target = self._streams[stream]
         async with target.lock:
             if target.gap_at < offset == target.taken:
-                target.gap_at = offset
+                target.gap_at, self.has_gaps = offset, True
                 # The gap is placed before any bytes that the masker is withholding, so that the stream is identical for
                 # an agent process that sees no gap.
                 self._outbox.note_gap(target.key, target.length, GapReason.ENGINE)

@@ -101,6 +101,15 @@ async def test_log_gap_is_recorded_once_at_the_right_offset_during_masking() -> 
     assert step.stdout.gaps == [(GapReason.ENGINE, 7, 0)]
 
 
+async def test_a_hook_does_not_hide_a_gap_in_the_output_of_the_command() -> None:
+    step = Step()
+    step.output.begin_part()
+    before = step.output.has_gaps
+    await step.output.note_gap(STDOUT, 0)
+    step.output.begin_part()
+    assert (before, step.output.has_gaps) == (False, True)
+
+
 async def test_bytes_skipped_by_the_engine_raise_an_error() -> None:
     step = Step()
     step.output.begin_part()

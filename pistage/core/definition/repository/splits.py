@@ -17,6 +17,7 @@ from pistage.core.plans.env_files import texts_in
 from pistage.core.plans.plan import Task
 from pistage.core.plans.runtime_expressions import LateKind, LateText, LateValue, Matrix
 from pistage.core.plans.splits import SPLIT_NUMBER, SPLIT_VARIABLE, Split
+from pistage.core.splitting.runner_commands import is_runner_command
 from pistage.core.values.nodes import MapNode, Node, SourcePosition
 from pistage.core.values.parameters import loads
 from pistage.value import replace
@@ -95,6 +96,17 @@ def _retried_step(task: Task, at: SourcePosition, report: DocumentReport) -> str
     elif len(readers) != 1:
         problem = f"needs exactly one command that reads ${SPLIT_VARIABLE}, and the task has {len(readers)}"
         hint = "name the variable once, in the command that writes the report"
+    elif not is_runner_command(readers[0].script or ""):
+        problem = f"needs a step whose only command passes ${SPLIT_VARIABLE} directly to pytest, Jest or gotestsum"
+        hint = (
+            f'write run: xargs pytest --junitxml=junit.xml <"${SPLIT_VARIABLE}" and move other commands to '
+            "other steps, or use 'retry: all'"
+        )
+    elif readers[0].reentry:
+        problem, hint = (
+            "cannot be used with 'reentry' in the step that runs the tests",
+            "remove it, or use 'retry: all'",
+        )
     else:
         return readers[0].id
     if task.skip_reason is None:

@@ -13,6 +13,7 @@ from pistage.agent.attempt.env_vars import step_environment
 from pistage.agent.attempt.step_tree import AttemptWalk
 from pistage.core.paths.filters import expression_of_list
 from pistage.core.plans.plan import Node, Step
+from tests.support.ci_simulator.generated.models import RUNNER
 from tests.support.ci_simulator.generated.program import StepInputs, read_inputs
 from tests.support.ci_simulator.stores import SimBlocks
 
@@ -42,7 +43,7 @@ class SimAttempt:
         env = step_environment(self._assign, step, "a", now_ms=0)
         context = self._assign.task.context_of(step)
         arguments = {one.name: one.value_in(env) or "" for one in step.build.args} if step.build else {}
-        script = step.script or arguments["WORDS"]
+        script = (step.script or arguments["WORDS"]).removeprefix(RUNNER)
         inputs = read_inputs(script, {**env, **arguments}, self._checkout, self._artifacts, image=context.image)
         self.steps[step.id] = replace(inputs, pull=context.pull or "", cache_key=step.cache.key if step.cache else "")
         if inputs.passes and step.id != self._flaky:

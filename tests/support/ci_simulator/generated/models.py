@@ -25,6 +25,8 @@ _OUTPUTS = {"stamp": {"default": ""}, "found": {"default": "no"}, "shards": {"ty
 
 Document = dict[str, Any]
 
+RUNNER = 'cat "$PISTAGE_SPLIT" | xargs pytest '  # precedes the words of a step that runs test files
+
 
 @dataclass(frozen=True)
 class GeneratedStep:
@@ -137,7 +139,7 @@ class GeneratedTask(TaskModel):
                 "jobs": self.split_jobs,
                 "retry": "failed" if self.reruns_failed else "all",
             }
-            keys["steps"][0]["env"] = {"FILES": "$PISTAGE_SPLIT"}
+            keys["steps"][0]["run"] = f"{RUNNER}{keys['steps'][0]['run']}"
         keys["reports"] = self.has_reports and {"junit": "junit.xml"}
         retry = {} if self.retries is None else {"retry": self.retries}
         return _present(keys) | retry | ({} if self.has_checkout else {"checkout": False})

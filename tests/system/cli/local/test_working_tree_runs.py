@@ -81,8 +81,18 @@ async def test_one_dev_cluster_serves_several_working_trees(tmp_path: Path) -> N
 
 async def test_a_retry_of_a_split_job_omits_passed_files_only_while_the_tree_is_unchanged(tmp_path: Path) -> None:
     tree = WorkingTree(tmp_path / "tree")
-    # The step imitates gotestsum. Each attempt fails in `bad`.
+    # The script imitates gotestsum. Each attempt fails in `bad`.
     # The second one edits a file of the working tree, and the third one adds one.
+    (runner := tmp_path / "gotestsum").write_text(f"""\
+#!/bin/sh
+echo "attempt $PISTAGE_ATTEMPT got $*."
+for file; do echo "<testcase file='$file'>$(cat $file)</testcase>"; done >cases
+echo "<testsuite time='1'>$(cat cases)</testsuite>" >junit.xml
+echo "DONE $# tests, 1 failure in 1.000s"
+case $PISTAGE_ATTEMPT in 2) echo >>{tree.directory}/t/good;; 3) touch {tree.directory}/t/new;; esac
+exit 1
+""")
+    runner.chmod(0o755)
     text = f"""\
 on: push
 tasks:
@@ -90,13 +100,7 @@ tasks:
     split: {{files: t, jobs: 1, retry: failed}}
     reports: {{junit: junit.xml}}
     retry: 3
-    run: |
-      files=$(xargs <"$PISTAGE_SPLIT"); echo "attempt $PISTAGE_ATTEMPT got $files."
-      for file in $files; do echo "<testcase file='$file'>$(cat $file)</testcase>"; done >cases
-      echo "<testsuite time='1'>$(cat cases)</testsuite>" >junit.xml
-      echo "DONE $(grep -c . cases) tests, 1 failure in 1.000s"
-      case $PISTAGE_ATTEMPT in 2) echo >>{tree.directory}/t/good;; 3) touch {tree.directory}/t/new;; esac
-      exit 1
+    run: xargs {runner} <"$PISTAGE_SPLIT"
 """
     tree.commit({".pistage/ci.yaml": text, "t/bad": "<failure/>"})
     (tree.directory / "t/good").touch()

@@ -202,20 +202,30 @@ async def test_a_retry_omits_the_files_that_xdist_has_finished(tmp_path: Path) -
         assert (run.shown["state"], (await last_attempt(run))[0]) == ("succeeded", ["tests/test_flaky.py"])
 
 
-async def test_a_retry_fails_if_a_later_command_of_the_step_has_missed_the_omitted_files(tmp_path: Path) -> None:
+async def test_a_retry_fails_if_a_later_command_of_a_wrapper_has_missed_the_omitted_files(tmp_path: Path) -> None:
     command = f'{sys.executable} -m pytest -q "$@"'
     script = f"{command} -k 'not slow' --junitxml=junit.xml && {command} -k slow\n"
-    text = with_pytest(tmp_path, 1).replace(f"{sys.executable} -m pytest -q --junitxml=junit.xml", "sh test.sh")
+    (wrapper := tmp_path / "pytest").write_text(f"#!/bin/sh\n{script}")
+    wrapper.chmod(0o755)
+    text = with_pytest(tmp_path, 1).replace(f"{sys.executable} -m pytest -q --junitxml=junit.xml", str(wrapper))
     files = {
         "tests/test_steady.py": f"{STEADY}def test_slow(): assert 0\n",
         "tests/test_flaky.py": f"{ONCE}assert 0\ndef test_slow(): pass\n",
     }
     async with a_site(tmp_path, text) as site:
-        run = await site.push(files | {"test.sh": script})
+        run = await site.push(files)
         assert run.shown["state"] == "failed"
         assert "the step has several test commands" in run.tasks["test:1"]["reason"]
         again = await run.retry(failed=True)
         assert "FAILED tests/test_steady.py::test_slow" in await again.get("logs")
+
+
+async def test_a_later_step_of_a_retry_gets_all_files(tmp_path: Path) -> None:
+    text = with_pytest(tmp_path, 1).replace("    run: ", "    steps:\n    - run: ") + "    - run: sh lint.sh\n"
+    async with a_site(tmp_path, text) as site:
+        run = await site.push(WITH_FLAKY | {"lint.sh": 'xargs echo linted <"$PISTAGE_SPLIT"'})
+        assert (await last_attempt(run))[0] == ["tests/test_flaky.py"]
+        assert "linted tests/test_flaky.py tests/test_steady.py" in await run.get("logs")
 
 
 async def test_a_retry_after_a_crash_runs_every_file_despite_a_committed_report(tmp_path: Path) -> None:

@@ -38,6 +38,10 @@ def test_a_split_task_is_a_matrix_for_its_settings_its_dependents_and_only() -> 
         ("split: {files: t, jobs: 2, retry: failed}, run: x $PISTAGE_SPLIT", "needs a test report"),
         (f"{NARROW}, run: make test", "the task has 0"),
         (f"{NARROW}, run: 'unit $PISTAGE_SPLIT && slow $PISTAGE_SPLIT'", "the task has 2"),
+        (f"{NARROW}, run: 'files=$(cat $PISTAGE_SPLIT); pytest $files && lint $files'", "whose only command"),
+        (f"{NARROW}, env: {{LIST: $PISTAGE_SPLIT}}, run: ./test.sh", "whose only command"),
+        (f"{NARROW}, command: [sh, -c, 'xargs ./test.sh <$PISTAGE_SPLIT']", "whose only command"),
+        (f"{NARROW}, run: 'xargs pytest <$PISTAGE_SPLIT', on: {{retry: 1, reentry: ./lint.sh}}", "with 'reentry'"),
     ],
     ids=lambda text: text[:40],
 )

@@ -25,10 +25,11 @@ _FORMS: Final = tuple(
         rf"(?:cat |tr '\\n' '\\0'~<)~{_LIST}~\|\s*{_WORDS}",
     )
 )
-#: Programs that run the rest of their arguments once, as a command.
+#: Programs that run the rest of their arguments once, as a command. `yarn jest`, `pnpm jest`, `pdm run` and
+#: `pipenv run` are absent, because they prefer a project's script of that name, which may have several commands.
 _LAUNCHER: Final = (
-    r"xargs|env|timeout|xvfb-run|python[\d.]*|pypy[\d.]*|node|npx|(?:npm|pnpm|yarn) exec|pnpm|yarn"
-    r"|(?:uv|poetry|pdm|pipenv|coverage|go) run|go tool"
+    r"xargs|env|timeout|xvfb-run|python[\d.]*|pypy[\d.]*|node|npx|(?:npm|pnpm|yarn) exec"
+    r"|(?:uv|poetry|coverage|go) run|go tool"
 )
 _DIRECTORY: Final = r"(?!-)(?:[^ =]*/)?"  # neither an option nor a variable
 _RUNS_TESTS: Final = re.compile(

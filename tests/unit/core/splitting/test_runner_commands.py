@@ -29,6 +29,7 @@ REFUSED = [
     f"RUNNER=bin/pytest xargs ./test.sh <{LIST}",
     f"xargs pytest \\\\\n./lint.sh <{LIST}",
     f"xargs npm test -- <{LIST}",
+    *(f"xargs {script} <{LIST}" for script in ("yarn jest", "pnpm jest", "pdm run pytest", "pipenv run pytest")),
     f"xargs vitest <{LIST}",
     f"xargs pytest-and-lint <{LIST}",
     f"xargs gotestsum --raw-command -- ./test.sh <{LIST}",

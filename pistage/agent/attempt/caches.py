@@ -6,7 +6,6 @@ Cache errors become warnings and never fail a step.
 from __future__ import annotations
 
 import asyncio
-import glob
 import hashlib
 import posixpath
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -15,6 +14,7 @@ from functools import partial
 from typing import Any, Final
 
 from pistage.agent.attempt.changing_files import store_when_stable
+from pistage.agent.attempt.foreign_mounts import StepMounts
 from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
 from pistage.agent.files.chunking import block_lengths
 from pistage.agent.files.transfers import FileTransfers, StoredBundle
@@ -22,7 +22,6 @@ from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
 from pistage.agent.runtimes.common.file_trees import ContentChunk, FileTree, display_path, fingerprint_of
 from pistage.agent.runtimes.common.linked_paths import LinkedTree, named_by, way_to
-from pistage.agent.runtimes.common.volumes import own_volumes
 from pistage.background import run_concurrently, run_in_thread
 from pistage.core.attempt_events import AttemptEvent, CacheStored
 from pistage.core.paths.selection import Selection
@@ -161,40 +160,13 @@ class _OtherPathsError(Exception):
     """A stored cache contains files outside the step's cache paths."""
 
 
-class _Mounts:
-    """The volumes and binds of a step's container, by their paths relative to its root."""
-
-    def __init__(self, assign: Assign, step: Step) -> None:
-        context = assign.task.context_of(step)
-        self.targets = {_relative(mount.target) for mount in context.mounts}
-        self._foreign = self.targets - set(map(_relative, own_volumes(assign, context)))
-
-    async def resolve(self, tree: FileTree) -> None:
-        """Add the real paths of the mounts, because an engine follows symbolic links in a mount's target."""
-        if self._foreign:
-            await (linked := LinkedTree(tree)).follow(self.targets)
-            self.targets |= set(map(linked.real_path, self.targets))
-            self._foreign |= set(map(linked.real_path, self._foreign))
-
-    def left_out(self, starts: Sequence[str]) -> list[str]:
-        """Return patterns for the mounts below the cache paths `starts` that are neither saved nor restored.
-
-        These are binds, external volumes and read-only volumes, unless a cache path leads into them. Their files may be
-        credentials, or newer than the cache.
-        """
-        named = {part for start in starts for part in way_to(start)}
-        return sorted(
-            glob.escape(target) for target in self._foreign - named if not {"", *way_to(target)}.isdisjoint(starts)
-        )
-
-
 class _Places(LinkedTree):
     """Reads and writes the files that a step caches, as selected by the paths in its `cache` key.
 
     Paths under `~/` are stored with that prefix, so they are restored into the home directory wherever it is.
     """
 
-    def __init__(self, step: Step, tree: FileTree, home: str, mounts: _Mounts) -> None:
+    def __init__(self, step: Step, tree: FileTree, home: str, mounts: StepMounts) -> None:
         super().__init__(tree)
         assert step.cache is not None, "the step must have a cache"
         #: The fingerprint of the files that `write` has restored.
@@ -222,7 +194,7 @@ class _Places(LinkedTree):
         default home directory of `tree` is used.
         """
         assert step.cache is not None, "the step must have a cache"
-        await (mounts := _Mounts(assign, step)).resolve(tree)
+        await (mounts := StepMounts(assign, step)).resolve(tree)
         if home:
             return cls(step, tree, posixpath.normpath(posixpath.join(step.workdir, home)), mounts)
         is_needed = any(path.startswith(f"{_HOME}/") for path in (*step.cache.paths, *step.cache.files))
@@ -300,10 +272,6 @@ class _Places(LinkedTree):
             async for piece in contents:
                 await asyncio.to_thread(digest.update, piece)
         return digest.hexdigest()
-
-
-def _relative(path: str) -> str:
-    return posixpath.normpath(path).strip("/")
 
 
 def _bytes(path: str) -> bytes:

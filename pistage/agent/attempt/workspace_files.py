@@ -14,9 +14,11 @@ from typing import Any, Final
 from pistage.agent.attempt import results
 from pistage.agent.attempt.cancellation import StopController, StoppedError
 from pistage.agent.attempt.changing_files import store_when_stable
+from pistage.agent.attempt.foreign_mounts import StepMounts
 from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
 from pistage.agent.files.transfers import FileTransfers
 from pistage.agent.journal.entries import JournalEntry
+from pistage.agent.runtimes.common.containers import WORKSPACE
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
 from pistage.agent.runtimes.common.file_trees import FileTree, display_path
 from pistage.agent.runtimes.common.linked_paths import LinkedTree
@@ -241,13 +243,14 @@ class WorkspaceFiles:
         self._seen[artifact.name] = entries
         self._sizes[artifact.name] = {entry.path: entry.size for entry in entries}
 
-    async def _found(self, artifact: Artifact, tree: FileTree) -> tuple[list[BundleEntry], str]:
+    async def _found(self, artifact: Artifact, tree: LinkedTree) -> tuple[list[BundleEntry], str]:
         """Find the files that match an artifact's paths, and return them with the artifact's root directory.
 
         Special files, such as sockets, and links that point outside the artifact are omitted with a warning.
         """
         found = await tree.find(Selection(artifact.paths, artifact.exclude))
         top = artifact_root(artifact.paths, found.entries)
+        found = replace(found, entries=await self._without_mounts(artifact, tree, found.entries))
         kept, lost = [], []
         # Use only the plan to decide whether the checkout may have been made writable for other users. Whether that
         # really happened depends on which images the agent had.
@@ -266,6 +269,23 @@ class WorkspaceFiles:
             others = abbreviate_names([display_path(path) for path in found.others])
             self._remarks.add(f"artifact {artifact.name} omits special files, such as sockets and pipes: {others}")
         return kept, top
+
+    async def _without_mounts(
+        self, artifact: Artifact, tree: LinkedTree, entries: Sequence[BundleEntry]
+    ) -> Sequence[BundleEntry]:
+        """Remove the entries in mounts that the artifact's paths do not name, with a warning."""
+        mounts = StepMounts(self._assign, self._assign.task.first_step(), WORKSPACE)
+        await mounts.resolve(tree)
+        if not (patterns := mounts.left_out([tree.real_path(start) for start in Selection(artifact.paths).starts])):
+            return entries
+        mounted = Selection(patterns)
+        omitted = {entry.path: entry for entry in entries if mounted.takes(tree.real_path(entry.path))}
+        if files := [display_path(path) for path, entry in omitted.items() if entry.size]:
+            self._remarks.add(
+                f"artifact {artifact.name} omits mounted files: {abbreviate_names(files)}; "
+                "add the mount to its `paths` or `exclude`"
+            )
+        return [entry for entry in entries if entry.path not in omitted]
 
 
 def in_checkpoint(last: Mapping[str, int], file: BundleEntry, sizes: Sequence[int]) -> BundleEntry | None:

@@ -453,3 +453,22 @@ async def test_bind_whose_target_is_behind_a_link_is_not_saved(master: FakeMaste
     end = await master.run(task(link, fill, contexts=contexts, shares_workspace=True))
     assert master.stdout(end.attempt_id, "2") == b"secret"
     assert [set(master.files.contents(stored.bundle)) for stored in caches(master)] == [{"workspace/real/z"}]
+
+
+@pytest.mark.parametrize(
+    ("paths", "expected"),
+    [(("out",), {"z"}), (("link",), {"z"}), ((".",), {"out/z"}), (("out", "out/keys"), {"z", "keys/token"})],
+)
+async def test_artifact_omits_a_bind_unless_a_path_names_it(
+    master: FakeMaster, bound: Path, request: pytest.FixtureRequest, paths: tuple[str, ...], expected: set[str]
+) -> None:
+    (bound / "token").write_text("secret")
+    mount = Mount(kind="bind", source=str(bound), target="/workspace/out/keys", is_read_only=True)
+    step = script("cd /workspace; ln -s out link; echo z >out/z")
+    contexts = (Context(id=step.context, image="busybox", mounts=(mount,)),)
+    artifacts = (Artifact(name="out", paths=paths),)
+    end = await master.run(task(step, contexts=contexts, artifacts=artifacts, shares_workspace=True))
+    stored = master.artifacts_of(end.attempt_id)["out"]
+    sees_binds = request.node.callspec.params["agent"] != "sandbox"
+    assert set(master.files.contents(stored.bundle)) == (expected if sees_binds else expected - {"keys/token"})
+    assert any("omits mounted files" in note for note in end.notes) == (sees_binds and len(paths) == 1)

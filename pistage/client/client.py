@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
     from pistage.api_types.cluster import Agent, AgentToken, FleetDemand, LoginLink, Queue
     from pistage.api_types.common import Page
+    from pistage.api_types.problems import RunProblems
     from pistage.api_types.runs import Retention, Run, Why
     from pistage.client.artifacts import SavedArtifact
     from pistage.client.logs import Output
@@ -306,6 +307,10 @@ class Client(
     async def fetch_test_reports(self, run: str) -> Page:
         """Fetch the summaries of a run's test and coverage reports, one for each attempt that has reports."""
         return await self._page(f"{_run_path(run)}/tests", {})
+
+    async def fetch_problems(self, run: str) -> RunProblems:
+        """Fetch the failed tests and the annotations of a run, errors first."""
+        return cast("RunProblems", await self._get(f"{_run_path(run)}/problems"))
 
     async def save_artifact(self, run: str, task: str, name: str, into: Path) -> SavedArtifact:
         """Download an artifact into the directory `into`, never writing outside it. Resumes after connection errors."""

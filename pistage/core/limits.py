@@ -265,6 +265,7 @@ ARTIFACT_PATTERNS_MAX: Final = 100  # per artifact, cache or report
 REPORT_FILES_MAX: Final = 10_000  # per attempt and report type; Maven writes one file per class
 REPORT_FILES_BYTES_MAX: Final = 256 * MIB  # per report type; parsing this much takes a few seconds
 REPORT_BYTES_MAX: Final = 64 * KIB  # size of the stored summary of an attempt's test reports
+RUN_PROBLEMS_MAX: Final = 200  # annotations and failed tests of a run in one API response
 SPLIT_FILES_MAX: Final = 20_000  # per task with `split`; their durations then take 500 KB
 SPLIT_JOBS_MAX: Final = 200
 SPLIT_UNUSED_S: Final = 90 * 86_400  # durations and partitions are deleted once no run has renewed them for this long

@@ -119,6 +119,7 @@ _ROUTES: Final[dict[str, FieldFilter | None]] = {
     "statistics": _page_of(_PIPELINE),
     "statistics/{name}": _PIPELINE,
     "runs/{id}/tests": _page_of(_only("task attempt summary")),
+    "runs/{id}/problems": _only("omitted", items=_only("task step severity message title file line test url")),
     "runs/{id}/artifacts": _page_of(_only("task name files size stored_at kept_until sha256")),
     "runs/{id}/artifacts/{task}/{artifact}": None,
     "runs/{id}/artifacts/{task}/{artifact}/{path}": None,

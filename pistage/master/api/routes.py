@@ -61,6 +61,7 @@ from pistage.master.api.runs.actions import ActionHandlers
 from pistage.master.api.runs.approvals import ApprovalHandlers
 from pistage.master.api.runs.events import EventHandlers
 from pistage.master.api.runs.holds import HoldHandlers
+from pistage.master.api.runs.problems import ProblemHandlers
 from pistage.master.api.runs.retention import RetentionHandlers
 from pistage.master.api.runs.routes import RunHandlers
 from pistage.master.api.runs.shells import ShellHandlers
@@ -94,7 +95,7 @@ class OpenApiHandlers(Frozen):
 
 #: All route classes, grouped by their heading in the manual.
 ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
-    "Runs": (RunHandlers, WhyHandlers, HoldHandlers, SourceHandlers),
+    "Runs": (RunHandlers, WhyHandlers, ProblemHandlers, HoldHandlers, SourceHandlers),
     "Shells": (ShellHandlers,),
     "Statistics": (StatisticsHandlers,),
     "Approvals": (ApprovalHandlers,),

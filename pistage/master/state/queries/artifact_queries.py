@@ -61,6 +61,8 @@ FROM task JOIN test_report
 JOIN attempt ON attempt.id = test_report.attempt_id
 WHERE task.run_id = ? ORDER BY task.position, attempt.number
 """
+#: The parts of an attempt's report that describe tests and coverage. Its other parts have routes of their own.
+_TEST_KEYS: Final = frozenset({"tests", "slowest", "failures", "flaky", "coverage", "notes", "split"})
 _COUNTS: Final = f"""
 SELECT task.name AS task, json_extract(test_report.summary, '$.tests') AS counts
 FROM task JOIN test_report
@@ -110,7 +112,9 @@ async def test_reports(snapshot: Snapshot, run_id: str) -> list[TestReport]:
     found: list[TestReport] = []
     for row in await snapshot.rows(_REPORTS, (run_id,)):
         earlier = [one["summary"] for one in found if one["task"] == row["task"]]
-        summary = json.loads(row["summary"])
+        summary = {key: value for key, value in json.loads(row["summary"]).items() if key in _TEST_KEYS}
+        if not summary:
+            continue
         if repeated := passed_on_repeat(earlier, summary):
             summary["flaky"] = list(dict.fromkeys([*summary.get("flaky", ()), *repeated]))
         found.append({"task": row["task"], "attempt": row["attempt"], "summary": summary})

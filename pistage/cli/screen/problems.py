@@ -1,0 +1,37 @@
+"""Formats the problems of a run for the terminal, as `file:line: severity: message (task)`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+from pistage.cli.screen import terminal
+
+if TYPE_CHECKING:
+    from pistage.api_types.problems import Problem, RunProblems
+
+_SHOWN_MAX: Final = 10
+_TEXT_WIDTH_MAX: Final = 200
+_COLORS: Final = {"error": "red", "warning": "yellow"}
+
+
+def problem_lines(problems: RunProblems, *, shown_max: int = _SHOWN_MAX) -> Iterator[str]:
+    """Yield a line for each of the first problems, and one that counts the others. The lines are safe to print."""
+    items = problems["items"]
+    yield from map(_line, items[:shown_max])
+    if more := len(items[shown_max:]) + problems.get("omitted", 0):
+        yield f"and {more:,} more problem{'s' * (more != 1)}"
+
+
+def _line(problem: Problem) -> str:
+    # Editors and terminals recognize the prefix `file:line:`.
+    place = "".join(f"{part}:" for part in (problem["file"], problem["line"]) if part) if problem["file"] else ""
+    kind = "failed test" if problem["test"] else problem["severity"]
+    text = terminal.one_line(": ".join(filter(None, (problem["test"], problem["title"], problem["message"]))))
+    parts = (
+        terminal.one_line(place),
+        terminal.styled(f"{terminal.one_line(kind)}:", fg=_COLORS.get(problem["severity"])),
+        terminal.truncate_to_width(text, _TEXT_WIDTH_MAX),
+        f"({terminal.one_line(problem['task'])})",
+    )
+    return " ".join(filter(None, parts))

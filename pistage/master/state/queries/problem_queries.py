@@ -1,0 +1,69 @@
+"""Queries for the problems of a run: annotations that steps printed, and failed tests."""
+
+from __future__ import annotations
+
+import json
+from sqlite3 import Row
+from typing import Final
+
+from pistage.api_types.problems import Problem, RunProblems
+from pistage.core import limits
+from pistage.core.machine.runs.matrix import ORIGINAL_TASK
+from pistage.core.repositories.file_links import file_url
+from pistage.core.repositories.settings import ForgeKind
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.history_queries import reads_details
+
+_OF_LATEST_ATTEMPTS: Final = f"""
+FROM task CROSS JOIN test_report ON (test_report.run_id, test_report.position) = {ORIGINAL_TASK}
+AND test_report.attempt_id = (
+  SELECT id FROM attempt WHERE (attempt.run_id, attempt.position) = {ORIGINAL_TASK} ORDER BY number DESC LIMIT 1)
+"""
+_TOTAL: Final = f"""
+SELECT TOTAL(json_extract(summary, '$.tests.failed')) + TOTAL(json_extract(summary, '$.annotations.count'))
+{_OF_LATEST_ATTEMPTS} WHERE task.run_id = ?
+"""
+_FIRST: Final = f"""
+SELECT task.name AS task, json_remove(item.value, '$.text') AS item {_OF_LATEST_ATTEMPTS}
+CROSS JOIN json_each('["$.failures", "$.annotations.items"]') AS list
+CROSS JOIN json_each(summary, list.value) AS item WHERE task.run_id = ?
+ORDER BY CASE json_extract(item.value, '$.severity') WHEN 'notice' THEN 2 WHEN 'warning' THEN 1 ELSE 0 END,
+  task.state != 'failed', task.position, list.key, item.key
+LIMIT {limits.RUN_PROBLEMS_MAX}
+"""
+_COMMIT: Final = """
+SELECT json_extract(forge.spec, '$.kind') AS kind, json_extract(run.plan, '$.git.url') AS url, run.git_commit
+FROM run JOIN repository ON repository.id = run.repository_id
+JOIN forge ON (forge.project, forge.name) = (repository.project, repository.forge)
+WHERE run.id = ? AND json_valid(run.plan)
+"""
+
+
+@reads_details
+async def run_problems(snapshot: Snapshot, run_id: str) -> RunProblems:
+    """Return the problems in the latest attempt of each task, and the number of those that exceed a limit.
+
+    Errors come first, then warnings, then notices. Within each severity, failed tasks come first.
+    """
+    rows = await snapshot.rows(_FIRST, (run_id,))
+    commit = await snapshot.row(_COMMIT, (run_id,)) if rows else None
+    total = int(await snapshot.value(_TOTAL, (run_id,)))
+    return {"items": [_problem(row, commit) for row in rows], "omitted": max(0, total - len(rows))}
+
+
+def _problem(row: Row, commit: Row | None) -> Problem:
+    item = json.loads(row["item"])
+    file, line, url = item.get("file") or None, item.get("line"), None
+    if file and commit is not None:
+        url = file_url(ForgeKind(commit["kind"]), commit["url"] or "", commit["git_commit"], file, line)
+    return {
+        "task": row["task"],
+        "step": item.get("step"),
+        "severity": item.get("severity", "error"),
+        "message": item.get("message", ""),
+        "title": item.get("title", ""),
+        "file": file,
+        "line": line,
+        "test": item.get("name"),
+        "url": url,
+    }

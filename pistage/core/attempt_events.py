@@ -17,7 +17,7 @@ from pistage.core.model import Count, HoldOutcome, Instant, Result, State, Strea
 from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.plans.splits import ShareReport
 from pistage.core.usage import StepUsage
-from pistage.value import Tagged
+from pistage.value import Frozen, Tagged
 
 # Agents' reports are validated before they are proposed, because a command in the Raft log that cannot be applied would
 # stop the master at every start. The events check the following types when they are created or decoded.
@@ -158,6 +158,19 @@ class StepFinished(Tagged, tag="step_finished"):
         _check_ended(self.result)
 
 
+class WrittenSummary(Frozen):
+    """The Markdown that an attempt's steps wrote to $PISTAGE_SUMMARY, with secrets masked."""
+
+    markdown: str
+    is_truncated: bool = False
+
+    def within(self, bytes_max: int) -> WrittenSummary:
+        """Return the summary, truncated between two characters if it is too long."""
+        if len(encoded := self.markdown.encode()) <= bytes_max:
+            return self
+        return WrittenSummary(markdown=encoded[:bytes_max].decode(errors="ignore"), is_truncated=True)
+
+
 class Finished(Tagged, tag="finished"):
     """Event: the attempt finished, and the agent has verified that its processes are gone."""
 
@@ -174,6 +187,7 @@ class Finished(Tagged, tag="finished"):
     is_returned: Annotated[bool, Since(5)] = False
     phases: Annotated[ReportedPhases, Since(6)] = ()
     share: Annotated[ShareReport | None, Since(6)] = None  # set for a job with `split` whose reports were read
+    summary: Annotated[WrittenSummary | None, Since(6)] = None
 
     def __post_init__(self) -> None:
         _check_ended(self.result)

@@ -35,6 +35,7 @@ ADDED[6] |= {"scheduled.cron", "scheduled.day", "fires.is_covered", "backfill.st
 ADDED[6] |= {"plan.warnings", "plans.warnings", "plan.must_run_steps", "plans.must_run_steps"}
 ADDED[6] |= {"files.keeps_paths"}
 ADDED[6] |= {"events[step_started].phases", "events[finished].phases"}
+ADDED[6] |= {"events[finished].summary"}
 ADDED[6] |= {"tasks.split", "matrix.split_jobs", "resolutions.partitions"}
 ADDED[6] |= {"events[finished].share", "retry_run.reruns_failed"}
 ADDED[6] |= {"fingerprints.selecting", "fingerprint.selecting", "fingerprints.has_changed", "fingerprint.has_changed"}

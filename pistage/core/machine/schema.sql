@@ -670,6 +670,18 @@ CREATE TABLE test_report (
 );
 CREATE INDEX test_report_by_run ON test_report (run_id, position);
 
+-- The Markdown that each task last wrote to $PISTAGE_SUMMARY. `size` is in bytes.
+CREATE TABLE task_summary (
+  run_id TEXT NOT NULL,
+  position INTEGER NOT NULL,
+  attempt_id TEXT NOT NULL,
+  size INTEGER NOT NULL,
+  is_truncated INTEGER NOT NULL,
+  markdown TEXT NOT NULL,
+  PRIMARY KEY (run_id, position)
+);
+CREATE INDEX task_summary_sizes ON task_summary (run_id, size, position);
+
 CREATE TABLE agent (
   id TEXT PRIMARY KEY,
   name TEXT NOT NULL,

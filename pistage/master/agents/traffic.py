@@ -169,6 +169,7 @@ class SessionTraffic:
             own = tuple([await self._checked_return(one) for one in report.events if one.attempt_id not in foreign])
             if self._replica.command_version < versions.PHASES_SINCE:
                 own = tuple(replace(one, phases=()) if isinstance(one, StepStarted | Finished) else one for one in own)
+                own = tuple(replace(one, summary=None) if isinstance(one, Finished) else one for one in own)
             refused = list(foreign)
             digests: tuple[tuple[str, str, str], ...] = ()
             if self._session.invited is not None and self._own_files is not None:

@@ -120,6 +120,7 @@ _ROUTES: Final[dict[str, FieldFilter | None]] = {
     "statistics/{name}": _PIPELINE,
     "runs/{id}/tests": _page_of(_only("task attempt summary")),
     "runs/{id}/problems": _only("omitted", items=_only("task step severity message title file line test url")),
+    "runs/{id}/summaries": _page_of(_only("task markdown is_truncated is_reused blocks")),
     "runs/{id}/artifacts": _page_of(_only("task name files size stored_at kept_until sha256")),
     "runs/{id}/artifacts/{task}/{artifact}": None,
     "runs/{id}/artifacts/{task}/{artifact}/{path}": None,

@@ -67,6 +67,7 @@ from pistage.master.api.runs.routes import RunHandlers
 from pistage.master.api.runs.shells import ShellHandlers
 from pistage.master.api.runs.sources import SourceHandlers
 from pistage.master.api.runs.statistics import StatisticsHandlers
+from pistage.master.api.runs.summaries import SummaryHandlers
 from pistage.master.api.runs.why import WhyHandlers
 from pistage.master.api.socket_relay import socket_at_leader
 from pistage.master.api.triggers.afters import AfterHandlers
@@ -95,7 +96,7 @@ class OpenApiHandlers(Frozen):
 
 #: All route classes, grouped by their heading in the manual.
 ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
-    "Runs": (RunHandlers, WhyHandlers, ProblemHandlers, HoldHandlers, SourceHandlers),
+    "Runs": (RunHandlers, WhyHandlers, ProblemHandlers, HoldHandlers, SourceHandlers, SummaryHandlers),
     "Shells": (ShellHandlers,),
     "Statistics": (StatisticsHandlers,),
     "Approvals": (ApprovalHandlers,),

@@ -36,6 +36,7 @@ DETAILS_BYTES: Final = f"""
 (LENGTH(run.source)
  + (SELECT TOTAL(LENGTH(spec) + LENGTH(needs) + LENGTH(demand)) FROM task WHERE run_id = run.id)
  + (SELECT TOTAL(LENGTH(late) + LENGTH(outputs)) FROM task_values WHERE run_id = run.id)
+ + (SELECT TOTAL(size) FROM task_summary WHERE run_id = run.id)
  + (SELECT TOTAL(LENGTH(summary)) FROM test_report WHERE run_id = run.id)
  + (SELECT COUNT(*) * {_EVENT_BYTES} FROM (
       SELECT 1 FROM event WHERE run_id = run.id LIMIT {limits.COMPACTED_BYTES_MAX // _EVENT_BYTES + 1})))

@@ -22,6 +22,7 @@ from pistage.core.plans.secrets import GIVEN_NAME
 TABLES: Final = {
     "task": ("run_id = ?", "position"),
     "task_values": ("run_id = ?", "position"),
+    "task_summary": ("run_id = ?", "position"),
     "step": ("attempt_id IN (SELECT id FROM attempt WHERE run_id = ?)", "attempt_id, id"),
     "attempt": ("run_id = ?", "id"),
     "event": ("run_id = ?", "id"),

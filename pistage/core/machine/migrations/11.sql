@@ -235,6 +235,16 @@ CREATE INDEX run_of_branch_or_tag ON run (project, name, id)
 CREATE INDEX deployment_by_pipeline ON deployment (project, environment, scope, pipeline);
 ALTER TABLE head ADD COLUMN created_at INTEGER;
 ALTER TABLE head ADD COLUMN may_have_caches INTEGER NOT NULL DEFAULT 1;
+CREATE TABLE task_summary (
+  run_id TEXT NOT NULL,
+  position INTEGER NOT NULL,
+  attempt_id TEXT NOT NULL,
+  size INTEGER NOT NULL,
+  is_truncated INTEGER NOT NULL,
+  markdown TEXT NOT NULL,
+  PRIMARY KEY (run_id, position)
+);
+CREATE INDEX task_summary_sizes ON task_summary (run_id, size, position);
 ALTER TABLE token ADD COLUMN scope TEXT;
 CREATE TABLE failing_notice (
   project TEXT NOT NULL,

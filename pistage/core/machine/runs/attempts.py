@@ -25,6 +25,7 @@ from pistage.core.machine.runs import (
     queued_tasks,
     splits,
     states,
+    summaries,
 )
 from pistage.core.machine.runs import matrix as legs
 from pistage.core.machine.runs.cancellation import CANCEL_REASON
@@ -203,6 +204,8 @@ def _finish(tx: Transaction, event: c.Finished, run_id: str, task: str) -> None:
     _add_phases(tx, event)
     if event.reports:
         tx.db.execute(_KEEP_REPORT, (event.reports, event.attempt_id))
+    if event.summary is not None:
+        summaries.store(tx, event.attempt_id, event.summary)
     if event.share is not None:
         splits.note_report(tx, event.attempt_id, event.share)
     end(

@@ -35,6 +35,7 @@ OTHER_COMMANDS = """
 OTHER_TABLES = """
     meta master former_user login login_link data_key request pipeline removed_project project_stored audit
     untrusted_stored deployment
+    task_summary
     run task run_count task_count task_values task_key approval attempt step hold artifact cache test_report event
     last_pass compaction_backlog compacted_run definition kept_task split_timing split_partition
     time_result time_follower former_schedule backfill run_total retained_total

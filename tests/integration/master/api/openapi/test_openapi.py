@@ -218,6 +218,7 @@ async def look_at_artifacts(api: CheckedApi) -> None:
     for path in (f"{run}/artifacts", f"{run}/tests", artifact, f"{artifact}?as=tar", f"{artifact}?as=content"):
         await ask(api, "GET", path)
     await ask(api, "GET", f"{run}/problems")
+    await ask(api, "GET", f"{run}/summaries?blocks=1")
     await ask(api, "GET", f"{artifact}/index.html", headers={"Range": "bytes=1-2"})
     async with api.session.get(f"{api.url}{artifact}?view=1", allow_redirects=False) as answer:
         await ask(api, "GET", answer.headers["Location"] + "index.html")

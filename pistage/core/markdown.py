@@ -1,0 +1,267 @@
+"""Parses untrusted Markdown into a tree of harmless elements, and writes such a tree as inert Markdown.
+
+The tree has only the elements of `_TAGS`, code and links. The console builds DOM nodes from it, and the terminal and
+pull request comments show it as Markdown again. Nothing passes the source text on to another parser.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+from typing import Final, NotRequired, TypedDict
+
+from markdown_it import MarkdownIt
+from markdown_it.token import Token
+
+
+class MarkdownElement(TypedDict):
+    """An element, named like its HTML counterpart. `pre`, `code` and `a` have a single string as their child."""
+
+    tag: str
+    children: list[MarkdownElement | str]
+    href: NotRequired[str]  # of `a`: an http, https or mailto URL
+    start: NotRequired[int]  # of `ol`
+    align: NotRequired[str]  # of `th` and `td`
+    language: NotRequired[str]  # of `pre`
+
+
+MarkdownNode = MarkdownElement | str
+
+_TAGS: Final = frozenset(re.findall(r"\w+", "p h1 h2 h3 h4 h5 h6 blockquote ul ol li table tr th td strong em s"))
+_MARKERS: Final = {"strong": "**", "em": "*", "s": "~~"}
+#: Providers render some languages, such as `mermaid` and `suggestion`, so only these are passed on.
+_LANGUAGES: Final = frozenset({"console", "diff", "go", "hcl", "js", "json", "python", "sh", "sql", "text", "yaml"})
+# Short rows are padded and link references are copied, so both could make the tree quadratic in the size of the text.
+_CELLS_MAX: Final = 100_000
+_LINK_CHARS_MAX: Final = 256 * 1024
+_DELIMITER_ROW: Final = re.compile(r"^[-|:> \t]+$", re.MULTILINE)
+_SAFE_URL: Final = re.compile(r"(https?://|mailto:)[!-~]+", re.IGNORECASE | re.ASCII)
+_CONTROL: Final = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+#: What plain text may contain: HTML tags that end a line, other common tags, comments, and bare URLs.
+_IN_TEXT: Final = re.compile(
+    r"(?P<br><br ?/?>|</(?:summary|p|div|h[1-6]|li|tr|pre)>)|(?P<cell></t[dh]>)|<!--[^<>]*-->"
+    r"|</?(?:details|summary|p|div|h[1-6]|[uo]l|li|table|t[rdh]|thead|tbody|pre|code|b|i|em|strong|su[bp]|kbd)"
+    r"(?: [^<>]*)?>|(?P<url>https?://[^\s<>\"]*[\w/=])"
+)
+#: An invisible character that keeps providers and bots from recognizing a mention, a reference or a command.
+_JOINER: Final = "\u2060"
+_REFERENCE: Final = re.compile(r"(@|[#!~%&$](?=\S)(?![#!~%&$])|[#!~%&$]$|GH-)", re.IGNORECASE)
+_ACTIVE_IN_CODE: Final = re.compile(r"((?<![A-Za-z0-9])@|^[^\S\n]*/(?=[\w-]+(?:\s|$)))", re.MULTILINE)
+_SYNTAX: Final = re.compile(r"[\\`*_\[\]<>&~|$#!{]|:(?=//)|(?<=www)\.", re.IGNORECASE)
+_STARTS_BLOCK: Final = re.compile(r"^(\d+(?=[.)])|(?=[-+=:]))")
+
+
+def parse_markdown(text: str) -> list[MarkdownNode]:
+    """Parse CommonMark with GitHub's tables and strikethrough, and return its blocks.
+
+    An image becomes a link. Common HTML tags such as `<details>` are dropped and their content is kept. All other
+    HTML stays text. Control characters are replaced.
+    """
+    text = _CONTROL.sub("\ufffd", re.sub(r"\r\n?", "\n", text))
+    columns = max((row.count("|") for row in _DELIMITER_ROW.findall(text)), default=0)
+    parser = MarkdownIt("commonmark", {"html": False}).enable("strikethrough").disable("text_join")
+    if columns * text.count("\n") <= _CELLS_MAX:
+        parser.enable("table")
+    builder = _TreeBuilder(parser)
+    builder.add(parser.parse(text))
+    return builder.open[0]["children"]
+
+
+def inert_markdown(text: str) -> str:
+    """Rewrite Markdown so that it looks the same at a Git provider, but has no effect there.
+
+    The result has no HTML, image, mention, issue reference or slash command. It closes every block that it opens, so
+    text may follow after a blank line. Escapes make it longer than `text`, and cutting it voids these promises.
+    """
+    return _blocks(parse_markdown(text))
+
+
+def text_in(node: MarkdownNode) -> str:
+    """Return the text of a node without its formatting."""
+    if isinstance(node, str):
+        return node
+    return " " if node["tag"] == "br" else "".join(map(text_in, node["children"]))
+
+
+def elements_in(nodes: Sequence[MarkdownNode]) -> list[MarkdownElement]:
+    """Return the elements among `nodes`, such as the items of a list or the rows of a table."""
+    return [node for node in nodes if not isinstance(node, str)]
+
+
+class _TreeBuilder:
+    """Turns markdown-it's tokens into a tree. An element that is not allowed is replaced with its content."""
+
+    def __init__(self, parser: MarkdownIt) -> None:
+        self.open = [MarkdownElement(tag="", children=[])]
+        self._parser = parser
+        self._inline: list[str] = []  # the tags of the open emphases and links
+        self._link_chars = 0
+
+    def add(self, tokens: Sequence[Token]) -> None:
+        for token in tokens:
+            if token.nesting > 0:
+                self._enter(token)
+            elif token.nesting < 0:
+                self._leave(token)
+            elif token.type == "inline":
+                self.add(token.children or ())
+            else:
+                self.open[-1]["children"] += self._leaves(token)
+
+    def _enter(self, token: Token) -> None:
+        element = MarkdownElement(tag=token.tag, children=[])
+        if token.tag == "a":
+            element["href"] = str(token.attrs["href"])
+        elif token.tag == "ol":
+            element["start"] = int(token.attrs.get("start", 1))
+        elif "style" in token.attrs:
+            element["align"] = str(token.attrs["style"]).removeprefix("text-align:")
+        # The parser does not limit how deeply emphasis nests, so an emphasis inside its like is merged into it.
+        is_repeated = token.tag in _MARKERS and token.tag in self._inline
+        if token.tag in {*_TAGS, "a"} and not is_repeated:
+            self._inline += [token.tag] if token.tag in {*_MARKERS, "a"} else []
+            self.open.append(element)
+        else:
+            self.open.append(self.open[-1])
+
+    def _leave(self, token: Token) -> None:
+        if (element := self.open.pop()) is self.open[-1]:
+            return
+        if token.tag in self._inline:
+            self._inline.remove(token.tag)
+        if token.tag == "p":
+            _strip_breaks(element["children"])
+        if token.tag == "a":
+            self.open[-1]["children"].append(self._link(element["href"], text_in(element)))
+        elif element["children"] or token.tag != "p":
+            self.open[-1]["children"].append(element)
+
+    def _leaves(self, token: Token) -> Iterator[MarkdownNode]:
+        content = _CONTROL.sub("\ufffd", token.content)  # entities can encode control characters
+        match token.type:
+            case "fence" | "code_block":
+                language = token.info.strip() if token.info.strip() in _LANGUAGES else ""
+                yield MarkdownElement(tag="pre", children=[content.removesuffix("\n")], language=language)
+            case "code_inline":
+                yield MarkdownElement(tag="code", children=[content])
+            case "softbreak" | "hardbreak" | "hr":
+                yield MarkdownElement(tag=token.tag, children=[])
+            case "image":
+                yield self._link(str(token.attrs["src"]), content.replace("\n", " ") or "image")
+            case "text":
+                yield from self._text(content)
+            case _:
+                yield content.replace("\n", " ")
+
+    def _text(self, text: str) -> Iterator[MarkdownNode]:
+        done = 0
+        for found in _IN_TEXT.finditer(text):
+            yield from filter(None, [text[done : found.start()], found["cell"] and " "])
+            done = found.end()
+            if found["br"]:
+                yield MarkdownElement(tag="br", children=[])
+            elif url := found["url"]:
+                yield self._link(self._parser.normalizeLink(url), url)
+        yield from filter(None, [text[done:]])
+
+    def _link(self, url: str, text: str) -> MarkdownNode:
+        self._link_chars += len(url)
+        if self._link_chars > _LINK_CHARS_MAX or not _SAFE_URL.fullmatch(url):
+            return text
+        return MarkdownElement(tag="a", children=[text.strip() or url], href=url)
+
+
+def _strip_breaks(nodes: list[MarkdownNode]) -> None:
+    """Remove the empty lines that dropped HTML tags leave in a paragraph."""
+    kept: list[MarkdownNode] = []
+    for node in nodes:
+        if not _is_break(node) or (kept and not _is_break(kept[-1])):
+            kept.append(node)
+    nodes[:] = kept[:-1] if kept and _is_break(kept[-1]) else kept
+
+
+def _is_break(node: MarkdownNode) -> bool:
+    return not isinstance(node, str) and node["tag"] == "br"
+
+
+def _blocks(nodes: Sequence[MarkdownNode]) -> str:
+    return "\n\n".join(filter(None, map(_block, elements_in(nodes))))
+
+
+def _block(element: MarkdownElement) -> str:  # noqa: PLR0911 - one branch per element
+    children = element["children"]
+    match element["tag"]:
+        case "p":
+            lines = filter(None, map(str.strip, _inline(children).split("\n")))
+            escaped = (_STARTS_BLOCK.sub(r"\1\\", line) for line in lines)
+            return "  \n".join(_JOINER + line if line.startswith("/") else line for line in escaped)
+        case "pre":
+            fence = _backticks_around(code := _inert_code(text_in(element)), 3)
+            return f"{fence}{element['language']}\n{code}\n{fence}"
+        case "blockquote":
+            return "> " + _blocks(children).replace("\n", "\n> ")
+        case "ul" | "ol":
+            first = min(element.get("start", 1), 10**8)  # a number with ten digits does not start an item
+            items = enumerate(elements_in(children), first)
+            return "\n".join(_item(item, f"{at}. " if element["tag"] == "ol" else "- ") for at, item in items)
+        case "table":
+            head, *rows = (elements_in(row["children"]) for row in elements_in(children))
+            rules = [{"left": ":--", "center": ":-:", "right": "--:"}.get(one.get("align", ""), "---") for one in head]
+            cells = [[_one_line(cell) for cell in row] for row in (head, *rows)]
+            return "\n".join(f"| {' | '.join(row)} |" for row in (cells[0], rules, *cells[1:]))
+        case "hr":
+            return "___"
+        case heading:
+            return f"{'#' * int(heading[1])} {_one_line(element)}"
+
+
+def _item(item: MarkdownElement, marker: str) -> str:
+    return marker + (_blocks(item["children"]) or _JOINER).replace("\n", "\n" + " " * len(marker))
+
+
+def _one_line(element: MarkdownElement) -> str:
+    return _inline(element["children"]).replace("\n", " ").strip()
+
+
+def _inline(nodes: Sequence[MarkdownNode]) -> str:
+    pieces = [""]
+    for piece in filter(None, map(_span, _with_joined_text(nodes))):
+        if piece[0] in "`*~" and pieces[-1].endswith(piece[0]):  # touching markers would form a different one
+            pieces.append(" ")
+        pieces.append(piece)
+    return "".join(pieces)
+
+
+def _with_joined_text(nodes: Sequence[MarkdownNode]) -> Iterator[MarkdownNode]:
+    for is_text, group in groupby(nodes, key=lambda node: isinstance(node, str)):
+        run = list(group)
+        yield from ["".join(map(text_in, run))] if is_text else run
+
+
+def _span(node: MarkdownNode) -> str:
+    if isinstance(node, str):
+        return _SYNTAX.sub(r"\\\g<0>", _REFERENCE.sub(rf"\1{_JOINER}", node))
+    match node["tag"]:
+        case "br":
+            return "\n"
+        case "a":
+            url = re.sub(r"[@|\\<>`$]", lambda found: f"%{ord(found[0]):02X}", node["href"]).replace("&", "&amp;")
+            return f"[{_span(text_in(node))}](<{url}>)"
+        case "code":
+            if "|" in (code := text_in(node)) or not code.strip():  # parsers disagree on `|` in code in tables
+                return _span(code)
+            ticks, space = _backticks_around(code, 1), " " * ("`" in code or code != code.strip())
+            return f"{ticks}{space}{_inert_code(code)}{space}{ticks}"
+        case emphasis:
+            before, text, after = (inner := _inline(node["children"])).partition(inner.strip() or "\0")
+            return f"{before}{_MARKERS[emphasis]}{text}{_MARKERS[emphasis]}{after}" if text else inner
+
+
+def _inert_code(code: str) -> str:
+    """Hide mentions and commands in code. Providers ignore them there, but bots search the raw text of a comment."""
+    return _ACTIVE_IN_CODE.sub(rf"\1{_JOINER}", code)
+
+
+def _backticks_around(code: str, least: int) -> str:
+    return "`" * max([least, *(len(run) + 1 for run in re.findall("`+", code))])

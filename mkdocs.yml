@@ -106,6 +106,7 @@ nav:
       - concepts/untrusted-runs.md
       - concepts/threat-model.md
   - Reference:
+      - reference/pipeline-keys.md
       - reference/pipeline-syntax.md
       - reference/actions.md
       - reference/cli.md

@@ -38,7 +38,7 @@ class KeyPlacement(Flag):
 class KeySpec(Frozen, kw_only=False):
     """The declaration of a pipeline key: its schema, its documentation, where it is valid and how it is read.
 
-    A nested key, such as `limit` in `retry`, has only a name, help, a schema and spellings.
+    A nested key, such as `limit` in `retry`, has only a name, help, a schema, spellings, a default and an example.
     """
 
     name: str
@@ -58,6 +58,10 @@ class KeySpec(Frozen, kw_only=False):
     # For a key with `sets`: whether the caller of an action could use the key to get at the action's secrets. See
     # `isolation`.
     reaches_in: bool = True
+    # The last three fields are documentation. The readers apply the defaults, and a test compares the two.
+    default: Any = None  # the JSON value that has the same effect as omitting the key
+    default_text: str = ""  # Markdown that describes a default which is not a fixed value
+    example: Any = None  # a JSON value
 
 
 class Level(Frozen):

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from pistage.core import limits
-from pistage.core.definition.document.declaration import NOTE, Level, Schema
+from pistage.core.definition.document.declaration import NOTE, KeySpec, Level, Schema
 from pistage.core.definition.document.units import CORES, MEMORY_BYTES_MIN, SIZE
 from pistage.core.values.durations import DURATION
 
@@ -152,10 +152,18 @@ def mapping(level: Level, *required: str) -> Schema:
     """Return the schema of a mapping with the keys of `level`. Keys that are not `required` may be null."""
     properties: dict[str, Schema] = {}
     for key in level.declared:
-        schema = {"description": key.help, **key.schema} if key.help else key.schema
+        schema = annotations_of(key) | key.schema
         properties |= dict.fromkeys((key.name, *key.spellings), schema if key.name in required else absent_or(schema))
     made: Schema = {"type": "object", "properties": properties, "patternProperties": {f"^(?:{NOTE})": {}}}
     return made | {"additionalProperties": False} | ({"required": list(required)} if required else {})
+
+
+def annotations_of(key: KeySpec) -> Schema:
+    """Return the description, default and example of a key, which editors show and offer for completion."""
+    description = f"{key.help} Default: {key.default_text}." if key.default_text else key.help
+    examples = None if key.example is None else [key.example]
+    annotations = {"description": description or None, "default": key.default, "examples": examples}
+    return {keyword: value for keyword, value in annotations.items() if value is not None}
 
 
 def one_or_many(one: Schema, most: int) -> Schema:

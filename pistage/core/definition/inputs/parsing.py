@@ -71,25 +71,34 @@ _CHARS: Final = schemas.count(limits.INPUT_VALUE_BYTES_MAX)
 #: The aliases are the names from JSON Schema.
 ITEMS: Final = level_of(
     "the items of an input",
-    KeySpec("type", "", _SINGLE_TYPE),
-    KeySpec("title", "Its title in a form.", schemas.word()),
-    KeySpec("description", "What it is for.", schemas.word()),
+    KeySpec("type", "The type of each item.", _SINGLE_TYPE, default="string", example="integer"),
+    KeySpec("title", "The title in a form.", schemas.word(), example="Target"),
+    KeySpec("description", "The help text in a form.", schemas.word(), example="Where to deploy."),
     KeySpec(
         "options",
         "The allowed values.",
         schemas.list_of(schemas.word(), least=1, most=limits.INPUT_OPTIONS_MAX),
         spellings=("enum",),
+        example=["staging", "production"],
     ),
-    KeySpec("pattern", "An RE2 expression that it must match.", schemas.text()),
-    KeySpec("min", "The minimum value.", {"type": "number"}, spellings=("minimum",)),
-    KeySpec("max", "The maximum value.", {"type": "number"}, spellings=("maximum",)),
-    KeySpec("min_length", "The minimum length.", _CHARS, spellings=("minLength",)),
-    KeySpec("max_length", "The maximum length.", _CHARS, spellings=("maxLength",)),
+    KeySpec("pattern", "An RE2 expression that the value must match.", schemas.text(), example="^v[0-9]+$"),
+    KeySpec("min", "The minimum value.", {"type": "number"}, spellings=("minimum",), example=1),
+    KeySpec("max", "The maximum value.", {"type": "number"}, spellings=("maximum",), example=10),
+    KeySpec("min_length", "The minimum length.", _CHARS, spellings=("minLength",), example=3),
+    KeySpec("max_length", "The maximum length.", _CHARS, spellings=("maxLength",), example=40),
     KeySpec(
-        "min_items", "The minimum number of items.", schemas.count(limits.INPUT_ITEMS_MAX), spellings=("minItems",)
+        "min_items",
+        "The minimum number of items.",
+        schemas.count(limits.INPUT_ITEMS_MAX),
+        spellings=("minItems",),
+        example=1,
     ),
     KeySpec(
-        "max_items", "The maximum number of items.", schemas.count(limits.INPUT_ITEMS_MAX), spellings=("maxItems",)
+        "max_items",
+        "The maximum number of items.",
+        schemas.count(limits.INPUT_ITEMS_MAX),
+        spellings=("maxItems",),
+        example=5,
     ),
     KeySpec("items", "", {}),
 )
@@ -115,11 +124,21 @@ _ITEM: Final = schemas.mapping(ITEMS) | {"allOf": [_bounds_schema(kind) for kind
 INPUT: Final = level_of(
     "an input",
     *ITEMS.declared,
-    KeySpec("type", "The type; string by default.", schemas.choice([*InputType, *SAME_TYPES])),
-    KeySpec("items", "The item type, or an input declaration for the items.", schemas.any_of(_SINGLE_TYPE, _ITEM)),
-    KeySpec("required", "Whether it must be given.", schemas.boolean()),
-    KeySpec("default", "The value if none is given.", {}),
-    KeySpec("secret", "Whether the value is encrypted, and masked in logs.", schemas.boolean()),
+    KeySpec(
+        "type", "The type of the value.", schemas.choice([*InputType, *SAME_TYPES]), default="string", example="integer"
+    ),
+    KeySpec(
+        "items",
+        "The item type, or an input declaration for the items.",
+        schemas.any_of(_SINGLE_TYPE, _ITEM),
+        default="string",
+        example="integer",
+    ),
+    KeySpec("required", "Whether a value must be given.", schemas.boolean(), default=False, example=True),
+    KeySpec("default", "The value if none is given.", {}, example="staging"),
+    KeySpec(
+        "secret", "Whether the value is encrypted, and masked in logs.", schemas.boolean(), default=False, example=True
+    ),
 )
 
 

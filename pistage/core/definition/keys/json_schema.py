@@ -57,8 +57,7 @@ def definition_schema() -> Schema:
     with_tasks["allOf"] = [one_present("name", "on")]  # a file in a repository gets a default name
     definition: Schema = mapping(DEFINITION) | {"oneOf": has_tasks}
     for key in TASKS_KEYS:
-        described = definition["properties"][key]["description"]
-        definition["properties"][key] = map_of(refer("steps-or-task"), least=1) | {"description": described}
+        definition["properties"][key] |= map_of(refer("steps-or-task"), least=1)
     return {
         "$schema": _DIALECT,
         "title": "Pistage",

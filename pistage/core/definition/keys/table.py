@@ -79,6 +79,7 @@ EVERYWHERE: Final = PISTAGES | JSON
 
 WHOLE_DEFINITION: Final = "the whole pipeline"
 _SCRIPT_STEP: Final = "a step of a file with 'run' or 'tasks'"
+_REQUIRED: Final = "none; the key is required"
 _IMAGE: Final = text(r"^\s*[^\s/-]\S*\s*$")
 
 _OF_STRUCTURE: Final = (
@@ -88,38 +89,69 @@ _OF_STRUCTURE: Final = (
         name(),
         ROOTS,
         more="`dep` and `pistage run` use it to find a registered action.",
+        default_text="the file name without its extension in a repository; elsewhere the key is required",
+        example="Build",
     ),
-    KeySpec("name", "The name shown in logs and the console.", name(), STEPS | KeyPlacement.JSON_TASK),
-    KeySpec("description", "A description for readers.", {}, PISTAGES | KeyPlacement.JSON_PIPELINE),
+    KeySpec(
+        "name",
+        "The name shown in logs and the console.",
+        name(),
+        STEPS | KeyPlacement.JSON_TASK,
+        default_text="derived from the step's command",
+        example="unit tests",
+    ),
+    KeySpec(
+        "description",
+        "A description for readers.",
+        {},
+        PISTAGES | KeyPlacement.JSON_PIPELINE,
+        example="Builds and tests the server.",
+    ),
     KeySpec(
         "todo",
         "Work that is left to do. In place of a command or `steps`, it fails its task and blocks its dependents.",
         texts(),
         PISTAGES,
         more="[`pistage import`](../guides/migration.md) writes it for what it cannot convert.",
+        example="Port the signing step.",
     ),
     KeySpec(
         "tasks",
         "The tasks, by name. They run in parallel unless `needs` orders them.",
-        map_of({}, least=1),  # `json_schema` fills in the task schema, which is derived from this table
+        map_of({}, least=1),
         KeyPlacement.DEFINITION,
+        example={"test": {"run": "make test"}, "pack": {"needs": "test", "run": "make dist"}},
     ),
     KeySpec(
-        "uses", "The older name of `tasks`. A file cannot have both.", map_of({}, least=1), KeyPlacement.DEFINITION
+        "uses",
+        "The older name of `tasks`. A file cannot have both.",
+        map_of({}, least=1),
+        KeyPlacement.DEFINITION,
+        example={"test": {"run": "make test"}},
     ),
-    KeySpec("steps", "The steps, in order.", list_of(refer("step"), least=1), KeyPlacement.TASK),
+    KeySpec(
+        "steps",
+        "The steps, in order.",
+        list_of(refer("step"), least=1),
+        KeyPlacement.TASK,
+        example=[{"run": "make"}, {"run": "make test"}],
+    ),
     KeySpec(
         "needs",
         "Dependencies: tasks that must finish before this task starts.",
         any_of(text(), list_of(text())),
         KeyPlacement.TASK,
+        example=["build"],
     ),
     KeySpec(
         "when",
         "When to run: `success`, `failure`, `always`, or a condition such as `.branch == 'main'`.",
         any_of(word() | {"pattern": r"\S", "examples": ["failure", "always"]}, list_of(word(), least=2, most=2)),
         PISTAGES,
-        more="A task or step can have both, as in `[always, .branch == 'main']`. See [conditions](#conditions).",
+        more="A task or step can have both, as in `[always, .branch == 'main']`."
+        " See [conditions](pipeline-syntax.md#conditions).",
+        default="success",
+        example="always",
     ),
     KeySpec(
         "may_fail",
@@ -127,9 +159,16 @@ _OF_STRUCTURE: Final = (
         boolean(),
         TASKS | STEPS,
         json_name="mayFail",
+        default=False,
+        example=True,
     ),
     KeySpec(
-        "async", "Run in the background when this pipeline is called as an action.", boolean(), KeyPlacement.DEFINITION
+        "async",
+        "Run in the background when this pipeline is called as an action.",
+        boolean(),
+        KeyPlacement.DEFINITION,
+        default=False,
+        example=True,
     ),
     KeySpec(
         "effects",
@@ -139,31 +178,57 @@ _OF_STRUCTURE: Final = (
         more="Its callers cannot have [`reuse`](../guides/result-reuse.md#tasks-that-cannot-be-reused).",
         home=WHOLE_DEFINITION,
         is_minor=True,
+        default=False,
+        example=True,
     ),
-    KeySpec("async", "Run the step in the background.", boolean(), KeyPlacement.STEP),
+    KeySpec("async", "Run the step in the background.", boolean(), KeyPlacement.STEP, default=False, example=True),
     KeySpec(
         "inputs",
         "Parameters with types and constraints.",
         map_of(refer("input")),
         ROOTS,
-        more="See [inputs](#inputs).",
+        more="See [inputs](pipeline-syntax.md#inputs).",
         home=WHOLE_DEFINITION,
+        example={"target": {"options": ["staging", "production"], "default": "staging"}},
     ),
     KeySpec(
         "with",
         "Parameters and their defaults. A parameter without a value is required.",
         {"type": "object"},
         KeyPlacement.DEFINITION,
+        example={"region": "eu"},
     ),
-    KeySpec("with", "Parameters for the called action or this step.", {"type": "object"}, KeyPlacement.STEP),
-    KeySpec("image", "The default image for the first step of each task.", _IMAGE, KeyPlacement.DEFINITION),
-    KeySpec("image", "The default image for the task's first step.", _IMAGE, KeyPlacement.TASK),
+    KeySpec(
+        "with",
+        "Parameters for the called action or this step.",
+        {"type": "object"},
+        KeyPlacement.STEP,
+        example={"region": "eu"},
+    ),
     KeySpec(
         "image",
-        "The image for a new container. By default, the step runs in the previous step's container.",
+        "The default image for the first step of each task.",
+        _IMAGE,
+        KeyPlacement.DEFINITION,
+        default_text="the masters' `default_image`",
+        example="python:3.13",
+    ),
+    KeySpec(
+        "image",
+        "The default image for the task's first step.",
+        _IMAGE,
+        KeyPlacement.TASK,
+        default_text="the pipeline's `image`",
+        example="python:3.13",
+    ),
+    KeySpec(
+        "image",
+        "The image for a new container.",
         _IMAGE,
         KeyPlacement.STEP,
         more="See [images](../guides/pipelines.md#choose-a-container-image).",
+        default_text="the previous step's container",
+        example="node:22",
     ),
 )
 
@@ -174,6 +239,7 @@ _OF_TASKS: Final = (
         any_of(list_of(text()), map_of(refer("input"))),
         TASKS,
         more="See [outputs](../guides/parameters.md#pass-outputs-between-tasks).",
+        example=["version"],
     ),
     KeySpec(
         "matrix",
@@ -181,6 +247,7 @@ _OF_TASKS: Final = (
         matrix_schema(),
         TASKS,
         more="See [matrix builds](../guides/matrix.md).",
+        example={"python": ["3.12", "3.13"], "db": ["postgres", "mysql"]},
     ),
     KeySpec(
         "split",
@@ -189,6 +256,7 @@ _OF_TASKS: Final = (
         KeyPlacement.TASK,
         more="See [test splitting](../guides/test-splitting.md).",
         home="a task",
+        example={"files": "tests/**/test_*.py", "jobs": 4},
     ),
     KeySpec(
         "max_parallel",
@@ -196,22 +264,34 @@ _OF_TASKS: Final = (
         count(limits.LEGS_MAX, 1),
         TASKS,
         json_name="maxParallel",
+        default_text="unlimited",
+        example=2,
     ),
-    KeySpec("fail_fast", "Stop the other matrix jobs when one fails.", boolean(), TASKS, json_name="failFast"),
+    KeySpec(
+        "fail_fast",
+        "Stop the other matrix jobs when one fails.",
+        boolean(),
+        TASKS,
+        json_name="failFast",
+        default=False,
+        example=True,
+    ),
     KeySpec(
         "artifacts",
         "Files in `/workspace` to upload, by artifact name.",
         map_of(artifact_schema()),
         TASKS,
         more="See [artifacts](../guides/artifacts.md).",
+        example={"site": "public/"},
     ),
     KeySpec(
         "files",
         "Artifacts to download, as `DIRECTORY: TASK.ARTIFACT`. A list of `TASK.ARTIFACT` keeps the original paths.",
         any_of(map_of(text(r"\.")), list_of(text(r"\."))),
         TASKS,
+        example={"site/": "build.site"},
     ),
-    KeySpec("reports", "Test reports and coverage files.", mapping(REPORTS), TASKS),
+    KeySpec("reports", "Test reports and coverage files.", mapping(REPORTS), TASKS, example={"junit": "junit.xml"}),
     KeySpec(
         "approve",
         "Require a manual approval: `true`, or a mapping.",
@@ -219,6 +299,8 @@ _OF_TASKS: Final = (
         TASKS,
         more="See [approvals](../guides/approvals.md).",
         home="a task",
+        default=False,
+        example=True,
     ),
     KeySpec(
         "deploys",
@@ -227,6 +309,7 @@ _OF_TASKS: Final = (
         TASKS,
         more="See [deployments](../guides/deployments.md).",
         home="a task",
+        example="production",
     ),
     KeySpec(
         "reuse",
@@ -235,12 +318,18 @@ _OF_TASKS: Final = (
         TASKS,
         more="See [result reuse](../guides/result-reuse.md).",
         home="a task",
+        default=False,
+        example=True,
     ),
 )
 
 _OF_STEPS: Final = (
     KeySpec(
-        "run", "A script for `/bin/sh -e` or the `shell`, as a string or a list of lines.", texts(), KeyPlacement.STEP
+        "run",
+        "A script for `/bin/sh -e` or the `shell`, as a string or a list of lines.",
+        texts(),
+        KeyPlacement.STEP,
+        example="make test",
     ),
     KeySpec(
         "shell",
@@ -248,6 +337,8 @@ _OF_STEPS: Final = (
         text(),
         PISTAGES,
         more="See [shells](../guides/pipelines.md#choose-a-shell).",
+        default_text="`/bin/sh -e`",
+        example="bash",
     ),
     KeySpec(
         "compat",
@@ -255,6 +346,7 @@ _OF_STEPS: Final = (
         choice(Compat),
         PISTAGES,
         more="See [compatibility](../guides/migration.md#the-compat-key).",
+        example="github",
     ),
     KeySpec(
         "command",
@@ -262,6 +354,7 @@ _OF_STEPS: Final = (
         words(),
         KeyPlacement.STEP,
         more="Use it instead of `run`. It takes a list, or a string that is split into words.",
+        example=["/server", "--check"],
     ),
     KeySpec(
         "entrypoint",
@@ -269,6 +362,8 @@ _OF_STEPS: Final = (
         words(),
         KeyPlacement.STEP,
         more="It has the same syntax as `command`.",
+        default_text="the image's entrypoint",
+        example=["/bin/sh", "-c"],
     ),
     KeySpec(
         "script",
@@ -277,17 +372,30 @@ _OF_STEPS: Final = (
         KeyPlacement.STEP,
         more="See [scripts](../guides/scripts.md).",
         home=_SCRIPT_STEP,
+        example="#!/usr/bin/env python3\nprint(6 * 7)\n",
     ),
-    KeySpec("language", "The language of the script.", text(), KeyPlacement.STEP),
     KeySpec(
-        "file", "The script's file name, which sets the default language and step name.", text(), KeyPlacement.STEP
+        "language",
+        "The language of the script.",
+        text(),
+        KeyPlacement.STEP,
+        default_text="derived from `file` or the script's `#!` line",
+        example="python",
     ),
-    KeySpec("args", "Arguments of the script.", list_of(absent_or(word())), KeyPlacement.STEP),
+    KeySpec(
+        "file",
+        "The script's file name, which sets the default language and step name.",
+        text(),
+        KeyPlacement.STEP,
+        example="report.py",
+    ),
+    KeySpec("args", "Arguments of the script.", list_of(absent_or(word())), KeyPlacement.STEP, example=["--verbose"]),
     KeySpec(
         "stdin",
         "Standard input of the script: a string, or a mapping for binary data.",
         any_of({"type": "string"}, mapping(STDIN)),
         KeyPlacement.STEP,
+        example="one two three",
     ),
     KeySpec(
         "requirements",
@@ -296,6 +404,7 @@ _OF_STEPS: Final = (
         KeyPlacement.STEP,
         more="Requires `script`.",
         home=_SCRIPT_STEP,
+        example=["requests==2.32.3"],
     ),
     KeySpec(
         "build",
@@ -304,6 +413,7 @@ _OF_STEPS: Final = (
         KeyPlacement.STEP,
         more="See [images](../guides/images.md).",
         is_minor=True,
+        example={"tags": "registry.example.com/shop:1.4", "push": True},
     ),
     KeySpec(
         "dep",
@@ -311,13 +421,15 @@ _OF_STEPS: Final = (
         text(),
         KeyPlacement.STEP,
         more="See [actions](../guides/actions.md).",
+        example="./build.yaml",
     ),
     KeySpec(
         "from",
         "The task of the preceding action whose container this step uses.",
         text(),
         KeyPlacement.STEP,
-        more="Default: `main`.",
+        default="main",
+        example="compile",
     ),
     KeySpec(
         "on",
@@ -325,6 +437,7 @@ _OF_STEPS: Final = (
         mapping(ON),
         KeyPlacement.STEP,
         more="See [retries](../guides/control-flow.md#retry-failed-tasks-and-steps).",
+        example={"retry": 2, "failed": "cat server.log"},
     ),
     KeySpec(
         "cache",
@@ -332,6 +445,7 @@ _OF_STEPS: Final = (
         mapping(CACHE, "paths", "key"),
         STEPS,
         more="See [caching](../guides/caching.md).",
+        example={"paths": ["~/.npm/_cacache"], "key": "npm", "files": ["package-lock.json"]},
     ),
     KeySpec(
         "settings",
@@ -339,6 +453,7 @@ _OF_STEPS: Final = (
         {"type": "object"},
         STEPS,
         more="See [plugins](../guides/actions.md#use-drone-and-woodpecker-plugins).",
+        example={"repo": "shop/prices"},
     ),
 )
 
@@ -348,6 +463,9 @@ _RETRY: Final = KeySpec(
     refer("retry"),
     ROOTS | TASKS,
     read=lambda report, node, _: retry_field(report, node),
+    default_text="one retry after a failure (none in a file with `on`), and three after a lost agent or a failed pull",
+    more="See [retries](../guides/control-flow.md#retry-failed-tasks-and-steps).",
+    example=2,
 )
 #: Inherited settings. Their templates are rendered, and the innermost value wins.
 _SETTINGS: Final = (
@@ -357,6 +475,8 @@ _SETTINGS: Final = (
         refer("resources"),
         EVERYWHERE,
         read=resources_field,
+        default_text="no reservation and no limit",
+        example={"cpus": 2, "memory": "4Gi"},
     ),
     KeySpec(
         "pull",
@@ -364,18 +484,22 @@ _SETTINGS: Final = (
         choice(PullPolicy, may_render=True),
         EVERYWHERE,
         read=partial(choice_field, choices=PullPolicy),
-        more="By default, each task [resolves its tags](../guides/pipelines.md#image-tags-and-pull-policy).",
+        more="See [pull policy](../guides/pipelines.md#image-tags-and-pull-policy).",
         is_minor=True,
+        default_text="the agent's `pull` setting",
+        example="always",
     ),
     KeySpec(
         "shm_size",
-        "The size of `/dev/shm` in the containers, such as `1Gi`.",
+        "The size of `/dev/shm` in the containers.",
         size(),
         EVERYWHERE,
         read=shm_size_field,
-        more="The default is 64 MiB. It counts against `memory`, or else is reserved like it.",
+        more="It counts against `memory`, or else is reserved like it.",
         spellings=("shmSize",),
         is_minor=True,
+        default_text="64 MiB",
+        example="1Gi",
     ),
     KeySpec(
         "env",
@@ -384,6 +508,7 @@ _SETTINGS: Final = (
         PISTAGES,
         read=environment_field,
         more="The prefix `PISTAGE_` is reserved.",
+        example={"LOG_LEVEL": "debug"},
     ),
     KeySpec(
         "secrets",
@@ -392,6 +517,7 @@ _SETTINGS: Final = (
         EVERYWHERE,
         read=lambda report, node, _: secrets_field(report, node),
         more="See [secrets](../guides/secrets.md).",
+        example={"TOKEN": "upload-token"},
     ),
     KeySpec(
         "id_tokens",
@@ -400,6 +526,7 @@ _SETTINGS: Final = (
         EVERYWHERE,
         read=lambda report, node, _: id_tokens_field(report, node),
         more="See [identity tokens](../guides/identity-tokens.md).",
+        example={"AWS_TOKEN": {"audience": "sts.amazonaws.com"}},
     ),
     KeySpec(
         "provider_token",
@@ -408,6 +535,8 @@ _SETTINGS: Final = (
         PISTAGES,
         read=lambda report, node, _: provider_token_field(report, node),
         more="See [provider tokens](../guides/provider-tokens.md).",
+        default=False,
+        example=True,
     ),
     KeySpec(
         "workdir",
@@ -416,7 +545,8 @@ _SETTINGS: Final = (
         PISTAGES,
         read=workdir_field,
         sets=(Step, "workdir"),
-        more="Default: `/workspace`.",
+        default="/workspace",
+        example="server",
     ),
     KeySpec(
         "user",
@@ -425,15 +555,18 @@ _SETTINGS: Final = (
         EVERYWHERE,
         read=user_field,
         sets=(Step, "user"),
-        more="Default: the image's user.",
+        default_text="the image's user",
+        example="1000:1000",
     ),
     KeySpec(
         "timeout",
-        "The maximum duration, such as `90s` or `1h30m`. Tasks default to `1h`.",
+        "The maximum duration.",
         duration(),
         EVERYWHERE,
         read=duration_field,
         more="A step's timeout starts with its command. Maximum: `7d`.",
+        default_text="`1h` for a task; a step has no limit of its own",
+        example="1h30m",
     ),
     KeySpec(
         "queue_timeout",
@@ -442,13 +575,14 @@ _SETTINGS: Final = (
         ROOTS | TASKS,
         read=duration_field,
         sets=(Task, "queue_timeout_s"),
-        more="Default: unlimited.",
         spellings=("queueTimeout",),
         reaches_in=False,
+        default_text="unlimited",
+        example="10m",
     ),
     KeySpec(
         "cleanup_timeout",
-        "The time for `when: always` steps after a cancellation or timeout. Default: `5m`.",
+        "The time for `when: always` steps after a cancellation or timeout.",
         duration(),
         ROOTS | TASKS,
         read=duration_field,
@@ -456,6 +590,8 @@ _SETTINGS: Final = (
         more="See [cleanup](../guides/control-flow.md#clean-up).",
         spellings=("cleanupTimeout",),
         reaches_in=False,
+        default="5m",
+        example="15m",
     ),
     KeySpec(
         "on_partition",
@@ -464,9 +600,10 @@ _SETTINGS: Final = (
         ROOTS | TASKS,
         read=partial(choice_field, choices=OnPartition),
         sets=(Task, "on_partition"),
-        more="`kill` (default) or `continue`.",
         spellings=("onPartition",),
         reaches_in=False,
+        default="kill",
+        example="continue",
     ),
     KeySpec(
         "workspace",
@@ -476,6 +613,8 @@ _SETTINGS: Final = (
         read=partial(choice_field, choices=Workspace),
         more="See [workspaces](../guides/pipelines.md#share-a-workspace-between-containers).",
         is_minor=True,
+        default_text="`shared` in a task with a checkout, artifacts, a cache, reports or plugins, otherwise `own`",
+        example="shared",
     ),
     KeySpec(
         "docker",
@@ -485,13 +624,17 @@ _SETTINGS: Final = (
         read=docker_field,
         sets=(Task, "has_docker"),
         more="See [services](../guides/services.md).",
+        default=False,
+        example=True,
     ),
     _RETRY,
     replace(
         _RETRY,
         places=STEPS,
         read=lambda report, node, _: retry_field(report, node, in_place=True),
-        more="The step is retried in the same container.",
+        more="The step is retried in the same container. `backoff` and `memory` apply only to tasks.",
+        default=0,
+        default_text="",
     ),
     KeySpec(
         "agent",
@@ -500,6 +643,8 @@ _SETTINGS: Final = (
         EVERYWHERE,
         read=lambda report, node, _: constraints_field(report, node),
         more="See [labels](../concepts/scheduling.md#select-agents-by-label).",
+        default_text="any agent",
+        example=["gpu=true"],
     ),
     KeySpec(
         "volumes",
@@ -507,6 +652,7 @@ _SETTINGS: Final = (
         declared_schema("volumes", mount_schema()),
         KeyPlacement.DEFINITION,
         read=lambda report, node, _: mounts_field(report, node, declares=True),
+        example=[{"name": "data"}],
     ),
     KeySpec(
         "volumes",
@@ -515,6 +661,7 @@ _SETTINGS: Final = (
         KeyPlacement.TASK | STEPS,
         read=lambda report, node, _: mounts_field(report, node),
         more="Append `:ro` for a read-only mount.",
+        example=["data:/data:ro"],
     ),
     KeySpec(
         "networks",
@@ -522,6 +669,7 @@ _SETTINGS: Final = (
         declared_schema("networks", network_schema()),
         KeyPlacement.DEFINITION,
         read=lambda report, node, _: attachments_field(report, node, declares=True),
+        example=[{"name": "backend"}],
     ),
     KeySpec(
         "networks",
@@ -530,6 +678,7 @@ _SETTINGS: Final = (
         KeyPlacement.TASK | STEPS,
         read=lambda report, node, _: attachments_field(report, node),
         more="Pistage creates them for the run and removes them afterwards.",
+        example=["backend"],
     ),
     KeySpec(
         "services",
@@ -538,6 +687,7 @@ _SETTINGS: Final = (
         EVERYWHERE,
         read=lambda report, node, _: services_field(report, node),
         more="See [services](../guides/services.md).",
+        example={"cache": {"image": "redis:7", "health": "redis-cli ping"}},
     ),
 )
 
@@ -549,6 +699,7 @@ _OF_REPOSITORIES: Final = (
         events_schema(),
         KeyPlacement.DEFINITION,
         more="See [events](../guides/triggers.md#push-tag-and-pull-request-events).",
+        example={"push": ["main", "release/*"], "pull_request": True},
     ),
     KeySpec(
         "paths",
@@ -556,6 +707,7 @@ _OF_REPOSITORIES: Final = (
         patterns_schema(),
         KeyPlacement.TASK,
         more="See [checks](../concepts/checks.md#path-filters).",
+        example=["server", "!**/*.md"],
     ),
     KeySpec(
         "changed",
@@ -563,6 +715,7 @@ _OF_REPOSITORIES: Final = (
         changed_schema(),
         KeyPlacement.TASK,
         more="See [checks](../concepts/checks.md#changed-files).",
+        example=["migrations"],
     ),
     KeySpec(
         "checkout",
@@ -572,6 +725,8 @@ _OF_REPOSITORIES: Final = (
         more="See [checkout](../guides/checkout.md).",
         home="a pipeline or a task",
         is_minor=True,
+        default_text="the run's commit, without history, submodules or LFS files",
+        example={"depth": 0},
     ),
 )
 
@@ -579,12 +734,13 @@ _OF_REPOSITORIES: Final = (
 _OF_RUNS: Final = (
     KeySpec(
         "title",
-        "The title of each run, such as `Deploy {{ .version }}`.",
+        "The title of each run.",
         word(),
         KeyPlacement.DEFINITION,
         more="See [run titles](../guides/parameters.md#tell-runs-apart).",
         home=WHOLE_DEFINITION,
         is_minor=True,
+        example="Deploy {{ .version }}",
     ),
     KeySpec(
         "priority",
@@ -595,15 +751,19 @@ _OF_RUNS: Final = (
         sets=(Plan, "priority"),
         more="See [scheduling](../concepts/scheduling.md).",
         is_minor=True,
+        default=0,
+        example=100,
     ),
     KeySpec(
         "queue",
-        "The queue in which runs wait. Default: `default`.",
+        "The queue in which runs wait.",
         name(),
         ROOTS,
         read=queue_field,
         sets=(Plan, "queue"),
         is_minor=True,
+        default="default",
+        example="nightly",
     ),
     KeySpec(
         "concurrency",
@@ -611,6 +771,8 @@ _OF_RUNS: Final = (
         refer("concurrency"),
         ROOTS,
         home=WHOLE_DEFINITION,
+        default_text="unlimited",
+        example=1,
     ),
     KeySpec(
         "schedule",
@@ -619,14 +781,16 @@ _OF_RUNS: Final = (
         KeyPlacement.DEFINITION,
         more="See [schedules](../guides/schedules.md#cron-schedules).",
         home=WHOLE_DEFINITION,
+        example="30 2 * * *",
     ),
     KeySpec(
         "after",
-        "Upstream pipelines whose runs trigger this pipeline.",
+        "Upstream pipelines whose runs trigger this pipeline. With a list, a run of any one of them is enough.",
         afters_schema(),
         ROOTS,
         more="See [triggers](../guides/triggers.md#run-after-another-pipeline).",
         home=WHOLE_DEFINITION,
+        example="Build",
     ),
     KeySpec(
         "notify",
@@ -636,6 +800,7 @@ _OF_RUNS: Final = (
         read=lambda report, node, _: notify_field(report, node),
         sets=(Plan, "notify"),
         more="See [notifications](../guides/notifications.md).",
+        example="ops",
     ),
 )
 
@@ -646,6 +811,8 @@ _OF_JSON: Final = (
         list_of(refer("task"), least=1),
         KeyPlacement.JSON_PIPELINE,
         spellings=("pipeline",),
+        default_text=_REQUIRED,
+        example=[{"name": "test", "steps": [{"image": "alpine"}]}],
     ),
     KeySpec(
         "startNode",
@@ -653,14 +820,19 @@ _OF_JSON: Final = (
         text(),
         KeyPlacement.JSON_PIPELINE,
         spellings=("start_node",),
+        example="test",
     ),
-    KeySpec("crontab", "A cron expression for scheduled runs.", text(), KeyPlacement.JSON_PIPELINE),
+    KeySpec(
+        "crontab", "A cron expression for scheduled runs.", text(), KeyPlacement.JSON_PIPELINE, example="30 2 * * *"
+    ),
     KeySpec(
         "timezone",
-        "The time zone of `crontab`. Default: UTC.",
+        "The time zone of `crontab`.",
         text(),
         KeyPlacement.JSON_PIPELINE,
         spellings=("timeZone", "time_zone"),
+        default="UTC",
+        example="Europe/Berlin",
     ),
     KeySpec(
         "runOnce",
@@ -669,43 +841,83 @@ _OF_JSON: Final = (
         KeyPlacement.JSON_PIPELINE,
         more="The schedule is then paused. Without `crontab`, this is a manual run.",
         spellings=("run_once",),
+        default=False,
+        example=True,
     ),
-    KeySpec("volumes", "Volumes of the run.", declared_schema("volumes", mount_schema()), KeyPlacement.JSON_PIPELINE),
     KeySpec(
-        "networks", "Networks of the run.", declared_schema("networks", network_schema()), KeyPlacement.JSON_PIPELINE
+        "volumes",
+        "Volumes of the run.",
+        declared_schema("volumes", mount_schema()),
+        KeyPlacement.JSON_PIPELINE,
+        example=[{"name": "data"}],
     ),
-    KeySpec("dependencies", "Tasks that must finish before this task starts.", list_of(text()), KeyPlacement.JSON_TASK),
+    KeySpec(
+        "networks",
+        "Networks of the run.",
+        declared_schema("networks", network_schema()),
+        KeyPlacement.JSON_PIPELINE,
+        example=[{"name": "backend"}],
+    ),
+    KeySpec(
+        "dependencies",
+        "Tasks that must finish before this task starts.",
+        list_of(text()),
+        KeyPlacement.JSON_TASK,
+        example=["build"],
+    ),
     KeySpec(
         "steps",
         "The steps, in order. Each runs in its own container.",
         list_of(refer("task-step"), least=1),
         KeyPlacement.JSON_TASK,
+        default_text=_REQUIRED,
+        example=[{"image": "alpine", "command": ["date"]}],
     ),
-    KeySpec("image", "The container image.", _IMAGE, KeyPlacement.JSON_STEP),
+    KeySpec(
+        "image", "The container image.", _IMAGE, KeyPlacement.JSON_STEP, default_text=_REQUIRED, example="python:3.13"
+    ),
     KeySpec(
         "entryPoint",
         "Overrides the image's entrypoint.",
         words(),
         KeyPlacement.JSON_STEP,
         spellings=("entry_point", "entrypoint"),
+        default_text="the image's entrypoint",
+        example=["/bin/sh", "-c"],
     ),
     KeySpec(
-        "command", "Overrides the image's command.", words(), KeyPlacement.JSON_STEP, more="It does not run in a shell."
+        "command",
+        "Overrides the image's command.",
+        words(),
+        KeyPlacement.JSON_STEP,
+        more="It does not run in a shell.",
+        default_text="the image's command",
+        example=["make", "test"],
     ),
     KeySpec(
         "workingDir",
-        "The working directory; /workspace by default.",
+        "The working directory.",
         path(),
         KeyPlacement.JSON_STEP,
         spellings=("working_dir", "workdir"),
+        default="/workspace",
+        example="/src",
     ),
-    KeySpec("environment", "Environment variables.", variables_schema(), KeyPlacement.JSON_STEP, spellings=("env",)),
+    KeySpec(
+        "environment",
+        "Environment variables.",
+        variables_schema(),
+        KeyPlacement.JSON_STEP,
+        spellings=("env",),
+        example={"LOG_LEVEL": "debug"},
+    ),
     KeySpec(
         "environmentString",
         "Environment variables as NAME=value.",
         list_of(text("=")),
         KeyPlacement.JSON_STEP,
         spellings=("environment_string",),
+        example=["LOG_LEVEL=debug"],
     ),
     KeySpec(
         "onSuccess",
@@ -713,6 +925,8 @@ _OF_JSON: Final = (
         boolean(),
         KeyPlacement.JSON_STEP,
         spellings=("on_success",),
+        default=True,
+        example=False,
     ),
     KeySpec(
         "onFailure",
@@ -721,6 +935,8 @@ _OF_JSON: Final = (
         KeyPlacement.JSON_STEP,
         more="Add `onSuccess: false` to run only after a failure.",
         spellings=("on_failure",),
+        default=False,
+        example=True,
     ),
     KeySpec(
         "authConfig",
@@ -729,6 +945,7 @@ _OF_JSON: Final = (
         KeyPlacement.JSON_STEP,
         more="They override [`pistage registry login`](../guides/secrets.md#registry-login-for-private-images).",
         spellings=("auth_config",),
+        example={"username": "ci", "password": "example", "serveraddress": "registry.example.com"},
     ),
 )
 

@@ -18,10 +18,16 @@ _EXPECTED = "a name, a mapping with 'pipeline', or a list of them"
 
 AFTER: Final = level_of(
     "after",
-    KeySpec("pipeline", "The pipeline whose runs start this one.", schemas.name()),
-    KeySpec("state", "How these runs must end; succeeded by default.", schemas.choice(Ending)),
-    KeySpec("branch", "Branch patterns for a repository's pipeline; the default branch by default.", schemas.texts()),
-    KeySpec("tag", "Tag patterns for a repository's pipeline.", schemas.texts()),
+    KeySpec("pipeline", "The pipeline whose runs start this one.", schemas.name(), example="Build"),
+    KeySpec("state", "How these runs must end.", schemas.choice(Ending), default="succeeded", example="failed"),
+    KeySpec(
+        "branch",
+        "Branch patterns for a repository's pipeline.",
+        schemas.texts(),
+        default_text="the default branch",
+        example="release/*",
+    ),
+    KeySpec("tag", "Tag patterns for a repository's pipeline.", schemas.texts(), example="v*"),
 )
 
 

@@ -33,12 +33,23 @@ _TIMEOUT: Final[Schema] = {
 }
 APPROVE: Final = level_of(
     "an approval",
-    KeySpec("by", "Approvers: users, role:ROLE, group:GROUP; the `runner` role by default.", schemas.texts()),
-    KeySpec("self", "Whether the user who started the run may approve.", schemas.boolean()),
-    KeySpec("message", "The message for approvers.", schemas.text()),
-    KeySpec("timeout", "How long the task waits; 7d by default, 90d at most.", _TIMEOUT),
     KeySpec(
-        "inputs", "Values that the approver enters; steps read $APPROVAL_NAME.", schemas.map_of(schemas.refer("input"))
+        "by",
+        "Approvers: users, role:ROLE, group:GROUP.",
+        schemas.texts(),
+        default_text="the `runner` role",
+        example=["ada", "role:admin"],
+    ),
+    KeySpec(
+        "self", "Whether the user who started the run may approve.", schemas.boolean(), default=False, example=True
+    ),
+    KeySpec("message", "The message for approvers.", schemas.text(), example="Deploy to production?"),
+    KeySpec("timeout", "How long the task waits, up to 90d.", _TIMEOUT, default="7d", example="2d"),
+    KeySpec(
+        "inputs",
+        "Values that the approver enters; steps read $APPROVAL_NAME.",
+        schemas.map_of(schemas.refer("input")),
+        example={"ticket": {"required": True}},
     ),
 )
 

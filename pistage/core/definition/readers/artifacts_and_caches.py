@@ -62,20 +62,43 @@ _PATHS: Final = _paths_schema(schemas.text(r"^[^/!\s]|^\s+\S"))
 _ANYWHERE: Final = _paths_schema(schemas.text())
 ARTIFACT: Final = level_of(
     "an artifact",
-    KeySpec("paths", "Paths below /workspace; `*`, `?`, `[ab]` and `**` match names.", _PATHS),
-    KeySpec("exclude", "Paths that are left out.", _PATHS),
-    KeySpec("when", "When to upload the artifact; success by default.", schemas.choice(KeepWhen)),
-    KeySpec("keep", "How long to keep the artifact: a duration, or forever.", schemas.lasting()),
-    KeySpec("every", "The interval between checkpoints while steps run.", schemas.duration()),
-    KeySpec("resume", "Whether the next attempt starts with the latest checkpoint.", schemas.boolean()),
     KeySpec(
-        "missing", "Whether the task fails if no file is found; it does by default.", schemas.choice(MissingFilesPolicy)
+        "paths", "Paths below /workspace; `*`, `?`, `[ab]` and `**` match names.", _PATHS, example=["logs/**/*.txt"]
+    ),
+    KeySpec("exclude", "Paths that are left out.", _PATHS, example=["logs/debug/"]),
+    KeySpec("when", "When to upload the artifact.", schemas.choice(KeepWhen), default="success", example="always"),
+    KeySpec(
+        "keep",
+        "How long to keep the artifact: a duration, or forever.",
+        schemas.lasting(),
+        default_text="as long as the run's logs",
+        example="30d",
+    ),
+    KeySpec("every", "The interval between checkpoints while steps run.", schemas.duration(), example="10m"),
+    KeySpec(
+        "resume",
+        "Whether the next attempt starts with the latest checkpoint.",
+        schemas.boolean(),
+        default=False,
+        example=True,
+    ),
+    KeySpec(
+        "missing",
+        "Whether the task fails if no file is found.",
+        schemas.choice(MissingFilesPolicy),
+        default="fail",
+        example="ignore",
     ),
 )
 REPORTS: Final = level_of(
     "reports",
-    KeySpec("junit", "JUnit XML files.", _PATHS),
-    KeySpec("coverage", "Cobertura, JaCoCo, Clover or lcov reports, or Go coverage profiles.", _PATHS),
+    KeySpec("junit", "JUnit XML files.", _PATHS, example="junit.xml"),
+    KeySpec(
+        "coverage",
+        "Cobertura, JaCoCo, Clover or lcov reports, or Go coverage profiles.",
+        _PATHS,
+        example="coverage.xml",
+    ),
 )
 CACHE: Final = level_of(
     "a cache",
@@ -83,10 +106,17 @@ CACHE: Final = level_of(
         "paths",
         "Paths to cache: absolute, in the home directory (`~/`), or relative to the working directory.",
         _ANYWHERE,
+        example=["~/.npm/_cacache"],
     ),
-    KeySpec("key", "The name of the cache.", schemas.word()),
-    KeySpec("files", "Files whose contents select the cache, such as package-lock.json.", _ANYWHERE),
-    KeySpec("save", "When to save the cache: after the step (default) or the task.", schemas.choice(CacheSpan)),
+    KeySpec("key", "The name of the cache.", schemas.word(), example="npm"),
+    KeySpec("files", "Files whose contents select the cache.", _ANYWHERE, example=["package-lock.json"]),
+    KeySpec(
+        "save",
+        "When to save the cache: after the step or the task.",
+        schemas.choice(CacheSpan),
+        default="step",
+        example="task",
+    ),
 )
 #: If `artifacts` has one of these keys next to `paths`, it is a single unnamed artifact in another tool's syntax, not a
 #: mapping of artifact names.

@@ -29,7 +29,13 @@ from pistage.errors import PistageError
 from pistage.value import Mutable, field, replace
 
 _FROM_ENV: Final = level_of(
-    "a value of build", KeySpec("from_env", "The step's variable that holds the value.", schemas.text(f"^{VARIABLE}$"))
+    "a value of build",
+    KeySpec(
+        "from_env",
+        "The step's variable that holds the value. Every string of `build` accepts it.",
+        schemas.text(f"^{VARIABLE}$"),
+        example="VALUE",
+    ),
 )
 _VALUE: Final = schemas.any_of(schemas.word(), schemas.mapping(_FROM_ENV, "from_env"))
 _VALUES: Final = schemas.one_or_many(_VALUE, limits.BUILD_ENTRIES_MAX)
@@ -38,31 +44,56 @@ _PAIRS: Final = schemas.any_of(
 )
 _LOGIN: Final = level_of(
     "a login",
-    KeySpec("registry", "The registry's host. Default: Docker Hub.", _VALUE),
-    KeySpec("username", "The user name.", _VALUE),
-    KeySpec("password", "The name of the secret that holds the password.", SECRET_NAME_SCHEMA),
+    KeySpec("registry", "The registry's host.", _VALUE, default_text="Docker Hub", example="registry.example.com"),
+    KeySpec("username", "The user name.", _VALUE, example="ci"),
+    KeySpec(
+        "password", "The name of the secret that holds the password.", SECRET_NAME_SCHEMA, example="registry-password"
+    ),
 )
 _SECRET_ID: Final = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}"
 BUILD: Final = level_of(
     "build",
-    KeySpec("context", "The directory that is sent to the builder. Default: the working directory.", _VALUE),
-    KeySpec("dockerfile", "The path of the Dockerfile. Default: `Dockerfile` in the context.", _VALUE),
-    KeySpec("target", "The stage to build. Default: the last one.", _VALUE),
-    KeySpec("args", "Build arguments, by name.", _PAIRS),
-    KeySpec("labels", "Labels of the image, by name.", _PAIRS),
-    KeySpec("tags", "The names of the image.", _VALUES),
-    KeySpec("platforms", "Target platforms, such as `linux/arm64`. Default: the agent's.", _VALUES),
+    KeySpec(
+        "context",
+        "The directory that is sent to the builder.",
+        _VALUE,
+        default_text="the working directory",
+        example="server",
+    ),
+    KeySpec(
+        "dockerfile",
+        "The path of the Dockerfile.",
+        _VALUE,
+        default_text="`Dockerfile` in the context",
+        example="ci/Dockerfile",
+    ),
+    KeySpec("target", "The stage to build.", _VALUE, default_text="the last stage", example="test"),
+    KeySpec("args", "Build arguments, by name.", _PAIRS, example={"VERSION": "1.4.0"}),
+    KeySpec("labels", "Labels of the image, by name.", _PAIRS, example={"team": "shop"}),
+    KeySpec("tags", "The names of the image.", _VALUES, example=["registry.example.com/shop:1.4"]),
+    KeySpec("platforms", "Target platforms.", _VALUES, default_text="the agent's platform", example=["linux/arm64"]),
     KeySpec(
         "secrets",
         "Secrets for `RUN --mount=type=secret`, as `ID: name`.",
         schemas.map_of(schemas.absent_or(SECRET_NAME_SCHEMA), names=_SECRET_ID),
+        example={"npmrc": "npm-config"},
     ),
-    KeySpec("push", "Whether to push the tags: `true`, `false` (default) or a condition.", schemas.word()),
-    KeySpec("cache", "The layer cache: `true` (default), `false`, or the name of an image that holds it.", _VALUE),
+    KeySpec(
+        "push", "Whether to push the tags: `true`, `false` or a condition.", schemas.word(), default=False, example=True
+    ),
+    KeySpec(
+        "cache",
+        "The layer cache: `true`, `false`, or the name of an image that holds it.",
+        _VALUE,
+        default=True,
+        example=False,
+    ),
     KeySpec(
         "login",
         "Registry logins for this build.",
         schemas.one_or_many(schemas.mapping(_LOGIN, "username", "password"), limits.BUILD_ENTRIES_MAX),
+        default_text="the stored login",
+        example={"username": "ci", "password": "registry-password"},
     ),
 )
 #: A relative path depends on the step's working directory, so only the agent checks it.

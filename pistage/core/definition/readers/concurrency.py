@@ -15,9 +15,21 @@ from pistage.core.values.scalars import ScalarKind
 
 CONCURRENCY: Final = level_of(
     "concurrency",
-    KeySpec("group", "The concurrency group; the pipeline's name by default.", schemas.name()),
-    KeySpec("limit", "The maximum number of concurrent runs; 1 by default.", schemas.count(limits.CONCURRENCY_MAX, 1)),
-    KeySpec("overflow", "What happens to a run above the limit.", schemas.choice(Overflow, may_render=True)),
+    KeySpec("group", "The concurrency group.", schemas.name(), default_text="the pipeline's name", example="deploy"),
+    KeySpec(
+        "limit",
+        "The maximum number of concurrent runs.",
+        schemas.count(limits.CONCURRENCY_MAX, 1),
+        default=1,
+        example=3,
+    ),
+    KeySpec(
+        "overflow",
+        "What happens to a run above the limit.",
+        schemas.choice(Overflow, may_render=True),
+        default="queue",
+        example="cancel-old",
+    ),
 )
 
 

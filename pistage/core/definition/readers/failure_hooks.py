@@ -15,9 +15,9 @@ from pistage.value import Frozen
 
 ON: Final = level_of(
     "on",
-    KeySpec("retry", "The number of retries.", schemas.count(limits.STEP_RETRY_MAX)),
-    KeySpec("reentry", "A script to run before each retry.", schemas.texts()),
-    KeySpec("failed", "A script to run after the last failure.", schemas.texts()),
+    KeySpec("retry", "The number of retries.", schemas.count(limits.STEP_RETRY_MAX), default=0, example=2),
+    KeySpec("reentry", "A script to run before each retry.", schemas.texts(), example="rm -rf tmp"),
+    KeySpec("failed", "A script to run after the last failure.", schemas.texts(), example="cat server.log"),
 )
 
 

@@ -48,7 +48,8 @@ def matrix_schema() -> Schema:
     value = schemas.any_of(schemas.word(), schemas.map_of(schemas.word()))
     values = schemas.map_of(value)
     leg = values | {"properties": dict.fromkeys(_MAY_FAIL_SPELLINGS, schemas.absent_or(schemas.boolean()))}
-    include, exclude = (schemas.absent_or(schemas.list_of(one)) for one in (leg, values))
+    include = schemas.absent_or(schemas.list_of(leg)) | {"examples": [[{"python": "3.14", "db": "postgres"}]]}
+    exclude = schemas.absent_or(schemas.list_of(values)) | {"examples": [[{"python": "3.12", "db": "mysql"}]]}
     has_list: Schema = {"not": {"propertyNames": {"enum": [_INCLUDE, _EXCLUDE]}}}
     has_value: Schema = {"type": "object", "not": {"propertyNames": {"enum": list(_MAY_FAIL_SPELLINGS)}}}
     return {

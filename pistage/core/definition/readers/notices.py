@@ -36,14 +36,16 @@ class _When(StrEnum):
 _END: Final = schemas.choice(_When)
 NOTIFY: Final = level_of(
     "notify",
-    KeySpec("to", "The name of a notification channel.", schemas.name()),
-    KeySpec("url", "The URL to send notifications to.", schemas.text()),
+    KeySpec("to", "The name of a notification channel.", schemas.name(), example="ops"),
+    KeySpec("url", "The URL to send notifications to.", schemas.text(), example="https://example.com/hook"),
     KeySpec(
         "on",
         "The run results to notify about, `approval`, `fixed` and `missed`.",
         schemas.any_of(_END, schemas.list_of(_END, least=1)),
+        default_text="the channel's events, or `failed` and `lost` for a URL",
+        example=["failed", "fixed"],
     ),
-    KeySpec("body", "A template for the body.", schemas.text()),
+    KeySpec("body", "A template for the body.", schemas.text(), example="{{ .run.name }} has ended"),
 )
 
 

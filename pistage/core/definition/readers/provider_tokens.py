@@ -28,11 +28,19 @@ _VARIABLE: Final = "PROVIDER_TOKEN"
 _READ_ONLY: Final = "contents=read"
 PROVIDER_TOKEN_KEYS: Final = level_of(
     "provider_token",
-    KeySpec("variable", f"The variable that gets the token, or a list. Default: `{_VARIABLE}`.", schemas.texts()),
+    KeySpec(
+        "variable",
+        "The variable that gets the token, or a list.",
+        schemas.texts(),
+        default=_VARIABLE,
+        example="GH_TOKEN",
+    ),
     KeySpec(
         "permissions",
-        "`read` or `write` for each permission. Default: `{contents: read}`.",
+        "`read` or `write` for each permission.",
         schemas.map_of(schemas.choice(TokenAccess), names=f"^(?:{'|'.join(TOKEN_PERMISSIONS)})$"),
+        default={"contents": "read"},
+        example={"contents": "write"},
     ),
 )
 

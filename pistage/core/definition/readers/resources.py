@@ -15,9 +15,9 @@ from pistage.core.values.nodes import Node
 _GPUS_MAX: Final = 64
 RESOURCES: Final = level_of(
     "resources",
-    KeySpec("cpus", "CPUs: 0.5, 2 or 500m.", schemas.cores()),
-    KeySpec("memory", "Memory: 512Mi or 2g.", schemas.size()),
-    KeySpec("gpus", "GPUs.", schemas.count(_GPUS_MAX)),
+    KeySpec("cpus", "The number of CPUs.", schemas.cores(), example=0.5),
+    KeySpec("memory", "The amount of memory.", schemas.size(), example="512Mi"),
+    KeySpec("gpus", "The number of GPUs.", schemas.count(_GPUS_MAX), example=1),
 )
 
 

@@ -32,23 +32,38 @@ _FACTOR: Final = schemas.number(limits.RETRY_MEMORY_FACTOR_MAX) | {"exclusiveMin
 _RETRIED: Final = schemas.choice(RETRIED_WORDS)
 BACKOFF: Final = level_of(
     "retry.backoff",
-    KeySpec("initial", "The first delay.", schemas.duration()),
-    KeySpec("factor", "The factor by which each delay grows.", schemas.number(10, 1)),
-    KeySpec("max", "The longest delay.", schemas.duration()),
-    KeySpec("jitter", "The random variation of delays, from 0 to 1.", schemas.number(1)),
+    KeySpec("initial", "The first delay.", schemas.duration(), default="1s", example="5s"),
+    KeySpec("factor", "The factor by which each delay grows.", schemas.number(10, 1), default=2, example=3),
+    KeySpec("max", "The longest delay.", schemas.duration(), default="1m", example="5m"),
+    KeySpec("jitter", "The random variation of delays, from 0 to 1.", schemas.number(1), default=0.1, example=0.5),
 )
 MEMORY: Final = level_of(
     "retry.memory",
-    KeySpec("factor", "The factor by which the next attempt's memory limit grows.", _FACTOR),
-    KeySpec("max", "The maximum.", schemas.size()),
+    KeySpec("factor", "The factor by which the next attempt's memory limit grows.", _FACTOR, default=2, example=1.5),
+    KeySpec("max", "The highest memory limit.", schemas.size(), default_text="unlimited", example="8Gi"),
 )
 RETRY: Final = level_of(
     "retry",
-    KeySpec("limit", "The number of retries.", schemas.count(limits.RETRY_MAX)),
-    KeySpec("backoff", "The delays between attempts.", schemas.mapping(BACKOFF)),
-    KeySpec("on", "The failures that are retried.", schemas.any_of(_RETRIED, schemas.list_of(_RETRIED))),
+    KeySpec("limit", "The number of retries.", schemas.count(limits.RETRY_MAX), default=1, example=3),
     KeySpec(
-        "memory", "More memory after an attempt that ran out of it.", schemas.any_of(_FACTOR, schemas.mapping(MEMORY))
+        "backoff",
+        "The delays between attempts.",
+        schemas.mapping(BACKOFF),
+        default_text="1 s, doubled each time up to 1 minute",
+        example={"initial": "5s"},
+    ),
+    KeySpec(
+        "on",
+        "The failures that are retried.",
+        schemas.any_of(_RETRIED, schemas.list_of(_RETRIED)),
+        default_text="`failure` and `oom`; `lost` and `pull` keep their three retries",
+        example=["failure", "lost"],
+    ),
+    KeySpec(
+        "memory",
+        "More memory after an attempt that ran out of it.",
+        schemas.any_of(_FACTOR, schemas.mapping(MEMORY)),
+        example=2,
     ),
 )
 

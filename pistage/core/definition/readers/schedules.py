@@ -58,29 +58,45 @@ Schedules = dict[str, Schedule]
 
 CATCH_UP: Final = level_of(
     "catch_up",
-    KeySpec("mode", "", schemas.choice(CatchUp)),
-    KeySpec("limit", "The maximum number of missed runs to start.", schemas.count(CAUGHT_UP_MAX, 1)),
-    KeySpec("window", "The maximum age of a missed run.", schemas.delay(WINDOW_MAX_MS)),
+    KeySpec("mode", "Which missed runs to start later.", schemas.choice(CatchUp), default="last", example="all"),
+    KeySpec(
+        "limit",
+        "The maximum number of missed runs to start.",
+        schemas.count(CAUGHT_UP_MAX, 1),
+        default_text="1,000 with `all`",
+        example=10,
+    ),
+    KeySpec(
+        "window",
+        "The maximum age of a missed run.",
+        schemas.delay(WINDOW_MAX_MS),
+        default_text="`7d` with `all`, and `1d` with `last`",
+        example="2d",
+    ),
 )
 SCHEDULE: Final = level_of(
     "a schedule",
-    KeySpec("name", "The schedule's name; the pipeline's name by default.", schemas.name()),
-    KeySpec("cron", "A crontab: '30 2 * * *'.", schemas.text()),
-    KeySpec("timezone", "Its time zone, such as Europe/Berlin; UTC by default.", schemas.text()),
+    KeySpec("name", "The schedule's name.", schemas.name(), default_text="the pipeline's name", example="nightly"),
+    KeySpec("cron", "A cron expression.", schemas.text(), example="30 2 * * *"),
+    KeySpec("timezone", "The time zone of `cron`.", schemas.text(), default="UTC", example="Europe/Berlin"),
     KeySpec(
         "overlap",
-        "What happens if a run of the schedule has not ended; skip by default, or queue with catch_up: all.",
+        "What happens if a run of the schedule has not ended.",
         schemas.choice(Overlap),
+        default_text="`skip`, or `queue` with `catch_up: all`",
+        example="cancel-old",
     ),
     KeySpec(
         "catch_up",
         "Which missed runs to start later.",
         schemas.any_of(schemas.choice(CatchUp), schemas.mapping(CATCH_UP)),
+        default="none",
+        example="last",
     ),
-    KeySpec("jitter", "The maximum random delay.", schemas.delay(JITTER_MAX_MS)),
-    KeySpec("with", "Parameters of its runs.", {"type": "object"}),
-    KeySpec("enabled", "Whether the schedule is enabled.", schemas.boolean()),
-    KeySpec("once", "Whether the schedule starts only one run.", schemas.boolean()),
+    KeySpec("jitter", "The maximum random delay.", schemas.delay(JITTER_MAX_MS), default=0, example="5m"),
+    KeySpec("with", "Parameters of its runs.", {"type": "object"}, example={"region": "eu"}),
+    KeySpec("enabled", "Whether the schedule is enabled.", schemas.boolean(), default=True, example=False),
+    KeySpec("once", "Whether the schedule starts only one run.", schemas.boolean(), default=False, example=True),
 )
 
 

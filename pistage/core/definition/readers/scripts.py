@@ -41,7 +41,7 @@ _SAMPLES = {Installer.PIP: "requests==2.32.3", Installer.NPM: "zod@3.23.8"}
 
 #: Keys that are valid only together with `script`.
 SCRIPT_ONLY_KEYS: Final = frozenset({"args", "file", "language", "requirements", "stdin"})
-STDIN: Final = level_of("stdin", KeySpec("base64", "", schemas.text()))
+STDIN: Final = level_of("stdin", KeySpec("base64", "Binary data, encoded as Base64.", schemas.text(), example="AAEC"))
 
 
 def check_script(node: MapNode, report: DocumentReport) -> bool:

@@ -30,13 +30,25 @@ class SecretForm(StrEnum):
 SECRET_NAME_SCHEMA: Final = schemas.text(rf"^{SECRET_NAME}$|\{{[{{%]")
 SECRET: Final = level_of(
     "a secret",
-    KeySpec("name", "The name of the secret.", SECRET_NAME_SCHEMA),
-    KeySpec("as", "`file`: the variable contains the path of a file with the value.", schemas.choice(SecretForm)),
+    KeySpec("name", "The name of the secret.", SECRET_NAME_SCHEMA, example="ssh-key"),
+    KeySpec(
+        "as",
+        "`file`: the variable contains the path of a file with the value.",
+        schemas.choice(SecretForm),
+        default="variable",
+        example="file",
+    ),
 )
 ID_TOKEN_KEYS: Final = level_of(
     "an identity token",
-    KeySpec("audience", "The token's audience, such as `sts.amazonaws.com`.", schemas.text(rf"^{AUDIENCE}$|\{{[{{%]")),
-    KeySpec("as", "`file`: the variable contains the path of a file with the token.", schemas.choice(SecretForm)),
+    KeySpec("audience", "The token's audience.", schemas.text(rf"^{AUDIENCE}$|\{{[{{%]"), example="sts.amazonaws.com"),
+    KeySpec(
+        "as",
+        "`file`: the variable contains the path of a file with the token.",
+        schemas.choice(SecretForm),
+        default="variable",
+        example="file",
+    ),
 )
 
 

@@ -42,29 +42,56 @@ _LINK = re.compile(r"(\.|\./[^:]*):([^:]+)(?::ro)?")
 
 HEALTH: Final = level_of(
     "health",
-    KeySpec("command", "A command that succeeds once the service is ready.", schemas.text()),
-    KeySpec("interval", "The time between checks.", schemas.duration()),
-    KeySpec("retries", "Give up after this many failed checks, before the time limit.", schemas.count(1000)),
+    KeySpec("command", "A command that succeeds once the service is ready.", schemas.text(), example="redis-cli ping"),
+    KeySpec("interval", "The time between checks.", schemas.duration(), default="1s", example="5s"),
+    KeySpec(
+        "retries",
+        "Give up after this many failed checks, before the time limit.",
+        schemas.count(1000),
+        default_text="unlimited",
+        example=3,
+    ),
 )
 SERVICE: Final = level_of(
     "a service",
-    KeySpec("name", "The name, which is also its host name.", schemas.text()),
-    KeySpec("image", "Its image.", schemas.text()),
-    KeySpec("pull", "When its image is pulled.", schemas.choice(PullPolicy, may_render=True)),
-    KeySpec("command", "Overrides the image's command.", schemas.words()),
-    KeySpec("env", "Environment variables.", variables_schema()),
-    KeySpec("environment", "Environment variables.", variables_schema()),
-    KeySpec("health", "The health check.", schemas.any_of(schemas.text(), schemas.mapping(HEALTH, "command"))),
+    KeySpec("name", "The name, which is also its host name.", schemas.text(), example="cache"),
+    KeySpec("image", "Its image.", schemas.text(), example="redis:7"),
+    KeySpec(
+        "pull",
+        "When its image is pulled.",
+        schemas.choice(PullPolicy, may_render=True),
+        default_text="the `pull` of the task",
+        example="always",
+    ),
+    KeySpec(
+        "command",
+        "Overrides the image's command.",
+        schemas.words(),
+        default_text="the image's command",
+        example=["redis-server", "--save", ""],
+    ),
+    KeySpec("env", "Environment variables.", variables_schema(), example={"TZ": "UTC"}),
+    KeySpec("environment", "Another name for `env`.", variables_schema(), example={"TZ": "UTC"}),
+    KeySpec(
+        "health",
+        "The health check.",
+        schemas.any_of(schemas.text(), schemas.mapping(HEALTH, "command")),
+        default_text="the image's health check",
+        example="redis-cli ping",
+    ),
     KeySpec(
         "ports",
         "TCP ports that steps also reach on localhost: `PORT` or `LOCAL:PORT`.",
         schemas.list_of(schemas.any_of(schemas.count(_PORT_MAX, 1), schemas.text()), most=limits.SERVICE_PORTS_MAX),
+        example=[6379],
     ),
-    KeySpec("user", "Overrides the image's user.", schemas.word()),
-    KeySpec("volumes", "Volumes, host directories and `./PATH` of the checkout.", mounts_schema()),
-    KeySpec("secrets", "Secrets, by environment variable.", secrets_schema()),
-    KeySpec("resources", "Its CPUs and memory.", schemas.mapping(RESOURCES)),
-    KeySpec("shm_size", "The size of its `/dev/shm`.", schemas.size()),
+    KeySpec("user", "Overrides the image's user.", schemas.word(), default_text="the image's user", example="redis"),
+    KeySpec(
+        "volumes", "Volumes, host directories and `./PATH` of the checkout.", mounts_schema(), example=["data:/data"]
+    ),
+    KeySpec("secrets", "Secrets, by environment variable.", secrets_schema(), example={"PASSWORD": "cache-password"}),
+    KeySpec("resources", "Its CPUs and memory.", schemas.mapping(RESOURCES), example={"memory": "1Gi"}),
+    KeySpec("shm_size", "The size of its `/dev/shm`.", schemas.size(), default_text="64 MiB", example="1Gi"),
 )
 
 

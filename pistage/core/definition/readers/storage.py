@@ -35,20 +35,30 @@ _PATH_CHARS_MAX = 4096
 
 VOLUME: Final = level_of(
     "a volume",
-    KeySpec("name", "A volume.", schemas.text()),
-    KeySpec("source", "A volume, or a directory of the agent's machine.", schemas.text()),
-    KeySpec("target", "The path in the containers.", schemas.path()),
-    KeySpec("read_only", "Whether it is read-only.", schemas.boolean()),
+    KeySpec("name", "A volume.", schemas.text(), example="data"),
+    KeySpec("source", "A volume, or a directory of the agent's machine.", schemas.text(), example="/srv/data"),
+    KeySpec(
+        "target", "The path of a mount in the containers. Declarations have none.", schemas.path(), example="/data"
+    ),
+    KeySpec("read_only", "Whether it is read-only.", schemas.boolean(), default=False, example=True),
 )
 NETWORK: Final = level_of(
     "a step's network",
-    KeySpec("name", "The name of the network.", schemas.text()),
-    KeySpec("aliases", "Additional host names in the network.", schemas.list_of(schemas.text())),
+    KeySpec("name", "The name of the network.", schemas.text(), example="backend"),
+    KeySpec("aliases", "Additional host names in the network.", schemas.list_of(schemas.text()), example=["api"]),
 )
 _OF_DECLARED: Final = (
-    KeySpec("name", "The name.", schemas.text()),
-    KeySpec("driver", "The Docker driver.", schemas.text()),
-    KeySpec("external", "Whether it already exists and outlives the run.", schemas.boolean()),
+    KeySpec("name", "The name.", schemas.text(), example="shared"),
+    KeySpec(
+        "driver",
+        "The Docker driver.",
+        schemas.text(),
+        default_text="`local` for a volume, and `bridge` for a network",
+        example="custom",
+    ),
+    KeySpec(
+        "external", "Whether it already exists and outlives the run.", schemas.boolean(), default=False, example=True
+    ),
 )
 DECLARED: Final = {label: level_of(f"an item of {label}", *_OF_DECLARED) for label in ("volumes", "networks")}
 

@@ -20,13 +20,22 @@ from pistage.value import Frozen, replace
 _EVENTS: Final = (GitEvent.PUSH, GitEvent.PULL_REQUEST)
 CHANGED: Final = level_of(
     "changed",
-    KeySpec("files", "Patterns of the files, one of which must have changed.", patterns_schema()),
-    KeySpec("unless", "A condition under which the task runs although no such file has changed.", schemas.word()),
+    KeySpec(
+        "files", "Patterns of the files, one of which must have changed.", patterns_schema(), example=["migrations"]
+    ),
+    KeySpec(
+        "unless",
+        "A condition under which the task runs although no such file has changed.",
+        schemas.word(),
+        example=".git.event == 'tag'",
+    ),
 )
 CHANGED_BY_EVENT: Final = level_of(
     "on.changed",
-    KeySpec("push", "The patterns for pushes. Without them, pushes are not filtered.", patterns_schema()),
-    KeySpec("pull_request", "The patterns for pull requests.", patterns_schema()),
+    KeySpec(
+        "push", "The patterns for pushes. Without them, pushes are not filtered.", patterns_schema(), example=["server"]
+    ),
+    KeySpec("pull_request", "The patterns for pull requests.", patterns_schema(), example=["server"]),
 )
 UNKNOWN_CHANGES: Final = (
     f"'changed' cannot tell which files changed: there is no commit to compare with, over {limits.CHANGED_PATHS_MAX:,}"

@@ -17,10 +17,14 @@ from pistage.value import replace
 CHECKOUT: Final = level_of(
     "checkout",
     KeySpec(
-        "depth", "The number of commits to fetch; 1 by default, 0 for all.", schemas.count(limits.CHECKOUT_DEPTH_MAX)
+        "depth",
+        "The number of commits to fetch, or 0 for all.",
+        schemas.count(limits.CHECKOUT_DEPTH_MAX),
+        default=1,
+        example=50,
     ),
-    KeySpec("submodules", "Whether submodules are checked out, too.", schemas.boolean()),
-    KeySpec("lfs", "Whether Git LFS files are fetched.", schemas.boolean()),
+    KeySpec("submodules", "Whether submodules are checked out, too.", schemas.boolean(), default=False, example=True),
+    KeySpec("lfs", "Whether Git LFS files are fetched.", schemas.boolean(), default=False, example=True),
 )
 
 

@@ -30,18 +30,33 @@ _KINDS: Final = (GitEvent.PUSH, GitEvent.TAG, GitEvent.PULL_REQUEST, GitEvent.MA
 _REFS: Final = schemas.any_of(schemas.boolean(), patterns_schema())
 EVENTS: Final = level_of(
     "on",
-    KeySpec("push", "Branches that trigger a run: true, a pattern, or a list; `!` excludes.", _REFS),
-    KeySpec("tag", "Tags that trigger a run, written like branches.", _REFS),
-    KeySpec("pull_request", "Pull requests that trigger a run, by their base branch.", _REFS),
+    KeySpec(
+        "push",
+        "Branches that trigger a run: true, a pattern, or a list; `!` excludes.",
+        _REFS,
+        example=["main", "release/*"],
+    ),
+    KeySpec("tag", "Tags that trigger a run, written like branches.", _REFS, example="v*"),
+    KeySpec("pull_request", "Pull requests that trigger a run, by their base branch.", _REFS, example="main"),
     KeySpec(
         "manual",
         "Whether users with the `runner` role may start the file manually, at any branch or tag.",
         schemas.boolean(),
+        default=False,
+        example=True,
     ),
     KeySpec(
-        "paths", "Skip the run if these files are unchanged since it last passed. `!` excludes.", patterns_schema()
+        "paths",
+        "Skip the run if these files are unchanged since it last passed. `!` excludes.",
+        patterns_schema(),
+        example=["server", "!**/*.md"],
     ),
-    KeySpec("changed", "Run only if the push or pull request changes these files.", changed_schema(is_by_event=True)),
+    KeySpec(
+        "changed",
+        "Run only if the push or pull request changes these files.",
+        changed_schema(is_by_event=True),
+        example=["migrations"],
+    ),
 )
 _SKIP: Final = re.compile(
     r"\[(?:(?:skip|no)[ _-](?:ci|actions|pistage)|(?:ci|actions|pistage)[ _-]skip)\]|\*\*\*NO_CI\*\*\*", re.IGNORECASE

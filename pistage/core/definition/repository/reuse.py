@@ -32,13 +32,27 @@ from pistage.value import replace
 
 REUSE: Final = level_of(
     "reuse",
-    KeySpec("paths", "The only files that the task gets; all by default. `!` excludes files.", patterns_schema()),
+    KeySpec(
+        "paths",
+        "The only files that the task gets. `!` excludes files.",
+        patterns_schema(),
+        default_text="all files",
+        example=["server"],
+    ),
     KeySpec(
         "parameters",
-        "The only parameters of the run and the file that its steps get as variables; all by default.",
+        "The only parameters of the run and the file that its steps get as variables.",
         schemas.list_of(schemas.text()),
+        default_text="all parameters",
+        example=["region"],
     ),
-    KeySpec("for", "How long a result can be reused: a duration, or forever; 7d by default.", schemas.lasting()),
+    KeySpec(
+        "for",
+        "How long a result can be reused: a duration, or forever.",
+        schemas.lasting(),
+        default="7d",
+        example="30d",
+    ),
 )
 _PASS_IN: Final = "pass a value in, as in env: {COMMIT: '{{ .git.commit }}'}, or use the variable in a later task"
 

@@ -35,10 +35,24 @@ class _Repeated(StrEnum):
 
 SPLIT: Final = level_of(
     "split",
-    KeySpec("files", "The test files in the checkout. `!` excludes files.", patterns_schema()),
-    KeySpec("jobs", "The number of jobs.", schemas.count(limits.SPLIT_JOBS_MAX, 1)),
-    KeySpec("by", "What a job gets: each `file` (default), or the `directory` of each.", schemas.choice(_Unit)),
-    KeySpec("retry", "The files that a retry runs: `all` (default), or the `failed` ones.", schemas.choice(_Repeated)),
+    KeySpec(
+        "files", "The test files in the checkout. `!` excludes files.", patterns_schema(), example="tests/**/test_*.py"
+    ),
+    KeySpec("jobs", "The number of jobs.", schemas.count(limits.SPLIT_JOBS_MAX, 1), example=4),
+    KeySpec(
+        "by",
+        "What a job gets: each `file`, or the `directory` of each.",
+        schemas.choice(_Unit),
+        default="file",
+        example="directory",
+    ),
+    KeySpec(
+        "retry",
+        "The files that a retry runs: `all`, or the `failed` ones.",
+        schemas.choice(_Repeated),
+        default="all",
+        example="failed",
+    ),
 )
 _EXAMPLE: Final = "for example, write split: {files: 'tests/**/test_*.py', jobs: 4}"
 _READS_SHARE: Final = re.compile(rf"\b{SPLIT_VARIABLE}\b")

@@ -6,6 +6,7 @@ from typing import NotRequired, TypedDict
 
 from pistage.api_types.approvals import Approval
 from pistage.api_types.holds import Hold
+from pistage.api_types.problems import Problem
 
 
 class NeededTask(TypedDict, total=False):
@@ -100,6 +101,32 @@ class TaskReuse(TypedDict, total=False):
     saved_s: float | None  # time saved by a hit: the task's duration in the earlier run
 
 
+class DefaultBranchResult(TypedDict, total=False):
+    """What the recent runs of the default branch show about a test that failed."""
+
+    branch: str
+    state: str  # flaky, failing, not_failing (it passed, was skipped or does not exist) or unknown
+    run: str | None  # the title of the run that shows this, such as CI#41
+
+
+class ExplainedProblem(Problem, total=False):
+    """An annotation or a failed test of a failed task."""
+
+    text: NotRequired[str]  # the start and the end of a failed test's output
+    default_branch: NotRequired[DefaultBranchResult]  # set for a test if the pipeline runs on a default branch
+
+
+class TaskFailure(TypedDict, total=False):
+    """What went wrong in the last attempt of a failed task."""
+
+    attempt: int
+    step: str | None  # the id of the failed step; null if the task failed outside its steps
+    step_name: str | None
+    problems: list[ExplainedProblem]
+    omitted: int  # the number of further problems
+    reproduce: list[str]  # shell commands that run the task in a clone; empty unless the run has a commit
+
+
 class ExplainedTask(TypedDict, total=False):
     """A task with an explanation of its current state."""
 
@@ -116,3 +143,4 @@ class ExplainedTask(TypedDict, total=False):
     holds: list[Hold]  # steps that are currently paused after a failure
     cancelled: Cancellation | None
     attempts: list[ExplainedAttempt]
+    failure: NotRequired[TaskFailure]  # set for the first few failed tasks

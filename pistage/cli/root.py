@@ -78,7 +78,7 @@ COMMAND_TABLE: Final[dict[str, CommandEntry]] = {
     "script": CommandEntry("runs.script", "Run a Python, Node or shell script without a pipeline file.", _WRITE),
     "schema": CommandEntry("definitions", "Print the JSON Schema of pipeline files, for editors.", _WRITE),
     "show": CommandEntry("runs.control", "Show the tasks, attempts and steps of a run.", _INSPECT),
-    "why": CommandEntry("runs.why", "Explain why a task is waiting, retried or skipped.", _INSPECT),
+    "why": CommandEntry("runs.why", "Explain why a run failed or is waiting.", _INSPECT),
     "watch": CommandEntry("runs.watch", "Follow a run until it finishes.", _INSPECT),
     "wait": CommandEntry("runs.watch", "Wait for a run to finish and exit with its result.", _INSPECT),
     "debug": CommandEntry("runs.debug", "Open a shell in a running or paused step.", _INSPECT),
@@ -124,6 +124,8 @@ COMMAND_TABLE: Final[dict[str, CommandEntry]] = {
     "systemd": CommandEntry("setup", "Print the systemd unit of a master or an agent.", _SETUP),
     "version": CommandEntry("setup", "Print the version.", _SETUP),
 }
+#: Commands that few users need. `pistage --help` lists only their names, on one line.
+_RARE: Final = ("invitation", "logout", "pin", "priority", "schema", "systemd", "unpin", "version", "wait")
 #: Help for the options of `options.client_options`, repeated here so that `pistage --help` need not import the
 #: configuration modules.
 CONNECTION_OPTIONS: Final = {
@@ -170,7 +172,9 @@ class LazyGroup(CommandGroup):
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         for family in dict.fromkeys(verb.family for verb in COMMAND_TABLE.values()):
             summaries = {name: verb.summary for name, verb in COMMAND_TABLE.items() if verb.family == family}
-            self._write_section(formatter, family, summaries)
+            self._write_section(formatter, family, {name: summaries[name] for name in summaries if name not in _RARE})
+        with formatter.section("Other commands"):
+            formatter.write_text(", ".join(_RARE))
 
     def _summaries(self) -> dict[str, str]:
         return {name: verb.summary for name, verb in COMMAND_TABLE.items()}

@@ -54,14 +54,14 @@ def _fitted(summary: dict[str, Any]) -> str:
         failures = summary["failures"]
         if chars_max > 100:
             chars_max //= 2
-            summary["failures"] = [one | {"text": _shortened(one["text"], chars_max)} for one in failures]
+            summary["failures"] = [one | {"text": shortened(one["text"], chars_max)} for one in failures]
         else:
             summary["failures"] = failures[: len(failures) // 2]
             summary["flaky"] = summary["flaky"][: len(summary["flaky"]) // 2]
     return text
 
 
-def _shortened(text: str, chars_max: int) -> str:
+def shortened(text: str, chars_max: int) -> str:
     """Shorten `text` by cutting out its middle, since tools put the cause of a failure at the start or the end."""
     half = chars_max // 2
     return text if len(text) <= chars_max else f"{text[:half]} … {text[-half:]}"

@@ -1,9 +1,10 @@
-"""The `why` command, which explains why tasks are waiting, or why they were retried, skipped or cancelled."""
+"""The `why` command, which explains why tasks failed, wait, or were retried, skipped or cancelled."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import click
 
@@ -11,52 +12,117 @@ from pistage.cli import completion, references
 from pistage.cli.arguments import options
 from pistage.cli.arguments.suggested_commands import with_project
 from pistage.cli.connection import call_cluster
+from pistage.cli.local.tree_paths import find_tree_root
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.cli.screen.approvals import approval_lines
+from pistage.cli.screen.failures import failure_lines, relevant_lines
 from pistage.cli.screen.holds import AGENT_RECONNECT_NOTE, absent_agent, command_lines, held_text
 from pistage.cli.screen.progress import RETRIES, format_background_wait, format_state, is_retried_by_default, shortened
-from pistage.client import Client
+from pistage.client import Client, Gap, Selection
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
 from pistage.core.wording import actor_name
+from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
     from pistage.client import Why
 
 _NO_OBSTACLE = "suitable, the task is waiting for its turn"
+_LOG_LINES: Final = 300  # the end of a failed step's log that is searched for relevant lines
+_RUNS_MAX: Final = 10
+_LISTED_RUNS: Final = 500
+_GIT_S: Final = 60.0
 
 
 @click.command(
     "why",
-    help="""Explain why tasks are waiting, agent by agent, or why they were retried, skipped, cancelled or not reused.
+    help="""Explain why tasks failed, wait, or were retried, skipped, cancelled or not reused.
 
-    Without TASK, explains all tasks that have not succeeded, and those with `reuse`.
+    For a failed task, prints the step, its problems and failed tests, how these tests do on the default branch, the
+    relevant log lines, and the command that reproduces it. For a waiting task, prints the reason of each agent.
+
+    Without TASK, explains all tasks that have not succeeded, and those with `reuse`. Without RUN, in a Git clone,
+    explains the latest run of each pipeline for the current commit; JSON and YAML output is then a list.
     """,
 )
-@click.argument("what", metavar="RUN[/TASK]", shell_complete=completion.complete_run)
+@click.argument("what", metavar="[RUN[/TASK]]", required=False, shell_complete=completion.complete_run)
 @stdio.format_option("table", "json", "yaml")
 @options.client_options
-def why_verb(*, what: str, fmt: str, config: Config[ClientConfig]) -> None:
-    told, is_of_task = call_cluster(config, lambda client: _fetch(client, what))
+def why_verb(*, what: str | None, fmt: str, config: Config[ClientConfig]) -> None:
+    if what is None:
+        commit = _current_commit()
+        runs, is_of_task = call_cluster(config, lambda client: _fetch_of_commit(client, commit)), False
+    else:
+        told, is_of_task = call_cluster(config, lambda client: _fetch(client, what))
+        runs = [told]
     if fmt != "table":
-        stdio.print_value(told, fmt=fmt)
+        stdio.print_value(runs if what is None else runs[0], fmt=fmt)
         return
-    for line in _lines(told, is_of_task=is_of_task):
-        terminal.echo(with_project(line))
+    for line in (line for told in runs for line in _lines(told, is_of_task=is_of_task)):
+        terminal.echo(line)
+
+
+def _current_commit() -> str:
+    import asyncio
+
+    from pistage.git.user_git import run_git_in_tree
+
+    words = ("rev-list", "-1", "--ignore-missing", "HEAD", "--")
+    top = find_tree_root(Path())
+    if top is None or not (commit := asyncio.run(run_git_in_tree(top, *words, timeout_s=_GIT_S)).strip()):
+        hint = "name a run, as in pistage why 'CI#12'; pistage ps lists them"
+        raise PistageError(Code.USAGE, "no RUN was given, and this is not a Git working tree with a commit", hint=hint)
+    return commit.decode()
 
 
 async def _fetch(client: Client, what: str) -> tuple[Why, bool]:
     run, task = await references.find_task(client, what, is_reading=True)
-    return await client.fetch_why(run["id"], task=task), task is not None
+    return await _fetch_with_logs(client, run["id"], task), task is not None
+
+
+async def _fetch_of_commit(client: Client, commit: str) -> list[Why]:
+    """Explain the latest run of each pipeline and ref for a commit, failures first."""
+    if not (runs := (await client.fetch_runs(git={"commit": commit}, limit=_LISTED_RUNS))["items"]):
+        hint = "push it, or name a run; pistage ps lists them"
+        raise PistageError(Code.NOT_FOUND, f"there is no run for the commit {commit[:7]}", hint=hint)
+    latest = {(run["name"], run["git"]["ref"]): run for run in reversed(runs)}.values()
+    chosen = sorted(latest, key=lambda run: (run["state"] != "failed", run["state"] == "succeeded", run["name"]))
+    if len(chosen) > _RUNS_MAX:
+        stdio.print_message(f"note: showing {_RUNS_MAX} of {len(chosen)} runs; see pistage ps --commit {commit[:7]}")
+    return [await _fetch_with_logs(client, run["id"], None) for run in chosen[:_RUNS_MAX]]
+
+
+async def _fetch_with_logs(client: Client, run_id: str, task_name: str | None) -> Why:
+    """Fetch a run's explanation, and add `log` and `log_error` to the `failure` of its tasks."""
+    told = await client.fetch_why(run_id, task=task_name)
+    for task in told["tasks"]:
+        if failure := task.get("failure"):
+            selection = Selection(task=task["name"], attempt=str(failure["attempt"]), step=failure["step"])
+            cast("dict[str, Any]", failure).update(await _fetch_log(client, run_id, selection))
+    return told
+
+
+async def _fetch_log(client: Client, run_id: str, selection: Selection) -> dict[str, Any]:
+    lines: list[str] = []
+    error, is_continued = None, False
+    try:
+        async for line in client.follow_lines(run_id, selection, tail=_LOG_LINES, is_followed=False):
+            if isinstance(line, Gap):
+                lines.append(f"[{line.text}]")
+            elif not is_continued:
+                lines.append(line.text)
+            is_continued = not isinstance(line, Gap) and line.is_cut
+    except PistageError as refusal:  # the rest of the explanation is useful without the log
+        error = refusal.message
+    return {"log": relevant_lines(lines), "log_error": error}
 
 
 def _lines(told: Why, *, is_of_task: bool) -> Iterator[str]:
     title = terminal.one_line(references.title_of(told))
     again = f", a retry of {told['name']}#{told['retry_of_number']}" if told.get("retry_of_number") else ""
-    yield _coloured(
-        f"{title}  {terminal.one_line(format_state(told['state'], '', told.get('reason') or ''))}{again}", told
-    )
-    yield from findings.warning_lines(told)
+    state = terminal.one_line(format_state(told["state"], "", told.get("reason") or ""))
+    yield _coloured(f"{title}  {state}{again}", told)
+    yield from map(with_project, findings.warning_lines(told))
     for task in told["tasks"]:
         yield from _task_lines(task, title)
     if any(
@@ -66,7 +132,7 @@ def _lines(told: Why, *, is_of_task: bool) -> Iterator[str]:
     ):
         yield f"  {RETRIES}"
     if told.get("more"):
-        yield f"  … and {told['more']} more tasks; name one: pistage why '{title}/TASK'"
+        yield with_project(f"  … and {told['more']} more tasks; name one: pistage why '{title}/TASK'")
     if not told["tasks"] and not is_of_task and told["state"] != "succeeded" and told.get("started_at"):
         yield "  all its tasks have succeeded"
 
@@ -74,7 +140,9 @@ def _lines(told: Why, *, is_of_task: bool) -> Iterator[str]:
 def _task_lines(task: Any, title: str) -> Iterator[str]:
     yield _coloured(f"  {terminal.one_line(task['name'])}  {terminal.one_line(_state(task))}", task)
     for line in (*approval_lines(task.get("approval")), *_holds(task, title), *_ways(task), *_history(task)):
-        yield f"    {terminal.one_line(line)}"
+        yield with_project(f"    {terminal.one_line(line)}")
+    if "failure" in task:
+        yield from (f"    {line}" for line in failure_lines(task["failure"]))
 
 
 def _state(task: Any) -> str:
@@ -164,4 +232,4 @@ def _history(task: Any) -> Iterator[str]:
 
 
 def _coloured(line: str, item: Any) -> str:
-    return terminal.styled(line, fg=stdio.STATE_COLOURS.get(item["state"]))
+    return terminal.styled(with_project(line), fg=stdio.STATE_COLOURS.get(item["state"]))

@@ -23,6 +23,7 @@ from pistage.master.api.declaration import By, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.views import runs
 from pistage.master.api.views.background_steps import background_steps
+from pistage.master.api.views.failures import add_failures
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import hold_queries, reuse_queries, run_queries, task_queries
 from pistage.master.state.queries.approval_queries import with_shortage
@@ -42,7 +43,7 @@ class WhyHandlers(ClientHandlers, kw_only=False):
 
     @Route("GET", "/api/v1/runs/{id}/why", Permission.VIEWER, By.LEADER_READ, query="task", answers={200: Why})
     @summary("""Explain the state of each task that has not succeeded or has `reuse`, or of ?task=; for waiting tasks,
-    agent by agent.""")
+    agent by agent. The first five failed tasks have a `failure` with their step, problems and failed tests.""")
     async def why(self, request: web.Request) -> web.Response:
         name = request.query.get("task")
         async with self.replica.reader.snapshot() as snapshot:
@@ -51,12 +52,13 @@ class WhyHandlers(ClientHandlers, kw_only=False):
             facts = await _read_facts(snapshot, head)
             in_background = await background_steps(snapshot, run_id)
             chosen = [task for task in facts.tasks if _is_chosen(task, name)]
-            chosen.sort(key=lambda task: (task["state"] == State.SUCCEEDED, task["reuse_state"] == "hit"))
+            chosen.sort(key=_relevance)
             tasks = []
             for task in chosen[:_TASKS_MAX]:
                 tasks.append(self._task(task, facts, in_background.get(task["position"], [])))
                 await asyncio.sleep(0)  # each task checks every agent, so yield to other requests
             await _name_runs(snapshot, tasks, head["project"])
+            await add_failures(snapshot, head, tasks)
             warnings = await runs.warnings_of(snapshot, head)
         shown = Why(tasks=tasks, more=len(chosen) - len(tasks), applied_index=head["applied_index"])
         return http.answer({**runs.run_head(head), **shown, "warnings": warnings})
@@ -117,6 +119,11 @@ def _reason_of_leg(row: Row, facts: _RunFacts) -> str:
 def _is_chosen(task: Row, name: str | None) -> bool:
     is_open = task["state"] != State.SUCCEEDED or task["reuse_state"] in {"hit", "miss"}
     return bool(is_open if name is None else task["name"] == name)
+
+
+def _relevance(task: Row) -> tuple[bool, ...]:
+    """Return a sort key that puts failed tasks first, and reused tasks last."""
+    return task["state"] != State.FAILED, task["state"] == State.SUCCEEDED, task["reuse_state"] == "hit"
 
 
 def _waiting(row: Row, explanation: Explanation) -> Waiting:

@@ -150,19 +150,24 @@ def flaky_tests(runs: Sequence[Row], reports: Sequence[Row]) -> list[FlakyTest]:
 
     Each entry also names the latest run in which the test was flaky.
     """
-    subject_of: dict[str, str] = {}
-    for run in reversed(runs):
-        subject_of[run["id"]] = run["git_commit"] or subject_of.get(run["retry_of"], run["retry_of"] or run["id"])
-    found = statistics.flaky_tests(
-        ReportOfRun(run_id=run_id, subject=subject_of[run_id], task=task, summary=json.loads(summary))
-        for run_id, task, _, summary in sorted(reports, key=lambda row: (row["run_id"], row["attempt"]))
-    )
+    found = flaky_runs(runs, reports)
     number_of = {run["id"]: run["number"] for run in runs}
     worst = sorted(found.items(), key=lambda one: (len(one[1]), one[1][-1]), reverse=True)[:_TESTS_SHOWN]
     return [
         {"name": name, "runs": len(run_ids), "last_run": {"id": run_ids[-1], "number": number_of[run_ids[-1]]}}
         for name, run_ids in worst
     ]
+
+
+def flaky_runs(runs: Sequence[Row], reports: Sequence[Row]) -> dict[str, list[str]]:
+    """Map each flaky test to the ids of the `runs` in which it passed after a failure, oldest first."""
+    subject_of: dict[str, str] = {}
+    for run in reversed(runs):
+        subject_of[run["id"]] = run["git_commit"] or subject_of.get(run["retry_of"], run["retry_of"] or run["id"])
+    return statistics.flaky_tests(
+        ReportOfRun(run_id=run_id, subject=subject_of[run_id], task=task, summary=json.loads(summary))
+        for run_id, task, _, summary in sorted(reports, key=lambda row: (row["run_id"], row["attempt"]))
+    )
 
 
 def _figures(timings: Sequence[Timing]) -> Figures:

@@ -21,12 +21,12 @@ AND test_report.attempt_id = (
 """
 _TOTAL: Final = f"""
 SELECT TOTAL(json_extract(summary, '$.tests.failed')) + TOTAL(json_extract(summary, '$.annotations.count'))
-{_OF_LATEST_ATTEMPTS} WHERE task.run_id = ?
+{_OF_LATEST_ATTEMPTS} WHERE task.run_id = ?1 AND task.name = COALESCE(?2, task.name)
 """
 _FIRST: Final = f"""
 SELECT task.name AS task, json_remove(item.value, '$.text') AS item {_OF_LATEST_ATTEMPTS}
 CROSS JOIN json_each('["$.failures", "$.annotations.items"]') AS list
-CROSS JOIN json_each(summary, list.value) AS item WHERE task.run_id = ?
+CROSS JOIN json_each(summary, list.value) AS item WHERE task.run_id = ?1 AND task.name = COALESCE(?2, task.name)
 ORDER BY CASE json_extract(item.value, '$.severity') WHEN 'notice' THEN 2 WHEN 'warning' THEN 1 ELSE 0 END,
   task.state != 'failed', task.position, list.key, item.key
 LIMIT {limits.RUN_PROBLEMS_MAX}
@@ -40,14 +40,14 @@ WHERE run.id = ? AND json_valid(run.plan)
 
 
 @reads_details
-async def run_problems(snapshot: Snapshot, run_id: str) -> RunProblems:
-    """Return the problems in the latest attempt of each task, and the number of those that exceed a limit.
+async def run_problems(snapshot: Snapshot, run_id: str, task: str | None = None) -> RunProblems:
+    """Return the problems in the latest attempt of each task, or of `task`, and the number that exceed a limit.
 
     Errors come first, then warnings, then notices. Within each severity, failed tasks come first.
     """
-    rows = await snapshot.rows(_FIRST, (run_id,))
+    rows = await snapshot.rows(_FIRST, (run_id, task))
     commit = await snapshot.row(_COMMIT, (run_id,)) if rows else None
-    total = int(await snapshot.value(_TOTAL, (run_id,)))
+    total = int(await snapshot.value(_TOTAL, (run_id, task)))
     return {"items": [_problem(row, commit) for row in rows], "omitted": max(0, total - len(rows))}
 
 

@@ -7,6 +7,7 @@ They cover run and cache names, running only some tasks, resuming after edits, t
 import asyncio
 import json
 import os
+import shlex
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -218,3 +219,14 @@ def test_path_pattern_that_stopped_matching_fails_a_renamed_task_until_a_fresh_r
     assert "'api' in reuse.paths selects no file" in laptop.says("run", "--plain", code=1)
     laptop.says("run", "--fresh")
     laptop.says("run")
+
+
+def test_the_command_that_why_suggests_reproduces_the_failure(laptop: Laptop) -> None:
+    job = """{retry: 0, matrix: {n: [1, a b]}, run: 'test "$PISTAGE_MATRIX_N$PISTAGE_PARAM_WORD" != "a b$"'}"""
+    laptop.tree("shop", f"with: {{word: x}}\ntasks:\n  test: {job}\n  other: {{run: 'true'}}")
+    laptop.says("run", "--with", "word=$", code=1)
+    [told] = laptop.json("why")
+    [[command]] = [task["failure"]["reproduce"] for task in told["tasks"] if "failure" in task]
+    again = laptop.json(*shlex.split(command)[1:], code=1)
+    states = {task["name"]: task["state"] for task in again["tasks"]}
+    assert states == {"test": "failed", "test:a b": "failed", "other": "skipped"}

@@ -1,0 +1,150 @@
+"""Describes failed tasks for `pistage why`: the step, its problems, the default branch, and how to reproduce them."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from sqlite3 import Row
+from typing import Any, Final, cast
+
+from pistage.api_types.artifacts import TestReport
+from pistage.api_types.explanations import DefaultBranchResult, ExplainedProblem, ExplainedTask, TaskFailure
+from pistage.core import codec
+from pistage.core.definition.planner.graph import all_upstream_of
+from pistage.core.definition.readers.captions import supplied_parameters
+from pistage.core.model import State
+from pistage.core.plans.plan import Plan, Step, Task
+from pistage.core.plans.shared_parameters import plan_for_display
+from pistage.core.reports.comparison import counterparts, names_every_failure
+from pistage.core.reports.summary import shortened
+from pistage.master.api.views.statistics import flaky_runs
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import run_queries, statistics_queries, task_queries
+from pistage.master.state.queries.artifact_queries import test_reports
+from pistage.master.state.queries.problem_queries import run_problems
+from pistage.value import Frozen
+
+_FAILURES_MAX: Final = 5
+_PROBLEMS_MAX: Final = 10  # of a task's failed tests, and again of its annotations
+_TEXT_CHARS_MAX: Final = 1_000
+_COMMAND_CHARS_MAX: Final = 4_000
+_FLAKY_RUNS: Final = 20  # runs of the default branch that are searched for flaky tests
+_COMPARED_RUNS: Final = 3  # finished runs of the default branch that are searched for a report of the same task
+_BLAMED_STEP: Final = re.compile(r"step ([\w.]+)[ :]")
+
+_Summaries = Mapping[str, Mapping[str, Any]]  # the latest test summary of each task
+
+
+async def add_failures(snapshot: Snapshot, head: Row, tasks: Sequence[ExplainedTask]) -> None:
+    """Set `failure` in the first few of a run's `tasks` that failed in an attempt."""
+    failed = [task for task in tasks if task["state"] == State.FAILED and task["attempts"]][:_FAILURES_MAX]
+    if not failed:
+        return
+    plan = await run_queries.plan_of(snapshot, head["id"])
+    attempts = await task_queries.attempts_by_position(snapshot, head["id"])
+    summaries = _latest(await test_reports(snapshot, head["id"]))
+    has_tests = any(summaries.get(task["name"], {}).get("failures") for task in failed)
+    baseline = await _load_baseline(snapshot, head) if has_tests else None
+    for task in failed:
+        [row] = await task_queries.tasks_to_show(snapshot, head["id"], task["name"])
+        spec: Task = codec.from_json(Task, row["spec"])
+        attempt = attempts[row["position"]][-1]
+        step = _failed_step(attempt, spec)
+        problems, omitted = await _problems(snapshot, head["id"], task["name"], summaries, baseline)
+        declared = row["leg_of"] or task["name"]
+        only = declared if spec.split else task["name"]  # without the cluster's timings, a job would get other files
+        task["failure"] = TaskFailure(
+            attempt=attempt["number"],
+            step=step.id if step else None,
+            step_name=step.name if step else None,
+            problems=problems,
+            omitted=omitted,
+            reproduce=[] if _deploys(plan, declared) else _commands(plan, only, head),
+        )
+
+
+def _failed_step(attempt: Row, spec: Task) -> Step | None:
+    """Return the step that the attempt's reason names. Other steps may have failed without failing the task."""
+    blamed = _BLAMED_STEP.match(attempt["reason"])
+    return next((step for step in spec.steps() if blamed and step.id == blamed[1]), None)
+
+
+class _Baseline(Frozen):
+    """The recent test results of a pipeline on its default branch."""
+
+    branch: str
+    flaky: Mapping[str, str]  # the title of the latest run in which each test was flaky
+    runs: Sequence[tuple[str, _Summaries]]  # by title, newest first
+
+    def result_of(self, test: str, task: str, summary: Mapping[str, Any]) -> DefaultBranchResult:
+        """Compare a test that failed in `task`, whose report is `summary`, with the same task on the branch."""
+        title, same = next(
+            ((title, same) for title, summaries in self.runs if (same := counterparts(summaries, task, summary))),
+            (None, []),
+        )
+        if test in self.flaky:
+            return {"branch": self.branch, "state": "flaky", "run": self.flaky[test]}
+        if any(failure["name"] == test for one in same for failure in one["failures"]):
+            return {"branch": self.branch, "state": "failing", "run": title}
+        state = "not_failing" if names_every_failure(same) else "unknown"
+        return {"branch": self.branch, "state": state, "run": title}
+
+
+async def _load_baseline(snapshot: Snapshot, head: Row) -> _Baseline | None:
+    project, name = head["project"], head["name"]
+    if (branch := await statistics_queries.default_branch(snapshot, project, name)) is None:
+        return None
+    runs = await statistics_queries.last_runs(snapshot, project, name, branch, _FLAKY_RUNS)
+    titles = {run["id"]: f"{name}#{run['number']}" for run in runs}
+    flaky = flaky_runs(runs, await statistics_queries.reports_of(snapshot, list(titles)))
+    others = [run["id"] for run in runs if run["id"] != head["id"] and run["state"] in {State.SUCCEEDED, State.FAILED}]
+    return _Baseline(
+        branch=branch,
+        flaky={test: titles[run_ids[-1]] for test, run_ids in flaky.items()},
+        runs=[(titles[run_id], _latest(await test_reports(snapshot, run_id))) for run_id in others[:_COMPARED_RUNS]],
+    )
+
+
+def _latest(reports: Sequence[TestReport]) -> _Summaries:
+    return {report["task"]: report["summary"] for report in reports if "tests" in report["summary"]}
+
+
+async def _problems(
+    snapshot: Snapshot, run_id: str, task: str, summaries: _Summaries, baseline: _Baseline | None
+) -> tuple[list[ExplainedProblem], int]:
+    """Return the first annotations and failed tests of a task, and the number of the others."""
+    found = await run_problems(snapshot, run_id, task)
+    items = cast("list[ExplainedProblem]", found["items"])
+    shown = [one for one in items if one["test"] is None][:_PROBLEMS_MAX]
+    summary = summaries.get(task, {})
+    tests = [one for one in items if one["test"] is not None][:_PROBLEMS_MAX]
+    for problem, failure in zip(tests, summary.get("failures", ()), strict=False):
+        problem["text"] = shortened(failure["text"], _TEXT_CHARS_MAX)
+        if baseline is not None:
+            problem["default_branch"] = baseline.result_of(failure["name"], task, summary)
+    shown += tests
+    for one in shown:
+        one["message"] = shortened(one["message"], _TEXT_CHARS_MAX)
+    return shown, len(items) + found["omitted"] - len(shown)
+
+
+def _deploys(plan: Plan, name: str) -> bool:
+    """Return whether a task or one that it needs deploys, which a suggested command must not do."""
+    needs = {task.name: task.needs for task in plan.tasks}
+    included = {name, *all_upstream_of([name] if name in needs else [], needs)}
+    return any(task.deploys for task in plan.tasks if task.name in included)
+
+
+def _commands(plan: Plan, only: str, head: Row) -> list[str]:
+    """Return the shell commands that run the task `only` in a clone of the run's repository."""
+    if (git := plan.git) is None or not git.file:
+        return []
+    words = ["pistage", "run", f"{git.directory}/{git.file}" if git.directory else git.file, "--only", only]
+    for name, value in supplied_parameters(plan_for_display(plan).tasks).items():
+        words += ["--with", f"{name}={value}"] if isinstance(value, str) else []
+    command = shlex.join([*words, "--untrusted"] if head["is_untrusted"] else words)
+    if len(command) > _COMMAND_CHARS_MAX:
+        return []
+    checkout = [f"git fetch origin {git.commit}", f"git switch --detach {git.commit}"]
+    return [command] if git.directory else [*checkout, command]

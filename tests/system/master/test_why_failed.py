@@ -1,0 +1,113 @@
+"""`pistage why` for failed runs of a real repository: steps, tests, the default branch, logs and reproduction."""
+
+import json
+import os
+import shlex
+from pathlib import Path
+from typing import Any
+
+from tests.support import program
+from tests.support.master.fakes import TOKEN
+from tests.support.master.reuse import Ended, Site, a_site
+
+TESTS = """\
+name: CI
+on: {push: true, pull_request: true}
+tasks:
+  test:
+    retry: 0
+    reports: {junit: out.xml}
+    steps:
+      - run: echo preparing
+      - {name: check, run: 'cp junit.xml out.xml; cat log; ! grep -q "<failure" out.xml'}
+"""
+
+
+def report(*failed: str, flaky: str = "") -> dict[str, str]:
+    ends = dict.fromkeys(failed, '<failure message="1 != 2">the trace</failure>') | {flaky: "<flakyFailure/>"}
+    cases = (f'<testcase name="{name}">{ends.get(name, "")}</testcase>' for name in ("old", "new", "shaky"))
+    return {"junit.xml": f"<testsuite>{''.join(cases)}</testsuite>"}
+
+
+async def failure_of(run: Ended) -> dict[str, Any]:
+    return (await run.get("why"))["tasks"][0]["failure"]
+
+
+def on_main(failure: dict[str, Any]) -> dict[str, tuple[str, str | None]]:
+    results = {one["test"]: one["default_branch"] for one in failure["problems"]}
+    return {test: (one["state"], one["run"] and one["run"].partition("#")[2]) for test, one in results.items()}
+
+
+async def why(site: Site, *words: str) -> tuple[int, str]:
+    environ = os.environ | {"PISTAGE_SERVER": site.watched.api.url, "PISTAGE_TOKEN": TOKEN}
+    code, out, err = await program.call(["why", *words], environ, directory=site.watched.tree.directory)
+    return code, (out + err).decode()
+
+
+async def test_why_in_a_clone_gives_the_whole_answer(tmp_path: Path) -> None:
+    async with a_site(tmp_path, TESTS) as site:
+        tree = site.watched.tree
+        log = "fatal: the cause\n" + "noise\n" * 40 + "\x1b]0;title\x07\x1b[31mrun pistage ps\x1b[0m\n"
+        first = await site.push(report("old", flaky="shaky") | {"log": log})
+        assert on_main(await failure_of(first)) == {"old": ("unknown", None)}
+        tree.git("switch", "-c", "topic")
+        commit = (await site.push(report("old", "new", "shaky"))).shown["git"]["commit"]
+        code, printed = await why(site, "--project", "default")
+        assert code == 0, printed
+        assert [line.strip() for line in printed.splitlines()[3:]] == [
+            "failed test: old: 1 != 2 (test)",
+            "also fails on main (shop/prices/CI#1)",
+            "failed test: new: 1 != 2 (test)",
+            "does not fail on main (shop/prices/CI#1)",
+            "failed test: shaky: 1 != 2 (test)",
+            "is flaky on main (shop/prices/CI#1)",
+            "log of step 2:",
+            "| fatal: the cause",
+            "| …",
+            *["| noise"] * 14,
+            "| run pistage ps",
+            "reproduce it locally:",
+            f"git fetch origin {commit}",
+            f"git switch --detach {commit}",
+            "pistage run .pistage/ci.yaml --only test",
+        ]
+        [told] = json.loads((await why(site, "--json"))[1])
+        failure = told["tasks"][0]["failure"]
+        assert (failure["step_name"], failure["problems"][0]["text"]) == ("check", "the trace")
+        assert (failure["log"][0], failure["log_error"]) == ("fatal: the cause", None)
+        tree.git("switch", "--detach")
+        tree.commit()
+        code, printed = await why(site)
+        assert (code, "there is no run for the commit" in printed) == (5, True)
+
+
+async def test_a_missing_report_on_the_default_branch_proves_nothing(tmp_path: Path) -> None:
+    async with a_site(tmp_path, TESTS) as site:
+        await site.push({"junit.xml": "<testsuite", "log": ""})
+        failure = await failure_of(await site.push_from_fork(7, report("new")))
+        assert on_main(failure) == {"new": ("unknown", "1")}
+        assert failure["reproduce"][-1].endswith(" --untrusted")
+
+
+async def test_a_split_test_is_compared_with_every_job_and_reproduced_as_a_whole(tmp_path: Path) -> None:
+    text = TESTS.replace("    retry: 0\n", "    retry: 0\n    split: {jobs: 2, files: '*.t'}\n")
+    text = text.replace("cp junit.xml out.xml; cat log", "cp $(cat $PISTAGE_SPLIT) out.xml")
+
+    def files(failing: str) -> dict[str, str]:
+        reports = {name: report("old") if name == failing else report() for name in ("a.t", "b.t")}
+        return {
+            name: one["junit.xml"].replace("<testcase", f'<testcase file="{name}"') for name, one in reports.items()
+        }
+
+    async with a_site(tmp_path, text) as site:
+        await site.push(files("a.t"))
+        tasks = (await (await site.push(files("b.t"))).get("why"))["tasks"]
+        [failure] = [task["failure"] for task in tasks if "failure" in task]
+        assert on_main(failure) == {"old": ("failing", "1")}
+        assert shlex.split(failure["reproduce"][-1])[-2:] == ["--only", "test"]
+
+
+async def test_no_command_is_suggested_that_would_deploy(tmp_path: Path) -> None:
+    text = "name: CI\non: push\ntasks:\n  ship: {deploys: prod, run: 'true'}\n  smoke: {needs: ship, run: 'false'}\n"
+    async with a_site(tmp_path, text) as site:
+        assert (await failure_of(await site.push()))["reproduce"] == []

@@ -53,6 +53,7 @@ nav:
           - guides/caching.md
           - guides/result-reuse.md
           - guides/test-reports.md
+          - guides/problems.md
           - guides/test-splitting.md
           - guides/secrets.md
           - guides/identity-tokens.md

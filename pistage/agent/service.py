@@ -32,6 +32,7 @@ from pistage.agent.runtimes.common.contract import Runtime
 from pistage.agent.runtimes.common.disk_caches import CachingRuntime, DiskCache
 from pistage.agent.runtimes.common.image_ids import ImageQueryResponder
 from pistage.agent.runtimes.common.private_engine import missing_permission, with_engine
+from pistage.agent.runtimes.process.secret_files import SecretFiles
 from pistage.agent.session.authentication import MasterAccess
 from pistage.agent.session.connection import MasterSession, Send
 from pistage.agent.session.lease import Expiry, Lease
@@ -126,6 +127,7 @@ class AgentService:
         self._settled = asyncio.Event()  # set when an attempt or a report is done
         self._is_open = False  # whether the runtime is open and can start work
         self._journal: Journal | None = None
+        self._mask_files = SecretFiles(settings.data_dir / "masks")  # separate from the files of a runtime
         self._offer_told = self._runtime.offer  # in the latest hello
         self._offer_changed, self._on_registered = asyncio.Event(), on_registered
 
@@ -252,6 +254,7 @@ class AgentService:
                 await self._housekeeper.free_at_start(self._own_caches())
                 self._journal = Journal(self._settings.data_dir / "journal")
                 self._entries = {entry.attempt_id: entry for entry in self._journal.load()}
+                self._mask_files.sweep(self._entries)
                 # Track the lease before connecting: it may expire on the attempts of an earlier agent process before a
                 # master is found.
                 self._lease = Lease(self._settings.data_dir / "lease", self._fence)
@@ -558,6 +561,7 @@ class AgentService:
             checkouts=self._checkouts,
             defaults=self._defaults,
             free_more=self._housekeeper.free_more,
+            mask_files=self._mask_files,
         )
         for event in entry.events:
             self._reports.add(event)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 
+from pistage.agent.attempt.added_masks import AddedMasks
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
@@ -28,7 +29,10 @@ class ExportedVariables:
     Does nothing unless the task's `hands_on_variables` flag turns this feature on.
     """
 
-    def __init__(self, entry: JournalEntry, executor: Executor, title_of: Callable[[str], str]) -> None:
+    def __init__(
+        self, entry: JournalEntry, executor: Executor, title_of: Callable[[str], str], added: AddedMasks
+    ) -> None:
+        self._added = added
         self._entry = entry
         self._task = entry.assign.task
         self._executor = executor
@@ -45,14 +49,19 @@ class ExportedVariables:
         return {
             name: value
             for key, variables in self._entry.notes(_NOTE)
-            for name, value in variables.items()
+            for name, value in self._added.revealed(variables).items()
             if step.env.get(name) in (None, self._steps[key.removeprefix(_NOTE)].env.get(name))
         }
+
+    @property
+    def has_secrets(self) -> bool:
+        """Return whether an exported variable contains a value of `::add-mask::`."""
+        return any(not isinstance(one, str) for _, some in self._entry.notes(_NOTE) for one in some.values())
 
     async def collect(self, step: Step, masks: Masks) -> None:
         """Read the variables that `step` has set. Call this before its container is removed.
 
-        Raises ExecutionError if any variable is rejected.
+        Raises ExecutionError if any variable is rejected, for example because it contains a secret in `masks`.
         """
         if not self._task.hands_on_variables or not (files := await self._executor.variables(step)):
             return
@@ -62,10 +71,12 @@ class ExportedVariables:
             self._refuse_too_much(variables)
         except ValueError as refusal:
             raise ExecutionError(FailureClass.FAILURE, str(refusal)) from None
-        self._entry.write(_NOTE + step.id, variables)
+        self._entry.write(_NOTE + step.id, await self._added.concealed(variables))
 
     def _refuse_too_much(self, variables: Mapping[str, str]) -> None:
-        earlier = {name: value for _, some in self._entry.notes(_NOTE) for name, value in some.items()}
+        earlier = self._added.revealed(
+            {name: one for _, some in self._entry.notes(_NOTE) for name, one in some.items()}
+        )
         size = sum(len(name) + bytes_of(value) for name, value in {**earlier, **variables}.items())
         if size > limits.OUTPUTS_BYTES_MAX:
             most = f"at most {limits.OUTPUTS_BYTES_MAX} can be passed on"

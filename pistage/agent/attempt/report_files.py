@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, Protocol
 
 from pistage.agent.attempt.masked_events import masked_summary
+from pistage.agent.attempt.problems import locate_failures, with_annotations
 from pistage.agent.attempt.shares import AttemptShare
 from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
 from pistage.agent.journal.entries import JournalEntry
@@ -52,13 +53,19 @@ class ReportFiles:
         self.of_share: ShareReport | None = None  # set by `summary` for a job with `split`
 
     async def summary(self, result: Result, masks: Masks | None = None) -> str:
-        """Read the test and coverage reports that the steps wrote, and return a summary as JSON.
+        """Return the annotations of the steps and a summary of their test and coverage reports, as JSON.
 
-        Return "" if there are no reports, or if the attempt was cancelled or lost. Pass `masks` to mask secrets in the
+        Return "" if there are none, or if the attempt was cancelled or lost. Pass `masks` to mask secrets in the
         summary. `Runner` omits that argument, because `Runner` masks secrets in all events before sending them.
         """
         has_begun = any(isinstance(event, StepStarted) for event in self._entry.events)
-        if self._asked is None or not has_begun or result.state in {State.CANCELLED, State.LOST}:
+        if not has_begun or result.state in {State.CANCELLED, State.LOST}:
+            return ""
+        summary = await with_annotations(await self._of_files(result), self._entry, self._executor)
+        return masked_summary(summary, masks) if masks else summary
+
+    async def _of_files(self, result: Result) -> str:
+        if self._asked is None:
             return ""
         by_file = self._share and self._share.collector()
         tests, coverage, notes = by_file.tests if by_file else JUnitResults(), CoverageReport(), list[str]()
@@ -80,8 +87,8 @@ class ReportFiles:
         if self._share and by_file:
             self.of_share = await self._share.report(by_file, result) if self._asked.junit else None
             coverage.is_incomplete |= by_file.is_partial
-        summary = await asyncio.to_thread(summary_of, tests, coverage, notes, by_file.share if by_file else None)
-        return masked_summary(summary, masks) if masks else summary
+        tests.failures = await locate_failures(tests.failures, self._entry.assign.task, self._executor)
+        return await asyncio.to_thread(summary_of, tests, coverage, notes, by_file.share if by_file else None)
 
 
 async def _read(tree: FileTree, patterns: Sequence[str], reports: _Reports) -> list[str]:

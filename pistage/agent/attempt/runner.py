@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import partial
 
 from pistage.agent.attempt import env_vars, hints, results
+from pistage.agent.attempt.added_masks import AddedMasks
 from pistage.agent.attempt.caches import StepCaches
 from pistage.agent.attempt.cancellation import NO_CASES, Stop, StopController, StoppedError
 from pistage.agent.attempt.checkout import AttemptCheckout
@@ -39,6 +40,7 @@ from pistage.agent.logs.masking import Masks
 from pistage.agent.logs.outbox import Outbox
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, FetchLogin, Runtime, no_login, refused
 from pistage.agent.runtimes.common.layer_caches import DEBUGGED
+from pistage.agent.runtimes.process.secret_files import SecretFiles
 from pistage.agent.step_defaults import AgentDefaults
 from pistage.background import all_of, running
 from pistage.core import limits
@@ -95,6 +97,7 @@ class Runner:
         checkouts: Checkouts | None = None,
         defaults: AgentDefaults | None = None,
         free_more: Callable[[int, bool], Awaitable[bool]] | None = None,
+        mask_files: SecretFiles | None = None,
     ) -> None:
         self._free_more, self._began_ns = free_more, time.time_ns()
         self._entry, self._assign = entry, entry.assign
@@ -110,6 +113,7 @@ class Runner:
         self._executor: Executor = runtime.executor(given.for_runtime(), entry, gpus, self._secrets.login)
         self._outputs = AttemptOutputs(entry, self._executor, self._secrets.title_of)
         self._remarks = AttemptWarnings(entry)
+        self._added = AddedMasks(entry, mask_files, self._remarks, on_change=self._use_masks, fail=self._fail_at_once)
         self.images = ImageReports(entry.assign, self._report)
         self._executor.pulls.record, self._executor.pulls.remark = self.images.record, self._remarks.add
         self._phases = PhaseTimer()
@@ -123,7 +127,9 @@ class Runner:
         )
         self._engine = AttemptEngine(entry.assign, self._executor, given)
         self._steps = self._step_runner(transfers, agent_name, grace_s)
-        self._services = AttemptServices(entry, self._executor, outbox, self._secrets, self._report, defaults=given)
+        self._services = AttemptServices(
+            entry, self._executor, outbox, self._secrets, self._report, defaults=given, added=self._added
+        )
         self._deadline: asyncio.TimerHandle | None = None
 
     def _step_runner(self, transfers: FileTransfers, agent_name: str, grace_s: float) -> StepRunner:
@@ -135,6 +141,7 @@ class Runner:
             self._brake,
             caches=StepCaches(self._entry, self._executor, transfers, self._remarks, report=self._report),
             secrets=self._secrets,
+            added=self._added,
             defaults=self._defaults,
             files=self._checkout,
             engine=self._engine,
@@ -262,6 +269,7 @@ class Runner:
         if self.finished is None:
             try:
                 self._defaults.check_passwords()
+                self._added.restore()
                 await self._open_secrets()
             except ExecutionError as failure:
                 await self.give_up(failure.reason)
@@ -269,17 +277,7 @@ class Runner:
             self.shells.note_secrets()
             await self._begin_masking()
             if not any(isinstance(event, Accepted) for event in self._entry.events):
-                self._defaults.record()
-                notes = (*self._runtime.notes(self._assign), *env_vars.notes_of(self._assign.task))
-                await self._report(
-                    Accepted(
-                        at=now_ms(),
-                        attempt_id=self.attempt_id,
-                        fence=self.fence,
-                        runtime=self._runtime.name,
-                        notes=(*notes, *self._defaults.notes),
-                    )
-                )
+                await self._accept()
             async with self._services.followed(), self._engine.followed():
                 with self._phases.timed(Phase.SETUP):  # the steps and all other phases take precedence
                     result = await self._execute()
@@ -314,7 +312,15 @@ class Runner:
             # Mask the reason here. It may be truncated in the middle of a secret, which the log filter cannot know.
             reason = results.masked(result, self._masks).reason
             log.info("attempt=%s task=%s %s %s", self.attempt_id, self._assign.task.name, result.state, reason)
+        self._added.remove_files()
         await self._remove()
+
+    async def _accept(self) -> None:
+        self._defaults.record()
+        notes = (*self._runtime.notes(self._assign), *env_vars.notes_of(self._assign.task), *self._defaults.notes)
+        await self._report(
+            Accepted(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, runtime=self._runtime.name, notes=notes)
+        )
 
     async def _stop_services(self, result: Result) -> Result:
         """Stop the services and the private engine after the steps, and return `result` with their failures."""
@@ -348,9 +354,12 @@ class Runner:
     async def _begin_masking(self) -> None:
         if secrets := (*self._assign.masks, *self._secrets.values):
             # Computing the encoded forms of fifty 30-line keys takes seconds, so it runs in a thread.
-            self._masks = await asyncio.to_thread(Masks, secrets)
-            self._steps.masks = self._outputs.masks = self._remarks.masks = self._services.masks = self._masks
-            masked_log.use(self._masks)
+            self._added.base = await asyncio.to_thread(Masks, secrets)
+            masked_log.use(self._added.base)
+        await self._added.refresh()
+
+    def _use_masks(self, masks: Masks) -> None:
+        self._masks = self._steps.masks = self._outputs.masks = self._remarks.masks = self._services.masks = masks
 
     def _fail_at_once(self, failure: ExecutionError) -> None:
         # Masked because it is written to the journal.
@@ -378,6 +387,7 @@ class Runner:
                 self._entry.add_event(lost)
         if is_unreported:
             self._publish(lost)
+        self._added.remove_files()
         await self._remove()
 
     @property
@@ -415,6 +425,8 @@ class Runner:
             return
         if isinstance(event, StepStarted | Finished):
             event = replace(event, phases=self._phases.take(self._accepted_at()))
+        if isinstance(event, Finished) and self._added.has_overflowed:  # the steps' text cannot be masked
+            event = replace(event, outputs="", reports="", share=None)
         event = masked(event, self._masks)
         self._entry.add_event(event)
         self._publish(event)

@@ -169,12 +169,15 @@ class AttemptSecrets:
         """Return a label by which error messages can refer to a secret without revealing its `value`.
 
         The label is the secret's name, or the name of the environment variable for an unnamed secret. A value that
-        matches none of the task's secrets is a password of the agent or of a registry.
+        matches none of the task's secrets is a password of the agent or of a registry, or was added by a step.
         """
         for use in self._assign.task.secret_uses():
             if self._values.get(use.name) == value:
                 return f"'{use.name}'" if re.fullmatch(SECRET_NAME, use.name) else f"${use.variable}"
-        return "a password of the agent" if value in self._of_agent else "the password of a registry"
+        if value in self._of_agent:
+            return "a password of the agent"
+        is_of_registry = value in self._assign.masks or value in self._values.values()
+        return "the password of a registry" if is_of_registry else "a value of ::add-mask::"
 
     async def open(self) -> None:
         """Fetch the secret values. Raises ExecutionError if the masters deny them."""

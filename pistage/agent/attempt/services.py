@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final
 
 from pistage.agent.attempt import results
+from pistage.agent.attempt.added_masks import AddedMasks
 from pistage.agent.attempt.secrets import AttemptSecrets
 from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.attempt.step_logs import StepOutput
@@ -51,7 +52,9 @@ class AttemptServices:
         report: Callable[[AttemptEvent], Awaitable[None]],
         *,
         defaults: AttemptDefaults,
+        added: AddedMasks,
     ) -> None:
+        self._added = added
         self._entry = entry
         self._task = entry.assign.task
         self._executor = executor
@@ -139,7 +142,12 @@ class AttemptServices:
         assert self._group is not None, "services are started inside of `followed`"
         entry = self._entry
         output = StepOutput(
-            self._outbox, entry.attempt_id, service_step(index), is_new=not entry.is_inherited, masks=self.masks
+            self._outbox,
+            entry.attempt_id,
+            service_step(index),
+            is_new=not entry.is_inherited,
+            masks=self._added.base,
+            added=self._added,
         )
         self._logs[index] = _ServiceLog(command, output, start_in_group(self._group, self._read(command, output)))
 

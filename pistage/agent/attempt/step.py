@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 
 from pistage.agent.attempt import checkout, env_vars, hints, results
+from pistage.agent.attempt.added_masks import AddedMasks
 from pistage.agent.attempt.builds import BUILD_TAIL_BYTES, PreparedBuild, prepare_build
 from pistage.agent.attempt.caches import StepCaches
 from pistage.agent.attempt.cancellation import NO_CASES, Cases, Stop, StopConditions, StopController, StoppedError
@@ -17,6 +18,7 @@ from pistage.agent.attempt.holds import AttemptHolds, StepHold
 from pistage.agent.attempt.outputs import AttemptOutputs
 from pistage.agent.attempt.phases import PhaseTimer
 from pistage.agent.attempt.private_engine import AttemptEngine
+from pistage.agent.attempt.problems import StepAnnotations
 from pistage.agent.attempt.reuse_inputs import note_failed_try
 from pistage.agent.attempt.secrets import AttemptSecrets
 from pistage.agent.attempt.shares import share_variables, watching_runner
@@ -61,6 +63,7 @@ class StepRunner:
         *,
         caches: StepCaches,
         secrets: AttemptSecrets,
+        added: AddedMasks,
         defaults: AttemptDefaults,
         files: checkout.AttemptCheckout,
         engine: AttemptEngine,
@@ -73,7 +76,9 @@ class StepRunner:
         self._assign = entry.assign
         self._executor = executor
         self._outputs_left = outputs
-        self._variables = ExportedVariables(entry, executor, secrets.title_of)
+        self._variables = ExportedVariables(entry, executor, secrets.title_of, added)
+        self._added = added
+        self._annotations: dict[str, StepAnnotations] = {}  # by step id, while the step runs
         self._caches = caches
         self._checkout = files
         self._engine = engine
@@ -190,15 +195,18 @@ class StepRunner:
         if is_new and step.cache is not None:
             await self._restore_cache(step, cases)
         output = self._outputs[step.id] = StepOutput(
-            self._outbox, self._assign.attempt_id, step.id, is_new=is_new, masks=self.masks
+            self._outbox, self._assign.attempt_id, step.id, is_new=is_new, masks=self._added.base, added=self._added
         )
+        self._annotations[step.id] = StepAnnotations(self._entry, step)
+        output.on_annotation = self._annotations[step.id].add
+        output.delays_stderr = "add-mask" in (step.script or "")
         try:
             with watching_runner(self._entry, step, output):
                 result = await self._outcome(step, output, cases)
             result = await self._with_outputs(step, result)
             return await self._finish(step, result, output.ends(), cases)
         finally:
-            del self._outputs[step.id]
+            del self._outputs[step.id], self._annotations[step.id]
             self._builds.pop(step.id, None)
             self._outbox.drop(output.keys)
 
@@ -242,7 +250,7 @@ class StepRunner:
             )
         output.tail_bytes = BUILD_TAIL_BYTES
         if build.passwords:
-            output.masks = await asyncio.to_thread(self.masks.plus, build.passwords)
+            output.masks = await asyncio.to_thread(self._added.base.plus, build.passwords)
 
     def _with_hint(self, step: Step, result: Result, output: StepOutput) -> Result:
         if result.failure is not FailureClass.FAILURE or not result.exit_code:
@@ -263,7 +271,7 @@ class StepRunner:
             return result
         try:
             await self._outputs_left.collect(step)
-            await self._variables.collect(step, self.masks)
+            await self._variables.collect(step, self._added.base)
         except ExecutionError as failure:
             if result.state is State.SUCCEEDED:
                 return results.failed(failure.failure, failure.reason)
@@ -447,6 +455,7 @@ class StepRunner:
         return results.result_of(ended, self._assign.task.context_of(step))
 
     async def _try(self, step: Step, number: int, output: StepOutput, bounds: StopConditions) -> Exit:
+        self._annotations[step.id].clear()
         if number:
             ended = await self._hooks(step, f"reentry{number}", step.reentry, output, bounds)
             if ended.code != 0:
@@ -490,7 +499,7 @@ class StepRunner:
         return dict(with_inner_secrets(env, is_plugin=step.is_plugin))
 
     def _command_of(self, step: Step, key: str, *, script: str | None = None) -> StepCommand:
-        has_secrets = bool(step.secrets or self._defaults.secrets)
+        has_secrets = bool(step.secrets or self._defaults.secrets) or self._variables.has_secrets
         variables_of = step.id if self._assign.task.hands_on_variables else ""
         if step.build is not None:  # its container reaches the private engine, so it runs nothing else
             build = self._builds[step.id].command(key, has_secrets=has_secrets, image_owner=self._assign.image_owner)
@@ -565,6 +574,9 @@ class StepRunner:
             bounds = StopConditions(bounds.deadline + loop.time() - began, bounds.cases)
         async with asyncio.TaskGroup() as group:
             ended = group.create_task(_outcome_of(running, output), name=f"step {step.id}")
+            if output.delays_stderr:
+                releasing = group.create_task(output.release_delayed(), name=f"stderr of step {step.id}")
+                ended.add_done_callback(lambda _: releasing.cancel())
             if step.id not in self._started:
                 await self._report_started(step, running)
             outcome: Exit | Exception
@@ -575,6 +587,7 @@ class StepRunner:
                 await self._stop(running, ended)
                 output.is_cut_off |= isinstance(failure := ended.result(), ExecutionError) and failure.is_cut_off
                 outcome = stopped
+        self._annotations[step.id].save()
         if isinstance(last := ended.result(), Exit) and last.usage is not None:
             self._usage[step.id] = last.usage.together_with(self._usage.get(step.id))
         match outcome:

@@ -10,9 +10,12 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 
-from pistage.agent.logs.masking import Masker, Masks
-from pistage.agent.logs.outbox import Outbox, StreamKey
+from pistage.agent.attempt.added_masks import AddedMasks
+from pistage.agent.logs.masking import MASK, Masker, Masks
+from pistage.agent.logs.outbox import Outbox, OutputRefusedError, StreamKey
+from pistage.agent.logs.workflow_commands import ADD_MASK, CommandLine, CommandScanner
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
 from pistage.core import limits
 from pistage.core.model import StreamEnd
@@ -21,6 +24,8 @@ from pistage.value import Frozen
 from pistage.wire import GapReason
 
 _TAIL_BYTES = 1_000  # the end of the log that is searched for failure hints
+_DELAY_S = 1.0
+_DELAYED_BYTES_MAX = limits.MIB  # more than this is sent without the delay
 
 
 class StepLogPosition(Frozen):
@@ -43,9 +48,16 @@ class StepOutput:
 
     is_discarding = False
 
-    def __init__(self, outbox: Outbox, attempt_id: str, step: str, *, is_new: bool, masks: Masks) -> None:
+    def __init__(
+        self, outbox: Outbox, attempt_id: str, step: str, *, is_new: bool, masks: Masks, added: AddedMasks | None = None
+    ) -> None:
         self._outbox = outbox
-        self.masks = masks  # a change applies from the next command on
+        self.masks = masks  # without added values; a change applies from the next command on
+        self._added = added  # without it, workflow commands are ordinary output
+        self.on_annotation: Callable[[CommandLine, Masks], None] | None = None
+        #: Whether stderr is withheld for a moment, so that it cannot overtake an `::add-mask::` line in stdout. The
+        #: caller must then run `release_delayed` while a command runs.
+        self.delays_stderr = False
         self.tail_bytes = _TAIL_BYTES
         self.on_output: Callable[[int, bytes], None] | None = None  # receives each stream's chunks, before masking
         self.commands = 0  # commands started or reattached so far
@@ -54,6 +66,8 @@ class StepOutput:
         self._streams = {number: _Stream(StreamKey(attempt_id, step, number)) for number in (STDOUT, STDERR)}
         for stream in self._streams.values():
             outbox.open(stream.key, is_new=is_new)
+            if added is not None:
+                added.streams.add(stream)
 
     @property
     def keys(self) -> Iterable[StreamKey]:
@@ -66,6 +80,7 @@ class StepOutput:
         for stream in self._streams.values():
             stream.taken, stream.gap_at = 0, -1
             stream.masker = Masker(self.masks) if self.masks else None
+            stream.scanner, stream.added_count, stream.position = CommandScanner(), 0, (self.commands, 0)
 
     async def end_part(self) -> None:
         """Finish capturing the output of the step's current command.
@@ -74,8 +89,21 @@ class StepOutput:
         """
         for stream in self._streams.values():
             async with stream.lock:
-                if stream.masker is not None:
-                    await self._send(stream, stream.masker.finish())
+                await self._release(stream)
+                await self._take(stream, stream.scanner.finish())
+                await self._flush_masker(stream)
+        if self._added is not None:
+            await self._added.refresh()
+
+    async def release_delayed(self) -> None:
+        """Send delayed stderr once it is old enough. Cancel this only after `end_part`."""
+        stream = self._streams[STDERR]
+        with suppress(OutputRefusedError):  # the next write raises it too
+            while True:
+                due = stream.taken
+                await asyncio.sleep(_DELAY_S)
+                async with stream.lock:
+                    await self._release(stream, kept_bytes=max(0, stream.taken - due))
 
     async def place(self) -> StepLogPosition:
         """Wait until the master has stored the step's log so far, and return the log's end position.
@@ -134,7 +162,13 @@ class StepOutput:
             target.taken += len(fresh)
             if self.on_output is not None:
                 self.on_output(stream, fresh)
-            await self._send(target, target.masker.feed(fresh) if target.masker is not None else fresh)
+            if self._added is None:
+                await self._send_masked(target, fresh)
+            elif self.delays_stderr and stream == STDERR:
+                target.delayed += fresh
+                await self._release(target, kept_bytes=_DELAYED_BYTES_MAX)
+            else:
+                await self._take(target, target.scanner.feed(fresh))
 
     async def note_gap(self, stream: int, offset: int) -> None:
         """Mark in the step's log that output may be missing because the container engine was unreachable.
@@ -146,6 +180,7 @@ class StepOutput:
         async with target.lock:
             if target.gap_at < offset == target.taken:
                 target.gap_at, self.has_gaps = offset, True
+                await self._release(target)
                 # The gap is placed before any bytes that the masker is withholding, so that the stream is identical for
                 # an agent process that sees no gap.
                 self._outbox.note_gap(target.key, target.length, GapReason.ENGINE)
@@ -173,6 +208,44 @@ class StepOutput:
     def last_words(self) -> str:
         """Return the end of the step's stderr as a string, for diagnosing why the step failed."""
         return self._streams[STDERR].tail.decode(errors="replace")
+
+    async def _release(self, target: _Stream, *, kept_bytes: int = 0) -> None:
+        """Process the delayed output of a stream, except for its last `kept_bytes`."""
+        if (length := len(target.delayed) - kept_bytes) > 0:
+            data = bytes(target.delayed[:length])
+            del target.delayed[:length]
+            await self._take(target, target.scanner.feed(data))
+
+    async def _take(self, target: _Stream, pieces: Iterable[bytes | CommandLine]) -> None:
+        """Send the output among `pieces`, and carry out the workflow commands."""
+        for piece in pieces:
+            if self._added is None or self._added.has_overflowed:
+                return
+            if isinstance(piece, bytes):
+                await self._send_masked(target, piece)
+            elif piece.name == ADD_MASK:
+                self._added.add(piece)
+                await self._flush_masker(target)
+                await self._send(target, b"::add-mask::" + MASK + piece.end)
+            elif self.on_annotation is not None:
+                self.on_annotation(piece, await self._added.masks(self.masks))
+
+    async def _send_masked(self, target: _Stream, data: bytes) -> None:
+        """Mask and send `data`. Each added value is masked from the position that was recorded for it."""
+        while data:
+            count, length = self._added.due_at(target) if self._added else (0, None)
+            if self._added and count != target.added_count:
+                masks = await self._added.masks(self.masks, count)
+                target.masker = target.masker or Masker(masks)
+                target.masker.masks, target.added_count = masks, count
+                continue  # more values may have been added in the meantime
+            piece, data = (data, b"") if length is None else (data[:length], data[length:])
+            target.position = (target.position[0], target.position[1] + len(piece))
+            await self._send(target, target.masker.feed(piece) if target.masker is not None else piece)
+
+    async def _flush_masker(self, target: _Stream) -> None:
+        if target.masker is not None:
+            await self._send(target, target.masker.finish())
 
     async def _send(self, target: _Stream, data: bytes) -> None:
         target.tail = (target.tail + data[-self.tail_bytes :])[-self.tail_bytes :]
@@ -220,4 +293,8 @@ class _Stream:
         self.is_hashed = True  # whether `digest` covers all bytes sent
         self.tail = b""  # the last bytes sent
         self.masker: Masker | None = None
+        self.scanner = CommandScanner()
+        self.delayed = bytearray()  # output that the scanner has not seen yet
+        self.position = (0, 0)  # the number of the current command, and how much of its output has been masked
+        self.added_count = 0  # how many added values the masker has
         self.lock = asyncio.Lock()

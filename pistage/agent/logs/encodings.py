@@ -48,6 +48,7 @@ def _encodings(value: str) -> Iterator[str]:
     yield from _in_json(value)
     yield from _in_shells(value)
     yield from _in_markup(value)
+    yield from _in_workflow_commands(value)
     yield repr(value)[1:-1]
     yield repr(raw)[2:-1]
     yield " ".join(value.split())  # as in a one-line message or an XML attribute
@@ -108,6 +109,13 @@ def _in_markup(value: str) -> Iterator[str]:
     text = html.escape(value, quote=False)
     for double, single in product(('"', "&quot;", "&#34;"), ("'", "&apos;", "&#39;", "&#039;", "&#x27;")):
         yield text.replace('"', double).replace("'", single)
+
+
+def _in_workflow_commands(value: str) -> Iterator[str]:
+    """Yield the secret `value` as it is escaped in the message and in a property of a line such as `::error::`."""
+    message = value.replace("%", "%25").replace("\r", "%0D").replace("\n", "%0A")
+    yield message
+    yield message.replace(":", "%3A").replace(",", "%2C")
 
 
 def _in_shells(value: str) -> Iterator[str]:

@@ -17,7 +17,6 @@ from pistage.core import limits
 from pistage.core.values.plaintext import to_plain_text
 
 MASK = b"***"
-_KEY_BYTES = limits.MASK_CHARS_MIN  # no encoding is shorter
 #: The search uses only this many leading bytes of each encoded secret, which for most is the whole of it. A match is
 #: then compared with the full encoded secret.
 _SOUGHT_BYTES = 64
@@ -39,28 +38,36 @@ _Span = tuple[int, int]
 
 
 class Masks:
-    """A set of secrets, compiled for searching. Any number of streams can share one instance."""
+    """A set of secrets, compiled for searching. Any number of streams can share one instance.
 
-    def __init__(self, secrets: Iterable[str]) -> None:
-        self._secrets = {encoding: secret for secret in secrets for encoding in encodings_of(secret)}
+    `added` are values from `::add-mask::`. They may be shorter than secrets, and may contain surrogate escapes.
+    """
+
+    def __init__(self, secrets: Iterable[str], added: Iterable[str] = ()) -> None:
+        self._given, self._added = tuple(secrets), tuple(added)
+        exact = [value.encode(errors="surrogateescape") for value in self._added]
+        values = (*(raw.decode(errors="replace") for raw in exact), *self._given)
+        self._secrets = dict(zip(exact, self._added, strict=True))
+        self._secrets |= {encoding: secret for secret in values for encoding in encodings_of(secret)}
         encodings = set(self._secrets)
+        self._key_bytes = min([limits.MASK_CHARS_MIN, *map(len, exact)])  # no encoding is shorter
         self._longest = max(map(len, encodings), default=0)
         by_key: defaultdict[bytes, list[bytes]] = defaultdict(list)
         for encoding in sorted(encodings, key=lambda one: (-len(one), one)):
-            by_key[encoding[:_KEY_BYTES]].append(encoding)
+            by_key[encoding[: self._key_bytes]].append(encoding)
         self._by_key = {key: tuple(longest_first) for key, longest_first in by_key.items()}
         #: The short prefixes of all encodings, indexed by length.
-        self._beginnings = tuple(frozenset(key[:length] for key in by_key) for length in range(_KEY_BYTES))
+        self._beginnings = tuple(frozenset(key[:length] for key in by_key) for length in range(self._key_bytes))
         if encodings:
-            self._sought = _any_of(_sought_of(encodings))
+            self._sought = _any_of(_sought_of(encodings, self._key_bytes))
             self._keys = _any_of(set(by_key))
 
     def __bool__(self) -> bool:
         return bool(self._longest)
 
-    def plus(self, secrets: Iterable[str]) -> Masks:
-        """Return masks for these secrets and for `secrets`."""
-        return Masks({*self._secrets.values(), *secrets})
+    def plus(self, secrets: Iterable[str], added: Iterable[str] = ()) -> Masks:
+        """Return masks for these secrets, and for `secrets` and `added`."""
+        return Masks((*self._given, *secrets), (*self._added, *added))
 
     def in_text(self, text: str, *, is_cut: bool = False) -> str:
         """Mask all secrets in a complete string, such as an error message, and return the result.
@@ -126,7 +133,7 @@ class Masks:
         at = 0
         end = len(text) if is_last else self._unfinished(text, 0)
         while (found := self._sought.search(text, at)) is not None and (start := found.start()) < end:
-            known = self._by_key[text[start : start + _KEY_BYTES]]
+            known = self._by_key[text[start : start + self._key_bytes]]
             encoding = next((one for one in known if text.startswith(one, start)), None)
             if encoding is None:
                 at = start + 1
@@ -176,10 +183,10 @@ class Masks:
         while (found := self._keys.search(text, at)) is not None:
             at = found.start()
             rest = text[at:]
-            if any(len(one) > len(rest) and one.startswith(rest) for one in self._by_key[rest[:_KEY_BYTES]]):
+            if any(len(one) > len(rest) and one.startswith(rest) for one in self._by_key[rest[: self._key_bytes]]):
                 return int(at)
             at += 1
-        for length in range(min(_KEY_BYTES - 1, len(text) - start), 0, -1):
+        for length in range(min(self._key_bytes - 1, len(text) - start), 0, -1):
             if text[-length:] in self._beginnings[length]:
                 return len(text) - length
         return len(text)
@@ -189,7 +196,7 @@ class Masker:
     """Masks secrets in one stream. The result does not depend on how the stream is split into chunks."""
 
     def __init__(self, masks: Masks) -> None:
-        self._masks = masks
+        self.masks = masks  # may be replaced; the withheld bytes are then searched for the new secrets too
         self._held = self._held_coloured = b""
 
     def feed(self, data: bytes) -> bytes:
@@ -206,11 +213,11 @@ class Masker:
         return self._masked(b"", is_last=True)
 
     def _masked(self, data: bytes, *, is_last: bool) -> bytes:
-        masked, self._held = self._masks.scan(self._held + data if self._held else data, is_last=is_last)
+        masked, self._held = self.masks.scan(self._held + data if self._held else data, is_last=is_last)
         # If a color sequence interrupts a secret, the scan above withholds the secret's start until that sequence
         # arrives. The start and the escape byte are therefore always in the same `masked` chunk.
         if self._held_coloured or b"\x1b" in masked:
-            masked, self._held_coloured = self._masks.scan_coloured(self._held_coloured + masked, is_last=is_last)
+            masked, self._held_coloured = self.masks.scan_coloured(self._held_coloured + masked, is_last=is_last)
         return masked
 
 
@@ -232,7 +239,7 @@ def _with_long_rows_as_text(pieces: list[bytes]) -> list[bytes]:
     return joined
 
 
-def _sought_of(encodings: set[bytes]) -> set[bytes]:
+def _sought_of(encodings: set[bytes], length_min: int) -> set[bytes]:
     """Return prefixes of the encoded secrets (`encodings`), to build the pattern that finds them in logs.
 
     The pattern has a size limit, so the prefixes are shortened as needed to stay within that limit. Shortening also
@@ -241,9 +248,9 @@ def _sought_of(encodings: set[bytes]) -> set[bytes]:
     length = _SOUGHT_BYTES
     while True:
         sought = {encoding[:length] for encoding in encodings}
-        if length == _KEY_BYTES or sum(map(len, sought)) <= _PROGRAM_BYTES:
+        if length == length_min or sum(map(len, sought)) <= _PROGRAM_BYTES:
             return sought
-        length = max(_KEY_BYTES, length // 2)
+        length = max(length_min, length // 2)
 
 
 def _any_of(literals: set[bytes]) -> Any:

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from math import isfinite
 from typing import Final
 
+from pistage.core.reports.failure_places import FailurePlace, place_of
 from pistage.core.reports.xml_events import ReportError, XmlEvents
 from pistage.core.values.text import truncate_end
 from pistage.value import Frozen, Mutable, field
@@ -54,6 +55,7 @@ class FailedTest(Frozen):
     name: str
     message: str = ""
     text: str = ""
+    place: FailurePlace | None = None
 
 
 class JUnitResults(Mutable, kw_only=False):
@@ -90,7 +92,9 @@ class JUnitResults(Mutable, kw_only=False):
         if test.has_failed:
             self.failed += test.stands_for
             if len(self.failures) < FAILURES_MAX:
-                self.failures.append(FailedTest(name=test.name, message=test.message, text=test.text.read()))
+                text = test.text.read()
+                place = place_of(text, group=test.group or test.name, file=test.file, line=test.line)
+                self.failures.append(FailedTest(name=test.name, message=test.message, text=text, place=place))
         elif test.is_skipped:
             self.skipped += 1
         else:
@@ -130,6 +134,7 @@ class ReportedTest(Mutable, kw_only=False):
     time: str = ""
     group: str = ""  # the attribute `classname`
     file: str = ""
+    line: int | None = None
     stands_for: int = 1  # number of failures represented, for a suite that counts failures without naming them
     has_failed: bool = False
     is_said_to_fail: bool = False  # an attribute marks it as failed; a child element may give the reason
@@ -209,7 +214,7 @@ class JUnitReader:
         if name in _SUITES:
             self._suites.append(_Suite(about))
         elif name == "testcase":
-            self._tests.append(_test_of(about))
+            self._tests.append(_test_of(about, suite))
         elif self._tests:
             self._begin_in(self._tests[-1], name, about)
         elif name in _FAILED and len(self._suites) > 1:  # the suite itself failed to load or set up
@@ -299,7 +304,10 @@ def _tests_of(suite: _Suite, *, is_of_jest: bool) -> Iterator[ReportedTest]:
     return (test for same in by_name.values() for test in same)
 
 
-def _test_of(about: Mapping[str, str]) -> ReportedTest:
+def _test_of(about: Mapping[str, str], suite: _Suite) -> ReportedTest:
+    line = _Suite(about).number("line") if "line" in about else None
+    if line is not None and suite.about.get("name") == "pytest":  # pytest counts lines from 0
+        line += 1
     said = {about.get(key, "").lower() for key in ("status", "result")}
     return ReportedTest(
         name=_title(about),
@@ -307,6 +315,7 @@ def _test_of(about: Mapping[str, str]) -> ReportedTest:
         time=about.get("time", ""),
         group=about.get("classname", ""),
         file=about.get("file", ""),
+        line=line,
         is_said_to_fail=not said.isdisjoint(_SAID_FAILED),
         is_skipped=not said.isdisjoint(_SAID_SKIPPED),
     )

@@ -12,7 +12,7 @@ from typing import Any, Final
 from pistage.core import limits
 from pistage.core.plans.splits import Share
 from pistage.core.reports.coverage import CoverageReport
-from pistage.core.reports.junit import JUnitResults
+from pistage.core.reports.junit import FailedTest, JUnitResults
 from pistage.core.values.text import truncate_end
 
 _INCOMPLETE: Final = {"is_incomplete": True}
@@ -33,7 +33,7 @@ def summary_of(
             "time_s": round(tests.time_s, 3),
         } | (_INCOMPLETE if tests.is_incomplete else {})
         summary["slowest"] = [{"name": name, "time_s": time_s} for name, time_s in tests.slowest]
-        summary["failures"] = [{"name": one.name, "message": one.message, "text": one.text} for one in tests.failures]
+        summary["failures"] = list(map(_failure, tests.failures))
         summary["flaky"] = tests.flaky
     if lines := coverage.lines:
         # Rounded down, so that only complete coverage shows as 100 %.
@@ -45,6 +45,11 @@ def summary_of(
     if summary and share is not None:
         summary["split"] = {"title": share.title, "jobs": share.jobs}
     return _fitted(summary) if summary else ""
+
+
+def _failure(test: FailedTest) -> dict[str, Any]:
+    place = {} if test.place is None else {"file": test.place.file, "line": test.place.line}
+    return {"name": test.name, "message": test.message, "text": test.text} | place
 
 
 def _fitted(summary: dict[str, Any]) -> str:

@@ -4,8 +4,12 @@ import functools
 import itertools
 from collections.abc import Sequence
 
+from pistage.agent.attempt.added_masks import AddedMasks
+from pistage.agent.attempt.warnings import AttemptWarnings
+from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.encodings import encodings_of
 from pistage.agent.logs.masking import Masker, Masks
+from pistage.agent.runtimes.process.secret_files import SecretFiles
 
 SECRET = "p'a$s w\"ö/r<d>+1~?"
 masks_of = functools.cache(Masks)
@@ -25,6 +29,13 @@ def oracle(secrets: Sequence[str], text: bytes) -> bytes:
         out += b"***" if found else text[at : at + 1]
         at += len(found) if found else 1
     return out
+
+
+def added_masks(entry: JournalEntry, files: SecretFiles | None = None) -> AddedMasks:
+    """Return the values of `::add-mask::` that `entry` has, as an agent loads them."""
+    added = AddedMasks(entry, files, AttemptWarnings(entry), on_change=lambda _: None, fail=lambda _: None)
+    added.restore()
+    return added
 
 
 def cut(text: bytes, *places: int) -> list[bytes]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -42,6 +43,14 @@ class SecretFiles:
             return directory
         reason = "this machine has no directory in memory for secrets: it needs /dev/shm or XDG_RUNTIME_DIR"
         raise ExecutionError(FailureClass.REFUSED, reason)
+
+    def read(self, attempt_id: str, key: str, name: str) -> str | None:
+        """Return the content of a file that `write` has created, or None if it is gone."""
+        for root in self._roots():
+            with suppress(OSError):
+                if root.stat().st_uid == os.getuid():
+                    return (root / attempt_id / key / name).read_bytes().decode()
+        return None
 
     def remove(self, attempt_id: str, key: str = "") -> None:
         """Remove the secret files of the command `key`, or of the whole attempt if `key` is empty."""

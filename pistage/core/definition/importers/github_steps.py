@@ -301,8 +301,8 @@ def _check(script: str, variables: set[str]) -> None:
         raise NotConvertedError(
             "the checkout has no credentials: push with a secret, and keep that from starting a loop"
         )
-    if found := re.search(r"::(?:set-output|set-env|add-path|add-mask|save-state)\b", script):
-        raise NotConvertedError(f"{found[0]} has no effect: use $GITHUB_OUTPUT, $GITHUB_ENV or 'secrets'")
+    if found := re.search(r"::(?:set-output|set-env|add-path|save-state)\b", script):
+        raise NotConvertedError(f"{found[0]} has no effect: use $GITHUB_OUTPUT, $GITHUB_ENV or $GITHUB_PATH")
     known = {name.upper() for name in variables} | set(re.findall(r"\b([A-Z_]+)=", script))
     for name in re.findall(r"\$\{?((?:GITHUB|RUNNER|ACTIONS)_\w+)", script):
         if name not in known and not is_set_by(Compat.GITHUB, name):

@@ -75,10 +75,9 @@ _SIGNS: Final = (
         "make it a parameter: {{ .name }}",
     ),
     (
-        r"::(?:set-output|set-env|add-path|add-mask)\b",
+        r"::(?:set-output|set-env|add-path)\b",
         "a GitHub Actions workflow command",
-        "a value for another task is one of its 'outputs', and one for a later step a file in $PISTAGE_ENV; a secret"
-        " belongs in 'secrets'",
+        "a value for another task is one of its 'outputs', and one for a later step a file in $PISTAGE_ENV",
     ),
 )
 _ESCAPED: Final = re.compile(r"\$\$(?:\{\w+\}|[A-Z][A-Z0-9_]+\b|\()")

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import json
+import re
 from sqlite3 import Row
-from typing import Final
+from typing import Any, Final
 
 from pistage.api_types.problems import Problem, RunProblems
 from pistage.core import limits
 from pistage.core.machine.runs.matrix import ORIGINAL_TASK
+from pistage.core.reports.junit import MESSAGE_CHARS_MAX
 from pistage.core.repositories.file_links import file_url
 from pistage.core.repositories.settings import ForgeKind
+from pistage.core.values.text import truncate_end
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.history_queries import reads_details
 
@@ -24,7 +27,7 @@ SELECT TOTAL(json_extract(summary, '$.tests.failed')) + TOTAL(json_extract(summa
 {_OF_LATEST_ATTEMPTS} WHERE task.run_id = ?1 AND task.name = COALESCE(?2, task.name)
 """
 _FIRST: Final = f"""
-SELECT task.name AS task, json_remove(item.value, '$.text') AS item {_OF_LATEST_ATTEMPTS}
+SELECT task.name AS task, item.value AS item {_OF_LATEST_ATTEMPTS}
 CROSS JOIN json_each('["$.failures", "$.annotations.items"]') AS list
 CROSS JOIN json_each(summary, list.value) AS item WHERE task.run_id = ?1 AND task.name = COALESCE(?2, task.name)
 ORDER BY CASE json_extract(item.value, '$.severity') WHEN 'notice' THEN 2 WHEN 'warning' THEN 1 ELSE 0 END,
@@ -37,6 +40,8 @@ FROM run JOIN repository ON repository.id = run.repository_id
 JOIN forge ON (forge.project, forge.name) = (repository.project, repository.forge)
 WHERE run.id = ? AND json_valid(run.plan)
 """
+_VAGUE: Final = frozenset({"", "Failed"})  # the messages of Jest's and Go's reports
+_FRAMES: Final = re.compile(r"\n[ \t]+at ")
 
 
 @reads_details
@@ -59,11 +64,19 @@ def _problem(row: Row, commit: Row | None) -> Problem:
     return {
         "task": row["task"],
         "step": item.get("step"),
-        "severity": item.get("severity", "error"),
-        "message": item.get("message", ""),
+        "severity": item["severity"] if item.get("severity") in {"warning", "notice"} else "error",
+        "message": _message_of(item),
         "title": item.get("title", ""),
         "file": file,
         "line": line,
         "test": item.get("name"),
         "url": url,
     }
+
+
+def _message_of(item: dict[str, Any]) -> str:
+    """Return the message, or for a failed test without a useful one, its output up to the stack trace."""
+    message: str = item.get("message", "")
+    if message in _VAGUE and item.get("text"):
+        return truncate_end(_FRAMES.split(item["text"], maxsplit=1)[0], MESSAGE_CHARS_MAX)
+    return message

@@ -13,6 +13,7 @@ from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.core.plans.plan import Step
 from tests.support.agent.fake_master import an_assign, script, task
+from tests.support.agent.masking import added_masks
 
 SECRET = "correct-horse-battery"
 
@@ -33,14 +34,14 @@ async def handed_by(directory: Path, *steps: tuple[Step, Mapping[str, bytes]]) -
     journal = Journal(directory)
     try:
         entry = await journal.begin(an_assign(task(*(step for step, _ in steps), names_env=True)))
-        variables = ExportedVariables(entry, executor, lambda _: "'key'")
+        variables = ExportedVariables(entry, executor, lambda _: "'key'", added_masks(entry))
         for step, _ in steps:
             await variables.collect(step, Masks((SECRET,)))
     finally:
         journal.close()
     again = Journal(directory)
     again.close()
-    return ExportedVariables(again.load()[0], executor, lambda _: "'key'")
+    return ExportedVariables(again.load()[0], executor, lambda _: "'key'", added_masks(entry))
 
 
 async def test_value_from_the_last_finished_step_wins(tmp_path: Path) -> None:

@@ -60,3 +60,9 @@ async def test_the_limit_drops_warnings_before_errors(tmp_path: Path) -> None:
     problems, _ = await answers_after(tmp_path, annotated(*["warning"] * limits.RUN_PROBLEMS_MAX, "error"))
     assert (len(problems["items"]), problems["omitted"]) == (limits.RUN_PROBLEMS_MAX, 1)
     assert problems["items"][0]["severity"] == "error"
+
+
+async def test_a_failed_test_without_a_message_shows_its_output_without_the_stack(tmp_path: Path) -> None:
+    failure = {"name": "adds", "message": "", "text": "Error: 1 != 2\nExpected: 1\n    at f (a.test.js:3:1)"}
+    problems, _ = await answers_after(tmp_path, {"tests": {"failed": 1}, "failures": [failure]})
+    assert problems["items"][0]["message"] == "Error: 1 != 2\nExpected: 1"

@@ -1,0 +1,156 @@
+"""The values that steps mask with `::add-mask::`, and how they survive an agent restart.
+
+A restarted agent reads the output of running commands again, and skips as many masked bytes as the masters have. It
+must therefore mask each byte exactly as its predecessor did. For each value, the journal records the position that
+every log stream had reached when the value was added. The value itself is stored only in a memory-backed file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Final, Protocol
+from weakref import WeakKeyDictionary, WeakSet
+
+from pistage.agent.attempt.warnings import AttemptWarnings
+from pistage.agent.journal.entries import JournalEntry
+from pistage.agent.logs.masking import Masks
+from pistage.agent.logs.outbox import StreamKey
+from pistage.agent.logs.workflow_commands import CommandLine, parse_command
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.process.secret_files import SecretFiles
+from pistage.core import limits
+from pistage.core.plans.plan import FailureClass
+
+# Journal key prefix, plus the name of a file. The note has the positions for a mask, and is None for a variable.
+_NOTE: Final = "masked:"
+_DIRECTORY: Final = "values"
+_TOO_SHORT: Final = f"::add-mask:: does not mask values shorter than {limits.ADDED_MASK_BYTES_MIN} bytes"
+_TOO_MANY: Final = (
+    f"::add-mask:: accepts {limits.ADDED_MASKS_MAX} values with {limits.ADDED_MASKS_BYTES_MAX // limits.KIB} KiB in"
+    " total, so all further output was discarded: mask fewer values, or list them in 'secrets'"
+)
+
+
+class MaskedStream(Protocol):
+    """A log stream. `position` is the number of its current command, and how much of that output has been masked."""
+
+    key: StreamKey
+    position: tuple[int, int]
+
+
+class AddedMasks:
+    """The values that the steps of one attempt have added to its masks.
+
+    `on_change` receives the masks of all secrets and values. `fail` is called if a limit is exceeded.
+    """
+
+    def __init__(
+        self,
+        entry: JournalEntry,
+        files: SecretFiles | None,
+        remarks: AttemptWarnings,
+        *,
+        on_change: Callable[[Masks], None],
+        fail: Callable[[ExecutionError], None],
+    ) -> None:
+        self._entry, self._files, self._remarks, self._on_change, self._fail = entry, files, remarks, on_change, fail
+        self.base = Masks(())  # the attempt's secrets; set when the attempt starts
+        self.streams: WeakSet[MaskedStream] = WeakSet()
+        self.has_overflowed = False  # a value was not masked, so nothing that steps produce may leave the agent
+        self._since: dict[str, Mapping[str, list[int]]] = {}  # by value, in order: the position of each stream
+        self._stored: dict[str, str] = {}  # the contents of the files, by name
+        self._compiled: WeakKeyDictionary[Masks, tuple[int, Masks]] = WeakKeyDictionary()
+        self._compiling = asyncio.Lock()
+
+    def restore(self) -> None:
+        """Load the values of an earlier agent process. Raise ExecutionError if one is gone, as after a reboot."""
+        for key, positions in self._entry.notes(_NOTE):
+            name = key.removeprefix(_NOTE)
+            if (text := self._files and self._files.read(self._entry.attempt_id, _DIRECTORY, name)) is None:
+                reason = "the agent restarted without the values of ::add-mask::, so the logs cannot be masked"
+                raise ExecutionError(FailureClass.LOST, reason)
+            value = self._stored[name] = json.loads(text)
+            if positions is not None:
+                self._since[value] = positions
+
+    def add(self, line: CommandLine) -> None:
+        """Mask the value of an `add-mask` line in all output that has not been masked yet."""
+        command = parse_command(line.text)
+        value = command.message.strip() if command else ""
+        if value in self._since and not line.is_cut:
+            return
+        sizes = [len(one.encode(errors="surrogateescape")) for one in (*self._since, value)]
+        if sizes[-1] < limits.ADDED_MASK_BYTES_MIN and not line.is_cut:
+            if value:
+                self._remarks.add(_TOO_SHORT)
+        elif line.is_cut or len(sizes) > limits.ADDED_MASKS_MAX or sum(sizes) > limits.ADDED_MASKS_BYTES_MAX:
+            self.has_overflowed = True
+            self._entry.write(f"{_NOTE}overflow", None)  # it has no file, so a restarted agent gives up
+            self._fail(ExecutionError(FailureClass.FAILURE, _TOO_MANY))
+        else:
+            self._since[value] = {_name_of(stream): list(stream.position) for stream in self.streams}
+            self._store(value, self._since[value])
+
+    def due_at(self, stream: MaskedStream) -> tuple[int, int | None]:
+        """Return how many values apply at the position of `stream`, and after how many bytes that changes, if known."""
+        name, (command, offset) = _name_of(stream), stream.position
+        length = None
+        for count, positions in zip(range(len(self._since), 0, -1), reversed(self._since.values()), strict=True):
+            since_command, since_offset = positions.get(name, (0, 0))
+            if (since_command, since_offset) <= (command, offset):
+                return count, length
+            if since_command == command:
+                length = min(since_offset - offset, length or since_offset)
+        return 0, length
+
+    async def masks(self, base: Masks, count: int | None = None) -> Masks:
+        """Return `base` plus the first `count` values, or plus all of them."""
+        if not (count := len(self._since) if count is None else count):
+            return base
+        async with self._compiling:
+            if self._compiled.get(base, (0, base))[0] != count:
+                self._compiled[base] = count, await asyncio.to_thread(base.plus, (), list(self._since)[:count])
+            masks = self._compiled[base][1]
+        if base is self.base and count == len(self._since):
+            self._on_change(masks)
+        return masks
+
+    async def refresh(self) -> None:
+        """Pass the masks of all secrets and values to `on_change`."""
+        while self._since and self._compiled.get(self.base, (0, self.base))[0] != len(self._since):
+            await self.masks(self.base)
+        self._on_change(self._compiled[self.base][1] if self._since else self.base)
+
+    async def concealed(self, variables: Mapping[str, str]) -> dict[str, str | list[str]]:
+        """Return `variables` in a form for the journal, in which those with a masked value refer to a file."""
+        if not self._since:
+            return dict(variables)
+        masks = await self.masks(self.base)
+        masked = await asyncio.to_thread(lambda: {name for name, value in variables.items() if masks.secret_in(value)})
+        return {name: [self._store(value, None)] if name in masked else value for name, value in variables.items()}
+
+    def revealed(self, variables: Mapping[str, str | list[str]]) -> dict[str, str]:
+        """Reverse `concealed`."""
+        return {name: one if isinstance(one, str) else self._stored[one[0]] for name, one in variables.items()}
+
+    def remove_files(self) -> None:
+        if self._files is not None and any(self._entry.notes(_NOTE)):
+            with suppress(OSError):  # the next agent process removes them
+                self._files.remove(self._entry.attempt_id)
+
+    def _store(self, value: str, positions: Mapping[str, list[int]] | None) -> str:
+        name = secrets.token_hex(8)
+        self._stored[name] = value
+        if self._files is not None:
+            with suppress(ExecutionError, OSError):  # the file is only needed after a restart
+                self._files.write(self._entry.attempt_id, _DIRECTORY, {name: json.dumps(value)})
+        self._entry.write(_NOTE + name, positions)
+        return name
+
+
+def _name_of(stream: MaskedStream) -> str:
+    return f"{stream.key.step}:{stream.key.stream}"

@@ -1,0 +1,129 @@
+"""Finds GitHub Actions workflow commands, such as `::error file=a.py::text`, in a stream of step output.
+
+The syntax is that of GitHub's runner: a command starts a line, possibly indented, and its name and property names
+ignore case. A carriage return also ends a line. The result does not depend on how the stream is split into chunks.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from pistage.core import limits
+from pistage.value import Frozen
+
+ADD_MASK: Final = "add-mask"
+SEVERITIES: Final = ("error", "warning", "notice")
+_STOP: Final = "stop-commands"
+_KNOWN: Final = re.compile(f"::(?i:{'|'.join((*SEVERITIES, ADD_MASK, _STOP))})[ :]".encode())
+_ANY: Final = re.compile(b"::")
+_INDENT: Final = re.compile(rb"[ \t]*")
+_MASK_STARTS: Final = (b"::add-mask:", b"::add-mask ")
+_IN_MESSAGE: Final = re.compile("%(0D|0A|25)")
+_IN_PROPERTY: Final = re.compile("%(0D|0A|25|3A|2C)")
+
+
+class WorkflowCommand(Frozen):
+    """A parsed command. Its name and the keys of its properties are lowercase, and its values are unescaped."""
+
+    name: str
+    properties: Mapping[str, str]
+    message: str
+
+
+class CommandLine(Frozen):
+    """A line with an annotation or `add-mask`. `is_cut` is set if `text` is only the start of an overlong line."""
+
+    name: str
+    text: str  # invalid UTF-8 is represented by surrogate escapes
+    end: bytes  # the byte that ended the line, if any
+    is_cut: bool
+
+
+def parse_command(line: str) -> WorkflowCommand | None:
+    """Parse a line that has no indentation or line ending. Return None if it is not a command."""
+    head, separator, message = line[2:].partition("::")
+    if not (line.startswith("::") and separator):
+        return None
+    name, _, listed = head.partition(" ")
+    pairs = (one.partition("=") for one in listed.strip().split(","))
+    properties = {key.strip().lower(): _unescaped(value, _IN_PROPERTY) for key, _, value in pairs if key and value}
+    return WorkflowCommand(name=name.lower(), properties=properties, message=_unescaped(message, _IN_MESSAGE))
+
+
+class CommandScanner:
+    """Splits one stream into output and commands.
+
+    The output is the stream without its `add-mask` lines. `stop-commands` suspends only annotations, so that text which
+    a step merely prints cannot turn masking off.
+    """
+
+    def __init__(self) -> None:
+        self._line: bytearray | None = bytearray()  # the current line so far, or None if it cannot be a command
+        self._resume_token: str | None = None  # set while commands are stopped
+
+    def feed(self, data: bytes) -> Iterator[bytes | CommandLine]:
+        """Yield the output and commands in the next chunk. A line is withheld while it may be an `add-mask` line."""
+        text = data.replace(b"\r", b"\n")
+        at = passed = 0
+        while at < len(data):
+            if self._line is None:
+                if (at := self._next_candidate(text, at)) < 0:
+                    break
+                self._line = bytearray()
+            line = self._line
+            if not line and (indent := _INDENT.match(text, at)):
+                at = indent.end()
+            end = found if (found := text.find(b"\n", at)) >= 0 else len(data)
+            withheld = bytes(line) if _may_add_mask(line) and len(line) < len(_MASK_STARTS[0]) else b""
+            line += data[at : min(end, at + limits.COMMAND_LINE_BYTES_MAX + 1 - len(line))]
+            if _may_add_mask(line):
+                yield data[passed:at]
+                passed = end + 1
+            elif withheld:
+                yield withheld
+            if found >= 0:
+                yield from self._end_line(data[end : end + 1])
+            elif not b"::".startswith(line[:2]):
+                self._line = None
+            at = end
+        yield data[passed:]
+
+    def finish(self) -> Iterator[bytes | CommandLine]:
+        """Yield what remains of a last line that has no line ending."""
+        yield from self._end_line(b"")
+
+    def _next_candidate(self, text: bytes, at: int) -> int:
+        """Return the start of the first line after the current one that is unfinished or may be a command, or -1."""
+        if (end := text.find(b"\n", at)) < 0:
+            return -1
+        found = (_KNOWN if self._resume_token is None else _ANY).search(text, end)
+        return text.rfind(b"\n", end, found.start() if found else len(text)) + 1
+
+    def _end_line(self, end: bytes) -> Iterator[bytes | CommandLine]:
+        line, self._line = self._line or bytearray(), None
+        if not line.startswith(b":"):
+            return
+        text, is_cut = line.decode(errors="surrogateescape"), len(line) > limits.COMMAND_LINE_BYTES_MAX
+        command = parse_command(text)
+        if _may_add_mask(line):
+            is_mask = is_cut or (command is not None and command.name == ADD_MASK)
+            yield CommandLine(name=ADD_MASK, text=text, end=end, is_cut=is_cut) if is_mask else bytes(line) + end
+        elif command is None:
+            return
+        elif self._resume_token is not None:
+            self._resume_token = None if command.name == self._resume_token else self._resume_token
+        elif command.name == _STOP:
+            self._resume_token = command.message.lower() or None
+        elif command.name in SEVERITIES:
+            yield CommandLine(name=command.name, text=text, end=end, is_cut=is_cut)
+
+
+def _may_add_mask(line: bytearray) -> bool:
+    start = line[: len(_MASK_STARTS[0])].lower()
+    return bool(line) and any(one.startswith(start) for one in _MASK_STARTS)
+
+
+def _unescaped(text: str, escapes: re.Pattern[str]) -> str:
+    return escapes.sub(lambda found: chr(int(found[1], 16)), text)

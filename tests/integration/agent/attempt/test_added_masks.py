@@ -1,0 +1,131 @@
+"""Tests of `::add-mask::` in step logs, with random chunks and agent restarts."""
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from pistage.agent.attempt.step_logs import StepOutput
+from pistage.agent.journal.entries import Journal
+from pistage.agent.logs.masking import Masks
+from pistage.agent.logs.outbox import Outbox
+from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
+from pistage.agent.runtimes.process.secret_files import SecretFiles
+from tests.support.agent.fake_log_store import FakeStore, kept_by
+from tests.support.agent.fake_master import an_assign, script, task
+from tests.support.agent.masking import added_masks, cut
+from tests.support.nightly import seeds
+
+SECRET = b"a-stored-secret"
+VALUES = (b"first-value", b"493817", b"\xff\xfebinary", b"with 100%25")
+Write = tuple[int, int, bytes]  # stream, offset, chunk
+
+
+@pytest.fixture
+def files(tmp_path: Path) -> Iterator[SecretFiles]:
+    yield (files := SecretFiles(tmp_path))
+    files.sweep(())
+
+
+async def begin(directory: Path) -> None:
+    journal = Journal(directory)
+    await journal.begin(an_assign(task(script("true"))))
+    journal.close()
+
+
+async def logged(directory: Path, files: SecretFiles, writes: list[Write], *, is_whole: bool = True) -> list[bytes]:
+    """Pass `writes` through a new agent process, and return the stdout and stderr that it sends."""
+    journal, outbox, store = Journal(directory), Outbox(wait_s=5), FakeStore()
+    try:
+        added = added_masks(journal.load()[0], files)
+        added.base = Masks([SECRET.decode()])
+        output = StepOutput(outbox, "attempt", "1", is_new=True, masks=added.base, added=added)
+        output.begin_part()
+        for write in writes:
+            await output.write(*write)
+        if is_whole:
+            await output.end_part()
+        async with kept_by(outbox, store):
+            await output.kept()
+    finally:
+        journal.close()
+    return [store.streams["attempt", "1", number].kept for number in (STDOUT, STDERR)]
+
+
+def some_output(rng: Random) -> bytes:
+    words = [SECRET, b" ", b"\n", b"::", b"first-", *(one.replace(b"%25", b"%") for one in VALUES)]
+    commands = [b"\n::add-mask::%s%s" % (one, end) for one in VALUES for end in (b"\n", b"\r\n")]
+    return b"".join(rng.choices(words * 4 + commands, k=40))
+
+
+def some_writes(rng: Random, texts: dict[int, bytes]) -> list[Write]:
+    """Split the streams into chunks, and interleave them."""
+    left = {}
+    for number, text in texts.items():
+        places = sorted(rng.sample(range(len(text)), rng.choice([0, 10, len(text)])))
+        left[number] = list(zip([0, *places], cut(text, *places), strict=True))
+    order = [number for number, chunks in left.items() for _ in chunks]
+    rng.shuffle(order)
+    return [(number, *left[number].pop(0)) for number in order]
+
+
+def by_lines(text: bytes) -> bytes:
+    known, masked = [SECRET], b""
+    for line in text.splitlines(keepends=True):
+        if command := re.fullmatch(rb"::add-mask::(.*?)(\r?\n)", line):
+            known.append(command[1].replace(b"%25", b"%"))
+            masked += b"::add-mask::***" + command[2]
+        else:
+            masked += re.sub(b"|".join(map(re.escape, known)), b"***", line)
+    return masked
+
+
+@pytest.mark.parametrize("seed", range(seeds(6, 100)))
+async def test_a_value_is_masked_from_its_own_line_on_in_any_chunking(
+    tmp_path: Path, files: SecretFiles, seed: int
+) -> None:
+    text = some_output(rng := Random(seed))
+    await begin(tmp_path)
+    assert await logged(tmp_path, files, some_writes(rng, {STDOUT: text})) == [by_lines(text), b""]
+
+
+@pytest.mark.parametrize("seed", range(seeds(6, 100)))
+async def test_a_restarted_agent_masks_the_same_bytes_in_any_order_of_the_streams(
+    tmp_path: Path, files: SecretFiles, seed: int
+) -> None:
+    rng = Random(seed)
+    texts = {STDOUT: some_output(rng), STDERR: some_output(rng)}
+    await begin(tmp_path)
+    first = await logged(tmp_path, files, some_writes(rng, texts))
+    assert await logged(tmp_path, files, some_writes(rng, texts)) == first
+    journaled = b"".join(file.read_bytes() for file in tmp_path.iterdir())
+    assert b"masked:" in journaled
+    assert not any(value[2:8] in journaled for value in VALUES)
+
+
+async def test_a_value_from_before_a_restart_is_masked_in_new_output(tmp_path: Path, files: SecretFiles) -> None:
+    await begin(tmp_path)
+    await logged(tmp_path, files, [(STDERR, 0, b"a-token "), (STDOUT, 0, b"::add-mask::a-token\n")], is_whole=False)
+    assert await logged(tmp_path, files, [(STDERR, 0, b"a-token a-token")]) == [b"", b"a-token ***"]
+
+
+async def test_a_restarted_agent_gives_up_if_the_values_are_gone(tmp_path: Path, files: SecretFiles) -> None:
+    await begin(tmp_path)
+    await logged(tmp_path, files, [(STDOUT, 0, b"::add-mask::a-token")])
+    files.sweep(())
+    with pytest.raises(ExecutionError, match="cannot be masked"):
+        await logged(tmp_path, files, [])
+
+
+async def test_each_line_of_a_value_is_masked(tmp_path: Path, files: SecretFiles) -> None:
+    await begin(tmp_path)
+    text = b"::add-mask::Zm9vYmFy1x%0AcXV1eDk4y2\n<cXV1eDk4y2>"
+    assert await logged(tmp_path, files, [(STDOUT, 0, text)]) == [b"::add-mask::***\n<***>", b""]
+
+
+async def test_nothing_is_logged_after_an_overlong_value(tmp_path: Path, files: SecretFiles) -> None:
+    await begin(tmp_path)
+    writes = [(STDOUT, 0, b"before\n::add-mask::" + b"x" * 70_000 + b"\nafter\n"), (STDERR, 0, b"xxxx")]
+    assert await logged(tmp_path, files, writes) == [b"before\n::add-mask::***\n", b""]

@@ -40,7 +40,8 @@ def lines_of_report(summary: Mapping[str, Any]) -> Iterator[str]:
     failures = (summary.get("failures") or [])[:_FAILURES_NAMED_MAX]
     for one in failures:
         texts = (short_line(one[key], _FAILURE_CHARS_MAX) for key in ("name", "message"))
-        yield f"failed test {': '.join(filter(None, texts))}"
+        place = ":".join(str(one[key]) for key in ("file", "line") if one.get(key))
+        yield f"failed test {': '.join(filter(None, texts))}{place and f' ({place})'}"
     if (more := summary.get("tests", {}).get("failed", 0) - len(failures)) > 0:
         yield f"and {more:,} more failed test{'s' * (more != 1)}"
     if coverage := summary.get("coverage"):

@@ -26,11 +26,12 @@ def problem_lines(problems: RunProblems, *, shown_max: int = _SHOWN_MAX) -> Iter
 def _line(problem: Problem) -> str:
     # Editors and terminals recognize the prefix `file:line:`.
     place = "".join(f"{part}:" for part in (problem["file"], problem["line"]) if part) if problem["file"] else ""
-    kind = "failed test" if problem["test"] else problem["severity"]
+    kind = terminal.one_line("failed test:" if problem["test"] else f"{problem['severity']}:")
+    color = _COLORS.get(problem["severity"])
     text = terminal.one_line(": ".join(filter(None, (problem["test"], problem["title"], problem["message"]))))
     parts = (
         terminal.one_line(place),
-        terminal.styled(f"{terminal.one_line(kind)}:", fg=_COLORS.get(problem["severity"])),
+        terminal.styled(kind, fg=color) if color else kind,
         terminal.truncate_to_width(text, _TEXT_WIDTH_MAX),
         f"({terminal.one_line(problem['task'])})",
     )

@@ -15,6 +15,7 @@ import { artifactsOf } from './artifacts.js'
 import { commitFacts } from './commit.js'
 import { debuggedText } from './holds.js'
 import { parametersOf, stepsOf } from './plan.js'
+import { problemsOf } from './problems.js'
 import { reportsOf } from './reports.js'
 import { sentence } from './words.js'
 
@@ -26,6 +27,7 @@ export function aboutOf(frame, hrefOf) {
   const answers = new Map() // path → its answer, or null until that has come
   const artifacts = artifactsOf(frame)
   const reports = reportsOf(frame, hrefOf)
+  const problems = problemsOf(frame, hrefOf)
   const opened = new Set() // names of tasks whose plan is shown, and null for the plan itself
 
   const miss = (error) => {
@@ -48,6 +50,7 @@ export function aboutOf(frame, hrefOf) {
     if (ended === 'none') return
     artifacts.load(run).catch(miss)
     reports.load(run).catch(miss)
+    problems.load(run).catch(miss)
   }
   const toggle = (name) => ({ target }) => {
     opened[target.open ? 'add' : 'delete'](name)
@@ -67,7 +70,7 @@ export function aboutOf(frame, hrefOf) {
       may('viewer') && h('details', { key: 'plan', class: 'sheet', open: opened.has(null), on: { toggle: toggle(null) } }, h('summary', {}, 'Plan'),
         opened.has(null) && once(`/runs/${run.id}/plan`, ({ plan }) => planView(run, plan, opened, toggle))))
   }
-  const views = (run) => [reports.tab(run), artifacts.tab(), {
+  const views = (run) => [problems.tab(), reports.tab(run), artifacts.tab(), {
     name: 'details', word: 'Details', mark: run.notes.length > 0 && badge(run.notes.length === 1 ? '1 note' : `${run.notes.length} notes`), view: details,
   }]
   return { load, views }

@@ -17,6 +17,7 @@ from pistage.cli.connection import call_cluster, connected
 from pistage.cli.screen import captions, commits, findings, holds, phases, stdio, terminal
 from pistage.cli.screen.approvals import approval_lines, awaited_approvals
 from pistage.cli.screen.artifacts_and_caches import lines_of_report, lines_of_split
+from pistage.cli.screen.problems import problem_lines
 from pistage.cli.screen.progress import (
     FINISHED_STATES,
     RETRIES,
@@ -121,6 +122,8 @@ def show_verb(run: str, fmt: str, config: Config[ClientConfig]) -> None:
                 if error.code is not Code.NOT_FOUND:  # the oldest masters have no test reports
                     raise
         _print_run(found, fmt, reports)
+        if fmt == "table":
+            await _print_annotations(client, found["id"])
 
     call_cluster(config, show)
 
@@ -227,6 +230,20 @@ def _reason_of(run: Any) -> str:
 def _commit_and_reason_of(run: Any) -> str:
     commit, reason = commits.commit_of(run["git"]) if run.get("git") else "", _reason_of(run)
     return f"{terminal.truncate_to_width(commit, _BEFORE_REASON)}: {reason}" if commit and reason else commit or reason
+
+
+async def _print_annotations(client: Client, run_id: str) -> None:
+    try:
+        problems = await client.fetch_problems(run_id)
+    except PistageError as error:
+        if error.code is not Code.NOT_FOUND:  # older masters have no problems route
+            raise
+        return
+    # Failed tests are already shown with their tasks.
+    if items := [one for one in problems["items"] if not one["test"]]:
+        terminal.echo("  problems")
+        for line in problem_lines({"items": items, "omitted": problems["omitted"]}):
+            terminal.echo(f"    {line}")
 
 
 def _print_run(run: Run, fmt: str, reports: Sequence[Any] = ()) -> None:

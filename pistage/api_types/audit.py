@@ -5,6 +5,14 @@ from __future__ import annotations
 from typing import Literal, TypedDict
 
 
+class AuditChange(TypedDict):
+    """The old and new value of a changed field, as text for people. A value is null if it is unset or empty."""
+
+    field: str
+    before: str | None
+    after: str | None
+
+
 class AuditRow(TypedDict, total=False):
     """An audit log entry: an action that a user performed or was denied.
 
@@ -21,6 +29,7 @@ class AuditRow(TypedDict, total=False):
     action: str
     target: str
     details: dict[str, str | int | bool]
+    changes: list[AuditChange]  # derived from the `before.` and `after.` keys of `details`
     outcome: Literal["done", "refused", "failed"]
     count: int
     first_at: str

@@ -10,7 +10,8 @@ import { time } from '../time.js'
 
 /**
  * @typedef {{ id: number, at: string, user: string, credential: string, address: string, project: string, action: string,
- *   target: string, details: Record<string, string | number | boolean>, outcome: string, count: number }} Row
+ *   target: string, details: Record<string, string | number | boolean>, changes: Change[], outcome: string, count: number }} Row
+ * @typedef {{ field: string, before: string | null, after: string | null }} Change
  * @typedef {{ query: URLSearchParams }} Place
  */
 
@@ -89,15 +90,22 @@ const cell = (name, ...content) => h('td', { 'data-name': name }, ...content)
 /** @param {string} text */
 const aside = (text) => text && [' ', h('bdi', { class: 'quiet' }, text)]
 
+/** @param {string} tag @param {string | null} value */
+const valueView = (tag, value) => (value === null ? h('i', { class: 'quiet' }, 'not set') : h(tag, {}, h('bdi', {}, value)))
+
+/** @param {Change} change */
+const changeView = ({ field, before, after }) => h('div', {}, h('dt', {}, h('bdi', {}, field)),
+  h('dd', {}, valueView('del', before), h('span', { 'aria-hidden': true }, ' → '), h('span', { class: 'unseen' }, 'changed to '), valueView('ins', after)))
+
 /** @param {Row} row */
 function rowView(row) {
-  const details = Object.entries(row.details).map(([name, value]) => `${name}=${value}`).join(' ')
+  const details = Object.entries(row.details).filter(([name]) => !/^(before|after)\./.test(name)).map(([name, value]) => `${name}=${value}`).join(' ')
   return h('tr', { key: row.id },
     h('td', {}, time(row.at, {})),
     cell('user', h('bdi', {}, row.user || 'unknown'), h('span', { class: 'reason' }, row.credential)),
     cell('address', row.address),
     cell('project', row.project),
     cell('action', row.action),
-    cell('target', h('bdi', {}, row.target), aside(details)),
+    cell('target', h('bdi', {}, row.target), aside(details), row.changes.length > 0 && h('dl', { class: 'changed' }, row.changes.map(changeView))),
     cell('outcome', row.count > 1 ? `${row.outcome} ${row.count} times` : row.outcome))
 }

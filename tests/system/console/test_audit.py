@@ -15,7 +15,6 @@ async def test_audit_log_can_be_filtered_and_paged(cluster: Served, page: Page) 
     await page.goto("/audit")
     await expect(page.get_by_role("row").nth(1)).to_contain_text("<b>100")
     await expect(page.get_by_role("row").nth(1)).to_contain_text("cluster token")
-    assert await barriers_of(page) == []
     await page.get_by_label("Action").fill("actions.set")
     await page.get_by_label("Time range").select_option("7")
     await page.get_by_role("button", name="Filter", exact=True).click()
@@ -41,3 +40,17 @@ async def test_long_target_does_not_wrap_the_other_columns(cluster: Served, page
     row = page.get_by_role("row").filter(has_text=name)
     for column in ("address", "project", "action"):
         assert await row.locator(f"[data-name={column}]").evaluate(lines) == 1, column
+
+
+async def test_changed_fields_are_shown_as_text_with_both_values(cluster: Served, page: Page) -> None:
+    await cluster.client.put_action("Build", "name: Build\nrun: echo\n")
+    for cron in ("0 2 1 1 *", "0 4 1 1 *"):
+        await cluster.client.put_schedule("<b>Night", {"action": "Build", "schedule": {"cron": cron}})
+    await page.goto("/audit?action=schedules.set")
+    row = page.get_by_role("row").nth(1)
+    await expect(row.locator("dl > div").filter(has_text="cron").locator("dt, del, ins")).to_have_text(
+        ["<b>Night.cron", "0 2 1 1 *", "0 4 1 1 *"]
+    )
+    await expect(row).not_to_contain_text("timezone")
+    await expect(row).not_to_contain_text("after.")
+    assert await barriers_of(page) == []

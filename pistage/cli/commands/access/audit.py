@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from typing import Any, Final
 
 import click
@@ -24,7 +25,7 @@ _COLUMNS: Final[dict[str, stdio.Cell]] = {
     "PROJECT": lambda row: row["project"] or "-",
     "ACTION": lambda row: row["action"],
     "OUTCOME": lambda row: row["outcome"] + f" {row['count']} times" * (row["count"] > 1),
-    "DETAILS": lambda row: " ".join([row["target"], *(f"{key}={value}" for key, value in row["details"].items())]),
+    "DETAILS": lambda row: " ".join([row["target"], *_details_of(row)]),
 }
 
 
@@ -48,9 +49,25 @@ _COLUMNS: Final[dict[str, stdio.Cell]] = {
 def audit_verb(*, limit: int | None, fmt: str, config: Config[ClientConfig], **wanted: str | None) -> None:
     most = limit or (math.inf if wanted["since"] else _ROWS_DEFAULT)
     rows, has_more = call_cluster(config, lambda client: _fetch(client, wanted, most))
-    stdio.print_items(rows, _COLUMNS, fmt=fmt)
+    if fmt == "table":
+        stdio.print_table(list(_COLUMNS), [line for row in rows for line in _lines_of(row)])
+    else:
+        stdio.print_value(rows, fmt=fmt)
     if has_more:
         stdio.print_message(f"these are the newest {len(rows)} rows; --since or --limit shows more")
+
+
+def _details_of(row: Any) -> list[str]:
+    hidden = ("before.", "after.") if row.get("changes") else ()  # older masters send no `changes`
+    return [f"{key}={value}" for key, value in row["details"].items() if not key.startswith(hidden)]
+
+
+def _lines_of(row: Any) -> Iterator[list[str]]:
+    """Yield the cells of an entry, and then a line for each changed field."""
+    yield [cell(row) for cell in _COLUMNS.values()]
+    for one in row.get("changes", ()):
+        change = f"  {one['field']}: {one['before'] or '(not set)'} -> {one['after'] or '(not set)'}"
+        yield [""] * (len(_COLUMNS) - 1) + [change]
 
 
 async def _fetch(client: Client, wanted: dict[str, str | None], most: float) -> tuple[list[Any], bool]:

@@ -19,6 +19,7 @@ from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.logs.request import time_in
 from pistage.master.api.pagination import limit_in, page
+from pistage.master.audit.changes import changes_in
 from pistage.master.audit.descriptions import action_of, printable
 from pistage.master.audit.recorder import AUDIT_PATH
 from pistage.master.audit.requests import AuditedRoute
@@ -116,6 +117,7 @@ def _details(row: Row) -> dict[str, str | int | bool]:
 
 
 def _view(row: Row) -> AuditRow:
+    details = _details(row)
     return {
         "id": row["id"],
         "at": rfc3339(row["at"]),
@@ -125,7 +127,8 @@ def _view(row: Row) -> AuditRow:
         "project": row["project"],
         "action": row["action"],
         "target": row["target"],
-        "details": _details(row),
+        "details": details,
+        "changes": changes_in(details),
         "outcome": row["outcome"],
         "count": row["count"],
         "first_at": rfc3339(row["first_at"] or row["at"]),

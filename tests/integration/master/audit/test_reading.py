@@ -81,6 +81,11 @@ async def test_audit_command_prints_rows_without_control_characters(api: Api, tm
     for printed in (table, as_json):
         assert ("u202e" in printed, printed.replace("\n", "").isprintable()) == (True, True)
 
+    await api.call("PUT", "/api/v1/members/bob", json={"role": "admin"})
+    _, entry, change = (await audit("--limit", "1"))[0].splitlines()
+    assert ("members.set" in entry, "before." in entry) == (True, False)
+    assert change.strip() == "default.role: viewer -> admin"
+
 
 async def test_old_rows_are_removed_in_batches(api: Api) -> None:
     replica = api.master.context.replica

@@ -37,6 +37,8 @@ class PipelineStatistics(Figures, total=False):
     usual_wait_s: float | None  # median time from a run's creation to its start, excluding waits for approval
     waiting_runs: int  # runs on any branch that are waiting for a user
     next_at: str | None  # time of the next scheduled run
+    repository: str | None  # the repository that has the pipeline's file
+    active_at: str  # when the latest run on any branch was created
 
 
 class ReuseCounts(TypedDict, total=False):

@@ -62,9 +62,26 @@ class ScheduleDay(TypedDict, total=False):
 
     date: str
     counts: dict[str, int]  # keys: missing, running, succeeded, failed, lost, cancelled, removed or unknown
+    occurrences: int  # how many the date has, including those that `since_creation` omits from `counts`
     run: str | None  # the id of the newest run for that day, which may have been removed
     previous: str  # the start of the time span that the day's occurrences cover
     at: str  # the end of the time span that the day's occurrences cover
+
+
+class TaskState(TypedDict, total=False):
+    """The name and state of a task."""
+
+    name: str
+    state: str
+
+
+class ScheduledRun(TypedDict, total=False):
+    """The latest run for one scheduled time, with the states of its tasks. A matrix counts as one task."""
+
+    nominal: str
+    run: RunReference
+    tasks: list[TaskState]  # in the order of the pipeline file
+    has_more_tasks: bool
 
 
 class ScheduleGap(TypedDict, total=False):

@@ -205,7 +205,7 @@ onKey(() => page?.keys ?? {}, {
   '?': { does: 'show keyboard shortcuts', run: () => keyList(frame) },
   '/': { does: 'search', need: 'visitor', run: search },
   'Control+k': { does: 'go to a page, run or action', run: () => openPalette(frame) },
-  'g p': { does: 'go to pipelines', need: 'visitor', run: () => go(address('')) },
+  'g p': { does: 'go to the home page', need: 'visitor', run: () => go(address('')) },
   'g r': { does: 'go to runs', need: 'visitor', run: () => go(address('runs')) },
   'g s': { does: 'start a run', need: 'runner', run: () => go(address('start')) },
   'g a': { does: 'go to agents', need: 'operator', run: () => go(address('agents')) },

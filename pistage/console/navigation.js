@@ -14,7 +14,7 @@ const OWN = 'own' // these stand in the menu of a user
 // Path, name and group of each page. A group is one tab, which leads to the first of its pages that this person may
 // open: `access.js` says for whom each is.
 const PLACES = [
-  ['pipelines', 'Pipelines', 'Pipelines'],
+  ['pipelines', 'Home', 'Home'],
   ['runs', 'All runs', 'Runs'],
   ['approvals', 'Approvals', 'Runs'],
   ['search', 'Search logs', 'Runs'],

@@ -12,9 +12,11 @@ import { address, go, link } from '../router.js'
 import { nameOf } from '../run/name.js'
 import { personOf, stopped } from '../run/starter.js'
 import { plain } from '../said.js'
+import { openBackfill } from '../schedules/backfill.js'
 import { dayGrid } from '../schedules/days.js'
 import { scheduleForm } from '../schedules/form.js'
 import { runNow } from '../schedules/run.js'
+import { taskGrid } from '../schedules/tasks.js'
 import { nextTimes } from '../schedules/times.js'
 import { stateMark } from '../states.js'
 import { facts, table } from '../table.js'
@@ -80,6 +82,7 @@ function one(name, query, frame) {
     frame.draw()
   })
   const days = dayGrid(frame, path)
+  const tasks = taskGrid(frame, path)
   const clock = setInterval(frame.draw, CLOCK_MS)
   const change = async (does, said) => {
     await frame.act(said, 'POST', `${path}/${does}`)
@@ -102,6 +105,7 @@ function one(name, query, frame) {
       clearInterval(clock)
       known.close()
       days.close()
+      tasks.close()
       form?.close()
     },
     view() {
@@ -117,11 +121,13 @@ function one(name, query, frame) {
       return [
         h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)), h('div', { class: 'actions' },
           may('runner') && h('button', { on: { click: () => runNow(frame, path, source, Boolean(schedule.file)) } }, 'Run now'),
+          may('runner') && h('button', { on: { click: () => openBackfill(frame, path, schedule.timezone) } }, 'Backfill'),
           may('editor') && [
             schedule.is_enabled ? h('button', { on: { click: () => change('pause', inText`Paused ${name}`) } }, 'Pause')
               : h('button', { class: 'main', on: { click: () => change('resume', inText`Resumed ${name}`) } }, 'Resume'),
             !schedule.file && [link(edit, 'Edit', { class: 'button' }), h('button', { on: { click: remove } }, 'Delete')]])),
         days.view(schedule),
+        tasks.view(schedule),
         h('div', { class: 'columns' },
           h('div', {},
             h('section', { class: 'sheet', 'aria-label': 'Schedule' }, aboutIt(schedule, source)),

@@ -35,7 +35,7 @@ export function runRow(run, { hasCommits, isChosen, choose, waiting }) {
 }
 
 // A click anywhere in a row is one on its link, unless it meant something else or selected text.
-function openRun({ target, currentTarget, ctrlKey, metaKey, shiftKey }) {
+export function openRun({ target, currentTarget, ctrlKey, metaKey, shiftKey }) {
   if (ctrlKey || metaKey || shiftKey || target.closest('a, .choose') || !getSelection().isCollapsed) return
   currentTarget.querySelector('.name a').click()
 }

@@ -9,7 +9,7 @@ import { address, link } from '../router.js'
 import { stateIcon, stateMark } from '../states.js'
 import { watched } from '../watched.js'
 
-/** @typedef {{date: string, counts: Record<string, number>, run: string | null}} Day */
+/** @typedef {{date: string, counts: Record<string, number>, occurrences: number, run: string | null}} Day */
 
 /**
  * The icon state and label for each result of an occurrence, in order of priority: a day shows the first that applies.
@@ -24,9 +24,7 @@ const DAYS_OF_MONTH = Array.from({ length: 31 }, (_, at) => String(at + 1).padSt
 /** @param {Day} day */
 const resultsOf = (day) => Object.keys(RESULTS).filter((result) => day.counts[result])
 /** @param {Day} day */
-const timesOf = (day) => Object.values(day.counts).reduce((sum, count) => sum + count, 0)
-/** @param {Day} day */
-const wordsOf = (day) => resultsOf(day).map((result) => `${timesOf(day) > 1 ? `${day.counts[result]} ` : ''}${RESULTS[result][1]}`).join(', ')
+const wordsOf = (day) => resultsOf(day).map((result) => `${day.occurrences > 1 ? `${day.counts[result]} ` : ''}${RESULTS[result][1]}`).join(', ')
 
 /**
  * Return the date to which a key moves the focus, if any.
@@ -58,8 +56,9 @@ export function dayGrid(frame, path) {
    */
   const cursors = []
   let focused = ''
+  let isRevealed = false
   /** @type {{value: {items: Day[], next: string | null} | null, refresh: () => void, close: () => void}} */
-  const known = watched(frame, (/** @type {AbortSignal} */ signal) => get(`${path}/days`, { cursor: cursors.at(-1) }, { signal }), ['schedule', 'run'])
+  const known = watched(frame, (/** @type {AbortSignal} */ signal) => get(`${path}/days`, { cursor: cursors.at(-1), since_creation: true }, { signal }), ['schedule', 'run'])
 
   /** @param {Parameters<typeof frame.act>} request */
   async function change(...request) {
@@ -70,10 +69,10 @@ export function dayGrid(frame, path) {
   /** @param {Day} day */
   function openDay(day) {
     const { date } = day
-    const again = () => (timesOf(day) > 1
+    const again = () => (day.occurrences > 1
       ? change(`Backfill of ${date} started`, 'POST', `${path}/backfill`, { from: date, to: date })
       : change(`Run for ${date} started`, 'POST', `${path}/run`, { at: date }))
-    const does = timesOf(day) > 1 ? `Start all ${timesOf(day)} runs` : day.run ? 'Run again' : 'Run this day'
+    const does = day.occurrences > 1 ? `Start all ${day.occurrences} runs` : day.run ? 'Run again' : 'Run this day'
     dialog.open(date, () => [
       h('p', {}, stateMark(RESULTS[resultsOf(day)[0]][0], wordsOf(day))),
       h('p', { class: 'actions' },
@@ -99,13 +98,22 @@ export function dayGrid(frame, path) {
       on: { keydown, click: () => openDay(day), focus: () => { focused = day.date; frame.draw() } },
     }, stateIcon(state))
   }
+  /**
+   * Scroll to the latest day once, because a narrow screen may otherwise show only empty days.
+   * @param {HTMLElement} element
+   */
+  function revealLatest(element) {
+    const latest = !isRevealed && element.querySelector('[tabindex="0"]')
+    if (latest) element.scrollLeft = latest.getBoundingClientRect().right - element.getBoundingClientRect().right + 8
+    isRevealed = true
+  }
   /** @param {Day[]} items */
   function grid(items) {
     const byDate = new Map(items.map((day) => [day.date, day]))
     const dates = [...byDate.keys()].sort()
     const shown = Object.keys(RESULTS).filter((result) => items.some((day) => resultsOf(day)[0] === result))
     return [
-      h('div', { role: 'grid', class: 'days', 'aria-label': 'Results by day' },
+      h('div', { role: 'grid', class: 'days', 'aria-label': 'Results by day', update: revealLatest },
         h('div', { role: 'row' }, h('div', { role: 'columnheader' }, 'Month'), DAYS_OF_MONTH.map((day) => h('div', { role: 'columnheader' }, String(Number(day))))),
         [...new Set(dates.map((date) => date.slice(0, 7)))].map((month) => h('div', { role: 'row', key: month },
           h('div', { role: 'rowheader' }, month),
@@ -133,7 +141,7 @@ export function dayGrid(frame, path) {
       return h('section', { class: 'sheet days-sheet', 'aria-label': 'Days' },
         h('h2', {}, 'Days ', h('span', { class: 'zone' }, timezone)),
         backfill && progress(backfill),
-        items.length > 0 ? grid(items) : known.value && h('p', { class: 'quiet' }, next ? 'No scheduled times on these days.' : 'No days to show.'),
+        items.length > 0 ? grid(items) : known.value && h('p', { class: 'quiet' }, next ? 'No scheduled times on these days.' : 'No scheduled time has passed yet.'),
         h('p', { class: 'days-legend' }, next && pager('Earlier', () => cursors.push(next)), cursors.length > 0 && pager('Later', () => cursors.pop())))
     },
   }

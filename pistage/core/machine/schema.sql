@@ -262,6 +262,11 @@ CREATE INDEX run_by_name_and_state ON run (project, name, state, id);
 CREATE INDEX run_by_owner ON run (project, owner, id);
 CREATE INDEX run_by_queue ON run (project, queue, id);
 CREATE INDEX run_by_starter ON run (project, IIF(json_valid(started_by), json_extract(started_by, '$.kind'), ''), id);
+-- Who started a run: a user's name, or '@' and the login that pushed.
+CREATE INDEX run_by_actor ON run (project, CASE
+  WHEN IIF(json_valid(started_by), json_extract(started_by, '$.kind'), '') IN ('api', 'retry') THEN owner
+  WHEN IIF(json_valid(started_by), json_extract(started_by, '$.kind'), '') = 'repository' AND json_valid(plan)
+  THEN '@' || lower(json_extract(plan, '$.git.sender')) END, id);
 CREATE INDEX run_of_branch_or_tag ON run (project, name, id)
   WHERE repository_id IS NOT NULL AND pull_request IS NULL AND retry_of IS NULL;
 CREATE INDEX run_by_group ON run (concurrency, state, id) WHERE concurrency IS NOT NULL;
@@ -921,6 +926,7 @@ CREATE TABLE push (
   PRIMARY KEY (repository_id, ref, commit_id, former_id, account, is_author)
 ) WITHOUT ROWID;
 CREATE INDEX push_by_time ON push (repository_id, at);
+CREATE INDEX push_by_account ON push (repository_id, json_extract(account, '$.id')) WHERE json_valid(account);
 CREATE TABLE suspension (
   project TEXT NOT NULL,
   secret TEXT NOT NULL,

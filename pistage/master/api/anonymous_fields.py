@@ -100,7 +100,7 @@ RUN_EVENT: Final = _only(
 _FIGURES: Final = "name success_rate usual_s change"
 _REUSE_COUNTS: Final = _only("hits misses saved_s")
 _PIPELINE: Final = _only(
-    f"{_FIGURES} branch usual_with_hits_s usual_wait_s waiting_runs more_tasks applied_index",
+    f"{_FIGURES} repository active_at branch usual_with_hits_s usual_wait_s waiting_runs more_tasks applied_index",
     {"next_at": None},
     runs=_only(f"id number state is_debugged has_hits {_TIMES} idle_s awaits_person is_undeployed"),
     tasks=_only(f"{_FIGURES} phases_s", runs=_only("id state took_s is_hit"), reuse=_REUSE_COUNTS),

@@ -70,7 +70,7 @@ _VERSION: Final = re.compile(rf"[0-9a-f]{{{_VERSION_CHARS}}}")
 _PAGE_MODULES: Final = "pages/"
 #: Maps console pages to the API request for the list that they show. Browsers preload that list and the session while
 #: the page's modules are still loading.
-_LISTS: Final = {"/": "statistics?limit=50", "/runs": "runs?limit=50"}
+_LISTS: Final = {"/": "statistics?limit=50&by_activity=1", "/runs": "runs?limit=50"}
 _PRELOAD: Final = "<{top}/api/v1/{path}>; rel=preload; as=fetch; crossorigin"
 _TYPES: Final = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 

@@ -65,7 +65,7 @@ async def test_waiting_runs_are_counted_and_can_be_filtered(cluster: Served, pag
     await expect(count).to_have_text("1 waiting")
     await cluster.run(gate)
     await expect(count).to_have_text("2 waiting")
-    await expect(rows.filter(has_text="Ship")).to_contain_text("2 waiting")
+    await expect(page.locator(".pipelines tr").filter(has_text="Ship")).to_contain_text("2 waiting")
     assert await barriers_of(page) == []
     await page.get_by_role("button", name="Waiting for a person").click()
     await expect(rows).to_have_count(1)

@@ -77,7 +77,7 @@ async def test_all_tabs_share_login_and_logout(cluster: Served, browser: Browser
         await expect(other).to_have_url(f"{cluster.url}/login#/agents")
         await page.get_by_label("Cluster token").fill(cluster.token)
         await page.keyboard.press("Enter")
-        await expect(page.get_by_role("heading", name="Pipelines")).to_be_visible()
+        await expect(page.get_by_role("heading", name="Home")).to_be_visible()
         await other.reload()
         await expect(other.get_by_role("heading", name="Agents")).to_be_visible()
 

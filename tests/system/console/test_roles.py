@@ -62,7 +62,11 @@ PAGES = {
     "/search?grep=oops": ("visitor", "Search complete", ""),
     "/start?action=Build": ("runner", "1 task", "Start=runner"),
     "/start?new=1": ("editor", "Start My pipeline", "Start=editor"),
-    "/schedules/Nightly": ("viewer", "Upcoming runs", "Run now=runner, Pause=editor, Edit=editor, Delete=editor"),
+    "/schedules/Nightly": (
+        "viewer",
+        "Upcoming runs",
+        "Run now=runner, Backfill=runner, Pause=editor, Edit=editor, Delete=editor",
+    ),
     "/actions/Build": ("viewer", "Used by", "Start=runner, Schedule=editor, Edit=editor, Delete=editor"),
     "/actions/Build?edit=1": ("editor", "Edit Build", "Register=editor, Discard changes=editor"),
     "/repositories": ("viewer", "No repositories yet", "Add a Git provider=operator"),
@@ -161,7 +165,7 @@ async def test_each_role_is_offered_exactly_its_permitted_actions(browser: Brows
     async with a_page_of(browser, cluster, None) as page:
         await walk(page, "visitor", runs)
         groups = page.get_by_role("navigation", name="Pages").get_by_role("link")
-        await expect(groups).to_have_text(["Pipelines", "Runs"])
+        await expect(groups).to_have_text(["Home", "Runs"])
         tabs = page.get_by_role("navigation", name="Runs").get_by_role("link")
         await expect(tabs).to_have_text(["All runs", "Search logs"])
         await page.get_by_role("link", name="Log in").click()

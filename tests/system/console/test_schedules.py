@@ -5,7 +5,7 @@ active. An inline schedule is declared in a pipeline file.
 """
 
 import re
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 
 import pytest
 from playwright.async_api import Page, expect
@@ -111,21 +111,40 @@ async def test_inline_schedule_is_edited_in_its_pipeline_file(cluster: Served, p
     await expect(page.get_by_role("region", name="Schedule")).to_contain_text("0 4 * * *")
 
 
-async def test_day_can_be_run_from_the_calendar_by_keyboard(cluster: Served, page: Page) -> None:
-    first, second, third = (str((datetime.now(UTC) - timedelta(days=ago)).date()) for ago in (4, 3, 2))
+async def test_backfilled_range_appears_in_both_grids_and_a_day_can_run_again(cluster: Served, page: Page) -> None:
+    first, second = (str((datetime.now(UTC) - timedelta(days=ago)).date()) for ago in (4, 3))
     text = "name: Orders\nschedule: {cron: '0 0 * * *', enabled: false}\nretry: 0\ninputs: {note: {default: usual}}\n"
     await cluster.client.submit({"definition": text + f'run: test "$PISTAGE_SCHEDULE_DATE" != {second}'})
     await page.goto("/schedules/Orders")
-    await cluster.client.start_backfill("Orders", {"from": first, "to": second})
+    await page.get_by_role("button", name="Backfill").click()
+    await page.get_by_label("From", exact=True).fill(second)
+    await page.get_by_label("To", exact=True).fill(first)
+    await expect(page.get_by_role("dialog")).to_contain_text("swap the dates")
+    await expect(page.get_by_role("button", name="Start runs")).to_be_disabled()
+    await page.get_by_label("From", exact=True).fill(first)
+    await page.get_by_label("To", exact=True).fill(second)
+    await expect(page.get_by_role("dialog")).to_contain_text(f"2 runs would start, for {first} 00:00:00 to {second}")
+    assert (await cluster.client.fetch_schedule("Orders"))["backfill"] is None
+    assert await barriers_of(page, "dialog") == []
+    await page.get_by_role("button", name="Start 2 runs").click()
     days = page.get_by_role("region", name="Days")
     await expect(days).to_contain_text("finished, 1 of 2 succeeded, 1 failed")
     await expect(days.get_by_role("gridcell", name=f"{second}: failed")).to_be_visible()
+    await expect(days.get_by_role("gridcell", name=f"{date.fromisoformat(second) + timedelta(days=1)}")).to_have_count(
+        0
+    )
     await days.get_by_role("gridcell", name=f"{first}: succeeded").focus()
-    for key in ("ArrowRight", "ArrowRight", "Enter"):
+    for key in ("ArrowRight", "Enter"):
         await page.keyboard.press(key)
-    await expect(page.get_by_role("dialog", name=third)).to_contain_text("not run")
+    await expect(page.get_by_role("dialog", name=second)).to_contain_text("failed")
     await page.keyboard.press("Enter")
-    await expect(days.get_by_role("gridcell", name=f"{third}: succeeded")).to_be_focused()
+    await expect(days.get_by_role("gridcell", name=f"{second}: failed")).to_be_focused()
+    tasks = page.get_by_role("region", name="Tasks by run")
+    await expect(tasks.get_by_role("link", name="Orders#3: failed")).to_be_visible()
+    again = await cluster.client.fetch_run("Orders#3")
+    await expect(tasks.get_by_role("link", name=f"{second} 00:00: failed")).to_have_attribute(
+        "href", f"/runs/{again['id']}?task={again['tasks'][0]['name']}"
+    )
     assert await barriers_of(page, "main") == []
 
     await page.get_by_role("button", name="Run now").click()

@@ -46,7 +46,7 @@ async def test_an_invitation_leads_to_a_password_and_a_first_run(cluster: Served
         await set_password(page, "the first password", "the frist password")
         await expect(page.get_by_text("The new passwords do not match")).to_be_visible()
         await set_password(page, "the first password", "the first password")
-        await expect(page.get_by_role("heading", name="Pipelines")).to_be_visible()
+        await expect(page.get_by_role("heading", name="Home")).to_be_visible()
         await page.goto("/start?action=Greet")
         await page.get_by_role("button", name="Start", exact=True).click()
         await expect(page.get_by_role("heading", name="Greet#1")).to_contain_text("succeeded")
@@ -55,7 +55,7 @@ async def test_an_invitation_leads_to_a_password_and_a_first_run(cluster: Served
         await page.goto("/password")
         await page.get_by_label("Current password").fill("the first password")
         await set_password(page, PASSWORD, PASSWORD)
-        await expect(page.get_by_role("heading", name="Pipelines")).to_be_visible()
+        await expect(page.get_by_role("heading", name="Home")).to_be_visible()
     assert (await cluster.client.log_in(PASSWORD, user="ada"))["user"] == "ada"
 
 

@@ -230,6 +230,11 @@ CREATE INDEX run_by_name_and_state ON run (project, name, state, id);
 CREATE INDEX run_by_owner ON run (project, owner, id);
 CREATE INDEX run_by_queue ON run (project, queue, id);
 CREATE INDEX run_by_starter ON run (project, IIF(json_valid(started_by), json_extract(started_by, '$.kind'), ''), id);
+CREATE INDEX run_by_actor ON run (project, CASE
+  WHEN IIF(json_valid(started_by), json_extract(started_by, '$.kind'), '') IN ('api', 'retry') THEN owner
+  WHEN IIF(json_valid(started_by), json_extract(started_by, '$.kind'), '') = 'repository' AND json_valid(plan)
+  THEN '@' || lower(json_extract(plan, '$.git.sender')) END, id);
+CREATE INDEX push_by_account ON push (repository_id, json_extract(account, '$.id')) WHERE json_valid(account);
 CREATE INDEX run_of_branch_or_tag ON run (project, name, id)
   WHERE repository_id IS NOT NULL AND pull_request IS NULL AND retry_of IS NULL;
 CREATE INDEX deployment_by_pipeline ON deployment (project, environment, scope, pipeline);

@@ -24,7 +24,7 @@ from pistage.master.web import http
 _COMMIT: Final = re.compile(r"[0-9a-fA-F]{4,64}")
 
 
-def run_filter_in(request: web.Request, project: str) -> RunFilter:
+def run_filter_in(request: web.Request, project: str, user: str) -> RunFilter:
     """Parse the run filters of a request. Raises PistageError `usage` for an invalid state, trigger kind or time."""
     query = request.query
     return RunFilter(
@@ -34,6 +34,7 @@ def run_filter_in(request: web.Request, project: str) -> RunFilter:
         name_part=query.get("name_part"),
         queue=query.get("queue"),
         owner=query.get("owner"),
+        actor=user if http.is_set(request, "mine") else None,
         starters=_some_of(request, "started_by", list(Starter)),
         since=time_in(request, "since", 0),
         until=time_in(request, "until", FOREVER),

@@ -395,7 +395,7 @@ class RunHandlers(Mutable, kw_only=False):
         "/api/v1/runs",
         Permission.VISITOR,
         By.READ,
-        query="limit cursor state started_by name name_part queue owner since until waiting"
+        query="limit cursor state started_by name name_part queue owner mine since until waiting"
         " repository branch tag commit pull_request event",
         answers={200: PageOf(RunHead)},
     )
@@ -403,9 +403,9 @@ class RunHandlers(Mutable, kw_only=False):
     retry, schedule, webhook, run or repository) take several values, with commas. &name= is the whole name,
     &name_part= a part of it; &queue= &owner= &project= are names, &since= &until= times. Runs of commits are found by
     &repository= &branch= &tag= &commit= &pull_request= &event=. &waiting=true lists only the runs that are waiting
-    for an approval or have a paused step.""")
+    for an approval or have a paused step. &mine=true lists only those that the caller started, retried or pushed.""")
     async def list(self, request: web.Request) -> web.Response:
-        wanted = run_filter_in(request, self.callers.project_of(request))
+        wanted = run_filter_in(request, self.callers.project_of(request), self.callers.owner_of(request))
         limit, cursor = limit_in(request), request.query.get("cursor")
         async with self.replica.reader.snapshot() as snapshot:
             return http.answer(await list_runs(snapshot, wanted, limit=limit, cursor=cursor))

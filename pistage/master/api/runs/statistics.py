@@ -34,23 +34,35 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
         "/api/v1/statistics",
         Permission.VISITOR,
         By.READ,
-        query="name_part waiting last limit cursor",
+        query="name name_part waiting by_activity last limit cursor",
         answers={200: PageOf(PipelineStatistics)},
     )
     @summary("""List pipelines by name, with their ?last= runs (default 30; for a repository, those of its default
     branch), success rate, median duration and wait, and next scheduled run; &name_part= &limit= &cursor=.
-    &waiting=true lists only those with a run that is waiting for an approval or has a paused step.""")
+    &waiting=true lists only those with a run that is waiting for an approval or has a paused step. &name=,
+    which can be repeated, lists only the named ones. &by_activity=true sorts by the latest run on any branch.""")
     async def list(self, request: web.Request) -> web.Response:
         project, after = self.callers.project_of(request), request.query.get("cursor", "")
         limit = limit_in(request)
         last, part = _last_in(request), request.query.get("name_part", "")
         async with self.replica.reader.snapshot() as snapshot:
             waiting = await waiting_by_pipeline(snapshot, project)
-            among = [*waiting] if http.is_set(request, "waiting") else None
-            names = await queries.pipelines(snapshot, project, after, limit + 1, name_part=part, among=among)
-            schedules = await self._schedules(request, snapshot, names[:limit])
+            among = request.query.getall("name", None)
+            if http.is_set(request, "waiting"):
+                among = [name for name in among or waiting if name in waiting]
+            rows = await queries.pipelines(
+                snapshot,
+                project,
+                after,
+                limit + 1,
+                name_part=part,
+                among=among,
+                is_by_activity=http.is_set(request, "by_activity"),
+            )
+            by_name = {row["name"]: row for row in rows[:limit]}
+            schedules = await self._schedules(request, snapshot, [*by_name])
             found = []
-            for name in names[:limit]:
+            for name in by_name:
                 branch = await queries.default_branch(snapshot, project, name)
                 # Skip a pipeline if every one of its runs was for only a subset of its tasks, since `last_runs` omits
                 # such runs.
@@ -62,10 +74,11 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
             next_of = views.next_by_pipeline(schedules, wire.now_ms())
             return [
                 views.pipeline_view(name, branch, runs, next_of.get(name), waiting.get(name, 0))
+                | views.activity_view(by_name[name])
                 for name, branch, runs in found
             ]
 
-        cursor = names[limit - 1] if len(names) > limit else None
+        cursor = rows[limit - 1]["cursor"] if len(rows) > limit else None
         return http.answer({"items": await asyncio.to_thread(items), "next": cursor, "applied_index": applied_index})
 
     @Route(
@@ -88,6 +101,7 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
                 where = "" if branch is None else f" on the branch {branch[:100]!r}"
                 hint = "pistage stats lists the pipelines"
                 raise PistageError(Code.NOT_FOUND, f"no pipeline {name[:100]!r} has runs{where}", hint=hint)
+            (pipeline,) = await queries.pipelines(snapshot, project, "", 1, name_part="", among=[name])
             run_ids = [run["id"] for run in runs if not run["is_debugged"]]
             schedules = await self._schedules(request, snapshot, [name])
             tasks, specs = await queries.tasks_of(snapshot, run_ids), await queries.specs_of(snapshot, run_ids)
@@ -103,6 +117,7 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
             next_at = views.next_by_pipeline(schedules, wire.now_ms()).get(name)
             return {
                 **views.pipeline_view(name, branch, runs, next_at, waiting.get(name, 0)),
+                **views.activity_view(pipeline),
                 **views.task_trends(tasks, [(name, times[run_id].phases_of(name)) for run_id, name in executed]),
                 "slowest_steps": views.slowest_steps(specs, steps),
                 "flaky_tests": views.flaky_tests(runs, reports),

@@ -22,7 +22,7 @@ from pistage.core import limits
 from pistage.core.commands import CancelBackfill, StartBackfill
 from pistage.core.cron import Schedule, days
 from pistage.core.cron.backfills import Backfill
-from pistage.core.cron.timeline import Period, Timeline
+from pistage.core.cron.timeline import BEGINNING, Period, Timeline
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
@@ -125,12 +125,12 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
         "/api/v1/schedules/{name}/days",
         Permission.VIEWER,
         By.READ,
-        query="limit cursor",
+        query="limit cursor since_creation",
         answers={200: PageOf(ScheduleDay, has_index=False)},
     )
     @summary("""List the local dates on which a schedule was due, latest first, with the number of occurrences by
     result and the interval that they cover. A page covers &limit= days, back from today or from
-    the date ?cursor=.""")
+    the date ?cursor=. &since_creation=true omits occurrences from before the schedule's creation that have no run.""")
     async def list_days(self, request: web.Request) -> web.Response:
         row, schedule = await load_schedule(self.replica, self.callers.project_of(request), request.match_info["name"])
         count, until = http.number_in(request, "limit", _DAYS, least=1, most=_DAYS_MAX), last_past_time(row)
@@ -140,8 +140,11 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
         first = max(days.FIRST_DAY, last - timedelta(days=count - 1))
         async with self.replica.reader.single() as snapshot:
             timeline = await schedule_queries.load_dates(snapshot, row["id"], schedule, first, last)
-        items, rest = await asyncio.to_thread(_page_of_days, timeline, first, last, until)
-        return http.answer({"items": items, "next": rest})
+        since = row["created_at"] if http.is_set(request, "since_creation") else BEGINNING
+        items, rest = await asyncio.to_thread(_page_of_days, timeline, first, last, since, until)
+        if rest is not None and since != BEGINNING and rest < days.day_of(schedule, since):
+            rest = max((one.day for one in timeline.stored if one.day <= rest), default=None)
+        return http.answer({"items": items, "next": rest and rest.isoformat()})
 
 
 def _record_of(sent: BackfillBody, row: Row, schedule: Schedule, owner: str, backfill_id: str) -> Backfill:
@@ -167,28 +170,33 @@ def _record_of(sent: BackfillBody, row: Row, schedule: Schedule, owner: str, bac
     )
 
 
-def _page_of_days(timeline: Timeline, first: date, last: date, until: int) -> tuple[list[ScheduleDay], str | None]:
+def _page_of_days(
+    timeline: Timeline, first: date, last: date, since: int, until: int
+) -> tuple[list[ScheduleDay], date | None]:
     """Build one page of a schedule's results by day, going back from the date `last` to `first`.
 
     Return the days, and the date at which the next page starts.
 
-    The page ends early if it would exceed the limit on the number of occurrences.
+    The page ends early if it would exceed the limit on the number of occurrences. Occurrences up to the time `since`
+    are shown only if they have a run.
     """
     items: list[ScheduleDay] = []
     day, room = last, limits.BACKFILL_TIMES_MAX
     while day >= first:
         periods = list(islice(timeline.periods(day, day, until=until), room + 1))
         if (room := room - len(periods)) < 0:
-            return items, day.isoformat() if items else None
-        items += [_day_view(periods)] if periods else []
+            return items, day if day < last else None
+        shown = [one for one in periods if one.run_id or one.nominal > since]
+        items += [_day_view(periods, shown)] if shown else []
         day -= timedelta(days=1)
-    return items, day.isoformat() if day >= days.FIRST_DAY else None
+    return items, day if day >= days.FIRST_DAY else None
 
 
-def _day_view(periods: list[Period]) -> ScheduleDay:
+def _day_view(periods: list[Period], shown: list[Period]) -> ScheduleDay:
     return {
         "date": periods[0].day.isoformat(),
-        "counts": Counter(one.state for one in periods),
+        "counts": Counter(one.state for one in shown),
+        "occurrences": len(periods),
         "run": max(one.run_id for one in periods) or None,
         "previous": periods[0].scheduled_time("").previous,
         "at": periods[-1].scheduled_time("").at,

@@ -10,7 +10,7 @@ from aiohttp import web
 from pistage import wire
 from pistage.api_types.common import Finding as FindingAnswer
 from pistage.api_types.requests.triggers import ScheduleBody
-from pistage.api_types.triggers import CrontabTimes, Fire
+from pistage.api_types.triggers import CrontabTimes, Fire, ScheduledRun
 from pistage.api_types.triggers import Schedule as ScheduleAnswer
 from pistage.core.commands import DeleteSchedule, EnableSchedule, PutSchedules
 from pistage.core.cron import Schedule, cron_step_warnings, parse_cron
@@ -31,6 +31,7 @@ from pistage.master.api.views.triggers import (
     fire_view,
     next_times,
     schedule_view,
+    scheduled_run_view,
     show_schedule,
 )
 from pistage.master.planning.planner import Planner, Submission, finding_view
@@ -39,6 +40,7 @@ from pistage.master.state.queries import schedule_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
 
+_RUNS, _RUNS_MAX = 25, 50
 _NEXT_MAX: Final = 100
 _EXPECTED: Final = '{"action": name or "definition": text, "schedule": {"cron": "0 2 * * *", …}}'
 
@@ -90,6 +92,27 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
         items = [fire_view(one) for one in rows[:limit]]
         cursor = str(rows[limit - 1]["nominal"]) if len(rows) > limit else None
         return http.answer({"items": items, "next": cursor})
+
+    @Route(
+        "GET",
+        "/api/v1/schedules/{name}/runs",
+        Permission.VIEWER,
+        By.READ,
+        query="limit cursor",
+        answers={200: PageOf(ScheduledRun, has_index=False)},
+    )
+    @summary("""List the latest run for each past time of a schedule, including backfills and retries, with the states
+    of its first 100 tasks. The latest time comes first, and removed runs are omitted; ?limit= (up to 50) &cursor=.""")
+    async def runs(self, request: web.Request) -> web.Response:
+        limit = http.number_in(request, "limit", _RUNS, least=1, most=_RUNS_MAX)
+        before = http.number_in(request, "cursor", schedule_queries.END_OF_TIME, least=0)
+        async with self.replica.reader.snapshot() as snapshot:
+            row = await schedule_queries.schedule(
+                snapshot, self.callers.project_of(request), request.match_info["name"]
+            )
+            rows = await schedule_queries.latest_runs(snapshot, row["id"], limit + 1, before=before)
+            items = [await scheduled_run_view(snapshot, one) for one in rows[:limit] if one["name"] is not None]
+        return http.answer({"items": items, "next": str(rows[limit - 1]["nominal"]) if len(rows) > limit else None})
 
     @Route(
         "GET",

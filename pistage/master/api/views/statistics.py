@@ -58,6 +58,11 @@ def pipeline_view(
     }
 
 
+def activity_view(pipeline: Row) -> PipelineStatistics:
+    """Return the fields by which the console groups and sorts pipelines."""
+    return {"repository": pipeline["repository"], "active_at": rfc3339(pipeline["active_at"])}
+
+
 def timed_run(run: Row) -> TimedRun:
     """Return a run's state and times, as needed for a duration chart."""
     return {

@@ -9,7 +9,7 @@ from typing import Final
 
 from pistage import wire
 from pistage.api_types.runs import RunReference
-from pistage.api_types.triggers import AfterRun, Fire, FollowedRun, FollowingDefinition, ScheduleGap
+from pistage.api_types.triggers import AfterRun, Fire, FollowedRun, FollowingDefinition, ScheduledRun, ScheduleGap
 from pistage.api_types.triggers import Backfill as BackfillAnswer
 from pistage.api_types.triggers import Schedule as ScheduleAnswer
 from pistage.core import codec
@@ -31,6 +31,7 @@ from pistage.master.state.timestamps import rfc3339
 #: file uses its own name plus this suffix instead. Pipeline names never end in a space, so the two cannot collide.
 STANDALONE_SCHEDULE_SUFFIX: Final = " (by hand) "
 _FOLLOWED_SHOWN: Final = 20
+_TASKS_SHOWN: Final = 100
 GAPS_SHOWN: Final = 20
 
 
@@ -141,6 +142,16 @@ def fire_view(row: Row) -> Fire:
         "reason": displayed(row["reason"]),
         "run": None if row["run_id"] is None else run_reference(row),
         "at": rfc3339(row["at"]),
+    }
+
+
+async def scheduled_run_view(snapshot: Snapshot, row: Row) -> ScheduledRun:
+    tasks = await schedule_queries.task_states(snapshot, row["run_id"], _TASKS_SHOWN + 1)
+    return {
+        "nominal": rfc3339(row["nominal"]),
+        "run": run_reference(row),
+        "tasks": [{"name": name, "state": state} for name, state in tasks[:_TASKS_SHOWN]],
+        "has_more_tasks": len(tasks) > _TASKS_SHOWN,
     }
 
 

@@ -11,6 +11,7 @@ from pistage.core import ids, limits
 from pistage.core.model import State
 from pistage.core.plans.git import GitEvent
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.actor_queries import logins_of
 from pistage.master.state.queries.run_queries import RUN_COLUMNS, TIMED_COLUMNS, matching_pipeline_names
 from pistage.master.state.timestamps import FOREVER
 from pistage.value import Frozen
@@ -20,6 +21,10 @@ _CLOCKS_MS: Final = limits.ID_AHEAD_MAX_MS
 _NAMES_EACH: Final = 20  # up to this many names, runs are looked up through the name index
 _NAMES_MAX: Final = 2_000  # above this many names, each run's name is tested instead
 _STARTER: Final = "IIF(json_valid(started_by), json_extract(started_by, '$.kind'), '')"  # as in run_by_starter
+# As in run_by_actor. The owner of a run that a trigger started has only set up the trigger.
+_ACTOR: Final = f"""CASE WHEN {_STARTER} IN ('api', 'retry') THEN owner
+WHEN {_STARTER} = 'repository' AND json_valid(plan) THEN '@' || lower(json_extract(plan, '$.git.sender')) END"""
+_IS_OF_ACTOR: Final = f"(+{_ACTOR} = ? OR (+repository, +{_ACTOR}) IN (SELECT key, value FROM json_each(?)))"
 # Uses the indexes of pending approvals and holds, so that the cost does not grow with the number of other runs.
 _IS_WAITING: Final = """id IN (
   SELECT run_id FROM approval WHERE approval.state = 'waiting' AND approval.project = ?
@@ -51,6 +56,7 @@ class RunFilter(Frozen):
     name_part: str | None = None
     queue: str | None = None
     owner: str | None = None
+    actor: str | None = None  # the user who started or retried the run, or whose push started it
     starters: tuple[str, ...] = ()
     since: int = 0
     until: int = FOREVER
@@ -64,9 +70,14 @@ async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor:
     `cursor` is a run id for pagination: if given, only runs with a lower id are returned.
 
     The query uses the SQL index on pipeline name or on run state if either narrows the search enough. Otherwise it
-    uses the index on owner, queue or trigger, or else that on project.
+    uses the index on actor, owner, queue or trigger, or else that on project.
     """
-    also = _conditions_of(wanted, cursor)
+    also, actors = _conditions_of(wanted, cursor), []
+    if wanted.actor is not None:
+        logins = await logins_of(snapshot, wanted.project, wanted.actor)
+        pushers = {repository: f"@{login.lower()}" for repository, login in logins.items()}
+        also.add(_IS_OF_ACTOR, wanted.actor, json.dumps(pushers))
+        actors = [wanted.actor, *set(pushers.values())]
     if wanted.git is not None:
         return await _newest_of_commits(snapshot, wanted, wanted.git, also, count)
     names = await _names_of(snapshot, wanted)
@@ -92,13 +103,15 @@ async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor:
         return await _newest_of(snapshot, [{"state": state} for state in wanted.states], also, count)
     if wanted.states:
         also.add_one_of("state", wanted.states)
-    keys, source = _keys_of_origin(wanted)
+    keys, source = _keys_of_origin(wanted, actors)
     return await _newest_of(snapshot, keys, also, count, source=source)
 
 
-def _keys_of_origin(wanted: RunFilter) -> tuple[list[dict[str, str]], str]:
-    """Return the keys and the source for `_newest_of` that use the index on owner, queue or trigger, if one applies."""
+def _keys_of_origin(wanted: RunFilter, actors: Sequence[str]) -> tuple[list[dict[str, str]], str]:
+    """Return the keys and the source for `_newest_of` that use the index on actor, owner, queue or trigger, if any."""
     if not wanted.awaits_person:  # the few waiting runs are found by their ids
+        if actors:
+            return [{_ACTOR: actor} for actor in actors], "run INDEXED BY run_by_actor"
         if wanted.owner is not None:
             return [{"owner": wanted.owner}], "run INDEXED BY run_by_owner"
         if wanted.queue is not None:

@@ -167,6 +167,16 @@ async def fires(snapshot: Snapshot, schedule_id: str, count: int, *, before: int
     return await snapshot.rows(_FIRES, (schedule_id, before, count))
 
 
+async def latest_runs(snapshot: Snapshot, schedule_id: str, count: int, *, before: int) -> list[Row]:
+    """Return the latest run for each scheduled time that has had one, latest time first. A removed run has no name."""
+    return await snapshot.rows(_LATEST_RUNS, (schedule_id, before, count))
+
+
+async def task_states(snapshot: Snapshot, run_id: str, count: int) -> list[Row]:
+    """Return the name and state of a run's first `count` tasks, without the jobs of matrices."""
+    return await (await snapshot.of_runs([run_id])).rows(_TASK_STATES, (run_id, count))
+
+
 async def backfill_of(snapshot: Snapshot, schedule_id: str) -> Backfill | None:
     """Return a schedule's latest backfill, or None if it has had none."""
     row = await snapshot.row(BACKFILL, (schedule_id,))
@@ -252,3 +262,9 @@ SELECT fire.nominal, fire.until, fire.count, fire.outcome, fire.run_id, fire.at,
 FROM fire LEFT JOIN run ON run.id = fire.run_id
 WHERE fire.schedule_id = ? AND fire.nominal < ? ORDER BY fire.nominal DESC LIMIT ?
 """
+_LATEST_RUNS: Final = """
+SELECT result.nominal, result.run_id, run.name, run.number, run.state
+FROM time_result AS result LEFT JOIN run ON run.id = result.run_id
+WHERE result.schedule_id = ? AND result.nominal < ? ORDER BY result.nominal DESC LIMIT ?
+"""
+_TASK_STATES: Final = "SELECT name, state FROM task WHERE run_id = ? AND leg_of IS NULL ORDER BY position LIMIT ?"

@@ -21,11 +21,22 @@ _RUNS_AT_ONCE: Final = 10
 
 
 async def pipelines(
-    snapshot: Snapshot, project: str, after: str, count: int, *, name_part: str, among: Sequence[str] | None = None
-) -> list[str]:
-    """Return a page of the names of pipelines that have runs, optionally restricted to those in `among`."""
+    snapshot: Snapshot,
+    project: str,
+    after: str,
+    count: int,
+    *,
+    name_part: str,
+    among: Sequence[str] | None = None,
+    is_by_activity: bool = False,
+) -> list[Row]:
+    """Return a page of the pipelines that have runs, optionally restricted to those in `among`.
+
+    They are sorted by name, or by their latest run on any branch. Each row has `name`, `repository`, `active_at`, and
+    the `cursor` to pass as `after` for the next page.
+    """
     only = None if among is None else json.dumps(among)
-    return [name for (name,) in await snapshot.rows(_PIPELINES, (project, after, name_part, count, only))]
+    return await snapshot.rows(_BY_ACTIVITY if is_by_activity else _BY_NAME, (project, after, name_part, count, only))
 
 
 async def default_branch(snapshot: Snapshot, project: str, name: str) -> str | None:
@@ -103,10 +114,18 @@ async def _first_rows(snapshot: Snapshot, sql: str, run_ids: Sequence[str], coun
 
 
 _PIPELINES: Final = """
-SELECT name FROM pipeline WHERE project = ?1 AND name > ?2 AND instr(lower(name), lower(?3)) > 0
-AND (?5 IS NULL OR name IN (SELECT value FROM json_each(?5)))
-AND EXISTS (SELECT 1 FROM run WHERE run.project = ?1 AND run.name = pipeline.name) ORDER BY name LIMIT ?4
+pipeline.name, latest.created_at AS active_at, (
+  SELECT repository FROM run INDEXED BY run_by_name_and_ref
+  WHERE project = ?1 AND name = pipeline.name AND repository_id IS NOT NULL LIMIT 1) AS repository
+FROM pipeline CROSS JOIN run AS latest
+ON latest.id = (SELECT MAX(id) FROM run INDEXED BY run_by_name WHERE project = ?1 AND name = pipeline.name)
+WHERE pipeline.project = ?1 AND instr(lower(pipeline.name), lower(?3)) > 0
+AND (?5 IS NULL OR pipeline.name IN (SELECT value FROM json_each(?5)))
 """
+_BY_NAME: Final = f"SELECT pipeline.name AS cursor, {_PIPELINES} AND pipeline.name > ?2 ORDER BY 1 LIMIT ?4"
+_BY_ACTIVITY: Final = (
+    f"SELECT latest.id AS cursor, {_PIPELINES} AND (?2 = '' OR latest.id < ?2) ORDER BY 1 DESC LIMIT ?4"
+)
 _DEFAULT_BRANCH: Final = """
 SELECT default_branch FROM repository WHERE project = ?1 AND name IN (SELECT value FROM json_each(?2))
 AND EXISTS (

@@ -7,7 +7,7 @@ downstream run is started by an `after` trigger, and a group is a concurrency gr
 import asyncio
 import subprocess
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -16,16 +16,20 @@ import pytest
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core import limits
+from pistage.core.cron import Schedule
+from pistage.core.cron.timeline import END, Timeline
 from pistage.core.definition import parse_schedule
 from pistage.core.model import Feature
 from pistage.core.quotas import Quota
 from pistage.core.repositories.commits import Commit
+from pistage.master.api.triggers.backfills import _page_of_days
 from pistage.master.planning.commits import follow_default_branch
 from pistage.master.state.queries.repositories import repository_queries
 from pistage.master.triggers.backfills import BackfillTrigger
 from tests.support.master.api.chains import retry
 from tests.support.master.audit import rows_of
 from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
+from tests.support.master.history import compact_history
 from tests.support.master.repositories import NAME, a_push, a_repository, a_run_of
 from tests.support.master.triggers.outcomes import until_fired
 from tests.support.master.users import a_user, propose
@@ -509,3 +513,46 @@ async def test_downstream_failure_counts_for_a_day_older_than_the_stored_results
         scripts = [script_of(await work(agent, exit_code)) for exit_code in (0, 1, 0, 0)]
         assert [script.split()[0] for script in scripts] == ["load", "sum", "load", "sum"]
         assert (await progress(api))["failed"] == 1
+
+
+async def test_runs_of_a_schedule_list_task_states_even_after_compaction(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
+        await api.call("POST", "/api/v1/runs", data=ORDERS)
+        await backfill(api, 1, 4)
+        done = [await work(agent, code) for code in (0, 1, 1, 0)]
+        await progress(api)
+        await retry(api, done[1].run_id)
+        retried = await api.ended((await work(agent)).run_id)
+        await api.call("DELETE", f"/api/v1/runs/{done[3].run_id}")
+        _, page = await api.call("GET", f"{PATH}/runs?limit=3")
+        (name,) = (task["name"] for task in retried["tasks"])
+        assert [(one["nominal"][:13], one["run"]["id"], one["tasks"]) for one in page["items"]] == [
+            ("2025-03-02T23", done[2].run_id, [{"name": name, "state": "failed"}]),
+            ("2025-03-01T23", retried["id"], [{"name": name, "state": "succeeded"}]),
+        ]
+        _, rest = await api.call("GET", f"{PATH}/runs?cursor={page['next']}")
+        assert ([one["run"]["id"] for one in rest["items"]], rest["next"]) == ([done[0].run_id], None)
+        assert await compact_history(api.master.context.replica) > 0
+        assert (await api.call("GET", f"{PATH}/runs?limit=3"))[1] == page
+
+
+async def test_days_before_the_creation_are_listed_only_if_they_have_runs(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
+        await api.call("POST", "/api/v1/runs", data=ORDERS.replace("30 0 * * *", "30 0,12 * 3 *"))
+        assert (await api.call("GET", f"{PATH}/days?since_creation=1"))[1]["next"] is None
+        await api.call("POST", f"{PATH}/run", json={"at": "2025-03-04T12:30:00+01:00"})
+        await api.ended((await work(agent)).run_id)
+        assert (await api.call("GET", f"{PATH}/days?since_creation=1"))[1]["next"] == "2025-03-04"
+        _, page = await api.call("GET", f"{PATH}/days?since_creation=1&cursor=2025-03-10")
+        shown = [(one["date"], one["counts"], one["occurrences"]) for one in page["items"]]
+        assert (shown, page["next"]) == ([("2025-03-04", {"succeeded": 1}, 2)], None)
+
+
+def test_day_of_the_creation_counts_only_the_later_times_as_missing() -> None:
+    created_at = int(datetime(2025, 3, 4, 19, tzinfo=UTC).timestamp() * 1000)  # 20:00 in Berlin
+    timeline = Timeline(Schedule(cron="30 * * * *", timezone="Europe/Berlin"), [])
+    items, _ = _page_of_days(timeline, date(2025, 3, 1), date(2025, 3, 5), created_at, END)
+    assert [(one["date"], one["counts"]) for one in items] == [
+        ("2025-03-05", {"missing": 24}),
+        ("2025-03-04", {"missing": 4}),
+    ]

@@ -276,6 +276,7 @@ async def set_what_starts_and_tells(api: CheckedApi, receiver: str) -> None:
         await ask(api, "POST", "/api/v1/schedules/night/backfill", json=backfill | {"dry_run": dry_run})
     await ask(api, "DELETE", "/api/v1/schedules/night/backfill")
     await ask(api, "GET", "/api/v1/schedules/night/days?limit=2")
+    await ask(api, "GET", "/api/v1/schedules/night/runs?limit=2")
     webhook = await ask(api, "PUT", "/api/v1/webhooks/push", json={"action": "Hello", "when": {"ref": ["main"]}})
     for ref in ("main", "other"):
         body = json.dumps({"ref": ref}).encode()

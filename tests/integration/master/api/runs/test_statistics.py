@@ -214,6 +214,7 @@ async def test_the_queries_cost_the_same_with_a_hundred_times_the_runs() -> None
     costs = []
     for state in (Counted(100), Counted(10_000)):
         await queries.pipelines(state, "p", "", 50, name_part="")
+        await queries.pipelines(state, "p", "", 50, name_part="", is_by_activity=True)
         await queries.schedules_of(state, "p", ["r/CI"])
         for branch in (await queries.default_branch(state, "p", "r/CI"), None):
             run_ids = [run["id"] for run in await queries.last_runs(state, "p", "r/CI", branch, 30)]
@@ -221,3 +222,17 @@ async def test_the_queries_cost_the_same_with_a_hundred_times_the_runs() -> None
                 await load(state, run_ids)
         costs.append(state.steps)
     assert costs[1] <= 1.01 * costs[0]
+
+
+async def test_pipelines_are_paged_by_their_latest_run_on_any_branch(api: Api) -> None:
+    await a_repository(api)
+    await a_run_of(api, a_push(), BUILD)
+    for name in ("B", "C", "A", "C"):
+        await api.call("POST", "/api/v1/runs", data=BUILD.replace("Build", name))
+    _, latest = await api.call("GET", f"/api/v1/runs/{await a_run_of(api, a_push('topic'), BUILD)}")
+    first = await read(api, "?by_activity=1&limit=2")
+    rest = await read(api, f"?by_activity=1&limit=2&cursor={first['next']}")
+    listed = [(one["name"], one["repository"]) for one in first["items"] + rest["items"]]
+    assert (listed, rest["next"]) == ([(f"{NAME}/Build", NAME), ("C", None), ("A", None), ("B", None)], None)
+    assert first["items"][0]["active_at"] == latest["created_at"]
+    assert [one["name"] for one in (await read(api, "?name=C&name=B&name=None"))["items"]] == ["B", "C"]

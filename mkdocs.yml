@@ -62,6 +62,7 @@ nav:
           - guides/repositories.md
           - guides/manual-runs.md
           - guides/git-providers.md
+          - guides/pull-request-comments.md
           - guides/checkout.md
           - guides/local-runs.md
           - guides/triggers.md

@@ -65,6 +65,15 @@ class UnpostedStatus(TypedDict, total=False):
     is_given_up: bool
 
 
+class UnpostedComment(TypedDict, total=False):
+    """A comment on a pull request that the Git provider has not accepted."""
+
+    pull_request: int
+    commit: str
+    problem: str  # the error from the last attempt to post it
+    is_given_up: bool
+
+
 class RepositoryState(TypedDict, total=False):
     """The settings and status of a repository, with the state of one of its branches."""
 
@@ -80,6 +89,7 @@ class RepositoryState(TypedDict, total=False):
     untrusted_authors: list[str]
     token_write: list[str]  # the permissions with which provider tokens may write
     reuse_merged: bool  # the default branch accepts results of merged pull requests
+    comments: bool  # each pull request gets one comment with its results
     owner: str
     # Why the repository is stopped (its owner lost access), and how to take it over; "" if it is not stopped.
     stopped: str
@@ -91,6 +101,7 @@ class RepositoryState(TypedDict, total=False):
     suspended: list[SuspendedBinding]
     suspended_branches: list[SuspendedBranch]
     unposted: list[UnpostedStatus]  # the five newest commit statuses that the Git provider has not accepted
+    unposted_comments: list[UnpostedComment]  # the same for comments on pull requests
     head: RepositoryHead | None
 
 

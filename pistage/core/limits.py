@@ -323,6 +323,7 @@ REPOSITORY_PUSHES_KEPT: Final = 1_000  # per repository; runs store the accounts
 PUSH_COMMITS_MAX: Final = 250  # commits of one ref update whose merges are traced; with more, a starter is unknown
 PUSHER_WAIT_MS: Final = 15_000  # how long to wait, after a commit arrives, for the Git provider to report who pushed it
 PULL_REQUESTS_MAX: Final = 2_000  # open pull requests per repository
+COMMENT_BYTES_MAX: Final = 60_000  # of the comment on a pull request; GitHub accepts 65,536 characters
 COMMIT_FILES_MAX: Final = 100  # pipeline files per commit
 COMMIT_FILES_BYTES_MAX: Final = 2 * MIB  # total size of a commit's pipeline files
 COMMIT_MESSAGE_CHARS_MAX: Final = 4_000  # longer messages are truncated

@@ -7,7 +7,7 @@ import { finder } from '../finder.js'
 import { upTo } from '../listed.js'
 import { empty } from '../pieces.js'
 import { askForge, askRepository } from '../repositories/adding.js'
-import { CHANGES, commitOfHead, problemOf, runsOf, stateOf, unposted } from '../repositories/heads.js'
+import { CHANGES, commitOfHead, problemOf, runsOf, stateOf, unposted, unpostedComment } from '../repositories/heads.js'
 import { address, link } from '../router.js'
 import { stopped } from '../run/starter.js'
 import { table } from '../table.js'
@@ -59,11 +59,12 @@ export function open(place, frame) {
   }
 }
 
-/** @param {{name: string, problem: string, stopped: string, was_read: boolean, unposted: any[], head: import('../repositories/heads.js').Head?}} one */
+/** @param {{name: string, problem: string, stopped: string, was_read: boolean, unposted: any[], unposted_comments?: any[], head: import('../repositories/heads.js').Head?}} one */
 const row = (one) => h('tr', { key: one.name },
   h('td', {}, stateOf(one.head)),
   h('td', { class: 'name' }, link(address(['repositories', one.name]), h('bdi', {}, one.name)), ' ',
-    one.head && h('span', { class: 'label' }, one.head.name), problemOf(one), stopped(one), one.unposted.slice(0, 1).map(unposted)),
+    one.head && h('span', { class: 'label' }, one.head.name), problemOf(one), stopped(one), one.unposted.slice(0, 1).map(unposted),
+    one.unposted_comments?.slice(0, 1).map(unpostedComment)),
   h('td', {}, one.head && commitOfHead(one.head)),
   h('td', {}, one.head && runsOf(one.head)),
   h('td', {}, one.head && since(one.head.moved_at)))

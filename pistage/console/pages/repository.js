@@ -8,7 +8,7 @@ import { apart, inText } from '../marks.js'
 import { empty } from '../pieces.js'
 import { said } from '../said.js'
 import { once } from '../once.js'
-import { CHANGES, commitOfHead, problemOf, runsOf, stateOf, unposted } from '../repositories/heads.js'
+import { CHANGES, commitOfHead, problemOf, runsOf, stateOf, unposted, unpostedComment } from '../repositories/heads.js'
 import { address, base, link } from '../router.js'
 import { mergeOf } from '../run/commit.js'
 import { outside, pullLink } from '../run/git.js'
@@ -81,6 +81,7 @@ export function open({ path: [, name] }, frame) {
           h('bdi', {}, `${one.branch ? `The branch ${one.branch}` : 'The repository'} is suspended: ${one.reason}. An admin can renew it with `), h('code', {}, 'pistage repo renew'))),
         repository.suspended?.map((/** @type {{secret: string, reason: string}} */ { secret, reason }) => h('p', { class: 'is-failed' }, h('bdi', {}, `The secret ${secret} is suspended: ${reason}`))),
         repository.unposted.map(unposted),
+        repository.unposted_comments?.map(unpostedComment),
         headPart('Branches', 'branch', 'Branch', head ? [head, ...others] : others),
         repository.forge && headPart('Open pull requests', 'pull_request', 'Pull request'),
         headPart('Tags', 'tag', 'Tag'),
@@ -122,6 +123,7 @@ const about = (repository) => h('section', { class: 'heads sheet', 'aria-label':
   ['Untrusted authors', repository.untrusted_authors?.map(apart).join(', ')],
   ['Provider tokens may write', repository.token_write?.join(', ')],
   ['Default branch reuses', repository.reuse_merged ? 'results of merged pull requests' : undefined],
+  ['Comments', repository.comments ? 'one on each pull request' : undefined],
   ['Added', [inParts`by ${personOf(repository.owner)}, `, time(repository.created_at)]],
 ]))
 

@@ -32,9 +32,10 @@ export const askRepository = (frame, forges, done) => ask('Add a repository', ()
   h('label', {}, 'Repository path', h('input', { ...TYPED, name: 'path', placeholder: 'such as shop/prices' })),
   h('label', {}, 'Untrusted branches', h('input', { ...TYPED, required: false, name: 'branches', placeholder: 'optional, such as try/* bot/**' })),
   h('label', {}, 'Untrusted authors', h('input', { ...TYPED, required: false, name: 'authors', placeholder: 'optional: usernames at the Git provider' })),
+  h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'comments' }), 'Comment on pull requests with their results'),
   h('p', { class: 'hint' }, 'Pistage creates a webhook and tests it, which can take 30 seconds.'),
-], 'Add', async ({ branches, authors, ...place }) => {
-  const body = { forge: place.forge, path: place.path, untrusted_branches: branches.match(WORDS), untrusted_authors: authors.match(WORDS) }
+], 'Add', async ({ branches, authors, comments, ...place }) => {
+  const body = { forge: place.forge, path: place.path, untrusted_branches: branches.match(WORDS), untrusted_authors: authors.match(WORDS), ...(comments && { comments: true }) }
   const added = await frame.act(inText`Added ${body.path}`, 'PUT', `/repositories/${encodeURIComponent(body.path)}`, body)
   if (!added) return
   /** @type {{hook: {has_arrived: boolean, problem: string}?, files?: {path: string, findings: {message: string}[]}[]}} */

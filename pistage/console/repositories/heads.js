@@ -41,6 +41,11 @@ export const unposted = ({ commit, context, run, problem, is_given_up: isGivenUp
   inParts`The commit status ${context} for `, link(address(['runs', run]), commitLink({ commit })),
   isGivenUp ? ' could not be posted: ' : ' is not posted yet: ', h('bdi', {}, said(problem)))
 
+/** @param {{pull_request: number, commit: string, problem: string, is_given_up: boolean}} comment */
+export const unpostedComment = ({ pull_request: number, commit, problem, is_given_up: isGivenUp }) => h('p', { key: number, class: isGivenUp ? 'is-failed' : 'is-waiting' },
+  `The comment on pull request ${number} for `, commitLink({ commit }),
+  isGivenUp ? ' could not be posted: ' : ' is not posted yet: ', h('bdi', {}, said(problem)))
+
 /**
  * Render the abbreviated commit, with its subject and link if one of the runs provides them.
  * @param {{commit: string, runs: Run[]}} head

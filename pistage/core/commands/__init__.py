@@ -121,6 +121,7 @@ from pistage.core.commands.repositories import (
     NoteRepository,
     PutForge,
     PutRepository,
+    RecordComment,
     RecordStatus,
     RenewBranch,
     RepositoryCommand,

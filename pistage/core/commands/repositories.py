@@ -165,6 +165,20 @@ class RecordStatus(Tagged, tag="record_status", since=4):
     is_final: bool = False
 
 
+class RecordComment(Tagged, tag="record_comment", since=6):
+    """Record the result of trying to post the comment of the pull request `ref`. `problem` is the error, or "".
+
+    `is_final` ends the updates, unless the pull request has had a new commit or run since the log index `fence`.
+    """
+
+    at: int = 0
+    repository_id: str
+    ref: str
+    fence: int
+    problem: str = ""
+    is_final: bool = False
+
+
 class IdentifyRepository(Tagged, tag="identify_repository", since=5):
     """Record the Git provider's id for a repository, to detect whether another repository takes over the URL.
 
@@ -214,4 +228,4 @@ class RenewBranch(Tagged, tag="renew_branch", since=6):
 IdentityCommand = IdentifyRepository | NotePushes | NoteMoves | RenewBranch
 SetupCommand = PutForge | DeleteForge | PutRepository | DeleteRepository
 HeadCommand = MoveHeads | BeginHeads | NoteRepository
-RepositoryCommand = SetupCommand | HeadCommand | IdentityCommand | FollowSchedules | RecordStatus
+RepositoryCommand = SetupCommand | HeadCommand | IdentityCommand | FollowSchedules | RecordStatus | RecordComment

@@ -12,6 +12,7 @@ from typing import Final
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.commands import versions
+from pistage.core.machine import pull_comments
 from pistage.core.machine.changed_subjects import Subject
 from pistage.core.machine.environment_approvers import IS_GATED
 from pistage.core.machine.history import details
@@ -118,6 +119,8 @@ def claim(
         _inherit_failures(tx, run_id)
     if (repository := tx.db.execute(_AT_FORGE, (run_id,)).fetchone()) is None:
         return
+    if git.event in {GitEvent.PUSH, GitEvent.PULL_REQUEST}:
+        pull_comments.mark_outdated(tx, repository[0], git.commit)
     if _is_withheld(tx, repository[0], git, retry):
         return
     row: dict[str, object] = {"repository_id": repository[0], "commit": git.commit, "context": context_of(git)}
@@ -181,9 +184,10 @@ def try_again(tx: Transaction, repository_id: str) -> bool:
     """Try again to post the commit statuses that the masters gave up on, because the repository's credentials have
     changed.
 
-    Only the statuses of current refs are retried. Return whether there were any.
+    Only the statuses of current refs are retried, and the comments on pull requests. Return whether there were any.
     """
-    return _is_by_ref(tx) and tx.db.execute(_TRY_AGAIN, (repository_id,)).rowcount > 0
+    has_comments = pull_comments.try_again(tx, repository_id)
+    return (_is_by_ref(tx) and tx.db.execute(_TRY_AGAIN, (repository_id,)).rowcount > 0) or has_comments
 
 
 def _is_withheld(tx: Transaction, repository_id: str, git: GitFacts, retry: c.RetryRun | None) -> bool:

@@ -986,6 +986,22 @@ CREATE INDEX commit_status_by_run ON commit_status (run_id);
 CREATE INDEX commit_status_failing ON commit_status (repository_id, run_id) WHERE problem != '';
 CREATE INDEX commit_status_open ON commit_status (repository_id, run_id) WHERE is_final = 0;
 
+-- The comments on pull requests. The row of a closed pull request remains until its comment is final.
+CREATE TABLE pull_comment (
+  repository_id TEXT NOT NULL,
+  ref TEXT NOT NULL, -- this and the next four columns are copied from `head`, whose row is deleted on closing
+  commit_id TEXT NOT NULL,
+  pull_request TEXT NOT NULL,
+  files TEXT,
+  skips TEXT,
+  fence INTEGER NOT NULL, -- the log index of its last new commit or run
+  at INTEGER NOT NULL, -- the time of that change
+  is_final INTEGER NOT NULL, -- 1: the results of all runs were posted, or posting was abandoned
+  problem TEXT NOT NULL, -- error of the last attempt to post it
+  PRIMARY KEY (repository_id, ref)
+) WITHOUT ROWID;
+CREATE INDEX pull_comment_open ON pull_comment (repository_id, fence) WHERE is_final = 0;
+
 -- Task results that later runs can rely on, by ref. Their states are in `task` and `run`.
 -- For `paths`: the last run of each task with a fingerprint. For `reuse`: the last success with each key.
 CREATE TABLE task_result (

@@ -52,3 +52,4 @@ class Repository(Frozen):
     untrusted_authors: Annotated[tuple[str, ...], Since(5)] = ()  # login names at the Git provider
     token_write: Annotated[tuple[str, ...], Since(6)] = ()  # the permissions with which provider tokens may write
     reuses_merged: Annotated[bool, Since(6)] = False  # the default branch accepts results of merged pull requests
+    has_comments: Annotated[bool, Since(6)] = False  # each pull request gets one comment with its results

@@ -230,6 +230,10 @@ def state_and_description(run: RunStatusInputs) -> tuple[StatusState, str]:
     return state, f"Debugged in a shell: {description}" if run.is_debugged else description
 
 
+def duration_text(seconds: int) -> str:
+    return f"{seconds} s" if seconds < 120 else f"{round(seconds / 60)} min"
+
+
 def _standing(run: RunStatusInputs) -> tuple[StatusState, str]:
     if not run.state.is_terminal:
         if run.waits_for_approval:
@@ -241,7 +245,7 @@ def _standing(run: RunStatusInputs) -> tuple[StatusState, str]:
             else (StatusState.PENDING, f"#{run.number} is queued")
         )
     if run.state is State.SUCCEEDED:
-        how = "had nothing to do" if run.seconds is None else f"succeeded in {_duration(run.seconds)}"
+        how = "had nothing to do" if run.seconds is None else f"succeeded in {duration_text(run.seconds)}"
         return StatusState.SUCCESS, f"#{run.number} {run.success or how}"
     said = _for_strangers(run.reason) if run.is_untrusted else " ".join(displayed(run.reason).split())
     if run.state is State.CANCELLED:
@@ -271,7 +275,3 @@ def _for_strangers(reason: str) -> str:
     """
     place = _PLACE_IN_FILE.match(reason)
     return "members of the project can see why" if place is None else f"{place[0]}: `pistage lint` checks this file"
-
-
-def _duration(seconds: int) -> str:
-    return f"{seconds} s" if seconds < 120 else f"{round(seconds / 60)} min"

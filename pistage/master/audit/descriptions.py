@@ -107,6 +107,7 @@ _SHOWN: Final = {
     "repository.untrusted_authors": "untrusted_authors",
     "repository.token_write": "token_write",
     "repository.reuses_merged": "reuse_merged",
+    "repository.has_comments": "comments",
 }
 
 

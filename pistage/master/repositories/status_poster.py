@@ -21,6 +21,7 @@ from pistage.core.repositories.statuses import (
 )
 from pistage.errors import TRANSIENT_CODES, PistageError
 from pistage.master.consensus.replica import Replica
+from pistage.master.repositories.comment_poster import CommentPoster
 from pistage.master.repositories.forges.http import ForgeRefusalError
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.state.queries.repositories import forge_queries
@@ -82,6 +83,10 @@ class StatusPoster:
 
     def __init__(self, replica: Replica, remotes: Remotes, url_of: Callable[[str, str], str]) -> None:
         self._replica, self._remotes, self._url_of = replica, remotes, url_of
+
+    def for_comments(self) -> CommentPoster:
+        """Create the poster for the pull request comments of one repository."""
+        return CommentPoster(self._replica, self._remotes, self._url_of)
 
     async def load(self, repository: StoredRepository) -> list[OpenStatus]:
         """Load the data of each run in the repository whose commit status may still have to be posted.

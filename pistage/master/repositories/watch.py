@@ -1,4 +1,4 @@
-"""The leader's loop for one repository: polls it when due, and updates commit statuses at its Git provider."""
+"""The leader's loop for one repository: polls it when due, and updates commit statuses and comments."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import asyncio
 import logging
 import random
 import time
-import traceback
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final, TypeVar
@@ -15,12 +14,12 @@ from pistage.background import fail_future, running, wait_at_most
 from pistage.core import limits
 from pistage.core.commands import NoteRepository, versions
 from pistage.core.machine.repositories.rows import StoredRepository
-from pistage.core.notices import retry_delay_ms
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.commit_reader import CommitReader
 from pistage.master.repositories.forges.interface import RateLimitedError
 from pistage.master.repositories.polling import RepositoryPoller
+from pistage.master.repositories.retries import problem_of, retry_delay_s
 from pistage.master.repositories.status_poster import StatusPoster
 from pistage.value import Frozen, field
 
@@ -33,7 +32,7 @@ _LOOKS_AT_ONCE: Final = 8
 _WITHOUT_POLL_S: Final = 300.0  # fallback poll interval, because a webhook delivery may be lost
 # A provider may deliver a webhook before its API or its replicas have the change, so poll again after this delay.
 _AFTER_DELIVERY_S: Final = 5.0
-_RETRY_S_MAX: Final = 120.0
+_COMMENT_PAUSE_S = 1.0  # between two rounds of comments, which coalesces changes
 _UNTIL_NOTED_S: Final = 0.2
 _RECENT_S: Final = 10.0  # how long read-only requests reuse a poll's result or error
 #: How long a schedule waits for a poll of its repository.
@@ -52,12 +51,12 @@ class ServerSlots(Frozen, kw_only=False):
 
 
 class Watch:
-    """Polls one repository and posts its commit statuses.
+    """Polls one repository and posts its commit statuses and pull request comments.
 
     Run `serve` while this master is the leader and the repository exists.
 
     `by_run` is a shared mapping from run id to `Watch`. This object adds itself to it for each of its runs whose commit
-    status may still change.
+    status or comment may still change.
     """
 
     def __init__(
@@ -78,7 +77,9 @@ class Watch:
         # Expiry time and result of the last poll.
         self._recent: tuple[float, CommitReader | PistageError] | None = None
         self._must_look, self._must_post = asyncio.Event(), asyncio.Event()
-        self._by_run, self._open_runs = by_run, frozenset[str]()
+        self._comments, self._must_comment = poster.for_comments(), asyncio.Event()
+        self._by_run = by_run
+        self._open_runs = dict.fromkeys((self._must_post, self._must_comment), frozenset[str]())  # by the loop to wake
         self._next_look_is_over, self._is_slow = asyncio.Event(), False
 
     def wake(self, cause: str, sender: str) -> None:
@@ -133,21 +134,23 @@ class Watch:
         if repository.fence != self._repository.fence:
             self._must_look.set()
         self._repository = repository
-        self._must_post.set()
+        self.note_progress()
 
     def note_progress(self) -> None:
-        """Trigger a commit status update, because one of the repository's runs has changed."""
+        """Trigger an update of commit statuses and comments, because one of the repository's runs has changed."""
         self._must_post.set()
+        self._must_comment.set()
 
     async def serve(self) -> None:
         """Poll the repository and post its commit statuses, until cancelled."""
         try:
-            async with running(self._post_statuses()):
+            async with running(self._post_statuses()), running(self._post_comments()):
                 await self._look_when_due()
         finally:
             self._is_over, self._recent = True, None
             _fail(self._askers, watch_is_gone())
-            self._follow(frozenset())
+            for must_run in self._open_runs:
+                self._follow(must_run, frozenset())
 
     async def _view(self, read: Read[T]) -> T:
         async with self._one_viewer:  # so that a push waits for at most one read-only request
@@ -167,8 +170,8 @@ class Watch:
             is_over, self._next_look_is_over, began_s = self._next_look_is_over, asyncio.Event(), time.monotonic()
             slot = self._slots.deliveries if is_delivered or self._askers else self._slots.polls
             async with self._looker.mirror_lock(self._repository), slot:
-                problem = await _problem_of(self._look(cause))
-            await _problem_of(self._note_problem(problem))
+                problem = await problem_of(self._look(cause))
+            await problem_of(self._note_problem(problem))
             self._is_slow = time.monotonic() - began_s > REFRESH_S
             is_over.set()
             failures = 0 if problem is None else failures + 1
@@ -176,7 +179,7 @@ class Watch:
             cause = "catching up" if period_s is None else "a poll"
             wait_s = (period_s or _WITHOUT_POLL_S) * random.uniform(0.9, 1)  # jitter spreads the polls out
             if failures or is_delivered or self._looker.is_behind:
-                wait_s = min(wait_s, _retry_s(failures, problem) if failures else _AFTER_DELIVERY_S)
+                wait_s = min(wait_s, retry_delay_s(failures, problem) if failures else _AFTER_DELIVERY_S)
             await wait_at_most(self._must_look, wait_s)
 
     async def _post_statuses(self) -> None:
@@ -185,11 +188,27 @@ class Watch:
         while True:
             self._must_post.clear()
             is_retry = time.monotonic() >= retry_at
-            problem = await _problem_of(self._post(is_retry=is_retry))
+            problem = await problem_of(self._post(is_retry=is_retry))
             if is_retry:
                 failures = 0 if problem is None else failures + 1
-                retry_at = time.monotonic() + _retry_s(failures, problem) if failures else 0.0
+                retry_at = time.monotonic() + retry_delay_s(failures, problem) if failures else 0.0
             await wait_at_most(self._must_post, retry_at - time.monotonic() if failures else None)
+
+    async def _post_comments(self) -> None:
+        """Update comments until cancelled. They have their own loop, so that they never delay a commit status."""
+
+        async def post() -> None:
+            self._follow(self._must_comment, await self._comments.post(self._repository))
+
+        failures = 0
+        while True:
+            self._must_comment.clear()
+            problem = await problem_of(post())
+            failures = 0 if problem is None else failures + 1
+            if self._repository.settings.has_comments:
+                await asyncio.sleep(_COMMENT_PAUSE_S)
+            wait_s = retry_delay_s(failures, problem) if failures else self._comments.wait_s
+            await wait_at_most(self._must_comment, wait_s)
 
     async def _look(self, cause: str) -> None:
         deliveries, askers, self._askers = list(self._deliveries), self._askers, {}
@@ -243,16 +262,17 @@ class Watch:
 
     async def _post(self, *, is_retry: bool) -> None:
         statuses = await self._poster.load(self._repository) if self._repository.settings.forge else []
-        self._follow(frozenset(one.run_id for one in statuses if not one.is_final))
+        self._follow(self._must_post, frozenset(one.run_id for one in statuses if not one.is_final))
         await self._poster.post(self._repository, statuses, is_retry=is_retry)
 
-    def _follow(self, run_ids: frozenset[str]) -> None:
-        if run_ids - self._open_runs:  # a run may have changed while it was being loaded
-            self._must_post.set()
-        for run_id in self._open_runs:
+    def _follow(self, must_run: asyncio.Event, run_ids: frozenset[str]) -> None:
+        """Replace the runs whose progress is followed for the loop that `must_run` wakes."""
+        former, self._open_runs[must_run] = self._open_runs[must_run], run_ids
+        if run_ids - former:  # a run may have changed while it was being loaded
+            must_run.set()
+        for run_id in former.difference(*self._open_runs.values()):
             del self._by_run[run_id]
         self._by_run |= dict.fromkeys(run_ids, self)
-        self._open_runs = run_ids
 
 
 async def _answer(asker: asyncio.Future[T], reading: Awaitable[T]) -> None:
@@ -277,21 +297,3 @@ def _fail(askers: Iterable[asyncio.Future[Any]], problem: PistageError) -> None:
 def watch_is_gone() -> PistageError:
     """Return the error for a request to a repository that is no longer being watched."""
     return PistageError(Code.UNAVAILABLE, "the leader is changing, or the repository is gone", hint="try again")
-
-
-async def _problem_of(work: Awaitable[None]) -> PistageError | None:
-    try:
-        await work
-    except PistageError as problem:
-        return problem
-    except Exception as bug:  # one repository must not crash each leader in turn
-        # Log the traceback but not the message, which may contain a credential.
-        log.error("%s at\n%s", type(bug).__name__, "".join(traceback.format_tb(bug.__traceback__)))
-        return PistageError(Code.INTERNAL, "a bug in Pistage; see the master's log")
-    return None
-
-
-def _retry_s(failures: int, problem: PistageError | None) -> float:
-    if isinstance(problem, RateLimitedError):
-        return max(1.0, problem.wait_s)
-    return min(_RETRY_S_MAX, retry_delay_ms(failures, random.random()) / 1000)

@@ -53,7 +53,7 @@ def stop_timers(patch: pytest.MonkeyPatch) -> None:
     be_patient(patch)
     for name in ("_WITHOUT_POLL_S", "_AFTER_DELIVERY_S", "REFRESH_S"):
         patch.setattr(watch, name, NEVER_S)
-    patch.setattr(watch, "_retry_s", lambda *_: NEVER_S)
+    patch.setattr(watch, "retry_delay_s", lambda *_: NEVER_S)
     patch.setattr(watcher, "REFRESH_S", NEVER_S)
     patch.setattr(limits, "REQUEST_HEADER_TIMEOUT_S", NEVER_S)  # or a call races with the closing of an idle connection
     patch.setattr(limits, "EVENTS_A_MINUTE_MAX", 1_000_000)

@@ -65,6 +65,7 @@ class FakeGitHub(FakeForge):
             case ["repos", owner, name, *below] if kept := self.repositories.get(f"{owner}/{name}"):
                 needed = {
                     "pulls": "pull_requests",
+                    "issues": "pull_requests",
                     "hooks": "repository_hooks",
                     "statuses": "statuses",
                     "activity": "contents",
@@ -88,7 +89,7 @@ class FakeGitHub(FakeForge):
                 return web.json_response({"token": token, "permissions": self.issued[token]["permissions"]}, status=201)
         return refusal(404, "Not Found")
 
-    async def _answer_repository(
+    async def _answer_repository(  # noqa: PLR0911 - one arm a route
         self, request: web.Request, kept: Kept, below: list[str], *, is_user: bool
     ) -> web.Response:
         match request.method, below:
@@ -105,8 +106,23 @@ class FakeGitHub(FakeForge):
                 return page_of(request, pulls if request.query.get("direction") == "asc" else pulls[::-1], 30)
             case "POST", ["statuses", commit] if self.may_write:
                 return _set_status(kept, commit, await request.json())
+            case _, ["issues", *more]:
+                return await self._answer_issues(request, kept, more, is_user=is_user)
             case _, ["hooks", *more] if self.may_write:
                 return await self._answer_hooks(request, kept, more)
+        return refusal(404, "Not Found")
+
+    async def _answer_issues(
+        self, request: web.Request, kept: Kept, below: list[str], *, is_user: bool
+    ) -> web.Response:
+        login = "bot" if is_user else "pistage[bot]"
+        if request.method != "GET" and not (is_user or self.granted["pull_requests"] == "write"):
+            return refusal(403, "Resource not accessible by integration")
+        match request.method, below:
+            case "GET" | "POST", [number, "comments"]:
+                return await self.answer_comments(request, kept, login, number=number)
+            case "PATCH" | "DELETE", ["comments", comment_id]:
+                return await self.answer_comments(request, kept, login, comment_id=comment_id)
         return refusal(404, "Not Found")
 
     async def _answer_hooks(self, request: web.Request, kept: Kept, below: list[str]) -> web.Response:

@@ -62,6 +62,10 @@ class FakeGitLab(FakeForge):
                 return page_of(request, [_event(one) for one in kept.history[::-1]], 20)
             case "GET", ["merge_requests", iid]:
                 return web.json_response(_shown(kept, kept.pulls[int(iid) - 1]))
+            case "GET" | "POST", ["merge_requests", iid, "notes"]:
+                return await self.answer_comments(request, kept, "bot", number=iid)
+            case "PUT" | "DELETE", ["merge_requests", _, "notes", note_id]:
+                return await self.answer_comments(request, kept, "bot", comment_id=note_id)
             case "POST", ["statuses", commit] if self.may_write:
                 return await _set_status(kept, commit, await request.json())
             case _, ["hooks", *more] if self.may_write:

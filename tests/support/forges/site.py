@@ -82,6 +82,7 @@ class Kept:
     history: list[Moved] = field(default_factory=list)  # the newest last
     hooks: dict[int, dict[str, Any]] = field(default_factory=dict)
     statuses: dict[str, list[dict[str, Any]]] = field(default_factory=dict)  # by commit, the newest last
+    comments: dict[int, dict[str, Any]] = field(default_factory=dict)  # by id: `number`, `login` and `body`
 
 
 class FakeForge:
@@ -131,6 +132,16 @@ class FakeForge:
         await self.tell(kept, "pull_request")
         return number, commit
 
+    async def update_pull_request(self, path: str, number: int, files: Mapping[str, str]) -> str:
+        """Add a commit to a pull request, and return it."""
+        kept = self.repositories[path]
+        pull = kept.pulls[number - 1]
+        refs = [self.PULL_REF.format(number), *([f"refs/heads/{pull.branch}"] if pull.head_id == kept.id else [])]
+        before, pull.commit = pull.commit, await asyncio.to_thread(_commit, kept, files, *refs)
+        kept.history += [Moved(pull.branch, before, pull.commit, "bob")] if pull.head_id == kept.id else []
+        await self.tell(kept, "pull_request")
+        return pull.commit
+
     async def squash(self, path: str, branch: str) -> str:
         """Merge a branch into `main` as one commit through a new pull request, delete it, and return that commit."""
         kept = self.repositories[path]
@@ -167,6 +178,27 @@ class FakeForge:
 
     def may_clone(self, path: str, password: str) -> bool:
         return password in {TOKEN, READER}
+
+    async def answer_comments(
+        self, request: web.Request, kept: Kept, login: str, *, number: str = "", comment_id: str = ""
+    ) -> web.Response:
+        """List or create the comments of the pull request `number`, or change or delete the comment `comment_id`."""
+        author, name = ("author", "username") if self.kind is ForgeKind.GITLAB else ("user", "login")
+        if request.method == "GET":
+            own = {id_: one for id_, one in kept.comments.items() if one["number"] == int(number)}
+            shown = [{"id": id_, "body": one["body"], author: {name: one["login"]}} for id_, one in own.items()]
+            return page_of(request, shown[::-1] if self.kind is ForgeKind.GITLAB else shown, 20)
+        if comment_id and int(comment_id) not in kept.comments:
+            return web.json_response({"message": "Not Found"}, status=404)
+        if request.method == "DELETE":
+            del kept.comments[int(comment_id)]
+            return web.Response(status=204)
+        if len(body := (await request.json())["body"]) > 65_536:
+            return web.json_response({"message": "Body is too long"}, status=422)
+        if not comment_id:
+            kept.comments[(comment_id := next(self.ids))] = {"number": int(number), "login": login}
+        kept.comments[int(comment_id)]["body"] = body.rstrip()
+        return web.json_response({"id": int(comment_id)}, status=201 if request.method == "POST" else 200)
 
     async def deliver(self, url: str, payload: object, headers: Mapping[str, str], secret: str = "") -> int:
         body = json.dumps(payload).encode()

@@ -29,7 +29,7 @@ BOUNDED = {
         project queue receiver repository retention schedule scheduled_commit secret suspension token user webhook""",
     "totals": "compaction_backlog project_stored retained_total run_count run_total task_count untrusted_stored",
     "one row for each pipeline, ref or key": """
-        cache failing_notice last_pass last_result pipeline split_timing task_result""",
+        cache failing_notice last_pass last_result pipeline pull_comment split_timing task_result""",
     "only the latest rows are kept": """
         after_due fire former_schedule push removed_project removed_run repository_event request split_partition
         time_follower time_result webhook_delivery""",

@@ -136,7 +136,7 @@ async def _use_a_repository(api: Api, forge: FakeGitHub) -> None:
 
     await forge.add_repository(REPOSITORY)
     await forge.push(REPOSITORY, {".pistage/ci.yaml": _CI, "src/a": "1", "docs/a": "1"})
-    await add_repository(api, REPOSITORY)
+    await add_repository(api, REPOSITORY, comments=True)
     rule = {"repositories": [REPOSITORY], "branches": ["main"]}
     await _call(api, "PUT", "secrets/deploy", json={"value": "the deploy key"} | rule)
     first = await run_of(await forge.push(REPOSITORY, {"docs/a": "2"}))

@@ -6,12 +6,13 @@ import re
 from pathlib import Path
 
 import pytest
+from aiohttp import web
 from playwright.async_api import Browser, expect
 
 from pistage.master.secrets.cluster_key import make_key_file
 from tests.support.console.accessibility import barriers_of
 from tests.support.console.pages import a_page_of_master
-from tests.support.forges.github import FakeGitHub
+from tests.support.forges.github import FakeGitHub, refusal
 from tests.support.forges.servers import CI, a_forge, be_patient
 from tests.support.master.fakes import HELLO_YAML, a_master
 from tests.support.master.repositories import a_pull_request, a_push, a_repository, a_run_of
@@ -76,8 +77,20 @@ async def test_empty_page_guides_to_adding_a_provider_and_a_repository(
         await expect(page.get_by_role("main")).to_contain_text("Add a repository from your Git provider")
         await page.get_by_role("button", name="Add a repository").click()
         await page.get_by_label("Repository path").fill("shop/prices")
+        await page.get_by_label("Comment on pull requests").check()
+        assert await barriers_of(page) == []
         await page.get_by_role("button", name="Add", exact=True).click()
         await expect(page.get_by_role("dialog")).to_contain_text(".pistage/ci.yaml: ")
         await page.get_by_role("link", name="Open repository").click()
         await expect(page.get_by_role("heading", name="shop/prices", level=1)).to_be_visible()
         assert len(forge.repositories["shop/prices"].hooks) == 1
+        await expect(page.get_by_role("region", name="Settings")).to_contain_text("one on each pull request")
+
+        async def refuse_comments(request: web.Request) -> web.Response | None:
+            return refusal(403, "Forbidden") if request.path.endswith("/comments") else None
+
+        forge.interfere = refuse_comments
+        await forge.open_pull_request("shop/prices", "topic")
+        unposted = page.get_by_text("The comment on pull request 1 for")
+        await expect(unposted).to_contain_text("comments need write access to Pull requests")
+        assert await barriers_of(page) == []

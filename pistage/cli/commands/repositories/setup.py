@@ -68,6 +68,11 @@ if TYPE_CHECKING:
     default=None,
     help="Let the default branch accept the results of merged pull requests for tasks that only give a verdict.",
 )
+@click.option(
+    "--comments/--no-comments",
+    default=None,
+    help="Keep one comment with failed tests, problems and summaries on each pull request, visible to all its readers.",
+)
 @click.option("--move", "is_move", is_flag=True, help="Change the URL even though the old URL still works.")
 @options.duration_option(
     "--poll", "poll_s", "Poll at this interval instead of creating a webhook. Default with --url: 30s."
@@ -94,12 +99,13 @@ def add_repository(
     authors: tuple[str, ...] = (),
     token_write: tuple[str, ...] = (),
     reuse_merged: bool | None = None,
+    comments: bool | None = None,
     fmt: str = "table",
 ) -> None:
     body: dict[str, Any] = {"forks": forks, "poll_s": poll_s} | ({"move": True} if is_move else {})
     marks = {"untrusted_branches": branches, "untrusted_authors": authors, "token_write": token_write}
     body |= {key: list(filter(None, given)) for key, given in marks.items() if given}
-    body |= {} if reuse_merged is None else {"reuse_merged": reuse_merged}
+    body |= {key: flag for key, flag in (("reuse_merged", reuse_merged), ("comments", comments)) if flag is not None}
     body |= {"username": username or "", "password": read_token_file(password_file) if password_file else ""}
     body |= {"authority": read_certificates(ca_file) if ca_file else ""}
     if url is None:

@@ -28,7 +28,7 @@ async def list_repositories(client: Client, *, fmt: str) -> None:
         "STATE": lambda one: _state_of(one["head"]),
         "COMMIT": lambda one: _short(one["head"]) if one["head"] else "-",
         "EVENTS": _events_of,
-        "PROBLEM": lambda one: _problem_of(one) or next(map(_unposted, one["unposted"]), ""),
+        "PROBLEM": lambda one: _problem_of(one) or next((text for _, text, _ in _unposted(one)), ""),
     }
     stdio.print_items(found, columns, fmt=fmt, name="name")
     if not found and fmt == "table":
@@ -69,8 +69,8 @@ def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
     yield line(repository["name"])
     if problem := _problem_of(repository):
         yield terminal.styled(f"  problem  {line(problem)}", fg="red")
-    for status in repository["unposted"]:
-        yield terminal.styled(f"  status   {line(_unposted(status))}", fg="red" if status["is_given_up"] else "yellow")
+    for label, text, is_given_up in _unposted(repository):
+        yield terminal.styled(f"  {label:<9}{line(text)}", fg="red" if is_given_up else "yellow")
     for branch in repository.get("suspended_branches", ()):
         text = f"  renew    {branch['branch'] or 'the repository'} is suspended: {branch['reason']}"
         yield terminal.styled(line(f"{text} (see pistage repo renew --help)"), fg="red")
@@ -91,6 +91,8 @@ def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
         yield f"  provider tokens may write: {line(', '.join(written))}"
     if repository.get("reuse_merged"):
         yield "  the default branch reuses results of merged pull requests"
+    if repository.get("comments"):
+        yield "  pull requests get a comment with their results"
     yield f"  owner    {line(repository['owner'])}"
 
 
@@ -100,9 +102,13 @@ def _problem_of(repository: Any) -> str:
     return str(repository["problem"] or ("" if repository["was_read"] else "not read yet"))
 
 
-def _unposted(status: Any) -> str:
-    outcome = "could not be posted" if status["is_given_up"] else "is not posted yet"
-    return f"{status['context']} of {_short(status)} {outcome}: {status['problem']}"
+def _unposted(repository: Any) -> Iterator[tuple[str, str, bool]]:
+    """Yield a label, a description and `is_given_up` for each status and comment that the provider has not accepted."""
+    for label, key in (("status", "unposted"), ("comment", "unposted_comments")):
+        for one in repository.get(key, ()):
+            subject = f"{one['context']} of" if label == "status" else f"the comment on PR {one['pull_request']} for"
+            outcome = "could not be posted" if one["is_given_up"] else "is not posted yet"
+            yield label, f"{subject} {_short(one)} {outcome}: {one['problem']}", one["is_given_up"]
 
 
 def _events_of(repository: Any) -> str:

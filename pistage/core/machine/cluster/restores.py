@@ -88,6 +88,7 @@ def avoid_repeats(db: sqlite3.Connection, at: int) -> None:
     """
     db.execute("UPDATE repository SET is_restored = has_heads")
     db.execute(_POST_AGAIN)
+    db.execute("UPDATE pull_comment SET is_final = 0")
     db.execute("DELETE FROM login")
     db.execute("DELETE FROM login_link")
     db.execute("UPDATE schedule SET decided_until = MAX(decided_until, ?)", (at,))

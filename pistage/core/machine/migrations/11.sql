@@ -260,3 +260,17 @@ CREATE TABLE failing_notice (
   at INTEGER NOT NULL,
   PRIMARY KEY (project, receiver, pipeline, notify)
 ) WITHOUT ROWID;
+CREATE TABLE pull_comment (
+  repository_id TEXT NOT NULL,
+  ref TEXT NOT NULL,
+  commit_id TEXT NOT NULL,
+  pull_request TEXT NOT NULL,
+  files TEXT,
+  skips TEXT,
+  fence INTEGER NOT NULL,
+  at INTEGER NOT NULL,
+  is_final INTEGER NOT NULL,
+  problem TEXT NOT NULL,
+  PRIMARY KEY (repository_id, ref)
+) WITHOUT ROWID;
+CREATE INDEX pull_comment_open ON pull_comment (repository_id, fence) WHERE is_final = 0;

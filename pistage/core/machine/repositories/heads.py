@@ -11,7 +11,7 @@ from typing import Final, assert_never
 from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.commands import versions
-from pistage.core.machine import commit_statuses, push_attribution, task_results
+from pistage.core.machine import commit_statuses, pull_comments, push_attribution, task_results
 from pistage.core.machine.changed_subjects import Subject
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
@@ -96,6 +96,7 @@ def _move(tx: Transaction, repository: StoredRepository, command: c.MoveHeads) -
             tx.db.execute(_SET_CAUSES, (codec.to_json(Causes, found), repository.id, move.ref))
         if commit not in {"", move.after}:
             commit_statuses.record_ref_moved(tx, repository.id, move.ref, commit)
+        pull_comments.record_move(tx, repository.id, move)
         made = make_runs_of(tx, repository, move, found)
         if made or move.reason:
             _record(tx, repository, command.cause, move, made)

@@ -38,6 +38,7 @@ _ROWS_OF_REPOSITORY: Final = (
     "DELETE FROM suspension WHERE repository_id = ?",
     "DELETE FROM branch_suspension WHERE repository_id = ?",
     "DELETE FROM commit_status WHERE repository_id = ?",
+    "DELETE FROM pull_comment WHERE repository_id = ?",
     "DELETE FROM task_result WHERE repository_id = ?",
     "DELETE FROM last_pass WHERE repository_id = ?",
     "DELETE FROM split_timing WHERE repository_id = ?",

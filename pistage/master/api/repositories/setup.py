@@ -116,6 +116,8 @@ class _Addition(Frozen):
             untrusted_authors=known.untrusted_authors if authors is None else tuple(authors),
             token_write=known.token_write if written is None else tuple(sorted(set(written))),
             reuses_merged=known.reuses_merged if self.sent.reuse_merged is None else self.sent.reuse_merged,
+            has_comments=bool(settings.forge)
+            and (known.has_comments if self.sent.comments is None else self.sent.comments),
         )
 
 
@@ -145,8 +147,8 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
     )
     @summary("""Add or repair a repository: {"forge", "path"}, or for cluster administrators {"url", "username",
     "password", "authority"}; "poll_s", "forks", "untrusted_branches", "untrusted_authors", "token_write",
-    "reuse_merged". Creates and tests its webhook, and lints the files of its default branch. Its address changes with
-    "move": true, or if the server no longer has it at the previous address.""")
+    "reuse_merged", "comments". Creates and tests its webhook, and lints the files of its default branch. Its address
+    changes with "move": true, or if the server no longer has it at the previous address.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         check_name(name, "a repository", has_slashes=True)
@@ -397,6 +399,9 @@ def _refuse_bad_marks(sent: RepositoryBody) -> None:
         raise PistageError(Code.INVALID, f"token_write: there is no permission {name[:100]!r}", hint=hint)
     if sent.reuse_merged and not sent.forge:
         message = "reuse_merged: only a Git provider reports which pull requests were merged"
+        raise PistageError(Code.INVALID, message, hint="add the repository as PROVIDER/OWNER/NAME instead of by URL")
+    if sent.comments and not sent.forge:
+        message = "comments: only a Git provider has pull requests"
         raise PistageError(Code.INVALID, message, hint="add the repository as PROVIDER/OWNER/NAME instead of by URL")
     if sent.untrusted_authors and not sent.forge:
         raise PistageError(

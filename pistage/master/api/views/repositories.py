@@ -14,6 +14,7 @@ from pistage.api_types.repository_states import (
     RepositoryDelivery,
     RepositoryHead,
     RepositoryState,
+    UnpostedComment,
     UnpostedStatus,
 )
 from pistage.api_types.runs import RunHead
@@ -30,7 +31,7 @@ from pistage.master.api.views.git import pull_request_view, web_url
 from pistage.master.api.views.runs import runs_of
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access import dependent_queries
-from pistage.master.state.queries.repositories import head_queries, suspension_queries
+from pistage.master.state.queries.repositories import comment_queries, head_queries, suspension_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.value import Frozen
 
@@ -58,6 +59,7 @@ class RepositoryView(Frozen, kw_only=False):
         settings: Repository = codec.from_json(Repository, row["spec"])
         head = await head_queries.head(self.snapshot, row["id"], BRANCHES + (branch or row["default_branch"]))
         unposted = await head_queries.unposted_statuses(self.snapshot, row["id"], _UNPOSTED_MAX)
+        comments = await comment_queries.unposted_comments(self.snapshot, row["id"], _UNPOSTED_MAX)
         return {
             "name": row["name"],
             "url": settings.url,
@@ -69,6 +71,7 @@ class RepositoryView(Frozen, kw_only=False):
             "untrusted_authors": list(settings.untrusted_authors),
             "token_write": list(settings.token_write),
             "reuse_merged": settings.reuses_merged,
+            "comments": settings.has_comments,
             "owner": row["owner"],
             "stopped": await dependent_queries.stop_reason(
                 self.snapshot, DependentKind.REPOSITORY, row["project"], row["name"], row["owner"]
@@ -81,6 +84,7 @@ class RepositoryView(Frozen, kw_only=False):
             "suspended": await suspension_queries.suspended(self.snapshot, row["project"], repository=row["name"]),
             "suspended_branches": await suspension_queries.suspended_branches(self.snapshot, row["id"]),
             "unposted": [_unposted(status, row["status_scope"]) for status in unposted],
+            "unposted_comments": [_unposted_comment(*comment) for comment in comments],
             "head": None if head is None else (await self.heads([head]))[0],
         }
 
@@ -150,6 +154,10 @@ def _unposted(status: Row, scope: str) -> UnpostedStatus:
         "problem": status["problem"],
         "is_given_up": bool(status["is_final"]),
     }
+
+
+def _unposted_comment(commit: str, number: int, is_final: int, problem: str) -> UnpostedComment:
+    return {"pull_request": number, "commit": commit, "problem": problem, "is_given_up": bool(is_final)}
 
 
 def _kind_and_name(ref: str) -> tuple[str | None, str]:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, Final, TypeVar
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Annotated, Any, ClassVar, Final, TypeVar
 
 from pistage.core import limits
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, PullRequest
@@ -17,11 +18,13 @@ from pistage.master.repositories.forges.interface import (
     IncompleteMergesError,
     MergedPullRequest,
     OpenPullRequest,
+    PostedComment,
 )
 from pistage.validation import AlternativeKeys, Model
 from pistage.value import replace
 
 _COMMIT: Final = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
+_COMMENTS_MAX: Final = 5_000  # of one pull request
 _HOOKS_MAX: Final = 500
 _MERGES: Final = 30  # recently closed pull requests read per request
 _PAGED_MERGES: Final = 50  # the same, if several pages are read
@@ -124,6 +127,13 @@ class _Hook(ForgeItem):
     config: _Config | None = None
 
 
+class ListedComment(ForgeItem):
+    """A comment, as returned by any Git provider."""
+
+    body: str | None = None
+    user: Annotated[ForgeUser | None, AlternativeKeys(("user", "author"))] = None
+
+
 class RestRepository:
     """Base class of the `ForgeRepository` implementations.
 
@@ -133,6 +143,11 @@ class RestRepository:
     _GIT_USER = "pistage"
     _PAGE_SIZE = ("per_page", 100)
     _CLOSED = "/pulls?state=closed&sort=updated&direction=desc"  # most recently updated first
+    _COMMENTS = "/issues/{number}/comments"
+    _COMMENT = "/issues/comments/{id}"
+    _EDIT = "PATCH"
+    _COMMENT_SCOPES: ClassVar[str]
+    _COMMENT_WRITES_MAX: ClassVar[Mapping[int, int]] = {}  # see `ForgeHttp.count_write`
 
     def __init__(self, http: ForgeHttp, path: str, url: str, credentials: ForgeCredentials) -> None:
         self._http, self._path, self.url, self._credentials = http, path, url, credentials
@@ -168,6 +183,20 @@ class RestRepository:
     async def fetch_merged_head(self, pull: MergedPullRequest) -> str:
         return checked_commit(pull.listed_head)
 
+    async def fetch_own_comments(self, number: int) -> Sequence[PostedComment]:
+        with self._naming_comment_scopes():
+            login = (await self._fetch_login()).casefold()
+            listed = await self._fetch_comments(self._path + self._COMMENTS.format(number=number))
+        own = (one for one in listed if one.user is not None and one.user.login.casefold() == login)
+        return [PostedComment(id=one.id, body=one.body or "") for one in sorted(own, key=lambda one: one.id)]
+
+    async def post_comment(self, number: int, body: str, comment_id: int | None = None) -> None:
+        method, below = ("POST", self._COMMENTS) if comment_id is None else (self._EDIT, self._COMMENT)
+        await self._write_comment(method, below.format(number=number, id=comment_id), {"body": body})
+
+    async def delete_comment(self, number: int, comment_id: int) -> None:
+        await self._write_comment("DELETE", self._COMMENT.format(number=number, id=comment_id))
+
     async def fetch_hooks(self) -> Mapping[str, str]:
         hooks = await self._fetch_all(_Hook, "/hooks?", _HOOKS_MAX)
         return {str(hook.id): hook.url if hook.config is None else hook.config.url for hook in hooks}
@@ -186,6 +215,29 @@ class RestRepository:
 
     async def _post(self, below: str, body: object = None) -> None:
         await self._http.send("POST", self._path + below, await self._token(), body)
+
+    async def _fetch_login(self) -> str:
+        return (await self._http.for_comments.fetch(ForgeUser, "/user", await self._token())).login
+
+    async def _fetch_comments(self, path: str) -> list[ListedComment]:
+        name, size = self._PAGE_SIZE
+        return await self._http.for_comments.fetch_all(
+            ListedComment, f"{path}?{name}={size}", await self._token(), per_page=size, most=_COMMENTS_MAX
+        )
+
+    async def _write_comment(self, method: str, below: str, body: object = None) -> None:
+        self._http.for_comments.count_write(self._COMMENT_WRITES_MAX)
+        with self._naming_comment_scopes():
+            await self._http.for_comments.send(method, self._path + below, await self._token(), body)
+
+    @contextmanager
+    def _naming_comment_scopes(self) -> Iterator[None]:
+        try:
+            yield
+        except ForgeRefusalError as refusal:
+            if refusal.status in {403, 404}:
+                refusal.hint = f"comments need {self._COMMENT_SCOPES}"
+            raise
 
     async def _add_hook(self, body: object) -> str:
         return str((await self._http.fetch(ForgeItem, f"{self._path}/hooks", await self._token(), body)).id)

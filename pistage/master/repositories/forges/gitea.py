@@ -15,6 +15,7 @@ from pistage.core.repositories.settings import Forge
 from pistage.core.repositories.statuses import CommitStatus, StatusState
 from pistage.master.repositories.forges.common import (
     ForgeUser,
+    ListedComment,
     RestRepository,
     checked_commit,
     commit_in,
@@ -125,6 +126,7 @@ class GiteaApi:
 class _Repository(RestRepository):
     _PAGE_SIZE = ("limit", 50)
     _CLOSED = "/pulls?state=closed&sort=recentupdate"
+    _COMMENT_SCOPES = "a token with the scopes write:issue and read:user"
     delivery_hint = (
         "Gitea calls private and loopback addresses only if ALLOWED_HOST_LIST under [webhook] in its app.ini names them"
     )
@@ -169,6 +171,10 @@ class _Repository(RestRepository):
 
     async def send_test(self, hook_id: str) -> None:
         await self._post(f"/hooks/{hook_id}/tests")
+
+    async def _fetch_comments(self, path: str) -> list[ListedComment]:
+        """Fetch all comments at once: this list ignores `page` and `limit`."""
+        return await self._http.for_comments.fetch(list[ListedComment], path, await self._token())
 
     async def _fetch_about(self) -> _About:
         return await self._http.fetch(_About, self._path, await self._token())

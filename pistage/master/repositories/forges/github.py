@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, ClassVar, Final
 from urllib.parse import urlsplit
 
 import aiohttp
@@ -109,6 +109,9 @@ class GitHubApi:
 
 class _Repository(RestRepository):
     _GIT_USER = "x-access-token"
+    _COMMENT_SCOPES = "write access to Pull requests, or a classic token with the scope repo"
+    # At most half of GitHub's limits on creating content, which are 80 requests a minute and 500 an hour.
+    _COMMENT_WRITES_MAX: ClassVar[Mapping[int, int]] = {60: 30, 3_600: 250}
     delivery_hint = "GitHub shows why under Settings, Webhooks, Recent Deliveries of the repository"
 
     def __init__(
@@ -165,6 +168,9 @@ class _Repository(RestRepository):
 
     async def _token(self) -> str:
         return self._credentials.token if self._app is None else await self._app.fetch_token(self._name)
+
+    async def _fetch_login(self) -> str:
+        return await (super()._fetch_login() if self._app is None else self._app.fetch_login(self._http.for_comments))
 
     def _opened(self, pull: _Pull) -> list[OpenPullRequest]:
         about = PullRequest(

@@ -31,6 +31,10 @@ class _Token(Model):
     permissions: dict[str, str] = field(default_factory=dict)
 
 
+class _App(Model):
+    slug: str
+
+
 class GitHubApp:
     """Fetches and caches the installation tokens of a GitHub App.
 
@@ -45,6 +49,10 @@ class GitHubApp:
     async def check(self) -> None:
         """Raise PistageError unless GitHub accepts the App's id and key."""
         await self._http.fetch(ForgeItem, "/app", self._jwt())
+
+    async def fetch_login(self, http: ForgeHttp) -> str:
+        """Return the login under which the App writes comments."""
+        return f"{(await http.fetch(_App, '/app', self._jwt())).slug}[bot]"
 
     async def fetch_token(self, path: str, *, is_for_git: bool = False) -> str:
         """Return a token for a repository. With `is_for_git`, the token can only read the repository's contents."""

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
-from typing import Final
+from typing import ClassVar, Final
 from urllib.parse import quote
 
 import aiohttp
@@ -111,6 +111,11 @@ class GitLabApi:
 class _Repository(RestRepository):
     _GIT_USER = "oauth2"
     _CLOSED = "/merge_requests?state=merged&order_by=updated_at&sort=desc"
+    _COMMENTS = "/merge_requests/{number}/notes"
+    _COMMENT = "/merge_requests/{number}/notes/{id}"
+    _EDIT = "PUT"
+    _COMMENT_SCOPES = "a token with the scope api"
+    _COMMENT_WRITES_MAX: ClassVar[Mapping[int, int]] = {60: 30}  # well below GitLab's limit on creating notes
     delivery_hint = "GitLab calls private addresses only if its Admin area allows that under Network, Outbound requests"
 
     def commit_url(self, commit: str) -> str:

@@ -10,9 +10,11 @@ import asyncio
 import json
 import ssl
 import time
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from email.utils import mktime_tz, parsedate_tz
+from functools import cached_property
 from typing import Any, Final, TypeVar
 
 import aiohttp
@@ -37,6 +39,7 @@ _PAUSE_S: Final = 60.0  # pause after a rate limit response without a reset time
 _PAUSE_MAX_S: Final = 3600.0
 _PAGES_BYTES_MAX: Final = 32 * limits.MIB  # size of the cache of pages for conditional requests
 _SAID_CHARS_MAX: Final = 200
+_WRITES_KEPT: Final = 1_000
 
 
 class ForgeItem(Model):
@@ -114,6 +117,7 @@ class ForgeHttp:
         self._turns = asyncio.Semaphore(REQUESTS_AT_ONCE)
         self._paused_until = 0.0
         self._pages = BoundedCache[_Page](_PAGES_BYTES_MAX)
+        self._writes: deque[float] = deque(maxlen=_WRITES_KEPT)  # the times that `count_write` recorded
 
     def with_own_limit(self) -> ForgeHttp:
         """Return a copy of this HTTP client for other credentials, which the provider rate limits separately.
@@ -124,6 +128,22 @@ class ForgeHttp:
         other = copy(self)
         other._paused_until = 0.0
         return other
+
+    @cached_property
+    def for_comments(self) -> ForgeHttp:
+        """Return a client with its own request slots and pauses, so that failing comments delay nothing else."""
+        other = self.with_own_limit()
+        other._turns, other._writes = asyncio.Semaphore(REQUESTS_AT_ONCE), deque(maxlen=_WRITES_KEPT)
+        return other
+
+    def count_write(self, writes_max: Mapping[int, int]) -> None:
+        """Count a write, or raise `RateLimitedError`. `writes_max` maps periods in seconds to the writes they allow."""
+        now = self._monotonic_s()
+        for period_s, most in writes_max.items():
+            if len(self._writes) >= most and (wait_s := self._writes[-most] + period_s - now) > 0:
+                message = f"Pistage writes at most {most} comments in {period_s} s to {self._origin}"
+                raise RateLimitedError(f"{message}, to leave its rate limit to commit statuses", wait_s)
+        self._writes.append(now)
 
     async def fetch(self, kind: type[T], path: str, token: str, body: object = None) -> T:
         """Send a GET request, or a POST if there is a `body`, and parse the JSON response as `kind`."""

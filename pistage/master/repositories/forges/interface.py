@@ -71,6 +71,13 @@ class MergedPullRequest(Frozen):
     listed_head: str  # see `fetch_merged_head`
 
 
+class PostedComment(Frozen):
+    """A comment on a pull request. `body` is its Markdown."""
+
+    id: int
+    body: str
+
+
 class ForgeRepository(Protocol):
     """The API of one repository at a Git provider. Every call has a timeout.
 
@@ -120,6 +127,17 @@ class ForgeRepository(Protocol):
 
     async def revoke_token(self, token: str) -> None:
         """Revoke a token that `create_token` returned."""
+
+    # --- comments: their requests never hold up other requests ---
+
+    async def fetch_own_comments(self, number: int) -> Sequence[PostedComment]:
+        """Return the comments that the account of the credentials wrote on a pull request, oldest first."""
+
+    async def post_comment(self, number: int, body: str, comment_id: int | None = None) -> None:
+        """Add a comment to a pull request, or replace the text of the comment `comment_id`."""
+
+    async def delete_comment(self, number: int, comment_id: int) -> None:
+        """Delete a comment from a pull request."""
 
     # --- setup ---
 

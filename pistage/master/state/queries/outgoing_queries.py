@@ -14,10 +14,13 @@ from pistage.master.state.database import Snapshot
 
 _REPOSITORIES: Final = "SELECT project, name, problem FROM repository WHERE problem != '' ORDER BY project, name"
 _STATUSES: Final = """
-SELECT project, name, (
+SELECT project, name, COALESCE((
     SELECT problem FROM commit_status INDEXED BY commit_status_open
     WHERE repository_id = repository.id AND is_final = 0 AND commit_status.problem != '' ORDER BY run_id DESC LIMIT 1
-  ) AS latest
+  ), (
+    SELECT problem FROM pull_comment INDEXED BY pull_comment_open
+    WHERE repository_id = repository.id AND is_final = 0 AND pull_comment.problem != '' ORDER BY fence DESC LIMIT 1
+  )) AS latest
 FROM repository WHERE latest IS NOT NULL ORDER BY project, name
 """
 _NOTICES: Final = f"""
@@ -31,7 +34,7 @@ async def unreadable_repositories(snapshot: Snapshot) -> list[Row]:
 
 
 async def failing_statuses(snapshot: Snapshot) -> list[Row]:
-    """Return the repositories with a commit status that could not be posted and is still being retried."""
+    """Return the repositories with a commit status or comment that could not be posted and is still being retried."""
     return await snapshot.rows(_STATUSES)
 
 

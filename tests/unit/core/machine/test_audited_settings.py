@@ -29,7 +29,7 @@ OTHER_COMMANDS = """
     StartBackfill CancelBackfill
     FireSchedules DeliverWebhook FireAfters MoveHeads BeginHeads NoteRepository FollowSchedules RecordStatus RecordTry
     LoseAgent PauseLosses RefreshCredentials NameAgent AdoptAdmissions RemoveArtifacts UseCaches RemoveCaches
-    DecideDeployments RecordTraced ClearNoticeFailure
+    DecideDeployments RecordTraced ClearNoticeFailure RecordComment
     IdentifyRepository NotePushes NoteMoves SealAnew KeepGiven ForgetGiven ReplaceTexts ForgetLog RecordRedacted
 """
 OTHER_TABLES = """
@@ -40,7 +40,7 @@ OTHER_TABLES = """
     last_pass compaction_backlog compacted_run definition kept_task split_timing split_partition
     time_result time_follower former_schedule backfill run_total retained_total
     scheduled_commit fire webhook_delivery head repository_event commit_status task_result after_pipeline after_due
-    push delivery removed_run archived last_result failing_notice
+    push delivery removed_run archived last_result failing_notice pull_comment
 """
 #: Columns and fields that may hold a credential and must never be shown.
 SECRET = {

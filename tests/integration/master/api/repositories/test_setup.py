@@ -62,7 +62,7 @@ async def test_concurrent_adds_leave_exactly_one_webhook(forge: FakeGitHub, api:
     assert [hook["events"] for hook in forge.repositories[PATH].hooks.values()] == [["push", "pull_request"]]
 
 
-@pytest.mark.parametrize("setting", [{"reuse_merged": True}, {"token_write": ["contents"]}])
+@pytest.mark.parametrize("setting", [{"reuse_merged": True}, {"comments": True}, {"token_write": ["contents"]}])
 async def test_a_setting_that_an_older_master_lacks_leaves_the_webhook_working(
     forge: FakeGitHub, api: Api, monkeypatch: pytest.MonkeyPatch, setting: dict[str, object]
 ) -> None:

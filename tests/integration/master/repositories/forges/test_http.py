@@ -285,3 +285,25 @@ async def test_gitlab_test_delivery_limit_does_not_pause_other_requests(session:
         assert isinstance(await error_of(repository.send_test("1")), RateLimitedError)
         gitlab.interfere = None
         assert (await repository.fetch_access()).may_post
+
+
+async def test_comments_use_only_part_of_the_rate_limit(session: aiohttp.ClientSession, github: FakeGitHub) -> None:
+    repository = repository_at(github, session)
+    for _ in range(30):
+        await repository.post_comment(1, "text")
+    with pytest.raises(RateLimitedError, match="at most 30 comments in 60 s"):
+        await repository.post_comment(1, "text")
+    assert len(await repository.fetch_own_comments(1)) == 30
+    await repository.post_status(CommitStatus(commit="c", context="a", state=StatusState.SUCCESS, description=""))
+
+
+async def test_writes_are_allowed_again_after_each_period(session: aiohttp.ClientSession) -> None:
+    clock, waits = Clock(), []
+    client = ForgeHttp(session, "http://127.0.0.1", monotonic_s=lambda: clock.now_s)
+    for _ in range(7):
+        try:
+            client.count_write({10: 2, 100: 3})
+        except RateLimitedError as limited:
+            waits.append(limited.wait_s)
+            clock.now_s += limited.wait_s
+    assert waits == [10, 90]

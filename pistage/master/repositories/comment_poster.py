@@ -1,0 +1,129 @@
+"""Keeps one comment on each pull request of a repository up to date, next to the commit statuses."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import math
+import time
+from collections.abc import Callable
+from functools import partial
+
+from pistage.core import limits
+from pistage.core.commands import RecordComment
+from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRepository
+from pistage.errors import TRANSIENT_CODES
+from pistage.master.consensus.replica import Replica
+from pistage.master.repositories.comment_text import comment_text
+from pistage.master.repositories.remotes import Remotes
+from pistage.master.repositories.retries import problem_of, retry_delay_s
+from pistage.master.state.queries import cluster_queries
+from pistage.master.state.queries.repositories import comment_queries
+from pistage.master.state.queries.repositories.comment_queries import OpenComment
+from pistage.value import Frozen
+
+log = logging.getLogger(__name__)
+
+# A request that timed out, or one from a former leader, can take effect after a newer one. Each comment is therefore
+# read again after this time, and repaired if necessary.
+_RECHECK_S = 30.0
+
+
+class _LastPost(Frozen, kw_only=False):
+    comment: OpenComment
+    next_at: float  # monotonic time of the retry or the recheck
+    failures: int = 0
+
+
+class CommentPoster:
+    """Posts the comments of one repository during one leadership term.
+
+    No comment id is stored. Each update looks for the comment at the provider by its marker and author, so a lost
+    response, a new leader and a deleted comment need no special case.
+    """
+
+    def __init__(self, replica: Replica, remotes: Remotes, url_of: Callable[[str, str], str]) -> None:
+        self._replica, self._remotes, self._url_of = replica, remotes, url_of
+        self._last: dict[str, _LastPost] = {}  # by ref
+
+    @property
+    def wait_s(self) -> float | None:
+        """Return the time until `post` has to retry or recheck a comment, or None if it has not."""
+        next_at = min((one.next_at for one in self._last.values()), default=math.inf)
+        return None if next_at == math.inf else next_at - time.monotonic()
+
+    async def post(self, repository: StoredRepository) -> frozenset[str]:
+        """Update the comments that are due, and return the ids of the runs whose progress changes a comment.
+
+        Errors of the provider are recorded in the state instead of being raised.
+        """
+        refs, unfinished = list[str](), set[str]()
+        is_current = repository.standing is RepositoryStanding.SAME and not repository.is_restored
+        if repository.settings.has_comments and is_current:
+            async with self._replica.reader.single() as snapshot:
+                refs = await comment_queries.open_refs(snapshot, repository.id)
+        self._last = {ref: self._last[ref] for ref in refs if ref in self._last}
+        for ref in refs:
+            unfinished |= await self._post_if_due(repository, ref)
+        return frozenset(unfinished)
+
+    async def _post_if_due(self, repository: StoredRepository, ref: str) -> set[str]:
+        async with self._replica.reader.snapshot() as snapshot:
+            found = await comment_queries.open_comment(snapshot, repository, ref)
+        if found is None:
+            self._last.pop(ref, None)
+            return set()
+        (comment, known_problem), last = found, self._last.get(ref)
+        last = last if last is not None and last.comment == comment else None
+        if last is None or time.monotonic() >= last.next_at:
+            self._last[ref] = await self._post_and_record(repository, comment, last, known_problem)
+        return comment.unfinished_runs
+
+    async def _post_and_record(
+        self, repository: StoredRepository, comment: OpenComment, last: _LastPost | None, known_problem: str
+    ) -> _LastPost:
+        ref, error = comment.pull_request.ref, await problem_of(self._send(repository, comment))
+        if error is None:
+            failures, is_over = 0, last is not None and not last.failures
+            wait_s = math.inf if is_over else _RECHECK_S
+        else:
+            failures = 1 + (last.failures if last else 0)
+            ended_at = max([comment.at, *(run.finished_at or 0 for run in comment.runs)])
+            is_over = self._replica.now_ms() > ended_at + limits.NOTICE_AGE_MAX_MS and error.code not in TRANSIENT_CODES
+            wait_s = retry_delay_s(failures, error)
+        problem, is_final = str(error or "")[: limits.REASON_CHARS_MAX], is_over and not comment.unfinished_runs
+        if problem not in {"", known_problem}:
+            log.warning("repository=%s cannot post the comment of %s: %s", repository.name, ref, problem)
+        if is_final or problem != known_problem:
+            record = partial(RecordComment, repository_id=repository.id, ref=ref, fence=comment.fence)
+            await self._replica.propose(record(problem=problem, is_final=is_final))
+        return _LastPost(comment, time.monotonic() + wait_s, failures)
+
+    async def _send(self, repository: StoredRepository, comment: OpenComment) -> None:
+        """Make the oldest own comment match `comment`, or create it, and delete duplicates."""
+        if (at_forge := await self._remotes.at_forge(repository)) is None:
+            return
+        marker, body = await self._render(repository, comment)
+        number = comment.pull_request.number
+        own = [one for one in await at_forge.fetch_own_comments(number) if one.body.startswith(marker)]
+        await self._replica.confirm_leadership()  # a deposed leader may not know of a newer head
+        if own and own[0].body.split() != body.split():  # providers normalize white space
+            await at_forge.post_comment(number, body, own[0].id)
+        elif not own and comment.runs:
+            await at_forge.post_comment(number, body)
+        for duplicate in own[1:]:
+            await at_forge.delete_comment(number, duplicate.id)
+
+    async def _render(self, repository: StoredRepository, comment: OpenComment) -> tuple[str, str]:
+        """Return the hidden marker and the whole text. The marker is a digest, because project names are private."""
+        async with self._replica.reader.snapshot() as snapshot:
+            owner = f"{await cluster_queries.cluster_id(snapshot)}\n{repository.project}\n{repository.name}"
+            details = {
+                run.id: await comment_queries.run_details(snapshot, repository, run, comment.pull_request.base)
+                for run in comment.runs
+                if run.has_details
+            }
+        marker = f"<!-- pistage {hashlib.sha256(owner.encode()).hexdigest()[:32]} -->"
+        text = await asyncio.to_thread(comment_text, comment, details, partial(self._url_of, repository.project))
+        return marker, f"{marker}\n\n{text}"

@@ -1,0 +1,159 @@
+"""Writes the Markdown of the comment on a pull request. All text from users is a code span or inert Markdown."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final
+from urllib.parse import quote
+
+from pistage.api_types.problems import Problem
+from pistage.api_types.summaries import StepSummary
+from pistage.core import limits
+from pistage.core.markdown import inert_markdown
+from pistage.core.model import State
+from pistage.core.plans.plan import PlanWarning
+from pistage.core.repositories.statuses import duration_text
+from pistage.core.values.lines import short_line
+from pistage.core.wording import displayed
+from pistage.master.state.queries.repositories.comment_queries import (
+    CommentedRun,
+    OpenComment,
+    RunDetails,
+    TaskCoverage,
+)
+
+_ITEMS_MAX: Final = 20  # of each list about a run
+_NAME_CHARS_MAX: Final = 150
+_MESSAGE_CHARS_MAX: Final = 300
+_OUTCOMES: Final = {
+    State.SUCCEEDED: ("✅", "passed"),
+    State.FAILED: ("❌", "failed"),
+    State.CANCELLED: ("⛔", "was cancelled"),
+    State.RUNNING: ("⏳", "is in progress"),
+    None: ("⚠️", "has no complete result"),
+}
+_MORE: Final = "The run page has more."
+
+
+def comment_text(comment: OpenComment, details: Mapping[str, RunDetails], url_of: Callable[[str], str]) -> str:
+    """Return at most `limits.COMMENT_BYTES_MAX` bytes. `details` and `url_of` take a run's id.
+
+    The list of runs comes first. The details of the runs then share the remaining space, starting with failed runs.
+    """
+    icon, outcome = _OUTCOMES[comment.state]
+    runs = sorted(comment.runs, key=lambda run: run.state is not State.FAILED)
+    text = _Text(limits.COMMENT_BYTES_MAX)
+    text.add(f"### {icon} Pistage: commit `{comment.commit[:10]}` {outcome}")
+    text.add_list([_run_item(run, url_of(run.id)) for run in runs])
+    detailed = [run for run in runs if run.id in details]
+    for done, run in enumerate(detailed):
+        heading = f"#### {_title(run, url_of(run.id))}"
+        section = _Text(text.bytes_left // (len(detailed) - done) - _size(heading))
+        _add_details(section, details[run.id], comment.pull_request.base)
+        if section.blocks:
+            text.add("\n\n".join([heading, *section.blocks]))
+    return "\n\n".join(text.blocks)
+
+
+class _Text:
+    """Markdown blocks within a size limit. A block is never cut, because that could end a code span early."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self.blocks: list[str] = []
+        self.bytes_left = bytes_max
+
+    def add(self, block: str) -> bool:
+        if fits := _size(block) <= self.bytes_left:
+            self.blocks.append(block)
+            self.bytes_left -= _size(block)
+        return fits
+
+    def add_list(self, items: list[str], title: str = "", omitted: int = 0) -> None:
+        """Add as many items as fit, and count the rest."""
+        for count in range(len(items), 0, -1):
+            more = [f"and {rest:,} more"] if (rest := len(items) - count + omitted) else []
+            if self.add((title and f"**{title}**\n\n") + "\n".join(f"- {one}" for one in (*items[:count], *more))):
+                return
+
+
+def _add_details(text: _Text, details: RunDetails, base: str) -> None:
+    problems, coverage = details.problems["items"], details.coverage
+    omitted = details.problems["omitted"] + len(problems[_ITEMS_MAX:])
+    text.add_list([" ".join(_problem_parts(one)) for one in problems[:_ITEMS_MAX]], "Problems", omitted)
+    text.add_list([_warning_item(one) for one in details.warnings], "Warnings about the pipeline file")
+    shares = [_coverage_item(one, base) for one in coverage[:_ITEMS_MAX]]
+    text.add_list(shares, "Line coverage", len(coverage[_ITEMS_MAX:]))
+    if count := len(details.saved_s):
+        saved = duration_text(round(sum(details.saved_s)))
+        text.add(f"Reusing the results of {count:,} task{'s' * (count != 1)} saved {saved}.")
+    summaries = details.summaries[:_ITEMS_MAX]
+    for done, summary in enumerate(summaries):
+        text.add(_summary_block(summary, (text.bytes_left - 2 * _size(_MORE)) // (len(summaries) - done)))
+    if len(details.summaries) > len(summaries):
+        text.add(_MORE)
+
+
+def _title(run: CommentedRun, url: str) -> str:
+    name = "Untrusted pipeline" if run.is_untrusted else _code(run.file.rpartition("/")[2] or "all pipelines")
+    return f"{name}, {_link(f'run {run.number}', url)}"
+
+
+def _run_item(run: CommentedRun, url: str) -> str:
+    icon, outcome = _OUTCOMES[run.state]
+    if run.is_debugged and run.state is State.SUCCEEDED:
+        icon, outcome = _OUTCOMES[None][0], "was debugged in a shell and does not count as passed"
+    elif run.is_waiting:
+        outcome = "is waiting for approval" if run.state is State.RUNNING else f"{outcome} and is waiting for approval"
+    elif run.is_of_other_commit:
+        outcome += " for an earlier commit with the same relevant files"
+    reason = run.reason and f": {_code(displayed(run.reason), _MESSAGE_CHARS_MAX)}"
+    return f"{icon} {_title(run, url)} {outcome}{reason}"
+
+
+def _problem_parts(problem: Problem) -> Iterator[str]:
+    yield f"Failed test {_code(problem['test'])}" if problem["test"] else problem["severity"].capitalize()
+    if problem["file"]:
+        line = f":{problem['line']}" if problem["line"] else ""
+        yield f"at {_link(_code(problem['file'][-_NAME_CHARS_MAX:] + line, _MESSAGE_CHARS_MAX), problem['url'])}"
+    message = ": ".join(filter(None, (problem["title"], problem["message"])))
+    yield f"in task {_code(problem['task'])}" + (message and f": {_code(message, _MESSAGE_CHARS_MAX)}")
+
+
+def _warning_item(warning: PlanWarning) -> str:
+    place = f"Line {warning.line}: " if warning.line and not warning.action else ""
+    return place + _code(warning.message, _MESSAGE_CHARS_MAX)
+
+
+def _coverage_item(coverage: TaskCoverage, base: str) -> str:
+    text = f"{_code(coverage.task)}: {coverage.percent:g}%"
+    if coverage.base is None:
+        return f"{text} (from part of the tests)" if coverage.is_partial else text
+    change = round(coverage.percent - coverage.base, 1)
+    return f"{text} ({f'{change:+g} points' if change else 'unchanged'} against {_code(base)})"
+
+
+def _summary_block(summary: StepSummary, bytes_max: int) -> str:
+    """Quote a summary, shortening its source until the result fits."""
+    title = f"**Summary of** {_code(summary['task'])}{' (from an earlier run)' * summary['is_reused']}"
+    source, is_cut = summary["markdown"], summary["is_truncated"]
+    while True:
+        quoted = "> " + inert_markdown(source).replace("\n", "\n> ")
+        block = "\n\n".join([title, quoted, *[_MORE] * is_cut])
+        if _size(block) <= bytes_max or not source:
+            return block
+        source, is_cut = source[: max(0, int(0.9 * len(source) * bytes_max / _size(block)))], True
+
+
+def _code(text: str, chars_max: int = _NAME_CHARS_MAX) -> str:
+    line = short_line(text, chars_max)
+    ticks = "`" * (1 + max(map(len, re.findall("`+", line)), default=0))
+    return inert_markdown(f"{ticks} {line} {ticks}") if line else "…"
+
+
+def _link(label: str, url: str | None) -> str:
+    return f"[{label}](<{quote(url, safe=':/?=&#%[]')}>)" if url else label
+
+
+def _size(block: str) -> int:
+    return len(block.encode()) + len("\n\n")

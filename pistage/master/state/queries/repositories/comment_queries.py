@@ -1,0 +1,191 @@
+"""Queries for the comments on pull requests: which are not final yet, and the results that they report."""
+
+from __future__ import annotations
+
+from sqlite3 import Row
+from typing import Final
+
+from pistage.api_types.problems import RunProblems
+from pistage.api_types.summaries import StepSummary
+from pistage.core import codec
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.model import State
+from pistage.core.plans.git import BRANCHES, PullRequest
+from pistage.core.plans.plan import PlanWarning
+from pistage.core.repositories.head_states import HeadRun, head_state_of
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import artifact_queries, reuse_queries, run_queries
+from pistage.master.state.queries.problem_queries import run_problems
+from pistage.master.state.queries.repositories import head_queries
+from pistage.master.state.queries.summary_queries import run_summaries
+from pistage.value import Frozen, replace
+
+_BASE_RUNS_MAX: Final = 5  # how many runs of the base branch are searched for a task's coverage
+_OPEN: Final = """
+SELECT ref FROM pull_comment INDEXED BY pull_comment_open WHERE repository_id = ? AND is_final = 0 ORDER BY fence, ref
+"""
+_COMMENT: Final = """
+SELECT ref, commit_id, pull_request, files, skips, fence, at, problem FROM pull_comment
+WHERE repository_id = ? AND ref = ? AND is_final = 0
+"""
+_RUN: Final = """
+SELECT number, reason, git_ref, git_commit, is_untrusted, finished_at,
+  EXISTS (SELECT 1 FROM approval WHERE run_id = run.id AND approval.state = 'waiting') AS is_asking,
+  EXISTS (SELECT 1 FROM deployment WHERE run_id = run.id AND +environment NOT GLOB 'review/*'
+          AND (is_protected OR +deployment.state != 'skipped')) AS is_deploying
+FROM run WHERE id = ?
+"""
+_WARNINGS: Final = f"SELECT {run_queries.WARNINGS} FROM run WHERE id = ?"
+# A retry may be of an old commit, and then says nothing about the branch as it is.
+_OF_BASE: Final = f"""{head_queries.CHECKED_RUN} WHERE id IN (
+  SELECT id FROM run INDEXED BY run_by_file WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file = ?4
+  ORDER BY id DESC LIMIT {_BASE_RUNS_MAX})
+AND +repository_id = ?5 AND git_event = 'push' AND is_untrusted IS NULL AND debugged IS NULL
+AND (retry_of IS NULL OR +git_commit = (SELECT commit_id FROM head WHERE repository_id = ?5 AND ref = ?3))
+ORDER BY id DESC
+"""
+_UNPOSTED: Final = """
+SELECT commit_id, json_extract(pull_request, '$.number') AS number, is_final, problem FROM pull_comment
+WHERE repository_id = ? AND problem != '' ORDER BY fence DESC, ref LIMIT ?
+"""
+
+
+class CommentedRun(Frozen):
+    """A run that a comment lists. `file` and `reason` are "" for an untrusted run, whose author chose them."""
+
+    id: str
+    number: int
+    file: str
+    state: State  # queued runs count as running, which saves an edit
+    reason: str
+    is_waiting: bool  # for an approval
+    is_debugged: bool
+    is_untrusted: bool
+    is_of_other_commit: bool  # `paths` relies on its result
+    has_details: bool  # the comment shows what its steps reported
+    finished_at: int | None
+
+
+class OpenComment(Frozen):
+    """Everything that decides whether a comment has to change. `state` is None without a complete result."""
+
+    pull_request: PullRequest
+    commit: str
+    fence: int
+    at: int
+    state: State | None
+    runs: tuple[CommentedRun, ...]
+
+    @property
+    def unfinished_runs(self) -> set[str]:
+        return {run.id for run in self.runs if run.finished_at is None}
+
+
+class TaskCoverage(Frozen):
+    """A task's line coverage in percent. `base` is that of the base branch, if the two are comparable."""
+
+    task: str
+    percent: float
+    is_partial: bool
+    base: float | None = None
+
+
+class RunDetails(Frozen):
+    """What the steps of a trusted run reported. `warnings` are about its pipeline file."""
+
+    problems: RunProblems
+    warnings: list[PlanWarning]
+    summaries: list[StepSummary]
+    coverage: list[TaskCoverage]
+    saved_s: list[float]  # one item for each reused task
+
+
+async def open_refs(snapshot: Snapshot, repository_id: str) -> list[str]:
+    """Return the refs of the pull requests whose comment is not final, the longest waiting first."""
+    return [ref for (ref,) in await snapshot.rows(_OPEN, (repository_id,))]
+
+
+async def open_comment(snapshot: Snapshot, repository: StoredRepository, ref: str) -> tuple[OpenComment, str] | None:
+    """Load the state of a pull request's head and the comment's last error, or None if the comment is final."""
+    if (head := await snapshot.row(_COMMENT, (repository.id, ref))) is None:
+        return None
+    about: PullRequest = codec.from_json(PullRequest, head["pull_request"])
+    row = await head_queries.repository(snapshot, repository.project, repository.name)
+    assert row is not None  # the comment is deleted with its repository
+    runs = await head_queries.runs_of_head(snapshot, row, head)
+    # The result of an older commit must neither be shown nor fail this one. It only proves that the file needs a run.
+    counted = [run if run.is_current else replace(run, state=State.SUCCEEDED) for run in runs]
+    state = head_state_of(counted, head_queries.due_files(head)).state
+    current = dict.fromkeys(run for run in runs if run.is_current)
+    comment = OpenComment(
+        pull_request=about,
+        commit=head["commit_id"],
+        fence=head["fence"],
+        at=head["at"],
+        state=state and _coarse(state),
+        runs=tuple([await _commented(snapshot, run, repository, about, head["commit_id"]) for run in current]),
+    )
+    return comment, head["problem"]
+
+
+async def run_details(snapshot: Snapshot, repository: StoredRepository, run: CommentedRun, base: str) -> RunDetails:
+    """Load what a run reported, with its coverage compared to the latest passing runs of the branch `base`."""
+    coverage = await _coverage(snapshot, run.id)
+    place = (repository.project, repository.name, BRANCHES + base, run.file, repository.id)
+    for row in await snapshot.rows(_OF_BASE, place) if coverage else ():
+        if await head_queries.state_of_check(snapshot, row) is State.SUCCEEDED:
+            for task, known in (await _coverage(snapshot, row["id"])).items():
+                if (own := coverage.get(task)) and own.base is None and not (own.is_partial or known.is_partial):
+                    coverage[task] = replace(own, base=known.percent)
+    reuse = await reuse_queries.of_run(snapshot, run.id)
+    return RunDetails(
+        problems=await run_problems(snapshot, run.id),
+        warnings=codec.from_json(list[PlanWarning], await snapshot.value(_WARNINGS, (run.id,))),
+        summaries=await run_summaries(snapshot, run.id),
+        coverage=list(coverage.values()),
+        saved_s=[one["saved_s"] or 0 for one in reuse.values() if one["is_hit"]],
+    )
+
+
+async def unposted_comments(snapshot: Snapshot, repository_id: str, count: int) -> list[Row]:
+    """Return the most recently changed comments whose last posting attempt failed."""
+    return await snapshot.rows(_UNPOSTED, (repository_id, count))
+
+
+async def _commented(
+    snapshot: Snapshot, run: HeadRun, repository: StoredRepository, about: PullRequest, commit: str
+) -> CommentedRun:
+    row = await snapshot.row(_RUN, (run.id,))
+    assert row is not None
+    state, is_untrusted, ref = _coarse(run.state), row["is_untrusted"] is not None, row["git_ref"]
+    # Any reader can open a pull request from an existing branch. That must not publish what its deployments report.
+    is_of_branch = not about.is_fork and ref == BRANCHES + about.branch
+    is_topic = is_of_branch and about.branch != repository.default_branch and not row["is_deploying"]
+    is_own = not is_untrusted and row["git_commit"] == commit and (ref == about.ref or is_topic)
+    return CommentedRun(
+        id=run.id,
+        number=row["number"],
+        file="" if is_untrusted else run.file,
+        state=state,
+        reason=row["reason"] if is_own and state is not State.SUCCEEDED else "",
+        is_waiting=bool(row["is_asking"]),
+        is_debugged=run.is_debugged,
+        is_untrusted=is_untrusted,
+        is_of_other_commit=row["git_commit"] != commit,
+        has_details=is_own and (state.is_terminal or bool(row["is_asking"])),
+        finished_at=row["finished_at"],
+    )
+
+
+async def _coverage(snapshot: Snapshot, run_id: str) -> dict[str, TaskCoverage]:
+    """Return the coverage in each task's last report. A job of a split task covers only its share of the tests."""
+    latest = {report["task"]: report["summary"] for report in await artifact_queries.test_reports(snapshot, run_id)}
+    return {
+        task: TaskCoverage(task=task, percent=found["percent"], is_partial="is_incomplete" in found or "split" in one)
+        for task, one in latest.items()
+        if (found := one.get("coverage"))
+    }
+
+
+def _coarse(state: State) -> State:
+    return {State.QUEUED: State.RUNNING, State.PENDING: State.RUNNING, State.LOST: State.FAILED}.get(state, state)

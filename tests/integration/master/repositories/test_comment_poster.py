@@ -1,0 +1,260 @@
+"""The comment on a pull request, at the fake GitHub and GitLab."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+
+from pistage import wire
+from pistage.core import commands as c
+from pistage.core.attempt_events import WrittenSummary
+from pistage.core.model import Feature, Result, State
+from pistage.core.plans.plan import FailureClass
+from pistage.master.repositories import comment_poster, watch
+from tests.support import nightly, program
+from tests.support.chaos.cluster import until
+from tests.support.forges.github import FakeGitHub, FakeGitHubForApp
+from tests.support.forges.gitlab import FakeGitLab
+from tests.support.forges.servers import a_forge, a_master_of, add_repository, be_patient, route_of
+from tests.support.forges.site import FakeForge, Pull
+from tests.support.master.fakes import TOKEN, Api, FakeAgent, an_agent
+
+PATH, FILE = "shop/prices", ".pistage/ci.yaml"
+CI = "on: {push: [main], pull_request: true}\nimage: busybox\nretry: 0\ntasks: {unit: {run: x, checkout: false}}\n"
+FAILURE = {"name": "test_adds", "message": "1 != 2", "text": "", "file": "tests/test_sum.py", "line": 7}
+FAILED = {"tests": {"passed": 0, "failed": 1, "skipped": 0}, "failures": [FAILURE]}
+
+
+@pytest.fixture(autouse=True)
+def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    be_patient(monkeypatch)
+    monkeypatch.setattr(watch, "_COMMENT_PAUSE_S", 0)
+    monkeypatch.setattr(comment_poster, "_RECHECK_S", 0.05)
+    monkeypatch.setattr(comment_poster, "retry_delay_s", lambda *_: 0.05)
+
+
+@dataclass
+class Scene:
+    forge: FakeForge
+    api: Api
+    agent: FakeAgent
+
+    @property
+    def comments(self) -> dict[int, dict[str, Any]]:
+        return self.forge.repositories[PATH].comments
+
+    async def says(self, commit: str, outcome: str) -> tuple[int, str]:
+        """Wait for a comment with this headline, and return its id and text."""
+        headline = f"commit `{commit[:10]}` {outcome}"
+        found = await until(lambda: [one for one in self.comments.items() if headline in one[1]["body"]], 60)
+        return found[0][0], found[0][1]["body"]
+
+    async def finish(self, report: dict[str, Any], summary: str = "") -> None:
+        """Run the next task, which fails if `report` has failures."""
+        await self.agent.accept(assign := await self.agent.receive(wire.Assign))
+        failed = Result(state=State.FAILED, exit_code=1, failure=FailureClass.FAILURE)
+        result = failed if "failures" in report else Result(state=State.SUCCEEDED, exit_code=0)
+        key = {"at": wire.now_ms(), "attempt_id": assign.attempt_id, "fence": assign.fence}
+        written = WrittenSummary(markdown=summary) if summary else None
+        await self.agent.report(c.Finished(**key, result=result, reports=json.dumps(report), summary=written))
+
+    async def rows(self, sql: str) -> list[tuple[Any, ...]]:
+        async with self.api.master.context.replica.reader.single() as snapshot:
+            return [tuple(row) for row in await snapshot.rows(sql)]
+
+    async def settled(self) -> None:
+        await until(lambda: self.rows("SELECT 1 FROM pull_comment WHERE NOT is_final"), 60, is_there=lambda x: not x)
+
+    async def unposted(self) -> Any:
+        return (await self.api.call("GET", route_of(PATH)))[1]["unposted_comments"]
+
+
+@asynccontextmanager
+async def a_scene(directory: Path, kind: type[FakeForge] = FakeGitHub, text: str = CI) -> AsyncIterator[Scene]:
+    async with (
+        a_forge(kind, directory / "forge") as forge,
+        a_master_of(forge, directory) as api,
+        an_agent(api, features=tuple(Feature)) as (agent, _),
+    ):
+        await forge.add_repository(PATH)
+        await forge.push(PATH, {FILE: text})
+        await add_repository(api, PATH, comments=True, forks="run")
+        yield Scene(forge, api, agent)
+
+
+def covering(percent: float) -> dict[str, Any]:
+    return {"coverage": {"percent": percent, "covered": round(percent * 10), "lines": 1000}}
+
+
+@pytest.mark.parametrize("kind", [FakeGitLab, *nightly.only(FakeGitHub)])
+async def test_one_comment_follows_failure_retry_and_fix(tmp_path: Path, kind: type[FakeForge]) -> None:
+    async with a_scene(tmp_path, kind) as scene:
+        await scene.forge.push(PATH, {"base": "1"})
+        await scene.finish(covering(80))
+        _, broken = await scene.forge.open_pull_request(PATH, "topic")
+        first, _ = await scene.says(broken, "is in progress")
+        await scene.finish(FAILED)
+        _, body = await scene.says(broken, "failed")
+        assert "Failed test `test_adds` at [`tests/test_sum.py:7`](" in body
+        assert f"/{broken}/tests/test_sum.py#L7>) in task `unit`: `1 != 2`" in body
+
+        await scene.settled()
+        [(run_id,)] = await scene.rows("SELECT id FROM run WHERE state = 'failed'")
+        await scene.api.call("POST", f"/api/v1/runs/{run_id}/retry")
+        assert "test_adds" not in (await scene.says(broken, "is in progress"))[1]
+        await scene.finish(FAILED)
+        await scene.says(broken, "failed")
+
+        fixed = await scene.forge.update_pull_request(PATH, 1, {"fix": "1"})
+        assert "failed" not in (await scene.says(fixed, "is in progress"))[1]
+        await scene.finish(covering(81.5), "## Sizes\n\nAll small.")
+        _, body = await scene.says(fixed, "passed")
+        assert "`unit`: 81.5% (+1.5 points against `main`)" in body and "> ## Sizes" in body
+
+        # The old head finishes last.
+        await scene.api.call("POST", f"/api/v1/runs/{run_id}/retry")
+        await scene.finish(FAILED)
+        await scene.settled()
+        assert {id_: one["body"] for id_, one in scene.comments.items()} == {first: body}
+
+        skipped = await scene.forge.update_pull_request(PATH, 1, {FILE: CI.replace("pull_request", "tag")})
+        assert "passed" not in (await scene.says(skipped, "has no complete result"))[1]
+
+
+async def test_only_own_comments_are_edited_removed_and_recreated(tmp_path: Path) -> None:
+    async with a_scene(tmp_path) as scene:
+        forge, comments = scene.forge, scene.comments
+        comments |= {id_: {"number": 1, "login": "bob", "body": "Nice."} for id_ in range(1, 151)}
+
+        async def lose_response(request: web.Request) -> web.Response | None:
+            if request.method != "POST" or not request.path.endswith("/comments"):
+                return None
+            await forge.answer_api(request, forge.body["token"])
+            return web.Response(status=502)
+
+        forge.interfere = lose_response
+        _, commit = await forge.open_pull_request(PATH, "topic")
+        own, body = await scene.says(commit, "is in progress")
+        comments[0] = {"number": 1, "login": "bob", "body": body}
+        comments[151] = {"number": 1, "login": "bot", "body": f"> {body}"}
+        others = {id_: dict(one) for id_, one in comments.items() if id_ != own}
+        comments[next(forge.ids)] = dict(comments[own])
+        await scene.finish(FAILED)
+        assert (await scene.says(commit, "failed"))[0] == own
+        await scene.settled()
+        assert comments == others | {own: comments[own]}
+        assert sum(request[0] == "POST" and "comments" in request[1] for request in forge.requests) == 1
+
+        del comments[own]
+        again, _ = await scene.says(await forge.update_pull_request(PATH, 1, {"fix": "1"}), "is in progress")
+        assert comments == others | {again: comments[again]}
+
+
+async def test_an_edit_that_takes_effect_late_is_repaired(tmp_path: Path) -> None:
+    async with a_scene(tmp_path) as scene:
+        _, commit = await scene.forge.open_pull_request(PATH, "topic")
+        own, outdated = await scene.says(commit, "is in progress")
+
+        async def overtake(request: web.Request) -> None:
+            if "failed" in scene.comments[own]["body"]:
+                scene.comments[own]["body"], scene.forge.interfere = outdated, None
+
+        scene.forge.interfere = overtake
+        await scene.finish(FAILED)
+        await scene.settled()
+        assert (scene.forge.interfere, "test_adds" in scene.comments[own]["body"]) == (None, True)
+
+
+async def test_untrusted_runs_contribute_no_text(tmp_path: Path) -> None:
+    async with a_scene(tmp_path) as scene:
+        await scene.forge.open_pull_request(PATH, "topic", is_fork=True)
+        await scene.finish({})
+        files = {FILE: "name: evil\n" + CI.replace("unit", "evil") + "evil: 1\n", ".pistage/evil.yaml": "evil: ["}
+        commit = await scene.forge.update_pull_request(PATH, 1, files)
+        await scene.finish(FAILED | covering(66.6) | {"failures": [dict.fromkeys(("name", "file"), "evil")]}, "evil")
+        await until(lambda: scene.rows("SELECT 1 FROM test_report WHERE summary LIKE '%evil%'"), 60)
+        await scene.settled()
+        _, body = await scene.says(commit, "failed")
+        assert (body.count("Untrusted pipeline"), "evil" in body, "66.6" in body) == (2, False, False)
+
+
+async def test_a_pull_request_from_the_default_branch_does_not_publish_its_reports(tmp_path: Path) -> None:
+    async with a_scene(tmp_path, text=CI.replace(", pull_request: true", "")) as scene:
+        commit = await scene.forge.push(PATH, {"base": "1"})
+        await scene.finish(FAILED, "the production plan")
+        kept = scene.forge.repositories[PATH]
+        kept.pulls.append(Pull(1, "main", commit, kept.id))
+        await scene.forge.tell(kept, "pull_request")
+        _, body = await scene.says(commit, "failed")
+        assert ("production" in body, "test_adds" in body) == (False, False)
+
+
+async def test_closing_a_pull_request_completes_its_comment(tmp_path: Path) -> None:
+    async with a_scene(tmp_path, text=CI.replace("run: x", "run: x, agent: {zone: nowhere}")) as scene:
+        _, commit = await scene.forge.open_pull_request(PATH, "topic")
+        await scene.says(commit, "is in progress")
+        await scene.forge.delete_branch(PATH, "topic")
+        await scene.says(commit, "was cancelled")
+        await scene.settled()
+        assert await scene.rows("SELECT ref FROM pull_comment") == []
+
+
+async def test_a_missing_permission_is_reported_until_it_is_granted(tmp_path: Path) -> None:
+    async with a_scene(tmp_path, FakeGitHubForApp) as scene:
+        _, commit = await scene.forge.open_pull_request(PATH, "topic")
+        [unposted] = await until(scene.unposted, 60)
+        assert (unposted["pull_request"], unposted["commit"], unposted["is_given_up"]) == (1, commit, False)
+        assert "comments need write access to Pull requests" in unposted["problem"]
+        assert (
+            'worker="statuses",project="default",destination="shop/prices"'
+            in (await scene.api.call("GET", "/metrics"))[1]
+        )
+        environ = {"PISTAGE_SERVER": scene.api.url, "PISTAGE_TOKEN": TOKEN}
+        _, shown, _ = await program.call(("repo", "show", PATH), environ)
+        assert b"  comment  the comment on PR 1 for " in shown
+
+        scene.forge.granted["pull_requests"] = "write"
+        await scene.says(commit, "is in progress")
+        await scene.finish({})
+        await scene.says(commit, "passed")
+        assert (len(scene.comments), await scene.unposted()) == (1, [])
+
+
+async def test_limited_or_hanging_comments_do_not_delay_statuses(tmp_path: Path) -> None:
+    async with a_scene(tmp_path) as scene:
+        forge, arrived, released = scene.forge, list[str](), asyncio.Event()
+
+        async def obstruct(request: web.Request) -> web.Response | None:
+            if not request.path.endswith("/comments"):
+                return None
+            arrived.append(request.path)
+            await released.wait()
+            return web.json_response({}, status=429, headers={"Retry-After": "3600"})
+
+        def has(state: str) -> Any:
+            return until(lambda: forge.statuses(PATH, commit), 60, is_there=lambda shown: state in str(shown))
+
+        forge.interfere = obstruct
+        _, commit = await forge.open_pull_request(PATH, "topic")
+        await until(lambda: arrived, 60)
+        await scene.finish(FAILED)
+        await has("failure")
+        released.set()
+        assert "rate limit" in (await until(scene.unposted, 60))[0]["problem"]
+        commit = await forge.update_pull_request(PATH, 1, {"fix": "1"})
+        await scene.finish({})
+        await has("success")
+        assert len(arrived) == 1
+
+        await add_repository(scene.api, PATH)
+        assert await scene.unposted()
+        await add_repository(scene.api, PATH, comments=False)
+        assert await scene.unposted() == []
+        status, said = await scene.api.call("PUT", route_of("other"), json={"url": forge.url, "comments": True})
+        assert (status, said["detail"]) == (422, "comments: only a Git provider has pull requests")

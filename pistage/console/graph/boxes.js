@@ -59,8 +59,8 @@ export function widthFor(tasks) {
 }
 
 // The box with `width`, `height`, whether it has a `head`, and `cells`: tasks with their places in it. `wide` is the width
-// of a task, `chosen` the one that is shown even in a closed fold. In a strip a fold is its head alone.
-export function measure(box, tasks, { isOpen, wide, chosen, isStrip }) {
+// of a task, `chosen` the one that is shown even in a closed fold.
+export function measure(box, tasks, { isOpen, wide, chosen }) {
   const isShort = box.kind === 'chain' && box.tasks.length <= LONG
   if (box.kind === 'task' || isShort) {
     const cells = box.tasks.map((task, at) => ({ task, x: 0, y: at * ROW, width: wide }))
@@ -68,7 +68,7 @@ export function measure(box, tasks, { isOpen, wide, chosen, isStrip }) {
   }
   const shown = isOpen
     ? box.kind === 'chain' ? box.tasks : box.tasks.toSorted((a, b) => rank(tasks[a]) - rank(tasks[b]) || a - b)
-    : isStrip ? [] : noted(box, tasks, chosen)
+    : noted(box, tasks, chosen)
   const columns = Math.max(1, Math.round(Math.sqrt((shown.length * ROW * SHAPE) / wide)))
   const rows = Math.ceil(shown.length / columns)
   const width = Math.max(wide, (HEAD_MIN - 2 * PAD) / columns)

@@ -11,15 +11,15 @@ const place = (x, y, width, height) => ({ left: `${x}px`, top: `${y}px`, width: 
 const PARTS = ['failed', 'succeeded', 'running', 'waiting', 'skipped']
 
 // The frame of a box; that of a fold has a head, which opens and closes it.
-export function boxView(box, at, { tasks, chosen, focused, toggle, hold, isStrip }) {
+export function boxView(box, at, { tasks, chosen, focused, toggle, hold }) {
   if (box.kind === 'task') return null
   const counts = countsOf(box.tasks.map((task) => tasks[task]))
   const frame = h('div', { key: `frame ${box.id}`, class: ['box', `is-${box.kind}`, counts.failed && 'has-failed'], style: place(box.x, box.y, box.width, box.height) })
   if (!box.hasHead) return frame
   return [frame, h('button', {
     key: `head ${box.id}`, class: 'head', style: place(box.x, box.y, box.width, HEAD), title: box.name,
-    tabindex: at === focused.box && focused.task < 0 ? 0 : -1, 'aria-expanded': isStrip ? null : box.isOpen,
-    'aria-current': (isStrip && box.tasks.includes(chosen)) || box.matrices.includes(chosen) ? 'true' : null, on: { click: () => toggle(at), focus: () => hold(at, -1) },
+    tabindex: at === focused.box && focused.task < 0 ? 0 : -1, 'aria-expanded': box.isOpen,
+    'aria-current': box.matrices.includes(chosen) ? 'true' : null, on: { click: () => toggle(at), focus: () => hold(at, -1) },
   }, h('span', { class: 'line' }, stateIcon(stateOf(counts)), h('bdi', {}, box.name)),
     h('span', { class: ['count', counts.failed && 'is-failed'] }, summary(counts)),
     h('span', { class: 'parts', 'aria-hidden': 'true' }, PARTS.filter((part) => counts[part]).map((part) =>

@@ -9,12 +9,12 @@ const NAME_PX = 9.5 // on the screen, at least
 const TURNED_MAX = 600 // boxes; a larger graph is laid out once
 
 // `folded` as of `fold`, `toggled` ids of the boxes that were opened or closed, `chosen` a task. `room` is what can be seen at once: the graph runs to the side that fits it.
-export function sceneOf(folded, tasks, { toggled, chosen, room, isStrip }) {
+export function sceneOf(folded, tasks, { toggled, chosen, room }) {
   const wide = widthFor(tasks)
-  const boxes = folded.boxes.map((box) => measure(box, tasks, { isOpen: !isStrip && toggled.has(box.id) !== beginsOpen(box), wide, chosen, isStrip }))
-  const isNarrow = room.width < 600 && !isStrip
+  const boxes = folded.boxes.map((box) => measure(box, tasks, { isOpen: toggled.has(box.id) !== beginsOpen(box), wide, chosen }))
+  const isNarrow = room.width < 600
   let placed = { isDown: isNarrow, ...layout(boxes, folded.edges, { isDown: isNarrow }) }
-  if (fitting(placed, room) < READABLE && boxes.length <= TURNED_MAX && !isNarrow && !isStrip) {
+  if (fitting(placed, room) < READABLE && boxes.length <= TURNED_MAX && !isNarrow) {
     const turned = { isDown: true, ...layout(boxes, folded.edges, { isDown: true }) }
     if (fitting(turned, room) > fitting(placed, room)) placed = turned
   }

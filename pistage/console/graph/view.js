@@ -2,7 +2,6 @@
 
 import { draw, h } from '../dom.js'
 import { countsOf, HEAD, ROW, stateOf } from './boxes.js'
-import { chosenOf } from '../run/choice.js'
 import { colourOf, hasFailed } from '../states.js'
 import { boxView, cellView, listView } from './drawing.js'
 import { fold } from './fold.js'
@@ -13,23 +12,13 @@ const ZOOM = 1.25
 const SCALE_MIN = 0.02
 const SCALE_MAX = 2
 const SCALE_BEGIN = 0.7 // of a graph that does not fit
-const HEIGHT_PART = 0.62 // of the window, at most
-const STRIP_PART = 0.2
-const STRIP_BOXES_MAX = 40
-const STRIP_HEIGHT_MAX = 230 // six tasks side by side
+const HEIGHT_PART = 0.76 // of the window, at most
 
-// What there is to see of these tasks: whether any line, and whether all of it is read in a low strip. States play no part.
-export function sightOf(tasks) {
-  const folded = fold(tasks)
-  const hasLines = folded.edges.length > 0
-  const asStrip = () => sceneOf(folded, tasks, { toggled: new Set(), chosen: -1, room: { width: Infinity, height: Infinity }, isStrip: true })
-  return { hasLines, fitsStrip: hasLines && folded.boxes.length <= STRIP_BOXES_MAX && asStrip().height <= STRIP_HEIGHT_MAX }
-}
+export const hasDependencies = (tasks) => fold(tasks).edges.length > 0
 
 // `choose(name)` is called when a task is picked. The page puts `mount` into an element, and calls `show` with the tasks
-// and the name of the chosen one as often as they change; `isAsked` if somebody chose it, so that it has to be seen.
-// A strip is low and has no tools; a fold there does not open, but chooses its task that matters most.
-export function graphView({ choose, isStrip = false, heightPart = HEIGHT_PART }) {
+// and the name of the chosen one as often as they change.
+export function graphView({ choose }) {
   let element = null
   let tasks = []
   let folded = null
@@ -41,7 +30,6 @@ export function graphView({ choose, isStrip = false, heightPart = HEIGHT_PART })
   let focused = null // {box, task}: task is -1 for the head of a fold
   let scale = 1
   let isFitted = true // until somebody zooms
-  let isMoved = false // by hand: the graph follows a run only as long as nobody looks around
   let isFresh = false // in an element in which it has not been drawn
   let drawn = null // the part of the graph that is in the page
   let list = null // the element with the same in words
@@ -49,14 +37,14 @@ export function graphView({ choose, isStrip = false, heightPart = HEIGHT_PART })
   const toggled = new Set()
 
   const scroller = () => element.querySelector('.graph-scroll')
-  const room = () => ({ width: element.clientWidth - 2 * EDGE, height: innerHeight * (isStrip ? STRIP_PART : heightPart) - 2 * EDGE })
+  const room = () => ({ width: element.clientWidth - 2 * EDGE, height: innerHeight * HEIGHT_PART - 2 * EDGE })
 
-  function show(list, name, isAsked = true) {
+  function show(list, name) {
     tasks = list
     const found = tasks.findIndex((task) => task.name === name)
     const isNew = found !== chosen
     chosen = found
-    if (element?.clientWidth) arrange(isNew && (isAsked || !isMoved))
+    if (element?.clientWidth) arrange(isNew)
   }
 
   function arrange(isRevealing) {
@@ -73,7 +61,7 @@ export function graphView({ choose, isStrip = false, heightPart = HEIGHT_PART })
     const noted = folds.map((box) => box.tasks.filter((at) => at === chosen || hasFailed(tasks[at].state)))
     const next = [noted.join(';'), [...toggled], room().width].join('|')
     if (isOther || next !== sizes) {
-      scene = sceneOf(folded, tasks, { toggled, chosen, room: room(), isStrip })
+      scene = sceneOf(folded, tasks, { toggled, chosen, room: room() })
       sizes = next
       if (!isOther && isFitted && !toggled.size) scale = startingScale()
     }
@@ -90,7 +78,7 @@ export function graphView({ choose, isStrip = false, heightPart = HEIGHT_PART })
 
   const startingScale = () => {
     const fit = fitting(scene, room())
-    return (isStrip ? isFull(fit) : isReadable(fit)) ? fit : SCALE_BEGIN
+    return isReadable(fit) ? fit : SCALE_BEGIN
   }
 
   // What is in view, and half as much around it, so that scrolling shows no empty parts.
@@ -101,7 +89,7 @@ export function graphView({ choose, isStrip = false, heightPart = HEIGHT_PART })
   }
 
   function render() {
-    const height = Math.min(innerHeight * heightPart, scene.height * scale + 2 * EDGE + (isStrip ? 0 : 2))
+    const height = Math.min(innerHeight * HEIGHT_PART, scene.height * scale + 2 * EDGE + 2)
     // The first drawing makes the element that says what is in view.
     if (!scroller()) draw(element, frame(height, null))
     drawn = null
@@ -132,7 +120,7 @@ export function graphView({ choose, isStrip = false, heightPart = HEIGHT_PART })
   function frame(height, part) {
     const size = { width: `${scene.width * scale + 2 * EDGE}px`, height: `${scene.height * scale + 2 * EDGE}px` }
     return [
-      !isStrip && h('div', { class: 'graph-tools', role: 'group', 'aria-label': 'Zoom' },
+      h('div', { class: 'graph-tools', role: 'group', 'aria-label': 'Zoom' },
         h('button', { 'aria-label': 'Zoom out', on: { click: () => zoom(scale / ZOOM) } }, '−'),
         h('button', { on: { click: () => zoom(fitting(scene, room()), true) } }, 'Fit'),
         h('button', { 'aria-label': 'Zoom in', on: { click: () => zoom(scale * ZOOM) } }, '+')),
@@ -150,7 +138,7 @@ export function graphView({ choose, isStrip = false, heightPart = HEIGHT_PART })
     const lines = Map.groupBy(scene.lines.filter((line) => meets(line, part)), ({ from, to }) => from === box || to === box)
     const paths = (isNear) => ['path', 'tip'].map((what) =>
       h('path', { class: [isNear && 'near', what], d: (lines.get(isNear) ?? []).map((line) => line[what]).join('') }))
-    const state = { tasks, chosen, focused, toggle: isStrip ? pickIn : toggle, choose: pick, hold, isStrip }
+    const state = { tasks, chosen, focused, toggle, choose: pick, hold }
     return [
       h('svg', {
         class: 'graph-lines', 'aria-hidden': 'true', viewBox: `${part.x} ${part.y} ${part.width} ${part.height}`,
@@ -200,8 +188,7 @@ export function graphView({ choose, isStrip = false, heightPart = HEIGHT_PART })
   }
 
   function wheel(event) {
-    isMoved = true
-    if (isStrip || (!event.ctrlKey && !event.metaKey)) return // the browser scrolls
+    if (!event.ctrlKey && !event.metaKey) return // the browser scrolls
     event.preventDefault()
     zoomAround(event, scale * Math.exp(-event.deltaY / 300))
   }
@@ -217,7 +204,6 @@ export function graphView({ choose, isStrip = false, heightPart = HEIGHT_PART })
 
   function drag(event) {
     if (event.button !== 0 || event.pointerType === 'touch' || event.target.closest('button')) return
-    isMoved = true
     const box = scroller()
     const from = { x: event.clientX + box.scrollLeft, y: event.clientY + box.scrollTop }
     const move = ({ clientX, clientY, buttons }) => (buttons ? box.scrollTo(from.x - clientX, from.y - clientY) : end())
@@ -233,11 +219,6 @@ export function graphView({ choose, isStrip = false, heightPart = HEIGHT_PART })
     choose(tasks[task].name)
   }
 
-  function pickIn(box) {
-    hold(box, -1)
-    choose(chosenOf(scene.boxes[box].tasks.map((at) => tasks[at])).name)
-  }
-
   function toggle(box) {
     const { id } = scene.boxes[box]
     if (!toggled.delete(id)) toggled.add(id)
@@ -249,7 +230,6 @@ export function graphView({ choose, isStrip = false, heightPart = HEIGHT_PART })
   function keydown(event) {
     const { key } = event
     if (event.ctrlKey || event.metaKey || event.altKey || !scene.boxes.length) return
-    if (isStrip && '+=-0'.includes(key)) return
     if (key === '+' || key === '=') zoom(scale * ZOOM)
     else if (key === '-') zoom(scale / ZOOM)
     else if (key === '0') zoom(fitting(scene, room()), true)

@@ -5,10 +5,14 @@ import { draw } from '../dom.js'
 import { scaledScroll } from './scroll.js'
 
 const SPARE = 6 // rows above and below what is seen
+const UNFOLDED = { positionOf: (line) => line, lineAt: (position) => position }
 
 // `count()` lines, `rows(line)` of each (one that is not known has one), `view(line, at)` of a row; `want(first, end)`
-// is told which lines are seen, `changed()` follows each drawing.
-export function lineList(scroller, { count, rows, view, want, changed }) {
+// is told which lines are seen, `changed()` follows each drawing. `folds` maps lines to their positions among those that
+// are not hidden, and back.
+export function lineList(scroller, { count, rows, view, want, changed, folds = UNFOLDED }) {
+  const { positionOf, lineAt } = folds
+  const beside = (line, by) => lineAt(positionOf(line) + by)
   const space = scroller.appendChild(Object.assign(document.createElement('div'), { className: 'space' }))
   const frame = space.appendChild(Object.assign(document.createElement('div'), { className: 'window' }))
   const body = frame.appendChild(Object.assign(document.createElement('div'), { className: 'rows' }))
@@ -30,7 +34,8 @@ export function lineList(scroller, { count, rows, view, want, changed }) {
     requestAnimationFrame(() => { isDue = false; redraw() })
   }
 
-  const before = ({ line, at }) => (at > 0 ? { line, at: at - 1 } : line > 0 ? { line: line - 1, at: Math.max(0, rows(line - 1) - 1) } : null)
+  const lastRowOf = (line) => ({ line, at: Math.max(0, rows(line) - 1) })
+  const before = ({ line, at }) => (at > 0 ? { line, at: at - 1 } : line > 0 ? lastRowOf(beside(line, -1)) : null)
   function back(from, number) {
     let place = from
     for (let left = number; left > 0; left -= 1) {
@@ -43,7 +48,7 @@ export function lineList(scroller, { count, rows, view, want, changed }) {
   // Up to `number` rows from there on.
   function collect({ line, at }, number) {
     const found = []
-    for (let here = line; here <= count() && found.length < number; here += 1) {
+    for (let here = line; here <= count() && found.length < number; here = beside(here, 1)) {
       const most = here < count() ? Math.max(1, rows(here)) : rows(here) // behind the last line a gap may stand
       for (let row = here === line ? at : 0; row < most && found.length < number; row += 1) found.push({ line: here, at: row })
     }
@@ -57,6 +62,7 @@ export function lineList(scroller, { count, rows, view, want, changed }) {
     frame.style.height = `${height}px`
     if (held) top = held
     if (!isAtEnd && top.line >= count()) top = { line: 0, at: 0, ...before(end()), px: 0 }
+    if (beside(top.line, 0) !== top.line) top = { line: beside(top.line, 0), at: 0, px: 0 } // it was folded away
     const fit = Math.ceil(height / rowHeight) + SPARE
     let found = isAtEnd ? [] : collect(back(top, SPARE), fit + SPARE)
     const hasEnd = found.length < fit + SPARE
@@ -109,12 +115,12 @@ export function lineList(scroller, { count, rows, view, want, changed }) {
     const last = Math.max(0, offsets.findLastIndex((offset) => offset < from + height))
     if (found[first]) top = { ...found[first], px: from - offsets[first] }
     seen = { first: found[first]?.line ?? 0, last: found[last]?.line ?? 0, hasEnd: hasEnd && from >= most - 1 }
-    const drawn = 1 + (found.at(-1)?.line ?? 0) - (found[0]?.line ?? 0)
+    const drawn = 1 + positionOf(found.at(-1)?.line ?? 0) - positionOf(found[0]?.line ?? 0)
     average = Math.min(8 * rowHeight, Math.max(rowHeight, body.offsetHeight / drawn))
     const isStart = top.line === 0 && top.at === 0 && top.px < 1
     const inLine = (top.at + top.px / (heights.get(keyOf(top)) || rowHeight)) / Math.max(1, rows(top.line))
-    const part = (top.line + inLine) / Math.max(1, count() - height / average)
-    showBar(seen.hasEnd ? 1 : isStart ? 0 : Math.min(0.999999, Math.max(0.000001, part)), Math.max(height, count() * average))
+    const part = (positionOf(top.line) + inLine) / Math.max(1, positionOf(count()) - height / average)
+    showBar(seen.hasEnd ? 1 : isStart ? 0 : Math.min(0.999999, Math.max(0.000001, part)), Math.max(height, positionOf(count()) * average))
   }
 
   function move(pixels) {
@@ -132,7 +138,7 @@ export function lineList(scroller, { count, rows, view, want, changed }) {
     }
     while (px >= heightOf(place) && place.line < count()) {
       px -= heightOf(place)
-      place = place.at + 1 < rows(place.line) ? { line: place.line, at: place.at + 1 } : { line: place.line + 1, at: 0 }
+      place = place.at + 1 < rows(place.line) ? { line: place.line, at: place.at + 1 } : { line: beside(place.line, 1), at: 0 }
     }
     top = { ...place, px }
     return schedule()
@@ -140,13 +146,19 @@ export function lineList(scroller, { count, rows, view, want, changed }) {
 
   function jump(part) {
     if (part >= 1) return toEnd()
-    return toLine(Math.round(part * Math.max(0, count() - scroller.clientHeight / rowHeight)), false)
+    return toLine(lineAt(Math.round(part * Math.max(0, positionOf(count()) - scroller.clientHeight / rowHeight))), false)
   }
   // With `above` rows before it.
   function toLine(line, holds = true, above = 0) {
     isAtEnd = false
     top = { line: Math.max(0, line), at: 0, px: -above * rowHeight }
     held = holds ? top : null
+    schedule()
+  }
+  // Keep the top line in place while the lines below it change.
+  function hold() {
+    isAtEnd = false
+    held = top
     schedule()
   }
   function toEnd() {
@@ -161,7 +173,8 @@ export function lineList(scroller, { count, rows, view, want, changed }) {
   }
 
   return {
-    redraw: schedule, toLine, toEnd, KEYS, body,
+    redraw: schedule, toLine, toEnd, hold, KEYS, body,
+    get anchor() { return isAtEnd ? null : (held ?? top).line }, // the line that the reader is at
     get seen() { return seen },
     get isAtEnd() { return isAtEnd },
     close: () => size.disconnect(),

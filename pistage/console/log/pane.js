@@ -10,7 +10,7 @@ import { settings } from '../settings.js'
 import { hashOf, rangeIn } from './range.js'
 import { searchBar } from './search_bar.js'
 import { outputOf } from './source.js'
-import { commandsOf, headingOf, partsOf, usageOf } from './step.js'
+import { commandsOf, headingOf, partsOf, soleStepOf, usageOf } from './step.js'
 import { openLog } from './view.js'
 
 /**
@@ -51,6 +51,7 @@ export function outputPane(frame, { id, run, place, selection, isEnd, takesFocus
     const mine = openLog(element, {
       run: id, selection: shown, path, frame, range, isEnd: seen ? seen.hasEnd : hash === 'end' || isEnd(),
       hasOrigins: () => !shown.task || Boolean(run()?.tasks.some(({ leg_of: matrix }) => matrix === shown.task)),
+      soleStep: () => soleStepOf(run(), shown),
       silence: () => !shown.stream && silenceOf(partsOf(run(), shown)),
       onChange() { // scrolling alone does not require a redraw
         if (range !== log?.state.range) frame.draw()
@@ -74,6 +75,7 @@ export function outputPane(frame, { id, run, place, selection, isEnd, takesFocus
     keys: () => log && {
       n: { does: 'next match', run: () => search.walk(1) },
       N: { does: 'previous match', run: () => search.walk(-1) },
+      e: { does: 'open or fold all groups', run: log.toggleGroups },
       ...(document.activeElement?.matches('.lines') && { Enter: { does: 'next match', run: () => search.walk(1) } }),
       // Leave these keys to the browser if the page or the focused element can scroll.
       ...(document.documentElement.scrollHeight <= innerHeight && !document.activeElement?.closest('.command, .callout')

@@ -11,8 +11,9 @@ const KEPT_LINES = 40_000
 
 export const outputOf = (run) => `/runs/${encodeURIComponent(run)}/logs`
 
-// `onChange()` follows each change, `onProblem(error)` what keeps lines from being loaded.
-export function lineSource(run, selection, { onChange, onProblem }) {
+// `onChange()` follows each change, `onProblem(error)` what keeps lines from being loaded. `isNeeded(line)` is false
+// for a line that need not be loaded, and `after(line)` is the next line that is not folded away.
+export function lineSource(run, selection, { onChange, onProblem, isNeeded, after }) {
   const known = new Map() // line number → entry
   let size = 0
   let total = null // lines there are; null until that is known
@@ -77,7 +78,7 @@ export function lineSource(run, selection, { onChange, onProblem }) {
 
   function firstMissing(first, end) {
     const last = total === null ? end : Math.min(end, hasEnd ? total : total + 1)
-    for (let line = Math.max(0, first); line < last; line += 1) if (isMissing(line)) return line
+    for (let line = Math.max(0, first); line < last; line = after(line)) if (isMissing(line) && isNeeded(line)) return line
     return null
   }
 
@@ -96,7 +97,9 @@ export function lineSource(run, selection, { onChange, onProblem }) {
     if (missing === null && !request && !isHeavy) missing = firstMissing(first - AHEAD, end + AHEAD)
     if (missing === null || (request && missing >= request.first && missing < request.end)) return
     request?.controller.abort()
-    const [start, stop] = blockWith(missing)
+    let [start, stop] = blockWith(missing)
+    while (!isNeeded(start)) start += 1
+    while (!isNeeded(stop - 1)) stop -= 1
     const mine = { first: start, end: stop, controller: new AbortController() }
     request = mine
     load(start, stop - start, mine.controller.signal).then(() => {

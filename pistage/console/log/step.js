@@ -29,6 +29,16 @@ export function partsOf(run, selection) {
   return { task, attempt, step: attempt && logsOf(attempt).find((/** @type {Step} */ { id }) => id === selection.step) }
 }
 
+/**
+ * Return the step whose log is selected, or undefined if the selection combines several logs.
+ * @param {Run?} run @param {import('../run/types.js').Selection} selection
+ */
+export function soleStepOf(run, selection) {
+  const { task, attempt, step } = partsOf(run, { ...selection, task: selection.task ?? (run?.tasks.length === 1 ? run.tasks[0].name : undefined) })
+  if (!attempt || (!selection.attempt && task?.attempts.length !== 1)) return undefined
+  return selection.step || logsOf(attempt).length !== 1 ? step : logsOf(attempt)[0]
+}
+
 /** @param {{id: string, name: string}} step */
 export const titleOf = (step) => step.name || `step ${step.id}`
 

@@ -1,15 +1,17 @@
 // The output of a run, a task or a step, as lines of which only those that are seen exist.
 
-import { lines } from '../api.js'
+import { lines, pause } from '../api.js'
 import { draw, h } from '../dom.js'
 import { errorView } from '../notices.js'
 import { address, go } from '../router.js'
 import { settings } from '../settings.js'
+import { hasFailed } from '../states.js'
 import { copying } from './copying.js'
+import { Folds } from './folds.js'
 import { follow, isPassing } from './follow.js'
 import { lineList } from './list.js'
 import { extended, hashOf } from './range.js'
-import { colour, piecesOf, rowView } from './rows.js'
+import { colour, markedOf, piecesOf, rowView, textOf } from './rows.js'
 import { lineSource, outputOf } from './source.js'
 
 const RETRY_MS = 1000
@@ -19,7 +21,8 @@ const PIECE_ROWS = 8 // of the screen, in a piece of a long line
 
 // `selection` is what the API calls task, step, attempt and stream; `path` is that of the page, for links to lines.
 // `range` is marked and shown; `onChange()` follows each change of `state`; `silence()` may say why there are no lines.
-export function openLog(element, { run, selection, path, frame, range, isEnd, hasOrigins, onChange, silence }) {
+// `soleStep()` is the step if the log has only one. Other logs are not folded, because their steps can interleave.
+export function openLog(element, { run, selection, path, frame, range, isEnd, hasOrigins, onChange, silence, soleStep }) {
   const state = { total: null, isLive: true, problem: null, range, seen: { first: 0, last: 0 } }
   let list = null
   let copier = null
@@ -28,8 +31,15 @@ export function openLog(element, { run, selection, path, frame, range, isEnd, ha
   let told = null // lines there were when the end was last seen
   let retry = 0
   let failures = 0 // to load what is seen, since it last went well
+  let hasGroups = false // until a marker is seen, none are searched for
+  let isOutlining = false
+  const closed = new AbortController()
 
+  const folds = new Folds((query) => lines(outputOf(run), { ...selection, by: 'line', ...query }, { signal: closed.signal }))
+  const entryAt = (line) => source.get(line) ?? folds.outline.entries.get(line)
   const source = lineSource(run, selection, {
+    isNeeded: (line) => !folds.isHidden(line) && (!folds.outline.entries.has(line) || Boolean(source.get(line)?.isStale)),
+    after: (line) => folds.lineAt(folds.positionOf(line) + 1),
     onChange: () => list?.redraw(),
     onProblem: (error) => {
       if (!isPassing(error)) return fail(error)
@@ -48,7 +58,9 @@ export function openLog(element, { run, selection, path, frame, range, isEnd, ha
   const look = {
     href,
     isMarked: (line) => state.range !== null && line >= state.range.first && line <= state.range.last,
-    hits: (parts) => find(parts.map(({ text }) => text).join('')),
+    hits: (parts) => find(textOf(parts)),
+    groupAt: (line) => folds.groupAt(line),
+    depthOf: folds.depthOf,
     hasTimes: false,
     get hasOrigins() { return hasOrigins() },
   }
@@ -57,26 +69,53 @@ export function openLog(element, { run, selection, path, frame, range, isEnd, ha
     list = lineList(scroller, {
       count: () => source.total ?? Infinity,
       rows: (line) => {
-        const entry = source.get(line)
+        const entry = entryAt(line)
         return entry ? piecesOf(entry, pieceSize).length : line < (source.total ?? Infinity) ? 1 : 0
       },
       view: (line, at) => {
-        const entry = source.get(line)
-        if (entry) colour(entry, source.get)
+        const entry = entryAt(line)
+        if (entry) colour(entry, entryAt)
+        hasGroups ||= Boolean(entry?.rows.some((row) => markedOf(row)?.markers.some(({ kind }) => kind !== 'problem')))
         return rowView(line, at, entry && piecesOf(entry, pieceSize)[at], look)
       },
-      want: source.want,
+      want(first, end) {
+        source.want(first, end)
+        if (hasGroups && !isOutlining && soleStep() && source.total) loadOutline({ first, end })
+      },
       changed,
+      folds,
     })
     copier = copying(list.body, {
-      get: source.get, frame, read: (offset, limit) => lines(outputOf(run), { ...selection, by: 'line', offset, limit }),
+      get: entryAt, frame, read: (offset, limit) => lines(outputOf(run), { ...selection, by: 'line', offset, limit }),
     })
     return () => { list.close(); copier.close() }
   }
 
+  async function loadOutline(screen) {
+    // The last line of each of the two streams may still grow into a marker.
+    const growing = state.isLive ? [2, 1].find((back) => back <= source.total && !source.get(source.total - back)?.isFinal) : 0
+    const total = source.total - (growing ?? 0)
+    const page = folds.nextPage(screen, total)
+    if (!page) return
+    isOutlining = true
+    const isNewOutput = folds.outline.hasEnd && page.first === folds.outline.to
+    try {
+      await folds.outline.load(page, total)
+      // No group folds under the reader.
+      if (list.anchor !== null) for (const line of isNewOutput ? [list.anchor, list.seen.last] : [list.anchor]) folds.reveal(line)
+      folds.outline.trim(screen)
+      folds.update()
+    } catch (error) { // the lines stay readable, without further folds
+      if (closed.signal.aborted || !isPassing(error)) return
+      await pause(RETRY_MS)
+    }
+    isOutlining = false
+    if (!closed.signal.aborted) list.redraw()
+  }
+
   function changed() {
     const { body, seen, isAtEnd } = list
-    const text = body.querySelector('.row:not(.is-gap) > .text')
+    const text = body.querySelector('.row:not(.is-gap, .is-title) > .text')
     if (text) {
       const columns = Math.floor(text.clientWidth / widthOfZero(body))
       if (columns > 10 && columns * PIECE_ROWS !== pieceSize) {
@@ -92,12 +131,21 @@ export function openLog(element, { run, selection, path, frame, range, isEnd, ha
     if (isNews) onChange()
   }
 
+  const lineOf = (target) => Number(target.closest('[data-line]')?.dataset.line)
   const click = (event) => {
-    const anchor = event.target.closest('a.number')
-    if (!anchor || !event.shiftKey || event.ctrlKey || event.metaKey) return
-    event.preventDefault()
-    const line = Number(anchor.closest('[data-line]').dataset.line)
-    go(address(path, selection, hashOf(extended(state.range, line))), { replace: true })
+    const { target } = event
+    if (target.closest('a.number') && event.shiftKey && !event.ctrlKey && !event.metaKey) {
+      event.preventDefault()
+      go(address(path, selection, hashOf(extended(state.range, lineOf(target)))), { replace: true })
+    } else if (target.closest('.fold') || (target.closest('.row:has(.fold)') && !target.closest('a') && getSelection().isCollapsed)) {
+      folds.toggle(lineOf(target))
+      list.hold()
+    }
+  }
+  // Tab also reaches the rows that are drawn just outside the screen.
+  const focusin = ({ target }) => {
+    const line = lineOf(target)
+    if (target.matches(':focus-visible') && (line <= list.seen.first || line >= list.seen.last)) list.toLine(line, true, CONTEXT)
   }
   const keydown = (event) => {
     const control = event.ctrlKey || event.metaKey ? event.key.toLowerCase() : ''
@@ -105,10 +153,12 @@ export function openLog(element, { run, selection, path, frame, range, isEnd, ha
     // Without a selection, the lines that are marked are meant.
     if (control === 'c' && getSelection().isCollapsed && state.range) return copier.copyLines(state.range.first, state.range.last)
     const does = list.KEYS[event.key]
-    if (!does || event.shiftKey || event.altKey || event.target.closest('a, button, input')) return undefined
+    if (!does || event.shiftKey || event.altKey) return undefined
     event.preventDefault()
+    focus() // a focused link or button would be lost with its row
     return does()
   }
+  const focus = () => element.querySelector('.lines').focus({ preventScroll: true })
   const markAll = (event) => {
     event.preventDefault()
     if (!source.total) return
@@ -124,7 +174,7 @@ export function openLog(element, { run, selection, path, frame, range, isEnd, ha
     draw(element, [
       h('div', {
         key: 'lines', class: ['lines', state.problem && 'is-hidden'], tabindex: 0, role: 'region', 'aria-label': labelOf(selection), mount: mountList,
-        on: { click, keydown, mousedown: (event) => { if (event.shiftKey && event.target.closest('a.number')) event.preventDefault() } },
+        on: { click, keydown, focusin, mousedown: (event) => { if (event.shiftKey && event.target.closest('a.number')) event.preventDefault() } },
       }),
       state.problem ? h('div', { key: 'note', class: 'note' }, errorView(state.problem))
         : failures > 1 ? h('p', { key: 'note', class: 'note' }, 'Cannot load these lines. Retrying … ',
@@ -135,6 +185,12 @@ export function openLog(element, { run, selection, path, frame, range, isEnd, ha
     ])
   }
 
+  const reveal = (lineRange) => { if (lineRange) for (const line of [lineRange.first, lineRange.last]) folds.reveal(line) }
+  const redraw = () => {
+    folds.setFailed(hasFailed(soleStep()?.state))
+    list.redraw()
+  }
+
   const applySettings = () => {
     look.hasTimes = settings.get('log.times') === 'yes'
     list?.redraw()
@@ -142,12 +198,14 @@ export function openLog(element, { run, selection, path, frame, range, isEnd, ha
   const offSettings = settings.onChange(applySettings)
   applySettings()
   drawAll()
+  reveal(range)
+  redraw()
   const unfollow = follow(run, selection, {
     refresh: async (signal) => {
       await source.refresh(signal)
       state.problem = null
     },
-    onState: (isLive) => { state.isLive = isLive; drawAll(); onChange() },
+    onState: (isLive) => { state.isLive = isLive; drawAll(); list.redraw(); onChange() },
     onProblem: fail,
   })
   if (isEnd && !range) list.toEnd()
@@ -164,20 +222,27 @@ export function openLog(element, { run, selection, path, frame, range, isEnd, ha
     // Mark these lines, and go there if they are not seen.
     show(to) {
       state.range = to
-      if (to && (to.first < state.seen.first || to.first > state.seen.last)) list.toLine(to.first, true, CONTEXT)
+      const isAway = to && (to.first < state.seen.first || to.first > state.seen.last || folds.isHidden(to.first))
+      reveal(to)
+      if (isAway) list.toLine(to.first, true, CONTEXT)
       else list.redraw()
     },
     toLine: (line) => list.toLine(line, true, CONTEXT),
     toEnd: () => list.toEnd(),
-    redraw: () => list.redraw(),
+    redraw,
+    toggleGroups() {
+      folds.toggleAll()
+      list.hold()
+    },
     // `find(text)` tells where hits of a search are in it.
     highlight(finder) {
       find = finder
       list.redraw()
     },
-    focus: () => element.querySelector('.lines').focus({ preventScroll: true }),
+    focus,
     close() {
       clearTimeout(retry)
+      closed.abort()
       offSettings()
       unfollow()
       source.close()

@@ -1,10 +1,10 @@
-// A run. It opens on the task that matters most: the tasks at the side, its log in the middle, the graph on top.
-// Tests, artifacts, the timeline and the rest are views of their own.
+// A run. It opens on the task that matters most: the tasks at the side, and its log in the rest of the window.
+// The graph, tests, artifacts, the timeline and the rest are views of their own.
 
 import { may } from '../access.js'
 import { get } from '../api.js'
 import { h } from '../dom.js'
-import { graphView, sightOf } from '../graph/view.js'
+import { graphView, hasDependencies } from '../graph/view.js'
 import { outputPane } from '../log/pane.js'
 import { stepList } from '../log/steps.js'
 import { address, go, link } from '../router.js'
@@ -19,15 +19,13 @@ import { logOf, panel } from '../run/tasks.js'
 import { timelineOf } from '../run/timeline.js'
 import { isOver, wordOf } from '../states.js'
 
-const GRAPH_PART = 0.76 // of the window's height, in its own view
-
 export function open(place, frame) {
   const id = place.path[1]
   let here = place
   let why = null
-  let sight = null // what there is to see of the graph, which changes only when a matrix gets its legs
+  let sight = null // whether there is a graph, which changes only when a matrix gets its legs
   const reading = readingOf(id, frame, (run) => {
-    if (sight?.count !== run.tasks.length) sight = { count: run.tasks.length, ...sightOf(run.tasks) }
+    if (sight?.count !== run.tasks.length) sight = { count: run.tasks.length, hasLines: hasDependencies(run.tasks) }
     about.load(run)
     approvals.load(run)
     pane.log?.redraw()
@@ -42,7 +40,7 @@ export function open(place, frame) {
   const about = aboutOf(frame, hrefOf)
   const approvals = approvalsOfRun(frame, (task) => { choose(task, { replace: true }); reading.read() }) // the page stays with what was decided
   const actions = actionsOf(frame, reading.take)
-  const [strip, graph] = [graphView({ choose, isStrip: true }), graphView({ choose, heightPart: GRAPH_PART })]
+  const graph = graphView({ choose })
   const timeline = timelineOf(frame, hrefOf)
   const list = stepList(frame, { hrefOf })
   const isEnd = () => shown().step?.state !== 'succeeded' || !here.query.has('step')
@@ -63,11 +61,9 @@ export function open(place, frame) {
   function outputView(run) {
     const parts = shown()
     const { task } = parts
-    if (sight.fitsStrip) strip.show(run.tasks, task.name, here.query.get('task') === task.name)
     return h('div', { key: 'output', class: 'run' },
       list(run, selection(), { key: 'list', class: 'task-list' }),
       h('div', { key: 'middle', class: 'run-middle' },
-        sight.fitsStrip && h('div', { key: 'strip', class: 'graph is-strip', mount: strip.mount }),
         panel({
           run, ...parts, why: why?.name === task.name && why.state === task.state ? why : null,
           frame, actions, hrefOf, approval: approvals.view(task), output: pane.view,

@@ -33,6 +33,7 @@ _SAMPLES = {
     "ansi": "ansi=1",
     "as": "as=tar as=content",
     "blocks": "blocks=1",
+    "before": "grep=e&before=2",
     "branch": "branch=main branch=none",
     "by": "by=line",
     "by_activity": "by_activity=1",

@@ -172,7 +172,7 @@ async def test_graph_of_five_thousand_tasks_renders_only_some(page: Page) -> Non
 
 async def test_arrow_keys_follow_dependencies(page: Page) -> None:
     needs = {"build": [], "unit": ["build"], "docs": ["build"], "publish": ["unit", "docs"]}
-    await show_run(page, made_run(made_task(name, before) for name, before in needs.items()))
+    await show_run(page, made_run(made_task(name, before) for name, before in needs.items()), "graph")
     cell = page.locator(".cell")
     await cell.filter(has_text="build").focus()
     for key, name in [

@@ -4,12 +4,12 @@ import asyncio
 import json
 import re
 from pathlib import Path
-from typing import Any
 
 import pytest
 from playwright.async_api import Browser, Page, Route, expect
 
 from tests.support.console.accessibility import barriers_of
+from tests.support.console.log_viewer import line, pasted
 from tests.support.console.pages import PATIENCE_MS, Served, a_page
 from tests.support.e2e.processes import TOKEN, a_cluster, until
 
@@ -34,10 +34,6 @@ async def seen_numbers(page: Page) -> list[int]:
         while not (shown := await seen(page)) or any(str(number) != text for number, text in shown):
             await page.evaluate("() => new Promise(requestAnimationFrame)")
     return [number for number, _ in shown]
-
-
-def line(page: Page, number: int) -> Any:
-    return page.locator(f'.row[data-line="{number - 1}"]')
 
 
 #: Prints ten million lines within a second. The lines that the test inspects contain their numbers; the rest are empty.
@@ -111,20 +107,6 @@ async def test_the_download_has_the_exact_bytes(cluster: Served, browser: Browse
     assert (tmp_path / "raw").read_bytes() == b"a\x1b[31mb\r\n\xff\x00end"
     assert (await download.value).suggested_filename == "Raw-1.log"
     await context.close()
-
-
-async def pasted(page: Page) -> str:
-    """Return the clipboard's contents by pasting them into a temporary text area."""
-    await page.evaluate("""() => {
-      const field = document.createElement('textarea')
-      field.id = 'pasted'
-      document.body.append(field)
-      field.focus()
-    }""")
-    await page.keyboard.press("Control+V")
-    text = str(await page.locator("#pasted").input_value())
-    await page.evaluate("document.getElementById('pasted').remove()")
-    return text
 
 
 async def point(page: Page, number: int, right: int = 1) -> tuple[float, float]:

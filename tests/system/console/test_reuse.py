@@ -36,7 +36,7 @@ async def test_open_pages_show_the_log_and_origin_of_a_reused_task(cluster: Serv
         await expect(one.locator(".log .row .text")).to_have_text(lines)
     ended.touch()
     await expect(of_all.locator(".log .row .text")).to_have_text(["one", "two", "three", "built"])
-    await expect(page.locator(".cell[aria-current]")).to_have_attribute("aria-label", "api, reused")
+    await expect(page.locator(".task-list .is-chosen > a")).to_contain_text("reused")
     await expect(page.locator(".run-facts")).to_contain_text("1 task reused")
     assert not await barriers_of(page)
     await page.locator(".origin").get_by_role("link", name="CI#1").click()

@@ -52,13 +52,12 @@ async def test_one_click_on_a_run_shows_the_failing_line(cluster: Served, page: 
     await page.get_by_role("link", name="Wide#1").first.click()
     await expect(page.locator(".log .row").filter(has_text="boom: <i>3</i>")).to_be_in_viewport(ratio=0.9)
     await expect(page.get_by_role("region", name="Command")).to_have_text("echo part 0\necho part 1\necho part 2")
-    await expect(page.locator(".graph")).to_be_visible()
     for seen in (side(page).locator("[aria-current]"), page.locator(".log .row").last):
         await expect(seen).to_be_in_viewport(ratio=0.9)
     await expect(side(page).locator("[aria-current]")).to_have_text(re.compile(r"tests.*failed.*\ds"))
     assert await page.evaluate("[scrollY, document.documentElement.scrollHeight]") == [0, 800]
     box = await page.locator(".log").bounding_box()
-    assert box and box["width"] > 900 and box["height"] > 200
+    assert box and box["width"] > 900 and box["height"] > 400
     await page.get_by_role("button", name="Show all 10 lines").click()
     await expect(page.get_by_role("region", name="Command")).to_contain_text("echo 'boom: <i>3</i>'")
 
@@ -68,7 +67,7 @@ async def test_embedded_log_supports_search_and_line_links(cluster: Served, page
     await page.goto(f"/runs/{run['id']}?view=steps")  # the view's name in earlier releases
     task = page.get_by_role("region", name="unit", exact=True)
     await expect(task).to_contain_text("the command ended with exit code")
-    await expect(page.locator(".cell[aria-current]")).to_have_attribute("aria-label", "unit, failed")
+    await expect(side(page).locator(".is-chosen > a")).to_have_accessible_name(re.compile("^unit failed"))
     await expect(page).to_have_title("Release#1 failed · Pistage")
     await expect(task.get_by_role("link", name="Line 201")).to_be_in_viewport()
     await page.keyboard.press("Home")
@@ -146,7 +145,7 @@ async def test_states_change_without_a_reload(cluster: Served, page: Page) -> No
     running = await icon.get_attribute("href")
     await cluster.client.cancel_run(run["id"])  # as another user would
     await expect(heading).to_contain_text("cancelled")
-    await expect(page.locator(".cell").first).to_have_attribute("aria-label", "first, cancelled")
+    await expect(side(page).get_by_role("link", name="first cancelled")).to_be_visible()
     await expect(icon).not_to_have_attribute("href", running or "")
     await page.get_by_role("link", name="Runs", exact=True).click()
     await expect(icon).to_have_attribute("href", re.compile(r"/icon\.svg$"))
@@ -238,12 +237,12 @@ async def test_timeline_shows_phases_and_the_critical_path(page: Page) -> None:
     assert await barriers_of(page) == []
 
 
-async def test_graph_is_shown_above_the_log_only_if_it_is_small(page: Page) -> None:
+async def test_graph_has_a_tab_only_if_there_are_dependencies(page: Page) -> None:
     alone, pair = [made_task("a"), made_task("b")], [made_task("a"), made_task("b", ["a"])]
-    for tasks, on_top, tabs in ((alone, 0, 0), (pair, 1, 1), (tangled(200, 10, seed=3), 0, 1)):
+    for tasks, tabs in ((alone, 0), (pair, 1), (tangled(200, 10, seed=3), 1)):
         await show_run(page, made_run(tasks))
         await expect(side(page)).to_be_visible()
-        await expect(page.locator(".graph")).to_have_count(on_top)
+        await expect(page.locator(".graph")).to_have_count(0)
         await expect(page.get_by_role("link", name="Graph", exact=True)).to_have_count(tabs)
 
 
@@ -258,14 +257,15 @@ async def test_failed_matrix_opens_at_the_failed_job(page: Page) -> None:
     matrix = made_task("test", ["list"], "failed", attempts=[])
     await show_run(page, made_run([made_task("list"), matrix, made_task("report", ["test"]), *legs], "failed"))
     await expect(page.get_by_role("heading", name="test:2")).to_be_visible()
-    await expect(page.get_by_role("list", name="Tasks in the graph").get_by_role("listitem")).to_have_text(
-        ["list: succeeded", "test: 3/4, 1 failed; after list", "report: succeeded; after test"]
-    )
     names = side(page).locator(".entry > a > bdi")
     await expect(names).to_have_text(["list", "test", "test:0", "test:1", "test:2", "test:3", "report"])
     await names.nth(1).click()
     await expect(page.get_by_role("heading", name="test", exact=True)).to_be_visible()
-    await page.locator(".graph").get_by_role("button", name="test 3/4").click()
+    await open_view(page, "Graph")
+    await expect(page.get_by_role("list", name="Tasks in the graph").get_by_role("listitem")).to_have_text(
+        ["list: succeeded", "test: 3/4, 1 failed; after list", "report: succeeded; after test"]
+    )
+    await page.locator(".graph").get_by_role("button", name="test:2, failed").click()
     await expect(page.get_by_role("heading", name="test:2")).to_be_visible()
 
 

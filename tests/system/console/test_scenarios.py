@@ -44,10 +44,10 @@ async def test_new_user_goes_from_the_demo_to_retrying_a_failure(
     await expect(page.get_by_role("button", name="Start Demo")).to_be_in_viewport()
     await page.get_by_role("button", name="Start Demo").click()
 
-    graph = page.get_by_role("list", name="Tasks in the graph")
-    await expect(graph).to_contain_text("prepare: queued")
+    tasks = page.get_by_role("navigation", name="Tasks and steps")
+    await expect(tasks.get_by_role("link", name="prepare queued")).to_be_visible()
     await cluster.client.resume_agent(agent["id"])
-    await expect(graph).to_contain_text("report: succeeded")
+    await expect(tasks.get_by_role("link", name="report succeeded")).to_be_visible()
 
     await page.get_by_role("link", name="Edit and rerun").click()
     editor = page.get_by_role("textbox", name="Pipeline file")
@@ -59,7 +59,7 @@ async def test_new_user_goes_from_the_demo_to_retrying_a_failure(
     await page.get_by_role("button", name="Start", exact=True).click()
 
     await expect(page.get_by_role("heading", name="Demo#3")).to_contain_text("failed")
-    await expect(graph).to_contain_text("test: failed")
+    await expect(tasks.locator(".is-chosen > a")).to_have_accessible_name(re.compile("^test failed"))
     await expect(page.locator(".log .row").filter(has_text="assert 1 == 2")).to_be_in_viewport()
 
     await page.get_by_role("button", name="Retry failed tasks").click()

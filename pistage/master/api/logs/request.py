@@ -52,6 +52,7 @@ class LogRequestOptions(Frozen):
     includes_kept: bool = False
     pattern: LinePattern | None = None  # return only matching lines; `limit` counts matches
     has_hits: bool = False  # return only the line numbers of matches; `limit` caps how many are listed
+    before: int | None = None  # search only the lines below this number, and report the gaps among them
     has_controls: bool = False
     has_times: bool = False
     is_by_time: bool = False
@@ -102,6 +103,7 @@ def options_in(request: web.Request) -> LogRequestOptions:
         includes_kept="kept" not in query or http.is_set(request, "kept"),
         pattern=pattern_in(request),
         has_hits=http.is_set(request, "hits"),
+        before=http.number_in(request, "before", 0, least=1) if "before" in query else None,
         has_controls=http.is_set(request, "ansi"),
         has_times=http.is_set(request, "timestamps"),
         is_by_time=_one_of(request, "order", ["arrival", "time"], "arrival") == "time",
@@ -179,6 +181,8 @@ def _refuse_contradictions(options: LogRequestOptions) -> LogRequestOptions:
         options.form is not LogResponseFormat.JSON or options.pattern is None or options.is_by_time
     ):
         raise PistageError(Code.USAGE, "hits: needs grep=, a JSON Lines response, and no order=time")
+    if options.before is not None and (options.pattern is None or options.is_by_time or options.has_hits):
+        raise PistageError(Code.USAGE, "before: needs grep=, and neither hits= nor order=time")
     if options.is_by_time and options.is_followed:
         raise PistageError(Code.USAGE, "order=time cannot be combined with follow")
     return options

@@ -309,7 +309,9 @@ class LogResponse:
         """
         options, lines, search = self._options, LineSplitter(self._start.line), None
         if options.pattern is not None:
-            search = LineSearch(options.pattern, self._search_pool, self._files, self._selection, self._start)
+            search = LineSearch(
+                options.pattern, self._search_pool, self._files, self._selection, self._start, before=options.before
+            )
         # Lines sorted by time are matched one by one, since `LineSearch` finds them in the order of arrival.
         is_searched = search is not None and not options.is_by_time
         async with aclosing(self._batches()) as batches:
@@ -320,6 +322,8 @@ class LogResponse:
                     yield self._select(some if search is None or is_searched else await _filter_matching(search, some))
                     if not self._left:
                         return
+        if search is not None and search.is_at_limit:
+            return
         for line in await self._open_lines(search if search is not None and is_searched else lines):
             if search is None or await search.matches(line):
                 yield self._select([line])
@@ -372,13 +376,13 @@ class LogResponse:
         `found` can also contain markers for missing output. These markers are filtered by time only.
         """
         wanted: list[LineSpan | OutputPiece] = []
-        times = self._selection.query
+        times, before = self._selection.query, self._options.before or WITHOUT_LIMIT
         for one in found:
             if isinstance(one, OutputPiece):
                 # A gap caused by retention has the time of the deletion, so the time filter does not apply.
                 if times.includes_time(one.record.at) or (one.missing is not None and one.missing.reason == RETENTION):
                     wanted.append(one)
-            elif one.number >= self._first_line and times.includes_time(one.record.at):
+            elif self._first_line <= one.number < before and times.includes_time(one.record.at):
                 wanted.append(one)
                 self._left -= self._options.counts_lines
                 if not self._left:

@@ -59,7 +59,7 @@ class LogHandlers(Mutable, kw_only=False):
         Permission.VISITOR,
         By.LEADER,
         query="task step attempt stream kept since until ansi timestamps offset limit by order follow grep regex"
-        " ignore_case hits download",
+        " ignore_case hits before download",
         ignored="min_index",
         answers={200: {**TEXT, **BYTES, JSON_LINES: PrintedPiece | PrintedGap | PrintedLine, **EVENTS}, 204: None},
     )
@@ -68,8 +68,8 @@ class LogHandlers(Mutable, kw_only=False):
     `text/event-stream` for numbered events, and anything else for readable text, which supports &ansi= and
     &timestamps=. &offset= and &limit= count in the unit ?by=: `byte`, `piece` (chunk) or `line`. &order=time sorts by
     time, and &follow= continues until the run finishes. ?grep= selects the lines that contain a string, and supports
-    &regex= and &ignore_case=; &hits= returns only their line numbers, their count and the search progress. ?download=
-    returns raw bytes as a file, regardless of `Accept`.""")
+    &regex= and &ignore_case=; &hits= returns only their line numbers, their count and the search progress, and
+    &before= ends the search at a line number. ?download= returns raw bytes as a file, regardless of `Accept`.""")
     async def logs(self, request: web.Request) -> web.StreamResponse:
         options = options_in(request)
         if options.form is LogResponseFormat.EVENTS and last_event(request) == (http.LAST_EVENT, 0):

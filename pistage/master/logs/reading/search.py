@@ -184,7 +184,7 @@ class _OpenLine(Mutable, kw_only=False):
     is_match: bool = False
 
 
-_OrderedLine = tuple[tuple[int, int], LineSpan]
+_OrderedLine = tuple[tuple[int, int], LineSpan | OutputPiece]
 
 
 class LineSearch:
@@ -192,6 +192,8 @@ class LineSearch:
 
     To use it, pass the batches of log chunks from a `RecordWalk` to the method `found`, which yields the complete lines
     that match. Afterwards, check any lines that still lack a newline with `matches`.
+
+    With `before`, the search reads no log chunk that starts at or after that line, and also yields the gaps.
     """
 
     def __init__(
@@ -201,9 +203,12 @@ class LineSearch:
         files: OutputFiles,
         selection: StreamSelection,
         start: OutputPosition,
+        *,
+        before: int | None = None,
     ) -> None:
         self._pattern, self._searchers, self._files, self._selection = pattern, searchers, files, selection
-        self._start = start
+        self._start, self._before = start, before
+        self.is_at_limit = False  # the search stopped at `before`, and not at the end of the logs
         self._open_lines: dict[Key, _OpenLine] = {}
         self._held_bytes = 0
         self._part_bytes = _AT_ONCE_BYTES
@@ -233,12 +238,18 @@ class LineSearch:
 
     async def found(self, batches: AsyncIterator[PieceBatch]) -> AsyncGenerator[list[LineSpan | OutputPiece], None]:
         """Yield lists of matching lines, in the order in which their newlines arrived."""
-        async for batch in batches:
+        async for arrived in batches:
+            batch = arrived if self._before is None else [piece for piece in arrived if piece.lines < self._before]
+            self.is_at_limit = len(batch) < len(arrived)
+            if not batch:
+                return
             async with aclosing(self._found_in(batch)) as found:
                 async for lines in found:
                     yield [line for _, line in sorted(lines, key=lambda ordered: ordered[0])]
             last = batch[-1]
             self.number = last.lines + last.record.lines - (self._start.inner if last.skip else 0)
+            if self.is_at_limit:
+                return
 
     # --- batches ------------------------------------------------------------------------------------------------
 
@@ -309,6 +320,8 @@ class LineSearch:
             if found is None:
                 assert isinstance(step, OutputPiece), "only gaps are not searched"
                 matches += await self._end_at_gap(step)
+                if self._before is not None:
+                    matches.append(((step.number, 0), step))
             else:
                 assert isinstance(step, _Chunk)
                 matches += await self._join_lines(step, await found)
@@ -342,7 +355,7 @@ class LineSearch:
             return []
         newline = found.first
         self._extend(open_line, newline.piece.record, newline.place - chunk.place, found.before)
-        matches = [(line_newline.order, line) for line_newline, line in found.lines]
+        matches: list[_OrderedLine] = [(line_newline.order, line) for line_newline, line in found.lines]
         if await self._is_match(source, open_line):
             data = b"".join(open_line.held) if open_line.held is not None and open_line.length <= PART_BYTES else None
             matches.append((newline.order, newline.line(open_line.place, open_line.length, data)))

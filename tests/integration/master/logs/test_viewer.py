@@ -10,6 +10,10 @@ import pytest
 
 from pistage.master.api.logs import search_hits
 from pistage.master.api.logs.download import attachment
+from pistage.master.logs.reading import search
+from pistage.master.logs.reading.files import read_whole
+from pistage.master.logs.run_index import StreamKey
+from tests.support import nightly
 from tests.support.master import expected_logs
 from tests.support.master.logs.frames import JSON, a_run, frame, objects
 from tests.support.master.logs.selections import printed_runs, some_selection
@@ -54,6 +58,44 @@ async def test_search_hits_list_the_numbers_of_the_matching_lines(tmp_path: Path
             ]
             assert {one["kind"] for one in told[:-1]} <= {"hits"} and told[-1]["kind"] == "end"
             assert told[-1]["searched"] == told[-1]["total"]
+
+
+async def test_search_before_a_line_returns_only_earlier_matches_and_gaps(tmp_path: Path) -> None:
+    chance, gaps = random.Random(11), 0
+    async with printed_runs(tmp_path, expected_logs.some_frames(chance, 120)) as (api, [run], _):
+        for _ in range(nightly.seeds(6, 60)):
+            query = "&".join(f"{key}={value}" for key, value in some_selection(chance).items())
+            path = f"runs/{run.id}/logs?by=line&{query}"
+            everything = await objects(api, path)
+            total = max((one.get("line", 0) for one in everything), default=0) + 1
+            middle = chance.randint(1, total)
+            first = await objects(api, f"{path}&grep=a&before={middle}")
+            rest = await objects(api, f"{path}&grep=a&offset={middle}&before={total + 1}")
+            matches = await objects(api, f"{path}&grep=a")
+            assert [one for one in first if "line" in one] == [one for one in matches if one["line"] < middle]
+            assert [one for one in rest if "line" in one] == [one for one in matches if one["line"] >= middle]
+            expected = {one["number"] for one in everything if one["kind"] == "gap"}
+            assert {one["number"] for one in first + rest if one["kind"] == "gap"} == expected
+            gaps += len(expected)
+        for query in ("before=1", "grep=a&before=0", "grep=a&before=1&hits=1", "grep=a&before=1&order=time"):
+            status, refused = await api.call("GET", f"/api/v1/runs/{run.id}/logs?{query}", headers=JSON)
+            assert (status, refused["detail"][:7]) == (400, "before:")
+    assert gaps
+
+
+async def test_search_before_a_line_does_not_read_later_chunks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes = []
+
+    def read(directory: Path, key: StreamKey, place: int, size: int) -> bytes:
+        sizes.append(size)
+        return read_whole(directory, key, place, size)
+
+    monkeypatch.setattr(search, "read_whole", read)
+    async with a_run(tmp_path) as (api, agent, assign, run_id):
+        for number in range(20):
+            await frame(agent, assign, b"line\n" * 100, 500 * number)
+        assert await objects(api, f"runs/{run_id}/logs?by=line&grep=none&offset=500&before=650") == []
+    assert 750 <= sum(sizes) < 1500  # the range lies in two of the twenty chunks
 
 
 async def test_hits_beyond_the_limit_are_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

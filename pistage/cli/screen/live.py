@@ -14,7 +14,7 @@ from rich.table import Table
 from rich.text import Text
 
 from pistage.cli.screen import terminal
-from pistage.cli.screen.log_lines import gap_marker
+from pistage.cli.screen.log_lines import gap_marker, readable
 from pistage.cli.screen.progress import FINISHED_STATES, Row, format_state, format_waiting, shortened
 from pistage.cli.screen.stdio import STATE_COLOURS
 
@@ -85,7 +85,7 @@ class LiveScreen:
     def on_chunk(self, chunk: Chunk) -> None:
         """Add a chunk's complete lines to the log tail."""
         label, lines = self._lines.setdefault(chunk.origin, (self._progress.label(chunk), terminal.TerminalLines()))
-        for line in lines.feed(chunk.data):
+        for line in readable(lines.feed(chunk.data)):
             self._progress.tail.append(f"{label} | {line}")
 
     def on_gap(self, gap: Gap) -> None:

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
-from collections.abc import Callable, Iterator
-from typing import Any, assert_never
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final, assert_never
 
 from pistage.cli.screen import terminal
 from pistage.cli.screen.progress import RunProgress, shortened
 from pistage.client import Chunk, Gap, Line, Source
 
 LineSanitizer = Callable[[str], str]
+_COMMAND: Final = r"(?i)[ \t]*(?:::|##\[)(group|endgroup|error|warning|notice)(?: (.*?)::|::|\])"
+_SECTION: Final = r"section_(?:start|end):\d+:[\w.-]+(?:\[[^\]]*\])?"
 
 
 def print_object(value: dict[str, Any]) -> None:
@@ -25,10 +28,26 @@ def gap_marker(gap: Gap) -> str:
     return f"[{terminal.one_line(gap.text)}]"
 
 
+def readable(lines: Iterable[str]) -> Iterator[str]:
+    """Rewrite the group titles and annotations in sanitized lines for a person, and drop the other group markers."""
+    for line in lines:
+        if found := re.match(_COMMAND, line):
+            name, text = found[1].lower(), line[found.end() :]
+            values = dict(re.findall(r"(?:^|,) *(file|line|title)=([^,]+)", found[2] or ""))
+            place = ":".join(values[key] for key in ("file", "line") if key in values)
+            parts = [name.capitalize(), place, values.get("title"), text]
+            shown = {"group": f"> {text}", "endgroup": text}.get(name, ": ".join(filter(None, parts)))
+            if shown:
+                yield re.sub("%(0D|0A|25|3A|2C)", lambda code: chr(max(int(code[1], 16), ord(" "))), shown)
+        elif not re.fullmatch(_SECTION, line):
+            yield line
+
+
 class Printer:
     """Converts the log chunks or lines of one run into printable lines, optionally prefixed with time and task/step.
 
-    With `is_search`, a carriage return does not end a line, so that each match stays on one line.
+    With `is_search`, a carriage return does not end a line, so that each match stays on one line. With
+    `is_readable`, groups and annotations are rewritten by `readable`.
     """
 
     def __init__(
@@ -39,12 +58,14 @@ class Printer:
         has_times: bool = False,
         is_single: bool = False,
         is_search: bool = False,
+        is_readable: bool = False,
     ) -> None:
         self._progress = progress
         self._shown = shown
         self._has_times = has_times
         self._is_single = is_single
         self._is_search = is_search
+        self._rewrite: Callable[[Iterator[str]], Iterator[str]] = readable if is_readable else iter
         self._streams: dict[tuple[str, int, str, str], tuple[terminal.TerminalLines, Source]] = {}
 
     def lines(self, item: Chunk | Gap | Line) -> Iterator[str]:
@@ -69,7 +90,7 @@ class Printer:
             case _:
                 assert_never(item)
         head = self._head(item)
-        return (f"{head}{line}\n" for line in whole)
+        return (f"{head}{line}\n" for line in self._rewrite(whole))
 
     def rest(self) -> Iterator[str]:
         """Yield the last line of each log that did not end with a newline, formatted for printing.
@@ -77,7 +98,7 @@ class Printer:
         Call this when no more output will arrive.
         """
         for lines, last in self._streams.values():
-            for line in lines.end():
+            for line in self._rewrite(lines.end()):
                 yield f"{self._head(last)}{line}\n"
         self._streams.clear()
 

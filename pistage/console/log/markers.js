@@ -16,17 +16,17 @@ import { parse } from './ansi.js'
  * @property {string} [label] An annotation's severity, file and title.
  */
 
-/** An RE2 expression that matches at least every line for which `parseMarkers` returns a marker. */
+/** An RE2 expression that, ignoring case, matches every line for which `parseMarkers` returns a marker. */
 export const MARKER_PATTERN = String.raw`^[ \t]*(::|##\[)(group|endgroup|error)|section_(start|end):\d`
 
-const COMMAND = /^[ \t]*(?:::(group|endgroup|error|warning|notice)(?: (.*?))?::|##\[(group|endgroup|error|warning|notice)\])/
+const COMMAND = /^[ \t]*(?:::(group|endgroup|error|warning|notice)(?: (.*?))?::|##\[(group|endgroup|error|warning|notice)\])/i
 const SECTION = /section_(start|end):(\d{1,12}):([\w.-]{1,200})(?:\[([^\]\r]{0,200})\])?\r/g
 
 /** Return null for an ordinary line. @param {string} line @returns {MarkedLine?} */
 export function parseMarkers(line) {
   const found = COMMAND.exec(line)
   if (!found) return line.includes('section_') ? parseSections(line) : null
-  const [command, text] = [found[1] ?? found[3], decoded(line.slice(found[0].length))]
+  const [command, text] = [(found[1] ?? found[3]).toLowerCase(), decoded(line.slice(found[0].length))]
   if (command === 'group') return { markers: [{ kind: 'start', name: '', isCollapsed: true }], text: isBlank(text) ? 'Group' : text }
   if (command === 'endgroup') return { markers: [{ kind: 'end', name: '' }], text }
   return { markers: command === 'error' ? [{ kind: 'problem', name: '' }] : [], text, severity: command, label: labelOf(command, found[2] ?? '') }
@@ -55,7 +55,7 @@ function parseSections(line) {
 /** @param {string} severity @param {string} properties */
 function labelOf(severity, properties) {
   const pairs = properties.split(',').map((pair) => pair.trim().split('='))
-  const values = new Map(pairs.map(([name, ...value]) => [name, decoded(value.join('='), /%(25|0A|0D|3A|2C)/g)]))
+  const values = new Map(pairs.map(([name, ...value]) => [name.toLowerCase(), decoded(value.join('='), /%(25|0A|0D|3A|2C)/g)]))
   const place = values.get('file') && [values.get('file'), values.get('line')].filter(Boolean).join(':')
   return [severity[0].toUpperCase() + severity.slice(1), place, values.get('title')].filter(Boolean).map((part) => `${part}: `).join('')
 }

@@ -17,7 +17,7 @@ const ENTRY_SIZE_MAX = 1000 // characters of a line that is kept for display
 /**
  * @typedef {import('./groups.js').LineMarker} LineMarker
  * @typedef {{line: number, size: number, isFinal: boolean, rows: {gap?: string, text: string, at: string, isTooLong?: boolean}[]}} Entry
- * @typedef {(query: {offset: number, before: number, limit: number, grep: string, regex: boolean}) => AsyncIterable<unknown>} Search
+ * @typedef {(query: {offset: number, before: number, limit: number, grep: string, regex: boolean, ignore_case: boolean}) => AsyncIterable<unknown>} Search
  * @typedef {{first: number, end: number}} Lines The end is exclusive.
  */
 
@@ -99,7 +99,7 @@ export class Outline {
   async #fetch(first, end) {
     /** @type {Entry[]} */
     const entries = []
-    const items = this.#search({ grep: MARKER_PATTERN, regex: true, offset: first, before: end, limit: MATCHES_MAX })
+    const items = this.#search({ grep: MARKER_PATTERN, regex: true, ignore_case: true, offset: first, before: end, limit: MATCHES_MAX })
     for await (const entry of entriesOf(items, first)) entries.push(entry)
     const lines = entries.flatMap(({ rows }) => rows).filter(({ gap }) => gap === undefined)
     const isPartial = lines.length >= MATCHES_MAX || lines.at(-1)?.isTooLong

@@ -133,7 +133,7 @@ def some_lines(chance: Random) -> list[Line]:
             Line("end", text=chance.choice(["::endgroup::", "##[endgroup]\r"])): 5,
             Line("start", name, is_collapsed, f"\x1b[0Ksection_start:1:{name}{option}\r\x1b[0KT"): 4,
             Line("end", name, text=f"\x1b[0Ksection_end:2:{name}\r\x1b[0K"): 4,
-            Line("error", text=chance.choice(["::error::x", "::error file=a::x", "##[error]x"])): 1,
+            Line("error", text=chance.choice(["::error::x", "::error file=a::x", "##[error]x", "::ERROR::x"])): 1,
             Line("gap"): 0.3,
             Line("text", text=chance.choice(["echo ::group::x", "::groups::", "::warning::x", "section_end:2:a"])): 2,
         }
@@ -171,7 +171,7 @@ FOLD = """async (text) => {
   const { Folds } = await import('/console/log/folds.js')
   const total = lines.length
   const folds = new Folds(async function* ({ grep, offset, before, limit }) {
-    const pattern = new RegExp(grep)
+    const pattern = new RegExp(grep, 'i')
     for (let line = offset; line < before && limit; line += 1) {
       const [kind, , , text] = lines[line]
       if (kind === 'gap') yield { kind, text: 'missing' }

@@ -132,6 +132,7 @@ async def _print_lines(
         has_times=wanted.has_times,
         is_single=is_single,
         is_search=wanted.grep is not None,
+        is_readable=sys.stdout.isatty() and not wanted.is_raw and wanted.grep is None,
     )
     source: AsyncGenerator[Any, None]
     if wanted.counts_lines:

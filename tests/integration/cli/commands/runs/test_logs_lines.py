@@ -58,6 +58,24 @@ def test_terminal_gets_clean_lines_labeled_with_their_step(
     assert capsys.readouterr().out == "half line\nrest\n"
 
 
+def test_markers_are_readable_on_a_terminal_and_exact_in_a_pipe(
+    pistage: Pistage, shown: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    printed = (
+        "::group::Install\n::endgroup::\n\x1b[0Ksection_start:1:a[collapsed=true]\r\x1b[0KBuild\n"
+        "::error file=a%2Cb.py,line=3,title=E1::100%25%0Awrong%1B\n##[warning]old\necho ::group::x\n::notice::end"
+    )
+    master.printed.pieces = [Piece("a", "1", "stdout", printed.encode())]
+    assert pistage("logs", "demo#1/a/one") == 0
+    assert capsys.readouterr().out == printed
+    assert shown("logs", "demo#1/a/one") == 0
+    assert capsys.readouterr().out == (
+        "> Install\nBuild\nError: a,b.py:3: E1: 100% wrong%1B\nWarning: old\necho ::group::x\nNotice: end\n"
+    )
+    assert shown("logs", "demo#1/a/one", "--raw") == 0
+    assert capsys.readouterr().out == printed
+
+
 @pytest.mark.parametrize("argv", [[], ["-f"], ["--tail", "9"], ["--grep", "", "--timestamps"], ["--ansi"]])
 def test_escape_sequences_in_logs_never_reach_the_terminal(
     shown: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str], argv: list[str]

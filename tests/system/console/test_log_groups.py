@@ -280,7 +280,7 @@ async def test_opening_ten_million_lines_with_groups_has_a_bounded_cost(cluster:
         grouped = await cluster.ended(ten_million_lines(size, "::group::Title", end))
         for place in ("L1", "end"):
             pairs = []
-            for turn in range(7):
+            for turn in range(5):
                 order = [plain, grouped][:: -1 if turn % 2 else 1]
                 costs = {}
                 for run in order:

@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 from typing import Final, NotRequired, TypedDict
+from urllib.parse import unquote
 
 from markdown_it import MarkdownIt
 from markdown_it.token import Token
@@ -47,6 +48,8 @@ _IN_TEXT: Final = re.compile(
 #: An invisible character that keeps providers and bots from recognizing a mention, a reference or a command.
 _JOINER: Final = "\u2060"
 _REFERENCE: Final = re.compile(r"(@|[#!~%&$](?=\S)(?![#!~%&$])|[#!~%&$]$|GH-)", re.IGNORECASE)
+#: A link to an issue is a reference too, which providers record in that issue.
+_ISSUE_URL: Final = re.compile(r"/(issues|pulls?|merge_requests|work_items|epics|discussions)/+\+?\d", re.IGNORECASE)
 _ACTIVE_IN_CODE: Final = re.compile(r"((?<![A-Za-z0-9])@|^[^\S\n]*/(?=[\w-]+(?:\s|$)))", re.MULTILINE)
 _SYNTAX: Final = re.compile(r"[\\`*_\[\]<>&~|$#!{]|:(?=//)|(?<=www)\.", re.IGNORECASE)
 _STARTS_BLOCK: Final = re.compile(r"^(\d+(?=[.)])|(?=[-+=:]))")
@@ -246,8 +249,7 @@ def _span(node: MarkdownNode) -> str:
         case "br":
             return "\n"
         case "a":
-            url = re.sub(r"[@|\\<>`$]", lambda found: f"%{ord(found[0]):02X}", node["href"]).replace("&", "&amp;")
-            return f"[{_span(text_in(node))}](<{url}>)"
+            return _link_span(text_in(node), node["href"])
         case "code":
             if "|" in (code := text_in(node)) or not code.strip():  # parsers disagree on `|` in code in tables
                 return _span(code)
@@ -256,6 +258,13 @@ def _span(node: MarkdownNode) -> str:
         case emphasis:
             before, text, after = (inner := _inline(node["children"])).partition(inner.strip() or "\0")
             return f"{before}{_MARKERS[emphasis]}{text}{_MARKERS[emphasis]}{after}" if text else inner
+
+
+def _link_span(label: str, href: str) -> str:
+    url = re.sub(r"[@|\\<>`$]", lambda found: f"%{ord(found[0]):02X}", href)
+    if _ISSUE_URL.search(unquote(href)):
+        return f"`{url}`" if label == href else f"{_span(label)} (`{url}`)"
+    return f"[{_span(label)}](<{url.replace('&', '&amp;')}>)"
 
 
 def _inert_code(code: str) -> str:

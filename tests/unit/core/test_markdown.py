@@ -129,3 +129,8 @@ def test_an_image_becomes_a_link_and_an_unsafe_link_becomes_text() -> None:
 def test_the_tree_of_a_small_document_is_small(text: str) -> None:
     assert len(json.dumps(parse_markdown(text))) < 400_000
     assert len(inert_markdown(text)) < 400_000
+
+
+def test_links_to_issues_become_code() -> None:
+    text = "https://git/a/b/pull/1 and [this](https://git/a/b/%69ssues/2)"
+    assert inert_markdown(text) == "`https://git/a/b/pull/1` and this (`https://git/a/b/%69ssues/2`)"

@@ -104,9 +104,9 @@ class CommentPoster:
         """Make the oldest own comment match `comment`, or create it, and delete duplicates."""
         if (at_forge := await self._remotes.at_forge(repository)) is None:
             return
+        listed = await at_forge.fetch_own_comments(number := comment.pull_request.number)
         marker, body = await self._render(repository, comment)
-        number = comment.pull_request.number
-        own = [one for one in await at_forge.fetch_own_comments(number) if one.body.startswith(marker)]
+        own = [one for one in listed if one.body.startswith(marker)]
         await self._replica.confirm_leadership()  # a deposed leader may not know of a newer head
         if own and own[0].body.split() != body.split():  # providers normalize white space
             await at_forge.post_comment(number, body, own[0].id)

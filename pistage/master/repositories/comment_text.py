@@ -136,7 +136,8 @@ def _coverage_item(coverage: TaskCoverage, base: str) -> str:
 def _summary_block(summary: StepSummary, bytes_max: int) -> str:
     """Quote a summary, shortening its source until the result fits."""
     title = f"**Summary of** {_code(summary['task'])}{' (from an earlier run)' * summary['is_reused']}"
-    source, is_cut = summary["markdown"], summary["is_truncated"]
+    source = summary["markdown"][: max(0, bytes_max)]
+    is_cut = summary["is_truncated"] or source != summary["markdown"]
     while True:
         quoted = "> " + inert_markdown(source).replace("\n", "\n> ")
         block = "\n\n".join([title, quoted, *[_MORE] * is_cut])

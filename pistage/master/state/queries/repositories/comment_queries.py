@@ -35,7 +35,7 @@ SELECT number, reason, git_ref, git_commit, is_untrusted, finished_at,
           AND (is_protected OR +deployment.state != 'skipped')) AS is_deploying
 FROM run WHERE id = ?
 """
-_WARNINGS: Final = f"SELECT {run_queries.WARNINGS} FROM run WHERE id = ?"
+_WARNINGS: Final = f"SELECT COALESCE((SELECT {run_queries.WARNINGS} FROM run WHERE id = ?), '[]')"
 # A retry may be of an old commit, and then says nothing about the branch as it is.
 _OF_BASE: Final = f"""{head_queries.CHECKED_RUN} WHERE id IN (
   SELECT id FROM run INDEXED BY run_by_file WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file = ?4

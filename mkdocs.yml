@@ -54,6 +54,7 @@ nav:
           - guides/result-reuse.md
           - guides/test-reports.md
           - guides/problems.md
+          - guides/summaries.md
           - guides/test-splitting.md
           - guides/secrets.md
           - guides/identity-tokens.md

@@ -3,7 +3,8 @@
  * Container engines do not store the output of an exec. So each stream is written to a file in the container (the
  * "spool"), and then to the exec's own stream, which the agent reads. When the command has exited and its output up
  * to that point has been consumed, a trailer is written to both streams. It holds the nonce, the exit code, whether
- * an OOM kill occurred in the meantime, and the resource usage. Later output from leftover processes is discarded.
+ * an OOM kill occurred in the meantime, whether the summary is blank, and the resource usage. Later output from
+ * leftover processes is discarded.
  *
  * In a pod, the command is detached: there are no exec streams, and the files are the only copy of the output. So
  * the trailer is written only if the files are complete, and never for a command that exited because its pod ended.
@@ -121,9 +122,23 @@ static int has_ended(int signals, pid_t command, struct stream streams[2], int *
     return has_ended;
 }
 
+/* Return ":blank" if the command has a $PISTAGE_SUMMARY that is missing or empty. The agent then need not read it. */
+static const char *summary_text(void) {
+    for (char **one = environ; *one; one++) {
+        if (!begins_with(*one, "PISTAGE_SUMMARY=")) continue;
+        char byte;
+        int file = open(*one + 16, O_RDONLY | O_NONBLOCK | O_NOFOLLOW | O_CLOEXEC);
+        int is_blank = file == -ENOENT || (file >= 0 && !read(file, &byte, 1));
+        close_once(&file);
+        return is_blank ? ":blank" : "";
+    }
+    return "";
+}
+
 static void note_end(const char *nonce, int code, int is_for_memory, struct stream streams[2]) {
     char digits[12];
-    JOIN(trailer, "\1", nonce, ":", digits_of(code, digits), is_for_memory ? ":oom" : "", usage_text(), "\n");
+    JOIN(trailer, "\1", nonce, ":", digits_of(code, digits), is_for_memory ? ":oom" : "", summary_text(), usage_text(),
+         "\n");
     for (int at = 0; at < 2; at++)
         if (streams[at].from >= 0) streams[at].left = bytes_waiting(streams[at].from);
 }

@@ -312,6 +312,10 @@ class Client(
         """Fetch the failed tests and the annotations of a run, errors first."""
         return cast("RunProblems", await self._get(f"{_run_path(run)}/problems"))
 
+    async def fetch_summaries(self, run: str, *, cursor: str | None = None) -> Page:
+        """Fetch one page of the Markdown that a run's tasks wrote to $PISTAGE_SUMMARY."""
+        return await self._page(f"{_run_path(run)}/summaries", {"cursor": cursor})
+
     async def save_artifact(self, run: str, task: str, name: str, into: Path) -> SavedArtifact:
         """Download an artifact into the directory `into`, never writing outside it. Resumes after connection errors."""
         from pistage.client import artifacts

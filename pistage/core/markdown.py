@@ -34,8 +34,8 @@ _MARKERS: Final = {"strong": "**", "em": "*", "s": "~~"}
 #: Providers render some languages, such as `mermaid` and `suggestion`, so only these are passed on.
 _LANGUAGES: Final = frozenset({"console", "diff", "go", "hcl", "js", "json", "python", "sh", "sql", "text", "yaml"})
 # Short rows are padded and link references are copied, so both could make the tree quadratic in the size of the text.
-_CELLS_MAX: Final = 100_000
-_LINK_CHARS_MAX: Final = 256 * 1024
+_CELLS_PER_CHAR_MAX: Final = 1
+_URL_CHARS_PER_CHAR_MAX: Final = 12  # a character takes up to four percent-encoded bytes
 _DELIMITER_ROW: Final = re.compile(r"^[-|:> \t]+$", re.MULTILINE)
 _SAFE_URL: Final = re.compile(r"(https?://|mailto:)[!-~]+", re.IGNORECASE | re.ASCII)
 _CONTROL: Final = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
@@ -64,9 +64,9 @@ def parse_markdown(text: str) -> list[MarkdownNode]:
     text = _CONTROL.sub("\ufffd", re.sub(r"\r\n?", "\n", text))
     columns = max((row.count("|") for row in _DELIMITER_ROW.findall(text)), default=0)
     parser = MarkdownIt("commonmark", {"html": False}).enable("strikethrough").disable("text_join")
-    if columns * text.count("\n") <= _CELLS_MAX:
+    if columns * text.count("\n") <= _CELLS_PER_CHAR_MAX * len(text):
         parser.enable("table")
-    builder = _TreeBuilder(parser)
+    builder = _TreeBuilder(parser, _URL_CHARS_PER_CHAR_MAX * len(text))
     builder.add(parser.parse(text))
     return builder.open[0]["children"]
 
@@ -76,6 +76,7 @@ def inert_markdown(text: str) -> str:
 
     The result has no HTML, image, mention, issue reference or slash command. It closes every block that it opens, so
     text may follow after a blank line. Escapes make it longer than `text`, and cutting it voids these promises.
+    Parsing 64 KiB of hostile text can take seconds, so a server calls this on a thread.
     """
     return _blocks(parse_markdown(text))
 
@@ -95,11 +96,11 @@ def elements_in(nodes: Sequence[MarkdownNode]) -> list[MarkdownElement]:
 class _TreeBuilder:
     """Turns markdown-it's tokens into a tree. An element that is not allowed is replaced with its content."""
 
-    def __init__(self, parser: MarkdownIt) -> None:
+    def __init__(self, parser: MarkdownIt, url_chars_max: int) -> None:
         self.open = [MarkdownElement(tag="", children=[])]
         self._parser = parser
         self._inline: list[str] = []  # the tags of the open emphases and links
-        self._link_chars = 0
+        self._url_chars_left = url_chars_max
 
     def add(self, tokens: Sequence[Token]) -> None:
         for token in tokens:
@@ -169,8 +170,8 @@ class _TreeBuilder:
         yield from filter(None, [text[done:]])
 
     def _link(self, url: str, text: str) -> MarkdownNode:
-        self._link_chars += len(url)
-        if self._link_chars > _LINK_CHARS_MAX or not _SAFE_URL.fullmatch(url):
+        self._url_chars_left -= len(url)
+        if self._url_chars_left < 0 or not _SAFE_URL.fullmatch(url):
             return text
         return MarkdownElement(tag="a", children=[text.strip() or url], href=url)
 
@@ -256,8 +257,16 @@ def _span(node: MarkdownNode) -> str:
             ticks, space = _backticks_around(code, 1), " " * ("`" in code or code != code.strip())
             return f"{ticks}{space}{_inert_code(code)}{space}{ticks}"
         case emphasis:
-            before, text, after = (inner := _inline(node["children"])).partition(inner.strip() or "\0")
-            return f"{before}{_MARKERS[emphasis]}{text}{_MARKERS[emphasis]}{after}" if text else inner
+            return _emphasized(_inline(node["children"]), _MARKERS[emphasis])
+
+
+def _emphasized(inner: str, marker: str) -> str:
+    """Put markers around `inner`. They do not count next to whitespace, and only sometimes next to punctuation."""
+    if not inner.strip():
+        return inner
+    before, text, after = inner.partition(inner.strip())
+    first, last = ("" if edge.isalnum() else _JOINER for edge in (text[0], text[-1]))
+    return f"{before}{marker}{first}{text}{last}{marker}{after}"
 
 
 def _link_span(label: str, href: str) -> str:

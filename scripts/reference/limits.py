@@ -29,7 +29,7 @@ _LIMITS: Final = {
     "Runs": {
         "Tasks and matrix jobs of a run": "{RUN_TASKS_MAX}",
         "Size of a run that [history compaction](../operations/retention.md#history-compaction) accepts": (
-            "{COMPACTED_BYTES_MAX} of definitions, outputs, test reports and events, or about 20,000 steps"
+            "{COMPACTED_BYTES_MAX} of definitions, outputs, summaries, test reports and events, or about 20,000 steps"
         ),
         "Task timeout": "{TASK_TIMEOUT_MAX_S}",
         "Retries of a task": "{RETRY_MAX}",
@@ -39,6 +39,7 @@ _LIMITS: Final = {
         "Artifacts of a task": "{ARTIFACTS_MAX}, with {ARTIFACT_PATTERNS_MAX} paths each",
         "Files in an artifact or a cache": "{BUNDLE_FILES_MAX}",
         "Matching `reuse.paths` or `paths` with wildcards or `!`": "{REUSE_MATCHES_MAX} files times patterns per run",
+        "[Summaries](../guides/summaries.md)": "{SUMMARY_BYTES_MAX} for a task, {RUN_SUMMARIES_BYTES_MAX} for a run",
         "Test report files of an attempt": "{REPORT_FILES_MAX} files, {REPORT_FILES_BYTES_MAX}",
         "A task with `split`": "{SPLIT_JOBS_MAX} jobs, {SPLIT_FILES_MAX} files, {LATE_VALUES_BYTES_MAX} of their names",
         "Pause on failure": "{HOLD_MAX_S}",

@@ -9,6 +9,7 @@ import json
 from typing import Any, assert_never
 
 from pistage.agent.attempt import results
+from pistage.agent.attempt.summaries import masked_markdown
 from pistage.agent.logs.masking import Masks
 from pistage.core import attempt_events as events
 from pistage.core import limits
@@ -40,6 +41,7 @@ def masked(event: AttemptEvent, masks: Masks) -> AttemptEvent:  # noqa: PLR0911 
                 reports=reports,
                 notes=_notes(event.notes, masks),
                 share=_share(event.share, masks),
+                summary=event.summary and masked_markdown(event.summary, masks),
             )
         case events.StepStarted():
             return replace(event, note=masks.in_text(event.note))

@@ -29,6 +29,7 @@ from pistage.agent.attempt.shells import AttemptShells
 from pistage.agent.attempt.step import StepRunner
 from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.attempt.step_tree import AttemptWalk
+from pistage.agent.attempt.summaries import attempt_summary
 from pistage.agent.attempt.warnings import AttemptWarnings
 from pistage.agent.attempt.workspace_files import WorkspaceFiles
 from pistage.agent.checkout.checkouts import Checkouts
@@ -304,6 +305,7 @@ class Runner:
                     outputs=outputs,
                     reports=reports,
                     share=self._reports.of_share,
+                    summary=attempt_summary(self._entry),
                     notes=self._remarks.of_run(),
                     observed=await self._inputs.end() if result.state is State.SUCCEEDED else None,
                     is_returned=result.failure in self._returns and not self._steps.has_begun(self._assign.task.body),
@@ -426,7 +428,7 @@ class Runner:
         if isinstance(event, StepStarted | Finished):
             event = replace(event, phases=self._phases.take(self._accepted_at()))
         if isinstance(event, Finished) and self._added.has_overflowed:  # the steps' text cannot be masked
-            event = replace(event, outputs="", reports="", share=None)
+            event = replace(event, summary=None, outputs="", reports="", share=None)
         event = masked(event, self._masks)
         self._entry.add_event(event)
         self._publish(event)

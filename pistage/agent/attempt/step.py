@@ -25,6 +25,7 @@ from pistage.agent.attempt.shares import share_variables, watching_runner
 from pistage.agent.attempt.shells import AttemptShells
 from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.attempt.step_logs import StepOutput
+from pistage.agent.attempt.summaries import collect_summary
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.masking import Masks
 from pistage.agent.logs.outbox import Outbox, OutputRefusedError, StreamKey
@@ -97,6 +98,7 @@ class StepRunner:
         self._outputs: dict[str, StepOutput] = {}
         self._builds: dict[str, PreparedBuild] = {}  # by step id, while the step runs
         self._usage: dict[str, StepUsage] = {}
+        self._without_summary: set[str] = set()  # steps whose last command is known to have left none
         self._failures: list[tuple[Step, Result]] = []
         self._started = {event.step: event for event in entry.events if isinstance(event, StepStarted)}
         self._resumed = frozenset(self._started)
@@ -263,12 +265,15 @@ class StepRunner:
         return result if hint in result.reason else replace(result, reason=f"{result.reason}; {hint}")
 
     async def _with_outputs(self, step: Step, result: Result) -> Result:
-        """Collect the outputs and environment variables that a finished step wrote. Return the step's result.
+        """Collect the summary, outputs and environment variables that a finished step wrote. Return the step's result.
 
         The returned result is `result`, except that a success becomes a failure if a collected value is invalid.
         """
         if result.state is State.LOST:
             return result
+        may_have_summary = step.id in self._started and step.id not in self._without_summary and step.build is None
+        if may_have_summary and not self._added.has_overflowed:
+            await collect_summary(self._entry, self._executor, step, self.masks)
         try:
             await self._outputs_left.collect(step)
             await self._variables.collect(step, self._added.base)
@@ -520,6 +525,7 @@ class StepRunner:
             # restart.
             is_resumed=step.id in self._resumed and self.holds.last_of(step) is None,
             variables_of=variables_of,
+            summary_of=step.id,
         )
         return with_client(self._assign.task, command)
 
@@ -562,6 +568,7 @@ class StepRunner:
 
     async def _run(self, step: Step, command: StepCommand, output: StepOutput, bounds: StopConditions) -> Exit:
         output.begin_part()
+        self._without_summary.discard(step.id)
         # Reattach to a command of an earlier agent process even after a stop, to signal it and read its log.
         is_running = step.id in self._resumed and output.commands < self._commands_of(step)
         began, loop = asyncio.get_running_loop().time(), asyncio.get_running_loop()
@@ -590,6 +597,8 @@ class StepRunner:
         self._annotations[step.id].save()
         if isinstance(last := ended.result(), Exit) and last.usage is not None:
             self._usage[step.id] = last.usage.together_with(self._usage.get(step.id))
+        if isinstance(last, Exit) and not last.may_have_summary:
+            self._without_summary.add(step.id)
         match outcome:
             case Exit():
                 return outcome

@@ -33,6 +33,8 @@ _PIECE_BYTES_MIN = 4  # shorter fragments reveal almost nothing and match ordina
 _COLOURS = re.compile(rb"(\x1b(?:\[[0-9;:]{0,40}[mK]|\(B)(?:\x1b(?:\[[0-9;:]{0,40}[mK]|\(B))*)")
 _COLOURS_BYTES_MAX = 256  # a longer run of sequences ends a match, which bounds the withheld bytes
 _BEGUN_COLOUR = re.compile(rb"\x1b(?:\[[0-9;:]{0,40}|\()?\Z")
+#: Line breaks with their indentation, and backslashes. Rendered Markdown shows neither.
+_WRAPPING = re.compile(rb"((?:(?<![ \t])[ \t]*[\r\n][ \t\r\n]*|\\)+)")
 
 _Span = tuple[int, int]
 
@@ -82,6 +84,14 @@ class Masks:
         plain = to_plain_text(masked)
         return self._in_sentence(plain, is_cut=False) if plain != masked and self.secret_in(plain) else masked
 
+    def across_lines(self, text: str) -> str:
+        """Mask the secrets in `text` that are interrupted by line breaks or backslashes."""
+        if not self:
+            return text
+        pieces = _WRAPPING.split(data := text.encode(errors="replace"))
+        spans, _ = self._find_across(pieces, is_last=True)
+        return _replaced(data, spans).decode(errors="replace")
+
     def secret_in(self, text: str) -> str | None:
         """Return a secret that appears in `text`, in any encoding or in part, or None.
 
@@ -113,14 +123,18 @@ class Masks:
         pieces = _COLOURS.split(whole)  # alternating text and color sequences
         if max(map(len, pieces[1::2]), default=0) > _COLOURS_BYTES_MAX:
             pieces = _with_long_rows_as_text(pieces)
-        plain_ends, colour_bytes = list(accumulate(map(len, pieces[::2]))), [0, *accumulate(map(len, pieces[1::2]))]
+        spans, end = self._find_across(pieces, is_last=is_last)
+        return _replaced(text[:end], spans, keeps_colours=True), text[end:]
+
+    def _find_across(self, pieces: list[bytes], *, is_last: bool) -> tuple[list[_Span], int]:
+        """Like `_find` for the joined `pieces`, but ignore every second piece when matching."""
+        plain_ends, ignored_bytes = list(accumulate(map(len, pieces[::2]))), [0, *accumulate(map(len, pieces[1::2]))]
 
         def place(plain_at: int) -> int:
-            return plain_at + colour_bytes[min(bisect_right(plain_ends, plain_at), len(colour_bytes) - 1)]
+            return plain_at + ignored_bytes[min(bisect_right(plain_ends, plain_at), len(ignored_bytes) - 1)]
 
         spans, end = self._find(b"".join(pieces[::2]), is_last=is_last)
-        spans = [(place(start), place(stop - 1) + 1) for start, stop in spans]
-        return _replaced(text[: place(end)], spans, keeps_colours=True), text[place(end) :]
+        return [(place(start), place(stop - 1) + 1) for start, stop in spans], place(end)
 
     def _find(self, text: bytes, *, is_last: bool) -> tuple[list[_Span], int]:
         """Find the secrets in a chunk of output.

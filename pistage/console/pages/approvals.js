@@ -10,7 +10,7 @@ import { watched } from '../watched.js'
 /** @typedef {import('../run/approvals.js').Waiting} Waiting */
 
 const SHOWN_MAX = 200
-const WITH_CHANGES_MAX = 10 // further cards show their commits only in the dialog
+const WITH_CHANGES_MAX = 10 // further cards show their commits and summaries only in the dialog
 
 /** @param {unknown} place @param {import('../run/approvals.js').Frame} frame */
 export function open(place, frame) {

@@ -17,6 +17,7 @@ import { debuggedText } from './holds.js'
 import { parametersOf, stepsOf } from './plan.js'
 import { problemsOf } from './problems.js'
 import { reportsOf } from './reports.js'
+import { summariesOf } from './summaries.js'
 import { sentence } from './words.js'
 
 const SMALL = 100 // tasks: what a larger run left is fetched once it is over
@@ -28,6 +29,7 @@ export function aboutOf(frame, hrefOf) {
   const artifacts = artifactsOf(frame)
   const reports = reportsOf(frame, hrefOf)
   const problems = problemsOf(frame, hrefOf)
+  const summaries = summariesOf(frame)
   const opened = new Set() // names of tasks whose plan is shown, and null for the plan itself
 
   const miss = (error) => {
@@ -51,6 +53,7 @@ export function aboutOf(frame, hrefOf) {
     artifacts.load(run).catch(miss)
     reports.load(run).catch(miss)
     problems.load(run).catch(miss)
+    summaries.load(run).catch(miss)
   }
   const toggle = (name) => ({ target }) => {
     opened[target.open ? 'add' : 'delete'](name)
@@ -70,7 +73,7 @@ export function aboutOf(frame, hrefOf) {
       may('viewer') && h('details', { key: 'plan', class: 'sheet', open: opened.has(null), on: { toggle: toggle(null) } }, h('summary', {}, 'Plan'),
         opened.has(null) && once(`/runs/${run.id}/plan`, ({ plan }) => planView(run, plan, opened, toggle))))
   }
-  const views = (run) => [problems.tab(), reports.tab(run), artifacts.tab(), {
+  const views = (run) => [problems.tab(), summaries.tab(), reports.tab(run), artifacts.tab(), {
     name: 'details', word: 'Details', mark: run.notes.length > 0 && badge(run.notes.length === 1 ? '1 note' : `${run.notes.length} notes`), view: details,
   }]
   return { load, views }

@@ -16,6 +16,7 @@ import { face } from './git.js'
 import { debuggedText } from './holds.js'
 import { nameOf } from './name.js'
 import { personOf } from './starter.js'
+import { neededSummaries } from './summaries.js'
 import { sentence } from './words.js'
 
 /**
@@ -114,6 +115,7 @@ export function approvalCard(one, frame, changed, { hasChanges = true } = {}) {
       ['Inputs', labels(Object.keys(one.schema?.properties ?? {}))],
       ['Expires', [time(one.until), ` (${ago(one.until)})`]],
     ]),
+    hasChanges && neededSummaries(one, frame.draw),
     hasChanges && one.environment && changesOf(one, frame.draw),
     one.may_approve
       ? h('p', { class: 'actions' }, button('Approve', false), button('Reject', true))
@@ -154,6 +156,7 @@ function decide(one, isRejected, frame, changed) {
   const word = isRejected ? 'Reject' : 'Approve'
   dialog.open(inText`${word} ${one.task} of ${one.name}#${one.number}`, () => h('form', { class: 'fields', on: { submit } },
     one.message && h('p', {}, h('bdi', {}, one.message)),
+    neededSummaries(one, frame.draw),
     one.environment && changesOf(one, frame.draw),
     inputForm({ fields, values, change }),
     h('label', {}, 'Comment', h('input', { name: 'comment', maxlength: COMMENT_CHARS_MAX, autocomplete: 'off' })),

@@ -33,7 +33,7 @@ trap : INT TERM
 """
 # GitHub's runners have sudo and a non-interactive apt. Official images run as root and have neither.
 _BEFORE_GITHUB: Final = r"""
-export GITHUB_WORKSPACE="$pistage_workspace" RUNNER_TEMP="${TMPDIR:-/tmp}" GITHUB_STEP_SUMMARY="$pistage_files/summary"
+export GITHUB_WORKSPACE="$pistage_workspace" RUNNER_TEMP="${TMPDIR:-/tmp}" GITHUB_STEP_SUMMARY="$PISTAGE_SUMMARY"
 export GITHUB_ENV="$pistage_files/env" GITHUB_OUTPUT="$pistage_files/output" GITHUB_PATH="$pistage_files/path"
 case $(uname -m) in aarch64) export RUNNER_ARCH=ARM64 ;; *) export RUNNER_ARCH=X64 ;; esac
 touch "$GITHUB_ENV" "$GITHUB_OUTPUT" "$GITHUB_PATH" "$GITHUB_STEP_SUMMARY"
@@ -86,7 +86,6 @@ if [ -s "$GITHUB_PATH" ]; then
   done <"$GITHUB_PATH"
   printf '%s\n' "$pistage_path" >"$PISTAGE_ENV/PATH"
 fi
-cat "$GITHUB_STEP_SUMMARY"
 """
 _BEFORE: Final = {Compat.GITHUB: _BEFORE_GITHUB, Compat.GITLAB: 'export CI_PROJECT_DIR="$pistage_workspace"\n'}
 #: The variables that have the same value in every run of a task.

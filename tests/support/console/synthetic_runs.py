@@ -88,6 +88,7 @@ async def show_run(page: Page, run: dict[str, Any], view: str = "", *, reports: 
     """Open the page of a synthetic run, by mocking the API responses in the browser."""
     answers = {"why": {"tasks": []}, "plan": {"plan": {"tasks": []}}, "source": {"with": {}}}
     answers |= {"artifacts": {"items": [], "next": None}, "tests": {"items": list(reports)}}
+    answers["summaries"] = {"items": [], "next": None}
     texts = {name: json.dumps(answer) for name, answer in answers.items()} | {"": json.dumps(run), "logs": ""}
 
     async def answer(route: Route) -> None:

@@ -32,7 +32,7 @@ tasks:
     reuse: {paths: [src], for: forever}
     outputs: [version]
     artifacts: {program: out}
-    run: mkdir out; echo 1 >out/version; echo 1.0 >"$PISTAGE_OUTPUTS/version"; echo built
+    run: mkdir out; echo 1 >out/version; echo 1.0 >"$PISTAGE_OUTPUTS/version"; echo built | tee "$PISTAGE_SUMMARY"
   docs: {paths: [docs], run: ls docs}
   test:
     needs: build

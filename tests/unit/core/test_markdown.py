@@ -78,6 +78,7 @@ def test_generated_documents_become_inert_and_keep_their_text(seed: int) -> None
         "<!-- never closed",
         "`a`<b>`<img src=x>`",
         "~~~~nested~~ twice~~",
+        "&~~:~~`a|b`",
         "x ~~a<br>~~<b>~~b~~",
         "[`]: x`](http://h)",
         "-\n  -\n    -",
@@ -126,9 +127,9 @@ def test_an_image_becomes_a_link_and_an_unsafe_link_becomes_text() -> None:
     ],
     ids=["short rows", "references", "emphasis", "quotes"],
 )
-def test_the_tree_of_a_small_document_is_small(text: str) -> None:
-    assert len(json.dumps(parse_markdown(text))) < 400_000
-    assert len(inert_markdown(text)) < 400_000
+def test_the_tree_is_proportional_to_the_text(text: str) -> None:
+    assert len(json.dumps(parse_markdown(text))) < 50 * len(text)
+    assert len(inert_markdown(text)) < 50 * len(text)
 
 
 def test_links_to_issues_become_code() -> None:

@@ -137,6 +137,7 @@ class StepCommand(Frozen, not_compared="launch"):
     outputs: Path | None = None  # sandbox only: the directory mounted as PISTAGE_OUTPUTS
     variables_of: str = ""  # id of the step whose directory is PISTAGE_ENV, or ""
     variables: Path | None = None  # sandbox only: the directory mounted as PISTAGE_ENV
+    summary_of: str = ""  # id of the step whose file is PISTAGE_SUMMARY, or ""
     launch: LaunchGate = field(default_factory=LaunchGate)
 
 
@@ -152,7 +153,7 @@ def script_argv(script: str) -> list[str]:
     return ["/bin/sh", "-ec", f'__script="{joined}"; set --; eval "$__script"', "/bin/sh", *pieces]
 
 
-class Exit(Frozen, not_compared="usage"):
+class Exit(Frozen, not_compared="usage may_have_summary"):
     """The exit status of a command: its exit code, or 128 + n if signal n killed it.
 
     `is_oom` means that the kernel killed one of its processes for exceeding the memory limit, which may not be the only
@@ -162,6 +163,7 @@ class Exit(Frozen, not_compared="usage"):
     code: int
     is_oom: bool = False
     usage: StepUsage | None = None
+    may_have_summary: bool = True  # False if the runtime already knows that $PISTAGE_SUMMARY is empty
 
 
 class Provisions(Frozen):
@@ -359,6 +361,12 @@ class Executor(Protocol):
         A step exports a variable by writing a file to its $PISTAGE_ENV directory. The limits and errors are the same as
         for the `outputs` method. The agent calls this method only if the task's steps export variables
         (`hands_on_variables`).
+        """
+
+    async def summary(self, step: Step, bytes_max: int) -> bytes:
+        """Return the first `bytes_max` bytes of the step's $PISTAGE_SUMMARY, or b"" if that is not a regular file.
+
+        Call this after the step's commands have exited, and before `retire`. Raises ExecutionError on failure.
         """
 
     async def workspace(self) -> FileTree:

@@ -1,4 +1,4 @@
-"""Safely reads the files in PISTAGE_OUTPUTS and PISTAGE_ENV from a directory or a tar archive.
+"""Safely reads the files in PISTAGE_OUTPUTS, PISTAGE_ENV and PISTAGE_SUMMARY from a directory or a tar archive.
 
 Steps write these files, so they are untrusted: they may be links, devices, or larger than the disk. Only regular files
 are read, and only up to a size limit.
@@ -23,6 +23,9 @@ from pistage.value import replace
 VARIABLE: Final = "PISTAGE_OUTPUTS"
 #: The path of PISTAGE_OUTPUTS in containers and sandboxes.
 DIRECTORY: Final = "/pistage/outputs"
+SUMMARY: Final = "PISTAGE_SUMMARY"
+#: The supervisor's directory holds the summaries in containers. It exists anyway, and every user can write there.
+SUMMARIES: Final = "/.pistage"
 FILE_BYTES_MAX: Final = limits.INPUT_VALUE_BYTES_MAX + 2  # the limit, a newline, and one byte to detect overflow
 FILES_MAX: Final = 1_000
 #: The size limit for the tar archive of a task's files, which an engine always sends in full.
@@ -35,15 +38,26 @@ def variables_directory(step_id: str) -> str:
     return f"/pistage/env/{step_id}"
 
 
-def with_directories(task: Task, command: StepCommand) -> StepCommand:
-    """Return `command` with $PISTAGE_OUTPUTS and $PISTAGE_ENV added to its environment.
+def summary_name(step_id: str) -> str:
+    """Return the name of the file that is a step's PISTAGE_SUMMARY."""
+    return f".summary-{step_id}.md"
 
-    These variables name the directories in the container where a step writes task outputs and exports variables. Each
+
+def with_summary(command: StepCommand, directory: str) -> StepCommand:
+    """Return `command` with $PISTAGE_SUMMARY set to its step's file in `directory`, if it belongs to a step."""
+    path = str(PurePosixPath(directory, summary_name(command.summary_of)))
+    return replace(command, env={**command.env, SUMMARY: path}) if command.summary_of else command
+
+
+def with_directories(task: Task, command: StepCommand) -> StepCommand:
+    """Return `command` with $PISTAGE_OUTPUTS, $PISTAGE_ENV and $PISTAGE_SUMMARY added to its environment.
+
+    The first two name the directories in the container where a step writes task outputs and exports variables. Each
     variable is set only if that feature is used.
     """
     named = {VARIABLE: DIRECTORY} if task.outputs else {}
     named |= {ENV: variables_directory(command.variables_of)} if command.variables_of else {}
-    return replace(command, env={**command.env, **named})
+    return with_summary(replace(command, env={**command.env, **named}), SUMMARIES)
 
 
 def directories_of(task: Task, context: Context) -> list[str]:
@@ -73,20 +87,32 @@ def files_in(directory: Path, variable: str = VARIABLE) -> dict[str, bytes]:
         os.close(top)
 
 
-def _file_in(top: int, name: str) -> bytes | None:
+def start_of_file(directory: Path, name: str, bytes_max: int) -> bytes:
+    """Read up to `bytes_max` bytes of a file in a local directory. Return b"" if it is not a regular file."""
+    try:
+        top = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | _HERE)
+    except OSError:
+        return b""
+    try:
+        return _file_in(top, name, bytes_max) or b""
+    finally:
+        os.close(top)
+
+
+def _file_in(top: int, name: str, bytes_max: int = FILE_BYTES_MAX) -> bytes | None:
     try:
         file = os.open(name, os.O_RDONLY | os.O_NONBLOCK | _HERE, dir_fd=top)  # do not block on a pipe
     except OSError:
         return None
     try:
-        return _read(file) if stat.S_ISREG(os.fstat(file).st_mode) else None
+        return _read(file, bytes_max) if stat.S_ISREG(os.fstat(file).st_mode) else None
     finally:
         os.close(file)
 
 
-def _read(file: int) -> bytes:
+def _read(file: int, bytes_max: int) -> bytes:
     data = b""
-    while len(data) < FILE_BYTES_MAX and (more := os.read(file, FILE_BYTES_MAX - len(data))):
+    while len(data) < bytes_max and (more := os.read(file, bytes_max - len(data))):
         data += more
     return data
 

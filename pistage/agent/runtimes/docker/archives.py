@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import io
+import re
 import tarfile
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from http import HTTPStatus
 from typing import Final, TypeVar
+
+from aiohttp import StreamReader
 
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.docker.engine.client import Engine
@@ -23,6 +26,8 @@ from pistage.core.plans.plan import FailureClass
 T = TypeVar("T")
 
 _DELAYS_S: Final = (0.05, 0.1, 0.2, 0.4, 0.8)
+# Sizes of 8 GiB or more are in a POSIX pax extended header.
+_LARGE_SIZE = re.compile(rb"^\d+ size=(\d+)$", re.MULTILINE)
 
 
 class IncompleteArchiveError(EngineError):
@@ -67,6 +72,42 @@ async def fetch_directory(engine: Engine, container: str, path: str, *, bytes_ma
         if error.status != HTTPStatus.NOT_FOUND:
             raise
         return bytes(2 * tarfile.BLOCKSIZE)
+
+
+async def fetch_start_of_file(engine: Engine, container: str, path: str, bytes_max: int) -> bytes:
+    """Return up to `bytes_max` bytes of a file in a container, or b"" if there is no such regular file."""
+
+    async def download() -> bytes:
+        try:
+            async with engine.packed(container, path) as tar:
+                header = await read_header(tar)
+                return await tar.readexactly(min(header.size, bytes_max)) if header.isreg() else b""
+        except (asyncio.IncompleteReadError, tarfile.HeaderError):
+            raise IncompleteArchiveError(path) from None
+        except EngineError as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+            return b""
+
+    return await retry_download(engine, container, download)
+
+
+async def read_header(tar: StreamReader) -> tarfile.TarInfo:
+    """Read the tar headers of the first file, up to its content."""
+    header = tarfile.TarInfo.frombuf(await tar.readexactly(tarfile.BLOCKSIZE), "utf-8", "replace")
+    if header.type != tarfile.XHDTYPE:
+        return header
+    large = _LARGE_SIZE.search(await tar.readexactly(header.size + -header.size % tarfile.BLOCKSIZE))
+    header = await read_header(tar)
+    header.size = int(large[1]) if large else header.size
+    return header
+
+
+def writable_file(path: str) -> bytes:
+    """Build a tar archive that creates an empty file that every user can write. Unpack it at a container's root."""
+    member = tarfile.TarInfo(path.lstrip("/"))
+    member.mode = 0o666
+    return member.tobuf() + bytes(2 * tarfile.BLOCKSIZE)
 
 
 def _is_complete(archive: bytes) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import posixpath
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -36,7 +37,7 @@ from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.step_users import marked_if_private
 from pistage.agent.runtimes.common.volumes import own_volumes
 from pistage.agent.runtimes.docker import policy
-from pistage.agent.runtimes.docker.archives import fetch_directory
+from pistage.agent.runtimes.docker.archives import fetch_directory, fetch_start_of_file, writable_file
 from pistage.agent.runtimes.docker.attachments import AttemptAttachments
 from pistage.agent.runtimes.docker.container_files import ContainerTree
 from pistage.agent.runtimes.docker.container_log import ContainerLog
@@ -68,6 +69,8 @@ from pistage.value import replace
 from pistage.wire import Assign
 
 _FORWARDS = "forwards:"  # prefix of the journal key that marks a context whose service ports are forwarded
+#: The directory of $PISTAGE_SUMMARY in a single-command container. Creating another one would delay every start.
+_OWN_SUMMARIES = "/"
 
 
 class DockerExecutor:
@@ -406,13 +409,13 @@ class DockerExecutor:
             image=context.image,
             entrypoint=entrypoint,
             command=words,
-            env=command.env,
+            env=output_files.with_summary(command, _OWN_SUMMARIES).env,
             workdir=command.workdir,
             user=command.user or "",
             has_init=has_init,
         )
         try:
-            return await self._start_as(spec, context, command)
+            return await self._start_as(spec, context, command, is_roots=is_root(command.user or config.get("User")))
         except EngineError as error:
             if not spec.has_init or not is_missing(error):
                 raise
@@ -420,11 +423,15 @@ class DockerExecutor:
         await self._engine.remove(name)
         return await self._shared_container(context).start(command)
 
-    async def _start_as(self, spec: policy.ContainerSpec, context: Context, command: StepCommand) -> RunningCommand:
+    async def _start_as(
+        self, spec: policy.ContainerSpec, context: Context, command: StepCommand, *, is_roots: bool
+    ) -> RunningCommand:
         container = await self._create_step(context, spec)
         if container is None:
             return await self._found(f"{self._prefix}-{context.id}", command)
         archives = self._output_archives(context) + ([command.archive] if command.archive else [])
+        if command.summary_of and not is_roots:
+            archives.append(writable_file(spec.env[output_files.SUMMARY]))
         if spec.entrypoint == (supervisor.PATH,):
             archives.append(supervisor.archive(self._engine.architecture))
         if archives:  # in one request, because the engine starts a process for each
@@ -573,6 +580,12 @@ class DockerExecutor:
 
     async def variables(self, step: Step) -> Mapping[str, bytes]:
         return await self._files_in(step.context, output_files.variables_directory(step.id), ENV)
+
+    async def summary(self, step: Step, bytes_max: int) -> bytes:
+        directory = output_files.SUMMARIES if step.context in self._shared else _OWN_SUMMARIES
+        path = posixpath.join(directory, output_files.summary_name(step.id))
+        with translated_errors():
+            return await fetch_start_of_file(self._engine, f"{self._prefix}-{step.context}", path, bytes_max)
 
     async def _files_in(self, context_id: str, directory: str, variable: str) -> Mapping[str, bytes]:
         with translated_errors():

@@ -6,22 +6,17 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import tarfile
 from pathlib import PurePosixPath
 
-from aiohttp import StreamReader
-
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, Sink
-from pistage.agent.runtimes.docker.archives import IncompleteArchiveError, retry_download
+from pistage.agent.runtimes.docker.archives import IncompleteArchiveError, read_header, retry_download
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.supervisor.trailer import TrailerReader, TrailerScanner
 from pistage.core import limits
 
 _FILES = {STDOUT: "out", STDERR: "err"}
-# Sizes of 8 GiB or more are in a POSIX pax extended header.
-_LARGE_SIZE = re.compile(rb"^\d+ size=(\d+)$", re.MULTILINE)
 
 
 async def read_stopped(engine: Engine, container: str, key: str, nonce: str, sink: Sink) -> dict[int, TrailerScanner]:
@@ -42,20 +37,10 @@ async def _download(engine: Engine, container: str, key: str, nonce: str, sink: 
         path = PurePosixPath(supervisor.PATH).with_name(key) / name
         async with engine.packed(container, str(path)) as tar:
             try:
-                size = await _read_size(tar)
+                size = (await read_header(tar)).size
                 for at in range(0, size, limits.FRAME_BYTES_MAX):
                     await reader.feed(number, await tar.readexactly(min(limits.FRAME_BYTES_MAX, size - at)))
             except (asyncio.IncompleteReadError, tarfile.HeaderError):
                 raise IncompleteArchiveError(str(path)) from None
         await reader.flush()
     return reader.scanners
-
-
-async def _read_size(tar: StreamReader) -> int:
-    """Read the tar headers of the first file, up to its content, and return the file's size."""
-    header = tarfile.TarInfo.frombuf(await tar.readexactly(tarfile.BLOCKSIZE), "utf-8", "replace")
-    if header.type != tarfile.XHDTYPE:
-        return header.size
-    large = _LARGE_SIZE.search(await tar.readexactly(header.size + -header.size % tarfile.BLOCKSIZE))
-    size = await _read_size(tar)
-    return int(large[1]) if large else size

@@ -275,6 +275,10 @@ class KubernetesExecutor:
     async def variables(self, step: Step) -> Mapping[str, bytes]:
         return await PodTree(self._pod(), step.context, top=output_files.variables_directory(step.id)).small_files(ENV)
 
+    async def summary(self, step: Step, bytes_max: int) -> bytes:
+        tree = PodTree(self._pod(), step.context, top=output_files.SUMMARIES)
+        return await tree.start_of_file(output_files.summary_name(step.id), bytes_max)
+
     async def workspace(self) -> FileTree:
         """Return an object for listing, reading and writing the files in the task's workspace.
 

@@ -250,6 +250,13 @@ class OciExecutor:
     async def variables(self, step: Step) -> Mapping[str, bytes]:
         return await self._small_files(step.context, output_files.variables_directory(step.id), ENV)
 
+    async def summary(self, step: Step, bytes_max: int) -> bytes:
+        async def container() -> OciContainer:
+            return self._containers.named(step.context)
+
+        tree = OciTree(container, top=output_files.SUMMARIES)
+        return await tree.start_of_file(output_files.summary_name(step.id), bytes_max)
+
     async def _small_files(self, context_id: str, directory: str, variable: str) -> Mapping[str, bytes]:
         async def container() -> OciContainer:
             return self._containers.named(context_id)

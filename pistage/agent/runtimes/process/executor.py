@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -42,6 +43,7 @@ from pistage.value import Frozen
 from pistage.wire import Assign
 
 WORKSPACE = "/workspace"
+SUMMARIES = "summaries"  # the subdirectory for the $PISTAGE_SUMMARY of each step in a context
 
 
 class ProcessResources(Frozen):
@@ -165,6 +167,10 @@ class ProcessExecutor(ABC):
         """
 
     @abstractmethod
+    def summaries_path(self, directory: Path) -> str:
+        """Return the path at which a step sees the subdirectory `SUMMARIES` of `directory`."""
+
+    @abstractmethod
     def places(self, directory: Path, step: Step) -> Sequence[MappedDirectory]:
         """Return the directories other than the workspace that a step can write to.
 
@@ -251,6 +257,7 @@ class ProcessExecutor(ABC):
         self._make_room(directory)
         if self.provisions.ca_bundle and not self._ca_bundle.exists():
             self._ca_bundle.write_bytes(self.provisions.ca_bundle)
+        command = output_files.with_summary(command, self.summaries_path(directory))
         if self._assign.task.outputs:
             (self._root / "outputs").mkdir(exist_ok=True)
             command = self.with_outputs(command, self._root / "outputs")
@@ -267,7 +274,7 @@ class ProcessExecutor(ABC):
         return directory, command
 
     def _make_room(self, directory: Path) -> None:
-        for path in (self._root, directory, directory / "tmp"):
+        for path in (self._root, directory, directory / "tmp", directory / SUMMARIES):
             path.mkdir(exist_ok=True)
         self._make_workspace(directory / "workspace")
 
@@ -307,6 +314,12 @@ class ProcessExecutor(ABC):
 
     async def variables(self, step: Step) -> Mapping[str, bytes]:
         return await asyncio.to_thread(output_files.files_in, self._variables_directory(step.id), ENV)
+
+    async def summary(self, step: Step, bytes_max: int) -> bytes:
+        directory, name = self._root / step.context / SUMMARIES, output_files.summary_name(step.id)
+        if not os.path.lexists(directory / name):  # noqa: ASYNC240 - most steps write none, and a thread costs more
+            return b""
+        return await asyncio.to_thread(output_files.start_of_file, directory, name, bytes_max)
 
     def _variables_directory(self, step_id: str) -> Path:
         assert step_id.isalnum(), "steps are numbered by the planner"
@@ -352,7 +365,7 @@ class ProcessExecutor(ABC):
         try:
             for directory in contexts:
                 if directory.exists():
-                    for path in (directory / "workspace", directory / "tmp", directory):
+                    for path in (directory / "workspace", directory / "tmp", directory / SUMMARIES, directory):
                         path.rmdir()
             self._root.rmdir()
         except FileNotFoundError:

@@ -22,7 +22,7 @@ from pistage.agent.runtimes.common.contract import (
     no_login,
 )
 from pistage.agent.runtimes.process.child import PATH, ChildProcess, ProcessSpec, argv_of, started_at
-from pistage.agent.runtimes.process.executor import ProcessExecutor, ProcessRuntime
+from pistage.agent.runtimes.process.executor import SUMMARIES, ProcessExecutor, ProcessRuntime
 from pistage.agent.runtimes.process.interpreters import Interpreters
 from pistage.agent.runtimes.process.open_directories import MappedDirectory
 from pistage.agent.runtimes.process.shell_child import ShellChild
@@ -128,6 +128,9 @@ class HostExecutor(ProcessExecutor):
 
     def with_variables(self, command: StepCommand, directory: Path) -> StepCommand:
         return replace(command, env={**command.env, ENV: str(directory)})
+
+    def summaries_path(self, directory: Path) -> str:
+        return str((directory / SUMMARIES).absolute())
 
     def places(self, directory: Path, step: Step) -> Sequence[MappedDirectory]:
         """Return the directories outside the workspace that a step can write to: here, the machine's whole file system.

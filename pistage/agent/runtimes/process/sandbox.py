@@ -25,7 +25,7 @@ from pistage.agent.runtimes.common.contract import (
     no_login,
 )
 from pistage.agent.runtimes.process.child import PATH, ChildProcess, ProcessSpec, argv_of
-from pistage.agent.runtimes.process.executor import ProcessExecutor, ProcessResources, ProcessRuntime
+from pistage.agent.runtimes.process.executor import SUMMARIES, ProcessExecutor, ProcessResources, ProcessRuntime
 from pistage.agent.runtimes.process.interpreters import Interpreters
 from pistage.agent.runtimes.process.namespaces import SYSTEM, SandboxMounts, Wrapper, bubblewrapped, unshared
 from pistage.agent.runtimes.process.open_directories import MappedDirectory
@@ -129,6 +129,8 @@ class SandboxExecutor(ProcessExecutor):
     def _room(self, directory: Path, context: Context, command: StepCommand) -> SandboxMounts:
         binds = [(source, target, True) for source, target in command.binds]
         binds.append((supervisor.of_this_machine(), supervisor.PATH, True))
+        if command.summary_of:
+            binds.append((directory / SUMMARIES, self.summaries_path(directory), False))
         if command.outputs is not None:
             binds.append((command.outputs, output_files.DIRECTORY, False))
         if command.variables is not None:
@@ -142,6 +144,9 @@ class SandboxExecutor(ProcessExecutor):
     def with_variables(self, command: StepCommand, directory: Path) -> StepCommand:
         env = {**command.env, ENV: output_files.variables_directory(command.variables_of)}
         return replace(command, env=env, variables=directory)
+
+    def summaries_path(self, directory: Path) -> str:
+        return f"{output_files.SUMMARIES}/{SUMMARIES}"
 
     def places(self, directory: Path, step: Step) -> Sequence[MappedDirectory]:
         """Return the directories outside the workspace that a sandboxed step can write to: its /tmp and its writable

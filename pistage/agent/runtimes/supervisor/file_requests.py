@@ -100,6 +100,12 @@ class SupervisorFileTree(ListedTree):
         """
         await write_files(link.carry_out, entries, contents, top=self._top, before=self._become)
 
+    async def start_of_file(self, name: str, bytes_max: int) -> bytes:
+        """Read up to `bytes_max` bytes of a file in this directory. Return b"" if it is not a regular file."""
+        found = [one for one in await self.look_at([name]) if one.kind is FileKind.FILE and one.size]
+        files = [replace(one, size=min(one.size, bytes_max), is_growing=True) for one in found]
+        return b"".join([bytes(piece) async for piece in self.read(files, [one.size for one in files])])
+
     async def small_files(self, variable: str) -> dict[str, bytes]:
         """Return the files that steps wrote to this directory, such as task outputs, keyed by name.
 

@@ -20,15 +20,15 @@ _TOLD_BYTES_MAX: Final = 64
 
 
 def exit_in(line: bytes) -> Exit:
-    """Parse the exit status that the step supervisor reports for a command, `CODE[:oom][:HUNDREDTHS,KIB]`.
+    """Parse the exit status that the step supervisor reports for a command, `CODE[:oom][:blank][:HUNDREDTHS,KIB]`.
 
-    `oom` marks an out-of-memory kill. HUNDREDTHS is the CPU time in hundredths of a second, and KIB is the memory
-    usage.
+    `oom` marks an out-of-memory kill, and `blank` an empty $PISTAGE_SUMMARY. HUNDREDTHS is the CPU time in hundredths
+    of a second, and KIB is the memory usage.
     """
     code, *notes = line.split(b":")
     used = _USAGE.fullmatch(notes[-1]) if notes else None
     usage = StepUsage(cpu_ms=10 * int(used[1]), memory_bytes=1024 * int(used[2])) if used else None
-    return Exit(code=int(code), is_oom=b"oom" in notes, usage=usage)
+    return Exit(code=int(code), is_oom=b"oom" in notes, usage=usage, may_have_summary=b"blank" not in notes)
 
 
 def exit_of(scanners: Mapping[int, TrailerScanner]) -> Exit | None:

@@ -27,6 +27,7 @@ from pistage.cli.screen.progress import (
     format_waiting,
     is_retried_by_default,
 )
+from pistage.cli.screen.summaries import summary_lines
 from pistage.client import Client
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -103,7 +104,7 @@ def ps_verb(
 
 @click.command(
     "show",
-    help="""Show the tasks, attempts and steps of a run, where its time went, its failed tests and its coverage.
+    help="""Show the tasks, attempts and steps of a run, where its time went, its failed tests, coverage and summaries.
 
     RUN is NAME#NUMBER, an ID or a unique ID prefix. A pipeline name selects its newest run.
     """,
@@ -124,6 +125,7 @@ def show_verb(run: str, fmt: str, config: Config[ClientConfig]) -> None:
         _print_run(found, fmt, reports)
         if fmt == "table":
             await _print_annotations(client, found["id"])
+            await _print_summaries(client, found["id"])
 
     call_cluster(config, show)
 
@@ -244,6 +246,21 @@ async def _print_annotations(client: Client, run_id: str) -> None:
         terminal.echo("  problems")
         for line in problem_lines({"items": items, "omitted": problems["omitted"]}):
             terminal.echo(f"    {line}")
+
+
+async def _print_summaries(client: Client, run_id: str) -> None:
+    cursor = None
+    while True:
+        try:
+            page = await client.fetch_summaries(run_id, cursor=cursor)
+        except PistageError as error:
+            if error.code is not Code.NOT_FOUND:  # older masters have no summaries
+                raise
+            return
+        for line in summary_lines(page["items"]):
+            terminal.echo(line)
+        if (cursor := page.get("next")) is None:
+            return
 
 
 def _print_run(run: Run, fmt: str, reports: Sequence[Any] = ()) -> None:

@@ -63,7 +63,7 @@ _OTHERS: Final = (
     ),
     ("GITHUB_ENV", 'write a file for each variable: echo 1.2 >"$PISTAGE_ENV/VERSION"'),
     ("GITHUB_PATH", 'write echo "/the/directory:$PATH" >"$PISTAGE_ENV/PATH"'),
-    ("GITHUB_STEP_SUMMARY", "print it, or upload it as one of the 'artifacts' of the task"),
+    ("GITHUB_STEP_SUMMARY", 'append Markdown to "$PISTAGE_SUMMARY"'),
     (
         "CI_JOB_TOKEN CI_BUILD_TOKEN CI_REGISTRY_PASSWORD CI_DEPLOY_PASSWORD CI_NETRC_PASSWORD",
         "there is no token for the Git provider: store one with pistage secret set, and name it in 'secrets'",

@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any, cast
+import json
+from typing import Any, Final
 
 from aiohttp import web
 
 from pistage.api_types.common import Page
 from pistage.api_types.summaries import StepSummary
 from pistage.core import limits
-from pistage.core.bounded_cache import memoized
+from pistage.core.bounded_cache import BoundedCache
 from pistage.core.markdown import parse_markdown
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.state.queries import summary_queries
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
+
+#: Parsed summaries by their text. They are kept as JSON, whose size is known.
+_PARSED: Final = BoundedCache[str](8 * limits.MIB, entry_bytes_max=2 * limits.MIB)
 
 
 class SummaryHandlers(ClientHandlers, kw_only=False):
@@ -45,6 +49,8 @@ class SummaryHandlers(ClientHandlers, kw_only=False):
         return http.answer(Page(items=list(items), next=cursor, applied_index=applied_index))
 
 
-@memoized(2 * limits.MIB)
-def _blocks_of(markdown: str) -> list[dict[str, Any]]:
-    return cast("list[dict[str, Any]]", parse_markdown(markdown))
+def _blocks_of(markdown: str) -> Any:
+    if (encoded := _PARSED.get(markdown)) is None:
+        encoded = json.dumps(parse_markdown(markdown))
+        _PARSED.keep(markdown, encoded, len(markdown.encode()) + len(encoded))
+    return json.loads(encoded)

@@ -14,7 +14,7 @@ from pistage.agent.runtimes.common.contract import Exit, Sink, StepCommand
 from pistage.agent.runtimes.common.pulls import AttemptPulls
 from pistage.core.commands import AttemptEvent, Finished, StepFinished
 from pistage.core.model import Result
-from pistage.core.plans.plan import Context, Task
+from pistage.core.plans.plan import Context, Step, Task
 from tests.support.agent.fake_master import an_assign
 
 Deed = Callable[[], Awaitable[object] | None]
@@ -29,6 +29,7 @@ class Machine:
         self.ran: list[str] = []
         self.does: dict[str, Deed] = {}
         self.codes: dict[str, int] = {}
+        self.summaries: dict[str, bytes] = {}
         self.pulls = AttemptPulls()
         self.start_s = 0.0  # startup time of a container
 
@@ -43,6 +44,9 @@ class Machine:
 
     async def variables(self, _: object) -> dict[str, bytes]:
         return {}
+
+    async def summary(self, step: Step, bytes_max: int) -> bytes:
+        return self.summaries.get(step.script or "", b"")[:bytes_max]
 
     def retire(self, context: Context) -> None:
         pass

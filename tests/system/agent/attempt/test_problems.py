@@ -109,6 +109,16 @@ async def test_an_added_value_is_masked_in_traces_and_later_steps_and_refused_as
     assert TOKEN not in master.stderr(end.attempt_id) + repr(master.events).encode()
 
 
+async def test_added_masks_apply_to_the_summaries_of_all_steps(master: FakeMaster, start_agent: StartAgent) -> None:
+    await start_agent("host")
+    first = script('echo "before generated-value" >>"$PISTAGE_SUMMARY"')
+    second = script('echo ::add-mask::generated-value; echo "after generated-value" >>"$PISTAGE_SUMMARY"', id="2")
+    summary = (await master.run(task(first, second))).summary
+    assert summary is not None and summary.markdown == "before ***\nafter ***\n"
+    too_many = script(f"seq -f ::add-mask::value-%g {limits.ADDED_MASKS_MAX + 1}", id="2")
+    assert (await master.run(task(script('echo value-101 >>"$PISTAGE_SUMMARY"'), too_many))).summary is None
+
+
 async def test_too_many_values_fail_the_task_and_end_its_output(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("host")
     text = f"echo ::error::a; seq -f ::add-mask::value-%g {limits.ADDED_MASKS_MAX + 1}; echo value-101"

@@ -1,7 +1,7 @@
 """Tests of how steps pass on values: task outputs, and environment variables for later steps.
 
 A step sets a value by writing a file to the directory `$PISTAGE_OUTPUTS` or `$PISTAGE_ENV`. The tests run on every
-runtime, and also cover the `TRACEPARENT` variable for tracing.
+runtime, and also cover `$PISTAGE_SUMMARY` and the `TRACEPARENT` variable for tracing.
 """
 
 import json
@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from pistage.core.attempt_events import WrittenSummary
 from pistage.core.commands import Finished
 from pistage.core.model import State
 from pistage.core.plans.plan import Compat, FailureClass, Step, When
@@ -74,6 +75,40 @@ async def test_outputs_arrive_unchanged_from_every_container(master: FakeMaster)
     values = values_of(end)
     assert values.pop("long") == "x" * 65_536
     assert values == {"text": text, "rows": 42, "items": ["one", 'the "second" one'], "other": "none"}
+
+
+async def test_summaries_of_all_steps_are_joined_even_if_a_step_fails(master: FakeMaster) -> None:
+    steps = [
+        script('printf "# Alone" >>"$PISTAGE_SUMMARY"'),
+        script('echo "| a |" >>"$PISTAGE_SUMMARY"', id="2", context="c2"),
+        script("true", id="3", context="c2"),
+        script('echo "|-|" >>"$GITHUB_STEP_SUMMARY"; exit 3', id="4", context="c2", compat=Compat.GITHUB),
+    ]
+    end = await master.run(task(*steps, names_env=True))
+    assert (end.result.exit_code, end.summary) == (3, WrittenSummary(markdown="# Alone\n| a |\n|-|\n"))
+
+
+async def test_only_a_regular_file_is_a_summary_and_a_long_one_is_truncated(master: FakeMaster) -> None:
+    commands = ["ln -s /etc/passwd", "mkfifo", "mkdir", "yes é | head -c 3000000 >"]
+    steps = [script(f'{command} "$PISTAGE_SUMMARY"', id=str(at)) for at, command in enumerate(commands, 1)]
+    end = await master.run(task(*steps))
+    assert end.result.state is State.SUCCEEDED, end.result.reason
+    assert end.summary == WrittenSummary(markdown="é\n" * (65_536 // 3), is_truncated=True)
+
+
+@pytest.mark.parametrize("agent", [pytest.param("docker", marks=pytest.mark.engine), *ON_OCI_BY_NIGHT], indirect=True)
+async def test_every_user_can_write_a_summary(master: FakeMaster) -> None:
+    steps = [script('id -u >>"$PISTAGE_SUMMARY"', id=user, user=f"100{user}") for user in "12"]
+    assert (await master.run(task(*steps))).summary == WrittenSummary(markdown="1001\n1002\n")
+
+
+@pytest.mark.parametrize("agent", [pytest.param("docker", marks=pytest.mark.engine)], indirect=True)
+async def test_a_user_can_write_a_summary_below_an_init_of_the_image(
+    master: FakeMaster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pistage.agent.runtimes.docker.executor.brings_init", lambda *_, **__: True)
+    end = await master.run(task(script('echo "$$ $(id -u)" >>"$PISTAGE_SUMMARY"', user="1001")))
+    assert end.summary == WrittenSummary(markdown="1 1001\n")
 
 
 async def test_github_environment_files_reach_later_steps(master: FakeMaster) -> None:

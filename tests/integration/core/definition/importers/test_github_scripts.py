@@ -25,6 +25,7 @@ def run(steps: list[Step], directory: Path, **facts: Any) -> dict[str, str]:
         (directory / name).mkdir(parents=True, exist_ok=True)
     git = a_commit("", **facts).git
     env = {"PATH": os.environ["PATH"], "PISTAGE_ENV": str(directory / "env"), "TMPDIR": str(directory / "tmp")}
+    env["PISTAGE_SUMMARY"] = str(directory / "summary.md")
     env |= git_variables(git) | compat_variables(Compat.GITHUB, git, {})
     handed: dict[str, str] = {}
     for step in steps:

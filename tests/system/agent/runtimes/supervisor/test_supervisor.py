@@ -163,6 +163,16 @@ def test_obey_starts_a_command_only_from_a_complete_request(inside: Inside, tmp_
     assert inside(script) == "ready\nnew\nline kept\n\x01nonce:3\n125\n"
 
 
+def test_the_trailer_says_whether_the_summary_is_blank(inside: Inside) -> None:
+    script = """
+        : >/.pistage/ready; export PISTAGE_SUMMARY=/.pistage/summary
+        "$@" run a nonce / /dev/null true 2>err
+        "$@" run b nonce / /dev/null touch $PISTAGE_SUMMARY 2>err
+        "$@" run c nonce / /dev/null sh -c 'echo text >>$PISTAGE_SUMMARY' 2>err
+    """
+    assert re.sub(r":\d+,\d+", "", inside(script)) == "\x01nonce:0:blank\n\x01nonce:0:blank\n\x01nonce:0\n"
+
+
 def test_oom_compares_the_counter_with_its_value_at_the_start_of_a_command(inside: Inside) -> None:
     script = """
         : >/.pistage/ready; "$@" run a nonce / /dev/null true >out 2>err

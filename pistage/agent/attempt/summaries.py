@@ -1,0 +1,66 @@
+"""Collects the Markdown that an attempt's steps append to $PISTAGE_SUMMARY.
+
+Each step has its own file, which is read once when the step finishes. Reading a summary never fails a step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import codecs
+import logging
+from typing import Final
+
+from pistage.agent.journal.entries import JournalEntry
+from pistage.agent.logs.masking import Masks
+from pistage.agent.runtimes.common.contract import ExecutionError, Executor
+from pistage.core import limits
+from pistage.core.attempt_events import WrittenSummary
+from pistage.core.plans.plan import Step
+
+log = logging.getLogger(__name__)
+
+_NOTE: Final = "summary:"  # journal key prefix, plus a step id: the masked text, and whether it is truncated
+_READ_BYTES: Final = 2 * limits.SUMMARY_BYTES_MAX + 3  # masking and decoding may shorten the text
+_WITHIN_S: Final = 20.0
+
+
+async def collect_summary(entry: JournalEntry, executor: Executor, step: Step, masks: Masks) -> None:
+    """Store the summary of a finished step in the journal. Call this before its container is removed."""
+    if entry.read(_NOTE + step.id) is not None or _so_far(entry).is_truncated:
+        return
+    try:
+        async with asyncio.timeout(_WITHIN_S):
+            data = await executor.summary(step, _READ_BYTES)
+    except (ExecutionError, TimeoutError) as error:
+        log.info("attempt=%s step=%s its summary could not be read: %r", entry.assign.attempt_id, step.id, error)
+        return
+    if data:
+        written = WrittenSummary(markdown=_decoded(data), is_truncated=len(data) == _READ_BYTES)
+        masked = await asyncio.to_thread(masked_markdown, written, masks)
+        kept = masked.within(limits.SUMMARY_BYTES_MAX - len(_so_far(entry).markdown.encode()))
+        entry.write(_NOTE + step.id, [kept.markdown, kept.is_truncated])
+
+
+def attempt_summary(entry: JournalEntry) -> WrittenSummary | None:
+    """Return the summaries of all steps in the order in which the steps finished, or None if there is no text."""
+    return summary if (summary := _so_far(entry)).markdown.strip() else None
+
+
+def masked_markdown(summary: WrittenSummary, masks: Masks) -> WrittenSummary:
+    """Mask secrets as in logs, and also where line breaks or Markdown's escapes interrupt them."""
+    text = masks.in_text(summary.markdown, is_cut=summary.is_truncated).replace("\r\n", "\n")
+    return WrittenSummary(markdown=masks.across_lines(text), is_truncated=summary.is_truncated)
+
+
+def _so_far(entry: JournalEntry) -> WrittenSummary:
+    parts = [note for _, note in entry.notes(_NOTE)]
+    lines = (text if text.endswith("\n") or is_cut else f"{text}\n" for text, is_cut in parts)
+    summary = WrittenSummary(markdown="".join(lines), is_truncated=any(is_cut for _, is_cut in parts))
+    return summary.within(limits.SUMMARY_BYTES_MAX)
+
+
+def _decoded(data: bytes) -> str:
+    """Decode UTF-8, or UTF-16 with a byte-order mark. A character that the end of `data` cuts is dropped."""
+    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8"
+    text = codecs.getincrementaldecoder(encoding)(errors="replace").decode(data)
+    return text.replace("\ufeff", "").replace("\0", "")

@@ -1,0 +1,68 @@
+"""Tests of how an attempt decodes, masks and bounds the files in $PISTAGE_SUMMARY."""
+
+import random
+from pathlib import Path
+
+import pytest
+
+from pistage.agent.attempt.summaries import masked_markdown
+from pistage.agent.logs.masking import Masks
+from pistage.core import limits
+from pistage.core.attempt_events import Finished, WrittenSummary
+from pistage.core.model import State
+from pistage.value import replace
+from tests.support.agent.attempt.scripted import Attempt
+from tests.support.agent.fake_master import script, task
+
+SECRET = "tok_3Xq9vLm27Rwz"
+KEY = "first-line-9fK2\nsecond-line-7hQ4"
+
+
+async def summary_of(directory: Path, *files: bytes) -> WrittenSummary | None:
+    """Run one step per file, check that the journal has no secret, and return the reported summary."""
+    attempt = Attempt(directory, task(*(script(str(at), id=str(at)) for at, _ in enumerate(files, 1))))
+    attempt.assign = replace(attempt.assign, masks=(SECRET, KEY))
+    attempt.machine.summaries = {str(at): data for at, data in enumerate(files, 1)}
+    await attempt.begin()
+    assert (await attempt.run()).state is State.SUCCEEDED
+    entry = attempt.taken_up()._entry
+    assert SECRET[:6] not in repr([*entry.notes(""), *entry.events])
+    return next(event.summary for event in attempt.events if isinstance(event, Finished))
+
+
+@pytest.mark.parametrize(
+    ("data", "markdown"),
+    [
+        (b"\xef\xbb\xbf# a\r\nb\xff\0", "# a\nb\ufffd\n"),
+        (f"é {SECRET}\r\n".encode("utf-16"), "é ***\n"),
+        (KEY.replace("\n", "\r\n").encode() + b" end", "***\n*** end\n"),
+        (f"{SECRET[:9]}\n{SECRET[9:]}".encode(), "***\n"),
+        (SECRET.replace("_", "\\_").encode(), "***\n"),
+        (f"{SECRET[:9]}\x1b[1m{SECRET[9:]}".encode(), "***\n"),
+    ],
+)
+async def test_a_summary_is_decoded_and_masked(tmp_path: Path, data: bytes, markdown: str) -> None:
+    assert await summary_of(tmp_path, data) == WrittenSummary(markdown=markdown)
+
+
+async def test_blank_files_are_no_summary(tmp_path: Path) -> None:
+    assert await summary_of(tmp_path, b"", b" \n") is None
+
+
+async def test_the_limit_covers_all_steps_and_cuts_no_secret(tmp_path: Path) -> None:
+    first = "x" * (limits.SUMMARY_BYTES_MAX - 11) + "\n"
+    summary = await summary_of(tmp_path, first.encode(), f"{SECRET} and more".encode(), b"dropped")
+    assert summary == WrittenSummary(markdown=f"{first}*** and mo", is_truncated=True)
+
+
+async def test_the_end_of_what_is_read_cuts_no_secret(tmp_path: Path) -> None:
+    summary = await summary_of(tmp_path, f" {SECRET}".encode() * 10_000)
+    assert summary is not None and summary.is_truncated and set(summary.markdown.split()) == {"***"}
+
+
+def test_a_secret_is_masked_wherever_it_is_wrapped() -> None:
+    rng, masks = random.Random(1), Masks([SECRET])
+    for _ in range(300):
+        wrapped = "".join(char + rng.choice(["", "", "\n", "\r\n", "  \n  \n ", "\\"]) for char in SECRET[:-1])
+        summary = masked_markdown(WrittenSummary(markdown=f"a\\\n{wrapped}{SECRET[-1]}\n b"), masks)
+        assert summary.markdown == "a\\\n***\n b"

@@ -92,17 +92,28 @@ export function lineSource(run, selection, { onChange, onProblem, isNeeded, afte
     return [start, Math.min(end, start + BLOCK)]
   }
 
+  // Folded groups split the screen into several blocks, which are requested together.
+  function blocksFrom(first, end) {
+    const blocks = []
+    for (let missing = first; missing !== null;) {
+      let [start, stop] = blockWith(missing)
+      while (!isNeeded(start)) start += 1
+      while (!isNeeded(stop - 1)) stop -= 1
+      blocks.push([start, stop])
+      missing = isHeavy || isNeeded(stop) ? null : firstMissing(stop, end)
+    }
+    return blocks
+  }
+
   function want(first, end) {
     let missing = firstMissing(first, end)
     if (missing === null && !request && !isHeavy) missing = firstMissing(first - AHEAD, end + AHEAD)
     if (missing === null || (request && missing >= request.first && missing < request.end)) return
     request?.controller.abort()
-    let [start, stop] = blockWith(missing)
-    while (!isNeeded(start)) start += 1
-    while (!isNeeded(stop - 1)) stop -= 1
-    const mine = { first: start, end: stop, controller: new AbortController() }
+    const blocks = blocksFrom(missing, end)
+    const mine = { first: blocks[0][0], end: blocks.at(-1)[1], controller: new AbortController() }
     request = mine
-    load(start, stop - start, mine.controller.signal).then(() => {
+    Promise.all(blocks.map(([start, stop]) => load(start, stop - start, mine.controller.signal))).then(() => {
       if (request === mine) request = null
       forgetFar(first, end)
       onChange()

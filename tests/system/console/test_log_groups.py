@@ -235,7 +235,7 @@ def ten_million_lines(size: int, start: str, end: str) -> str:
 
 
 #: Resolves when the screen is filled and no log request has been pending for ten frames. Returns the times of the first
-#: text and of the last log response, and the URL and size of each response.
+#: text and of the finished screen, and the URL and size of each response.
 OPENED = """
 const pending = new Set()
 const original = fetch
@@ -248,13 +248,13 @@ new PerformanceObserver((list) => {
   for (const entry of list.getEntries()) if (pending.delete(entry.name)) responses.push(entry)
 }).observe({ type: 'resource' })
 globalThis.opened = (async () => {
-  let first = null
+  let [first, settled] = [null, null]
   for (let quiet = 0; quiet < 10;) {
     await new Promise(requestAnimationFrame)
     first ??= document.querySelector('.row .text') && performance.now()
     quiet = first && !pending.size && !document.querySelector('.is-loading') ? quiet + 1 : 0
+    if (quiet === 1) settled = performance.now()
   }
-  const settled = Math.max(first, ...responses.map(({ responseEnd }) => responseEnd))
   return { first, settled, responses: responses.map(({ name, decodedBodySize }) => [name, decodedBodySize]) }
 })()
 """

@@ -75,6 +75,7 @@ nav:
           - guides/notifications.md
           - guides/approvals.md
           - guides/deployments.md
+          - guides/previews.md
           - guides/debugging.md
           - guides/statistics.md
           - guides/task-timing.md

@@ -23,9 +23,10 @@ class Deployment(TypedDict, total=False):
     repository: str | None
     ref: str | None
     commit: str | None
-    started_by: str  # the pusher, if the Git provider reported one; otherwise the run's owner
+    started_by: str  # the pusher, if the Git provider reported one; else the closed pull request or the run's owner
     approved_by: str | None
     is_rollback: bool
+    is_retirement: bool  # its task has `retires`
     created_at: str  # when the run was created
     begun_at: str | None  # when the deployment acquired the environment's lock
     finished_at: str | None
@@ -57,6 +58,7 @@ class Environment(TypedDict, total=False):
     rule: DeploymentRule | None
     approved_by: list[str]  # one of these must approve each deployment
     freeze: Freeze | None
+    is_retired: bool  # `current` has removed it
     current: Deployment | None  # the most recently started deployment, regardless of its result
     last_success: Deployment | None
     waiting: int  # deployments that are waiting for an approval or for the lock
@@ -86,5 +88,6 @@ class DeploymentChanges(TypedDict, total=False):
     is_rollback: bool  # if true, `commits` lists the commits that the deployment reverts
     commits: list[DeployedCommit]  # newest first
     has_more: bool
+    is_retirement: bool  # if true, there are no commits
     dropped: list[DeployedCommit]  # up to 50 deployed commits that it lacks; empty for a rollback
     problem: str  # why the commits could not be determined; "" on success

@@ -39,6 +39,7 @@ class ShownPullRequest(TypedDict, total=False):
     branch: str
     base: str
     is_fork: bool
+    is_merged: bool  # true only in a run for the event `pull_request_closed`
     url: str
 
 
@@ -49,7 +50,7 @@ class RunGit(TypedDict, total=False):
     """
 
     repository: str  # "" for a working tree
-    event: str  # push, tag, pull_request, schedule or local
+    event: str  # push, tag, pull_request, pull_request_closed, schedule, manual or local
     ref: str
     branch: str  # set for pushes and schedules
     tag: str

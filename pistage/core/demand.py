@@ -37,6 +37,7 @@ _FEATURES: Final = {
     Feature.INNER_SECRETS: "secrets inside lists and mappings",
     Feature.FACTS: "runs with a Git context",
     Feature.MANUAL: "manual runs of a repository",
+    Feature.CLOSED: "runs for closed pull requests",
     Feature.DATES: "logical dates, and the types date and version",
     Feature.DAYS: "logical dates after a change of time zone",
     Feature.HOLD: "pausing failed steps",
@@ -76,6 +77,8 @@ PERMISSIONS: Final = {
     Feature.DOCKER: "allow_docker",
     Feature.UNTRUSTED_DOCKER: "allow_untrusted_docker",
 }
+#: The events that older agents cannot decode.
+_OF_EVENT: Final[dict[str, Feature]] = {GitEvent.MANUAL: Feature.MANUAL, GitEvent.PULL_REQUEST_CLOSED: Feature.CLOSED}
 #: The second permission that an untrusted run needs for a feature.
 _IF_UNTRUSTED: Final = {Feature.BUILD: Feature.UNTRUSTED_BUILD, Feature.DOCKER: Feature.UNTRUSTED_DOCKER}
 
@@ -203,7 +206,7 @@ def _traits_of_gang(members: list[Task]) -> set[Trait]:
 
 
 def _features_of_run(*, is_of_commit: bool, event: str | None) -> set[Feature]:
-    return ({Feature.FACTS} if is_of_commit else set()) | ({Feature.MANUAL} if event == GitEvent.MANUAL else set())
+    return ({Feature.FACTS} if is_of_commit else set()) | ({_OF_EVENT[event]} if event in _OF_EVENT else set())
 
 
 def _demand(task: Task, gang: Iterable[Task], of_run: set[Feature]) -> Demand:

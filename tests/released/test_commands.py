@@ -34,6 +34,7 @@ ADDED[6] |= {f"events[image_resolved].{name}" for name in ("at", "attempt_id", "
 ADDED[6] |= {"scheduled.cron", "scheduled.day", "fires.is_covered", "backfill.stops_on_failure", "backfill.resumed_at"}
 ADDED[6] |= {"plan.warnings", "plans.warnings", "plan.must_run_steps", "plans.must_run_steps"}
 ADDED[6] |= {"files.keeps_paths", "repository.has_comments"}
+ADDED[6] |= {"tasks.is_retirement", "pull_request.is_merged"}
 ADDED[6] |= {"events[step_started].phases", "events[finished].phases"}
 ADDED[6] |= {"events[finished].summary"}
 ADDED[6] |= {"tasks.split", "matrix.split_jobs", "resolutions.partitions"}

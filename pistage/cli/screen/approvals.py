@@ -53,6 +53,7 @@ def change_lines(changes: Mapping[str, Any]) -> Iterator[str]:
         heading = f"commits {'that it reverts' if changes['is_rollback'] else 'since that deployment'}: {count}"
     else:
         heading = "nothing is deployed yet; the latest commits:"
+    heading = "this task retires the environment" if changes.get("is_retirement") else heading
     yield f"cannot list the commits: {changes['problem']}" if changes["problem"] else heading
     yield from map(_commit_line, commits)
     if dropped := changes.get("dropped"):

@@ -15,7 +15,12 @@ if TYPE_CHECKING:
 
 COMMIT_CHARS: Final = 7
 _SUBJECT_WIDTH_MAX: Final = 100
-_EVENTS: Final = {"push": "a push to", "tag": "a tag of", "pull_request": "a pull request to"}
+_EVENTS: Final = {
+    "push": "a push to",
+    "tag": "a tag of",
+    "pull_request": "a pull request to",
+    "pull_request_closed": "a closed pull request to",
+}
 
 
 def ref_of(git: RunGit | None) -> str:

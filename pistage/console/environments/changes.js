@@ -13,6 +13,7 @@ import { summaryOf } from './deployments.js'
  * @typedef {object} Changes As in the API.
  * @property {import('./deployments.js').Deployment?} current
  * @property {boolean} is_rollback
+ * @property {boolean} is_retirement
  * @property {Commit[]} commits
  * @property {Commit[]} [dropped]
  * @property {boolean} has_more
@@ -55,7 +56,7 @@ export function changesOf(one, draw) {
   const heading = !current ? 'Latest commits' : value.is_rollback ? `Reverts ${count}` : `${count} since that deployment`
   return h('div', { class: 'changes' },
     h('p', {}, current ? ['Deployed now: ', summaryOf(current)] : 'Nothing has been deployed here yet.'),
-    h('p', { class: 'quiet' }, problem ? unknown(problem) : heading),
+    h('p', { class: 'quiet' }, problem ? unknown(problem) : value.is_retirement ? 'This task retires the environment.' : heading),
     listOf(commits, heading),
     dropped.length > 0 && h('p', {}, DROPPED), listOf(dropped, DROPPED))
 }

@@ -24,6 +24,7 @@ import { since } from '../time.js'
  * @property {string} started_by
  * @property {string?} approved_by
  * @property {boolean} is_rollback
+ * @property {boolean} is_retirement
  * @property {string} created_at
  * @property {string?} begun_at
  */
@@ -37,7 +38,8 @@ export const markOf = ({ state }) => stateMark(LOOKS[state] ?? state, state)
 /** @param {Deployment} one */
 export const runOf = (one) => [
   one.has_run ? link(address(['runs', one.run_id], { task: one.task }), nameOf(one)) : nameOf(one),
-  one.is_rollback && [' ', badge('rollback', 'waiting')]]
+  one.is_rollback && [' ', badge('rollback', 'waiting')],
+  one.is_retirement && [' ', badge('retirement')]]
 
 /** @param {Deployment} one */
 export const versionOf = ({ ref, commit }) => [

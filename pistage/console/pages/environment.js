@@ -23,6 +23,7 @@ import { watched } from '../watched.js'
  * @property {Rule?} rule
  * @property {string[]} [approved_by]
  * @property {{reason: string, by: string}?} freeze
+ * @property {boolean} is_retired
  * @property {Deployment?} current
  * @property {Deployment?} last_success
  * @property {Deployment?} rollback_to
@@ -61,7 +62,7 @@ export function open({ path: [, name], query }, frame) {
     h('td', {}, markOf(one)),
     h('td', { class: 'name' }, runOf(one), one.reason && line(one.reason)),
     [versionOf, peopleOf, timeOf].map((cell) => h('td', {}, cell(one))),
-    h('td', {}, may('runner') && one.state === 'succeeded' && one.has_run && one.run_id !== current?.run_id &&
+    h('td', {}, may('runner') && one.state === 'succeeded' && !one.is_retirement && one.has_run && one.run_id !== current?.run_id &&
       h('button', { on: { click: () => rollBack(one) } }, `Roll back to #${one.number}`)))
 
   return {
@@ -70,15 +71,15 @@ export function open({ path: [, name], query }, frame) {
     view() {
       if (known.isGone) return [h('h1', {}, 'Environment not found'), h('p', {}, link(address('environments'), 'All environments'))]
       if (!known.value) return h('p', { class: 'quiet' }, 'Loading …')
-      const { scope, rule, approved_by: approvers = [], freeze, current, last_success: success, rollback_to: previous, history } = known.value
+      const { scope, rule, approved_by: approvers = [], freeze, is_retired: isRetired, current, last_success: success, rollback_to: previous, history } = known.value
       return [
         h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)),
           may('admin') && h('button', { on: { click: freeze ? unfreeze : askFreeze } }, freeze ? 'Unfreeze' : 'Freeze'),
           may('runner') && previous?.has_run && h('button', { on: { click: () => rollBack(previous) } }, 'Roll back')),
         h('section', { class: 'sheet', 'aria-label': 'Current deployment' }, facts([
           ['Frozen', freeze && [h('bdi', {}, freeze.reason), ' (', h('bdi', {}, personOf(freeze.by)), ')']],
-          ['Deployed', current ? summaryOf(current) : 'nothing yet'],
-          ['Deployed by', current && peopleOf(current)],
+          [isRetired ? 'Retired' : 'Deployed', current ? summaryOf(current) : 'nothing yet'],
+          [isRetired ? 'Retired by' : 'Deployed by', current && peopleOf(current)],
           ['Started', current && timeOf(current)],
           ['Last success', success && success.run_id !== current?.run_id && summaryOf(success)],
           ['Belongs to', scope ? h('bdi', {}, scope) : 'the whole project'],

@@ -5,7 +5,7 @@ import { apart, inText } from '../marks.js'
 
 const TRIGGERS = { api: 'a backfill of', schedule: 'schedule', webhook: 'webhook', run: 'upstream run', repository: 'repository' }
 const IDENTITIES = { cluster: 'a user with the cluster token', local: 'a local user' } // as in cli/screen/holds.py
-const EVENTS = { push: 'a push', tag: 'a tag', pull_request: 'a pull request' }
+const EVENTS = { push: 'a push', tag: 'a tag', pull_request: 'a pull request', pull_request_closed: 'a closed pull request' }
 
 // The API calls all who have the cluster's token "cluster", and "local" where none is needed. They have no name.
 const isNamed = (owner) => Boolean(owner) && !['cluster', 'local'].includes(owner)

@@ -7,7 +7,7 @@ const STATES = ['running', 'queued', 'failed', 'succeeded', 'cancelled']
 const STARTERS = { api: 'a user', schedule: 'a schedule', webhook: 'a webhook', repository: 'a repository', run: 'another run', retry: 'a retry' }
 const SPANS = { '1h': ['last hour', 3600], '1d': ['last 24 hours', 86_400], '7d': ['last 7 days', 604_800], '30d': ['last 30 days', 2_592_000] }
 const FACTS = { repository: 'Repository', branch: 'Branch', tag: 'Tag', commit: 'Commit', pull_request: 'Pull request' }
-const EVENTS = { push: 'a push', tag: 'a tag', pull_request: 'a pull request', schedule: 'a schedule', manual: 'a manual start' }
+const EVENTS = { push: 'a push', tag: 'a tag', pull_request: 'a pull request', pull_request_closed: 'a closed pull request', schedule: 'a schedule', manual: 'a manual start' }
 const FORMS = { commit: /^[0-9a-f]{4,64}$/i, pull_request: /^\d{1,15}$/ } // what is still being typed is no filter
 
 const factsOf = (filters) => [...Object.keys(FACTS), 'event'].map((key) => [key, filters.get(key)]).filter(([key, value]) => value && (FORMS[key]?.test(value) ?? true))

@@ -89,6 +89,8 @@ TASK_STATES_SINCE: Final = 6
 PHASES_SINCE: Final = 6
 #: From this version on, tasks can have `split`.
 SPLITS_SINCE: Final = 6
+#: From this version on, closing a pull request can start runs, and tasks can retire environments.
+CLOSED_PULL_REQUESTS_SINCE: Final = 6
 #: The version that introduced each command type, for types added after the first version.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

@@ -115,6 +115,8 @@ def claim(
     if git is None:
         return
     tx.subjects.append(Subject("repository", project, git.repository))
+    if git.event is GitEvent.PULL_REQUEST_CLOSED:  # the run checks neither the default branch nor the pull request
+        return
     if _is_by_ref(tx) and git.event is not GitEvent.SCHEDULE:
         _inherit_failures(tx, run_id)
     if (repository := tx.db.execute(_AT_FORGE, (run_id,)).fetchone()) is None:

@@ -54,10 +54,11 @@ IS_RELEASE: Final = f"""
 _ADD: Final = """
 INSERT INTO deployment (id, run_id, position, project, environment, state, age, release, is_rollback, is_protected,
                         is_stale, is_kept, problem, pipeline, number, task, repository_id, repository, ref, commit_id,
-                        started_by, reason, created_at, scope, contents, watched_contents)
+                        started_by, reason, created_at, scope, contents, watched_contents, is_retirement)
 SELECT new.id, run.id, :position, project, :environment, :state, COALESCE(:age, new.id), COALESCE(:release, new.id),
   :is_rollback, :is_protected, 0, 0, '', name, number, :task, repository_id, repository, git_ref, git_commit,
-  owner, '', created_at, :scope, :contents, :watched_contents
+  IIF(git_event IS 'pull_request_closed' AND retry_of IS NULL, 'pull request ' || pull_request, owner),
+  '', created_at, :scope, :contents, :watched_contents, :is_retirement
 FROM run, (SELECT COALESCE(MAX(id), 0) + 1 AS id FROM deployment) AS new WHERE run.id = :run_id
 """
 _PUSHED_BY: Final = """
@@ -66,7 +67,7 @@ WHERE run_id = (SELECT id FROM run WHERE id = ?1 AND retry_of IS NULL AND git_ev
 """
 _UNKNOWN_CONTENTS: Final = {"contents": "", "watched_contents": ""}
 _FIRST: Final = {"age": None, "release": None, "is_rollback": 0, "is_protected": 0, "scope": "", **_UNKNOWN_CONTENTS}
-_COPIED: Final = ("position", "task", "environment", "state", *_FIRST)
+_COPIED: Final = ("position", "task", "environment", "state", "is_retirement", *_FIRST)
 _OF_RUN: Final = f"SELECT {', '.join(_COPIED)} FROM deployment WHERE run_id = ? ORDER BY position"
 _OPEN_ROLLBACK: Final = f"""
 SELECT pipeline || '#' || number FROM deployment
@@ -89,7 +90,7 @@ WHERE run_id = ?1 AND position = ?2
 _END: Final = f"""
 UPDATE deployment SET state = IIF(state = 'planned', 'skipped', ?), reason = ?, finished_at = ?, is_stale = 0
 WHERE run_id = ? AND position = ? AND (state IN {WAITING} OR state IN ('planned', 'running'))
-RETURNING project, environment, scope, begun, age
+RETURNING project, environment, scope, begun, age, is_retirement
 """
 _FAIL: Final = """
 UPDATE deployment SET state = 'failed', reason = ? WHERE run_id = ? AND position = ? AND state = 'succeeded'
@@ -179,7 +180,7 @@ def note_run(tx: Transaction, run_id: str, plan: Plan) -> None:
         if task.deploys is not None and (task.skip_reason is None or task.name in kept):
             about = {"run_id": run_id, "position": position, "task": task.name, "environment": task.deploys}
             state = DeploymentState.KEPT if task.name in kept else DeploymentState.PLANNED
-            tx.db.execute(_ADD, _FIRST | about | {"state": state})
+            tx.db.execute(_ADD, _FIRST | about | {"state": state, "is_retirement": task.is_retirement})
             environment_scopes.assign(tx, (run_id, position))
             note_pusher(tx, run_id, plan.git.sender if plan.git else "")
 
@@ -255,7 +256,7 @@ def uninterruptible_tasks(tx: Transaction, run_id: str) -> set[int]:
 
 
 def _refuse_unless_rollback(tx: Transaction, command: c.RetryRun, target: dict[str, object]) -> None:
-    if target.get("state") != State.SUCCEEDED:
+    if target.get("state") != State.SUCCEEDED or target["is_retirement"]:
         raise PistageError(Code.CONFLICT, f"that run has not deployed to {command.rolls_back!r}")
     other = tx.db.execute(_OPEN_ROLLBACK, (command.retry_of, command.rolls_back, target["scope"])).fetchone()
     if other is not None:
@@ -335,7 +336,7 @@ def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reas
     if tx.db.execute("SELECT 1 FROM deployment WHERE run_id = ?", (key.run_id,)).fetchone() is None:
         return
     deployment_tests.note_progress(tx, key.run_id)
-    for *place, begun, age in tx.db.execute(_END, (state, reason, tx.at, *key.id)).fetchall():
+    for *place, begun, age, is_retirement in tx.db.execute(_END, (state, reason, tx.at, *key.id)).fetchall():
         is_judged_by_jobs = state is State.SUCCEEDED and command_version(tx.db) >= versions.PARTIAL_DEPLOYMENTS_SINCE
         if is_judged_by_jobs and (job := tx.db.execute(_FAILED_JOB, key.id).fetchone()) is not None:
             state = State.FAILED
@@ -343,7 +344,10 @@ def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reas
         if begun is not None:
             tx.has_due_tasks = True
             if state is State.SUCCEEDED:
-                _keep_releases(tx, place, begun)
+                if is_retirement:
+                    tx.db.execute(f"UPDATE deployment SET is_kept = 0 WHERE {HERE} AND is_kept", place)
+                else:
+                    _keep_releases(tx, place, begun)
                 deployment_tests.record(tx, key)  # it may have taken the lock before all masters were upgraded
             has_run = state is State.SUCCEEDED or has_started(tx.db, key)
             if not has_run and tx.db.execute(_TAKE_BACK, (*place, tx.index)).rowcount:

@@ -537,7 +537,7 @@ CREATE TABLE deployment (
   repository TEXT,
   ref TEXT,
   commit_id TEXT,
-  started_by TEXT NOT NULL, -- @LOGIN of the pusher if the Git provider reported it; otherwise the run's owner
+  started_by TEXT NOT NULL, -- @LOGIN of the pusher if the Git provider reported it; else the closed pull request or the owner
   approved_by TEXT,
   confirmed_fence INTEGER, -- the environment's fence when an admin confirmed the deployment order
   created_at INTEGER NOT NULL,
@@ -548,7 +548,8 @@ CREATE TABLE deployment (
   scope TEXT NOT NULL DEFAULT '', -- the scope of its environment
   contents TEXT NOT NULL DEFAULT '', -- digest of what its task receives; empty if unknown
   watched_contents TEXT NOT NULL DEFAULT '', -- like `contents`, with only the files in the task's `paths`
-  tests TEXT -- the positions of the tasks that test it, as in ",1,2,"; NULL once it is replaced
+  tests TEXT, -- the positions of the tasks that test it, as in ",1,2,"; NULL once it is replaced
+  is_retirement INTEGER NOT NULL DEFAULT 0 -- 1: its task removes the environment
 );
 CREATE UNIQUE INDEX deployment_by_run ON deployment (run_id, position);
 CREATE INDEX deployment_by_environment ON deployment (project, environment, scope, id);

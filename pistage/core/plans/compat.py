@@ -157,12 +157,12 @@ def output_variable_of(step_id: str, name: str) -> str:
 
 
 def _of_github(git: GitFacts, own: Mapping[str, str]) -> dict[str, str | None]:
-    pull = git.pull_request if git.event is GitEvent.PULL_REQUEST else None
+    pull = git.pull_request if git.is_of_pull_request else None
     return {
         "GITHUB_ACTIONS": "true",
         "GITHUB_ACTOR": git.sender,
         "GITHUB_BASE_REF": pull.base if pull else "",
-        "GITHUB_EVENT_NAME": EVENTS[git.event][0],
+        "GITHUB_EVENT_NAME": EVENTS[GitEvent.PULL_REQUEST if pull else git.event][0],
         "GITHUB_HEAD_REF": pull.branch if pull else "",
         "GITHUB_JOB": own.get("PISTAGE_TASK", "").partition(":")[0],
         "GITHUB_REF": f"{pull.ref}/merge" if pull else git.ref,
@@ -181,7 +181,7 @@ def _of_github(git: GitFacts, own: Mapping[str, str]) -> dict[str, str | None]:
 
 
 def _of_gitlab(git: GitFacts, own: Mapping[str, str]) -> dict[str, str | None]:
-    pull = git.pull_request if git.event is GitEvent.PULL_REQUEST else None
+    pull = git.pull_request if git.is_of_pull_request else None
     ref = pull.branch if pull else git.tag or git.branch
     return {
         "CI_COMMIT_BRANCH": git.branch or None,
@@ -201,7 +201,7 @@ def _of_gitlab(git: GitFacts, own: Mapping[str, str]) -> dict[str, str | None]:
         "CI_MERGE_REQUEST_TITLE": pull.title if pull else None,
         "CI_PIPELINE_ID": own.get("PISTAGE_RUN_NUMBER"),
         "CI_PIPELINE_IID": own.get("PISTAGE_RUN_NUMBER"),
-        "CI_PIPELINE_SOURCE": EVENTS[git.event][1],
+        "CI_PIPELINE_SOURCE": EVENTS[GitEvent.PULL_REQUEST if pull else git.event][1],
         "CI_PIPELINE_URL": own.get("PISTAGE_RUN_URL"),
         "CI_PROJECT_NAME": git.repository.rpartition("/")[2],
         "CI_PROJECT_NAMESPACE": git.repository.rpartition("/")[0],

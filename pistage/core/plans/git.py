@@ -20,6 +20,7 @@ class GitEvent(StrEnum):
     PUSH = "push"
     TAG = "tag"
     PULL_REQUEST = "pull_request"
+    PULL_REQUEST_CLOSED = "pull_request_closed"  # merged or not; the commit is that of the default branch
     SCHEDULE = "schedule"
     LOCAL = "local"  # a run of a local working tree
     MANUAL = "manual"  # started by a user on a branch or tag
@@ -27,6 +28,10 @@ class GitEvent(StrEnum):
 
 def _is_manual(event: GitEvent) -> bool:
     return event is GitEvent.MANUAL
+
+
+def _is_closing(event: GitEvent) -> bool:
+    return event is GitEvent.PULL_REQUEST_CLOSED
 
 
 class PullRequest(Frozen):
@@ -42,6 +47,7 @@ class PullRequest(Frozen):
     title: str = ""
     author: str = ""  # login name at the Git provider
     url: str = ""
+    is_merged: Annotated[bool, Since(6)] = False
 
     @property
     def ref(self) -> str:
@@ -57,7 +63,7 @@ class GitFacts(Frozen):
     """
 
     repository: str  # the name in the project; "" for a working tree
-    event: Annotated[GitEvent, Since(5, _is_manual)]
+    event: Annotated[GitEvent, Since(5, _is_manual), Since(6, _is_closing)]
     commit: str
     branch: str = ""
     tag: str = ""
@@ -81,9 +87,13 @@ class GitFacts(Frozen):
     @property
     def ref(self) -> str:
         """Return the full ref of the run: a branch, a tag or a pull request."""
-        if self.event is GitEvent.PULL_REQUEST and self.pull_request is not None:
+        if self.is_of_pull_request and self.pull_request is not None:
             return BRANCHES + self.queue_branch if self.queue_branch else self.pull_request.ref
         return TAGS + self.tag if self.is_of_tag else BRANCHES + self.branch
+
+    @property
+    def is_of_pull_request(self) -> bool:
+        return self.event in {GitEvent.PULL_REQUEST, GitEvent.PULL_REQUEST_CLOSED}
 
     @property
     def is_of_tag(self) -> bool:

@@ -32,6 +32,7 @@ def git_variables(git: GitFacts) -> dict[str, str]:
         "PULL_REQUEST_BRANCH": about.branch if about else "",
         "PULL_REQUEST_BASE": about.base if about else "",
         "PULL_REQUEST_TITLE": about.title if about else "",
+        "PULL_REQUEST_IS_MERGED": str(about.is_merged).lower() if about else "",
     }
     return {f"PISTAGE_GIT_{name}": as_variable(value) for name, value in facts.items()} | {"CI": "true"}
 

@@ -403,6 +403,7 @@ class Task(Frozen):
     # A manual approval that is required before the task is queued.
     approval: Annotated[Approval | None, Since(4)] = None
     deploys: Annotated[str | None, Since(5)] = None  # an environment, whose lock the task takes before it is queued
+    is_retirement: Annotated[bool, Since(6)] = False  # the task removes that environment
     # The leader searches for an earlier result before the task is queued.
     reuse: Annotated[Reuse | None, Since(5)] = None
     refusal: Annotated[str, Since(6)] = ""  # if set, the task fails with this reason instead of being queued

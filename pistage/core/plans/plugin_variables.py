@@ -107,7 +107,7 @@ def _as_parameters(git: GitFacts) -> dict[str, str]:
     }
     if (about := git.pull_request) is not None:
         given |= {"pull_request": str(about.number), "source_branch": about.branch, "target_branch": about.base}
-        if git.event is GitEvent.PULL_REQUEST:
+        if git.is_of_pull_request:
             given["ref"] += "/head"
     return {name: as_variable(value) for name, value in given.items()}
 

@@ -40,6 +40,7 @@ GUARDED: Final = {
         "split": "an untrusted run leaves no durations and no partition",
         "has_docker": "`allow_untrusted_docker` of agents",
         "deploys": "the leader refuses every deployment of an untrusted run",
+        "is_retirement": "a retirement is a deployment, which the leader refuses",
     },
     Context: {
         "pull": "`allow_untrusted` of agents",

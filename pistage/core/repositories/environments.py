@@ -14,6 +14,8 @@ from pistage.value import Frozen
 
 #: The hint for an invalid environment name.
 ENVIRONMENT_NAMES: Final = "write a name without spaces, such as production or review/fix-7"
+#: The prefix of the environments that a task can retire.
+PREVIEWS: Final = "review/"
 #: The scope of an environment that all repositories of its project share.
 SHARED: Final = ""
 #: The scope of an environment that no repository has used yet. It is not a valid repository name.

@@ -6,6 +6,7 @@ Deployments belong to the same release if their tasks received the same contents
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import takewhile
 
 from pistage.value import Frozen
 
@@ -33,6 +34,7 @@ class OrderedDeployment(Frozen):
     has_succeeded: bool = False
     run_id: str = ""
     position: int = 0
+    is_retirement: bool = False
 
     def has_task_of(self, other: OrderedDeployment) -> bool:
         """Return whether the same task made both deployments. Different tasks may deploy different parts."""
@@ -41,6 +43,12 @@ class OrderedDeployment(Frozen):
     def has_inputs_of(self, other: OrderedDeployment) -> bool:
         """Return whether two releases are known to be equal, apart from their commits and checked-out files."""
         return "." in self.contents and self.contents.partition(".")[0] == other.contents.partition(".")[0]
+
+
+def since_retirement(history: Sequence[OrderedDeployment]) -> tuple[OrderedDeployment, ...]:
+    """Return the deployments in `history`, latest first, that no retirement has removed. Retirements are left out."""
+    recent = takewhile(lambda one: not (one.is_retirement and one.has_succeeded), history)
+    return tuple(one for one in recent if not one.is_retirement)
 
 
 def rolled_back(history: Sequence[OrderedDeployment]) -> dict[int, OrderedDeployment]:
@@ -69,7 +77,7 @@ def previous_release(history: Sequence[OrderedDeployment]) -> OrderedDeployment 
     the releases A, B and C, one rollback restores B and a second one restores A. A rollback that did not succeed is
     repeated. Releases of the current task are preferred, because another task may deploy another part.
     """
-    if not history:
+    if not (history := since_retirement(history)):
         return None
     current, successes = history[0], [one for one in history if one.has_succeeded]
     if current.is_rollback and not current.has_succeeded:

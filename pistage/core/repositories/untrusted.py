@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from pistage.core.paths.selection import matches_in_full
-from pistage.core.plans.git import GitFacts, PullRequest
+from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
 from pistage.core.repositories.settings import Repository
 from pistage.value import Frozen, replace
 
@@ -55,7 +55,8 @@ class UntrustedRules(Frozen):
         """
         if git.is_of_fork or (git.branch and git.branch == git.default_branch):
             return git
-        is_of_author = any(
+        # Nobody has pushed for a closed pull request, so only its branch and its author count.
+        is_of_author = git.event is not GitEvent.PULL_REQUEST_CLOSED and any(
             one.casefold() in self.authors if one else self.needs_sender for one in (git.sender, *others)
         )
         is_of_request = git.pull_request is not None and self.covers(git.pull_request)

@@ -43,7 +43,7 @@ KEYED: Final[Mapping[type, Mapping[str, str]]] = {
         "'checkout'": "checkout",
         "'reuse'": "reuse",
         "'split'": "split",
-        "'approve' or 'deploys'": "approval deploys",
+        "'approve' or 'deploys'": "approval deploys is_retirement",
     },
     Reuse: {"'reuse'": "paths for_s"},
     Split: {"'split'": "patterns is_by_directory retried_step share"},

@@ -88,7 +88,7 @@ RUN: Final = _only(
     started_by=_only("kind name nominal run"),
     git=_only(
         "repository event ref branch tag commit subject message author sender file url commit_url",
-        pull_request=_only("number title author branch base is_fork url"),
+        pull_request=_only("number title author branch base is_fork is_merged url"),
     ),
     tasks=_TASK,
 )

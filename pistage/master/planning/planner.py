@@ -638,5 +638,7 @@ def _key_of_version_6(plan: Plan) -> str:
     """Return a key of the plan that masters before command version 6 cannot follow, or ""."""
     if any(task.refusal for task in plan.tasks) or any(one.has_changed for one in plan.fingerprints):
         return "changed"
+    if any(task.is_retirement for task in plan.tasks):
+        return "retires"
     secrets = (use for task in plan.tasks for step in task.steps() for use in step.secrets)
     return "provider_token" if any(use.name.startswith(PROVIDER_TOKEN) for use in secrets) else ""

@@ -107,7 +107,7 @@ class Deployer:
         self, verdict: DeploymentVerdict, case: DeploymentCase, ancestry: Ancestry | None
     ) -> DeploymentVerdict:
         """Identify a deployment's release if that is still unknown, and decide again, since it may be rolled back."""
-        if self._contents_of is None or case.own.watched_contents:
+        if self._contents_of is None or case.own.watched_contents or case.own.is_retirement:
             return verdict
         try:
             contents, watched = await self._contents_of(case)

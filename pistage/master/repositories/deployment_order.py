@@ -11,7 +11,7 @@ from pistage.core.commands import DeploymentVerdict
 from pistage.core.plans.git import BRANCHES, TAGS
 from pistage.core.repositories.environments import SHARED
 from pistage.core.repositories.ref_rules import ref_options, ref_text
-from pistage.core.repositories.releases import OrderedDeployment, rejected_as, rolled_back
+from pistage.core.repositories.releases import OrderedDeployment, rejected_as, rolled_back, since_retirement
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
 from pistage.master.state.queries.repositories.deployment_queries import DeploymentCase
@@ -56,8 +56,11 @@ async def verdict_of(case: DeploymentCase, ancestry: Ancestry | None) -> Deploym
         return replace(verdict, refusal=_UNTRUSTED if case.is_untrusted else _REMOVED)
     try:
         is_protected = bool(case.rule.repositories) or await _is_of_default_branch(case, ancestry)
-        if refusal := _refusal_of(case, is_protected=is_protected):
-            return replace(verdict, refusal=refusal)
+        refusal = _refusal_of(case, is_protected=is_protected)
+        why = "" if refusal else _superseded_in_preview(case)
+        if refusal or why or case.own.is_retirement:  # a retirement is never protected, so previews can follow it
+            return replace(verdict, refusal=refusal, superseded=why)
+        case = replace(case, begun=since_retirement(case.begun))
         is_above_others = is_protected and not case.rule.repositories
         rivals = [one for one in await _as_named_now(case, ancestry) if one.is_protected or not is_above_others]
         why, doubt, question = await _superseded_by(case, rivals, ancestry)
@@ -73,6 +76,20 @@ async def verdict_of(case: DeploymentCase, ancestry: Ancestry | None) -> Deploym
         text = f"waits until the history of its repository can be read, to compare commits: {problem}"
         return replace(verdict, problem=text[: limits.REASON_CHARS_MAX])
     return replace(verdict, is_protected=is_protected, doubt=doubt, question=question)
+
+
+def _superseded_in_preview(case: DeploymentCase) -> str:
+    """Explain why a retirement is obsolete, or why it makes a deployment obsolete. Return "" if neither applies.
+
+    A retirement deploys no commit, so only the order in which the runs were created counts.
+    """
+    if case.used_by:
+        return f"{case.environment!r} is not retired, because {case.used_by} uses it"
+    for rival in case.begun:
+        if rival.age > case.own.age and (rival.is_retirement or case.own.is_retirement):
+            what = "its retirement in " if rival.is_retirement else ""
+            return f"superseded in {case.environment!r} by {what}{rival.title}, which was started later"
+    return ""
 
 
 async def _is_of_default_branch(case: DeploymentCase, ancestry: Ancestry | None) -> bool:

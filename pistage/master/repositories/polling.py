@@ -25,6 +25,7 @@ from pistage.master.consensus.replica import Replica
 from pistage.master.planning.commits import follow_default_branch
 from pistage.master.planning.planner import Planner
 from pistage.master.repositories import event_runs
+from pistage.master.repositories.closed_pull_requests import with_closing_runs
 from pistage.master.repositories.commit_reader import CommitReader
 from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.listing import HeadLister
@@ -336,7 +337,12 @@ class RepositoryPoller:
     ) -> Sequence[HeadMove]:
         first, ignores_forks = event.moves[0], repository.settings.forks is ForkRule.IGNORE
         if not event.commit:
-            return [replace(first, reason="it was closed" if first.ref.startswith(PULL_REQUESTS) else "it was deleted")]
+            is_closed = first.ref.startswith(PULL_REQUESTS)
+            return (
+                await self._closed(repository, reader, first)
+                if is_closed
+                else [replace(first, reason="it was deleted")]
+            )
         if event.is_of_fork and ignores_forks:
             return [replace(first, reason=_IGNORED)]
         commits = await reader.read(event)
@@ -353,6 +359,26 @@ class RepositoryPoller:
             is_of_fork=commits[0].git.is_untrusted, is_tag=first.ref.startswith(TAGS)
         )
         return moves if is_admitted else event_runs.with_failed_runs(moves, _TOO_MANY)
+
+    async def _closed(self, repository: StoredRepository, reader: CommitReader, move: HeadMove) -> Sequence[HeadMove]:
+        """Plan the runs for a closed pull request. At the rate limit they wait, since no push can repeat this event."""
+        move, version = replace(move, reason="it was closed"), self._parts.replica.command_version
+        about = next((one.pull_request for one in reader.were_open if one.git_ref == move.ref), None)
+        if about is None or reader.at_forge is None or (about.is_fork and repository.settings.forks is ForkRule.IGNORE):
+            return [move]
+        try:
+            move = await with_closing_runs(
+                self._parts.planner, repository.project, reader, move, about, command_version=version
+            )
+        except PistageError as refusal:
+            if refusal.code not in _OF_THE_COMMIT:
+                raise
+            return [replace(move, reason=f"{move.reason}, and the default branch cannot be read: {refusal}")]
+        if not move.runs or repository.is_restored or self._rate.admits(is_of_fork=about.is_fork, is_tag=False):
+            return [move]
+        if about.is_fork:
+            return event_runs.with_failed_runs([move], _TOO_MANY)
+        raise PistageError(Code.UNAVAILABLE, f"too many events in a minute; closed pull request {about.number} waits")
 
     async def _with_runs(
         self, repository: StoredRepository, reader: CommitReader, event: RepositoryEvent, commits: list[Commit]

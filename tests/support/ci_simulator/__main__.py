@@ -16,6 +16,7 @@ _MODES = {
     "reuse": "reused results",
     "pipelines": "generated pipelines",
     "releases": "generated pipelines that deploy and test",
+    "previews": "generated pipelines that deploy and retire previews",
     "splits": "generated pipelines that split their tests",
 }
 

@@ -15,7 +15,7 @@ from pistage.core.repositories.settings import ForgeKind
 from pistage.core.repositories.statuses import CommitStatus, StatusState
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.http import ForgeRefusalError
-from pistage.master.repositories.forges.interface import MergedPullRequest, OpenPullRequest
+from pistage.master.repositories.forges.interface import MergedPullRequest, OpenPullRequest, PullRequestState
 from pistage.wire.git import GitRemote
 from tests.support.ci_simulator.contents import Contents
 from tests.support.git.server import ENVIRONMENT
@@ -131,6 +131,11 @@ class SimForge:
         if self.is_api_down:
             raise PistageError(Code.UNAVAILABLE, "the API is down")
         return self.listed_pulls() if self.stale_pulls is None else self.stale_pulls
+
+    async def fetch_pull_request_state(self, number: int) -> PullRequestState:
+        self.refuse_if_down()
+        is_merged = any(one.about.number == number for one in self.merged)
+        return PullRequestState(is_open=number in self.pulls, is_merged=is_merged)
 
     async def fetch_id(self) -> str:
         if self.is_api_down:

@@ -631,10 +631,26 @@ _OF_SPLITS = (
         "report.rerun and tx.db.execute(_SET_RERUN,",
     ),
 )
-MUTANTS = (*_OF_VERDICTS, *_OF_DEPLOYMENTS, *_OF_REUSE, *_OF_PIPELINES, *_OF_RELEASES, *_OF_SPLITS)
+_OF_PREVIEWS = (
+    _mutant(
+        "a-retry-revives-a-preview",
+        "a deployment that is older than the retirement of its environment still lands",
+        _ORDER,
+        "(rival.is_retirement or case.own.is_retirement)",
+        "case.own.is_retirement",
+    ),
+    _mutant(
+        "a-used-preview-is-retired",
+        "a closed pull request retires the preview of one that is open",
+        _ORDER,
+        "if case.used_by:",
+        "if False:",
+    ),
+)
+MUTANTS = (*_OF_VERDICTS, *_OF_DEPLOYMENTS, *_OF_REUSE, *_OF_PIPELINES, *_OF_RELEASES, *_OF_SPLITS, *_OF_PREVIEWS)
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
 _BY_MODE = {"deploys": _OF_DEPLOYMENTS, "reuse": _OF_REUSE, "pipelines": _OF_PIPELINES, "releases": _OF_RELEASES}
-_BY_MODE["splits"] = _OF_SPLITS
+_BY_MODE |= {"splits": _OF_SPLITS, "previews": _OF_PREVIEWS}
 #: The mode of each mutant that needs deployments, reuse or generated pipelines.
 MODES = {mutant.name: mode for mode, chosen in _BY_MODE.items() for mutant in chosen}
 #: Seeds that detected mutants which the first few seeds miss. They are tried first, but go stale as the code changes.

@@ -12,6 +12,7 @@ from unittest import mock
 
 from pistage.git import program
 from tests.support.ci_simulator.deploying_world import DeployingWorld
+from tests.support.ci_simulator.generated.previewing_world import PreviewingWorld
 from tests.support.ci_simulator.generated.releasing_world import ReleasingWorld
 from tests.support.ci_simulator.generated.splitting_world import SplittingWorld
 from tests.support.ci_simulator.generated.world import GeneratingWorld
@@ -26,6 +27,7 @@ _WORLDS = {
     "reuse": ReusingWorld,
     "pipelines": GeneratingWorld,
     "releases": ReleasingWorld,
+    "previews": PreviewingWorld,
     "splits": SplittingWorld,
 }
 

@@ -3,8 +3,11 @@
 from base64 import b64encode
 from collections.abc import Mapping
 
+import aiohttp
+
 from pistage.core.repositories.settings import ForgeKind
-from tests.support.gitea.server import Gitea
+from tests.support.chaos.cluster import until
+from tests.support.gitea.server import PASSWORD, Gitea
 
 
 class GiteaSite:
@@ -47,6 +50,19 @@ class GiteaSite:
         commit = await self.push(head, {f"{branch}.txt": branch}, branch)
         pull = {"head": f"bob:{branch}" if is_fork else branch, "base": "main", "title": f"Merge {branch}"}
         return (await self.gitea.call("POST", f"/repos/{path}/pulls?sudo=bob", pull))["number"], commit
+
+    async def set_open(self, path: str, number: int, *, is_open: bool) -> None:
+        await self.gitea.call("PATCH", f"/repos/{path}/pulls/{number}", {"state": "open" if is_open else "closed"})
+
+    async def merge(self, path: str, number: int) -> None:
+        url = f"{self.gitea.url}/api/v1/repos/{path}/pulls/{number}/merge"
+        login = {"Authorization": aiohttp.encode_basic_auth("bot", PASSWORD)}
+
+        async def is_merged() -> bool:  # Gitea refuses while it checks for conflicts
+            async with aiohttp.request("POST", url, json={"Do": "merge"}, headers=login) as answer:
+                return answer.ok
+
+        await until(is_merged, 120)
 
     async def delete_fork(self, path: str) -> None:
         await self.gitea.delete_repository(f"bob/{path.split('/')[1]}")

@@ -102,8 +102,10 @@ class FakeGitHub(FakeForge):
                 )
             case "GET", ["pulls"]:
                 is_closed = request.query["state"] == "closed"
-                pulls = [_shown(kept, one) for one in kept.pulls if bool(one.merge) == is_closed]
+                pulls = [_shown(kept, one) for one in kept.pulls if bool(one.merge or one.is_closed) == is_closed]
                 return page_of(request, pulls if request.query.get("direction") == "asc" else pulls[::-1], 30)
+            case "GET", ["pulls", number] if int(number) <= len(kept.pulls):
+                return web.json_response(_shown(kept, kept.pulls[int(number) - 1]))
             case "POST", ["statuses", commit] if self.may_write:
                 return _set_status(kept, commit, await request.json())
             case _, ["issues", *more]:
@@ -191,6 +193,7 @@ def _shown(kept: Kept, pull: Pull) -> dict[str, Any]:
         "number": pull.number,
         "title": f"Merge {pull.branch}",
         "user": {"login": "bob"},
+        "state": "closed" if pull.merge or pull.is_closed else "open",
         "merged_at": pull.merge and pull.merge.time,
         "merge_commit_sha": pull.merge and pull.merge.after,
         "head": {"ref": pull.branch, "sha": pull.commit, "repo": repository},

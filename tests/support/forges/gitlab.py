@@ -56,11 +56,11 @@ class FakeGitLab(FakeForge):
                 merges = {"merge_requests_access_level": "enabled" if self.has_merge_requests else "disabled"}
                 return web.json_response({"id": kept.id, "empty_repo": kept.is_empty, "permissions": rights} | merges)
             case "GET", ["merge_requests"] if self.has_merge_requests:
-                merges = [_shown(kept, one) for one in kept.pulls if request.query["state"] == "opened"]
+                merges = [one for pull in kept.pulls if (one := _shown(kept, pull))["state"] == request.query["state"]]
                 return page_of(request, merges if request.query.get("sort") == "asc" else merges[::-1], 20)
             case "GET", ["events"]:
                 return page_of(request, [_event(one) for one in kept.history[::-1]], 20)
-            case "GET", ["merge_requests", iid]:
+            case "GET", ["merge_requests", iid] if int(iid) <= len(kept.pulls):
                 return web.json_response(_shown(kept, kept.pulls[int(iid) - 1]))
             case "GET" | "POST", ["merge_requests", iid, "notes"]:
                 return await self.answer_comments(request, kept, "bot", number=iid)
@@ -100,6 +100,8 @@ def _shown(kept: Kept, pull: Pull) -> dict[str, Any]:
         "title": f"Merge {pull.branch}",
         "author": {"username": "bob"},
         "sha": pull.commit,
+        "state": "merged" if pull.merge else "closed" if pull.is_closed else "opened",
+        "merge_user": pull.merge and {"username": pull.merge.login},
         "source_branch": pull.branch,
         "target_branch": "main",
         "source_project_id": pull.head_id,

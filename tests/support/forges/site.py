@@ -40,6 +40,12 @@ class Site(Protocol):
     async def open_pull_request(self, path: str, branch: str, *, is_fork: bool = False) -> tuple[int, str]:
         """Open a pull request by `bob` from a new branch with one commit. Return its number and that commit."""
 
+    async def set_open(self, path: str, number: int, *, is_open: bool) -> None:
+        """Close a pull request without merging it, or reopen it."""
+
+    async def merge(self, path: str, number: int) -> None:
+        """Merge a pull request into `main`, and keep its branch."""
+
     async def delete_fork(self, path: str) -> None: ...
 
     async def statuses(self, path: str, commit: str) -> dict[str, dict[str, str]]:
@@ -53,6 +59,7 @@ class Pull:
     commit: str
     head_id: int | None  # id of the source repository
     merge: "Moved | None" = None
+    is_closed: bool = False
 
 
 @dataclass
@@ -141,6 +148,17 @@ class FakeForge:
         kept.history += [Moved(pull.branch, before, pull.commit, "bob")] if pull.head_id == kept.id else []
         await self.tell(kept, "pull_request")
         return pull.commit
+
+    async def set_open(self, path: str, number: int, *, is_open: bool) -> None:
+        kept = self.repositories[path]
+        kept.pulls[number - 1].is_closed = not is_open
+        await self.tell(kept, "pull_request")
+
+    async def merge(self, path: str, number: int) -> None:
+        kept, pull = self.repositories[path], self.repositories[path].pulls[number - 1]
+        await self.push(path, {f"{pull.branch}.txt": pull.branch})
+        pull.merge = kept.history[-1]
+        await self.tell(kept, "pull_request")
 
     async def squash(self, path: str, branch: str) -> str:
         """Merge a branch into `main` as one commit through a new pull request, delete it, and return that commit."""

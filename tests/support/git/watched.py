@@ -16,7 +16,7 @@ from pistage.core.repositories.pushes import Push
 from pistage.core.repositories.settings import Forge, ForgeKind, Repository
 from pistage.core.repositories.statuses import CommitStatus
 from pistage.errors import PistageError
-from pistage.master.repositories.forges.interface import MergedPullRequest, OpenPullRequest
+from pistage.master.repositories.forges.interface import MergedPullRequest, OpenPullRequest, PullRequestState
 from pistage.wire.git import GitRemote
 from tests.support.git.server import GitServer, WorkingTree, a_git_server
 from tests.support.master.fakes import Api, a_master
@@ -54,6 +54,10 @@ class FakeForge:
     async def fetch_pull_requests(self) -> list[OpenPullRequest]:
         self._fail()
         return list(self.pull_requests.values())
+
+    async def fetch_pull_request_state(self, number: int) -> PullRequestState:
+        self._fail()
+        return PullRequestState(is_open=number in self.pull_requests)
 
     async def fetch_id(self) -> str:
         self._fail()

@@ -151,6 +151,8 @@ SPLIT_BY_40 = {
     "split compared": 640,
     "split with hits and misses": 14,
 }
+#: The minimum counts for 12 seeds with generated pipelines that deploy previews.
+PREVIEWED_BY_12 = {"fork closed": 10, "merged": 6, "preview revived": 4, "shown as retired": 8, "task retires": 15}
 #: Bugs of release 0.4.0 that appear only when two pipeline keys are combined, with the invariant that each violates.
 WHERE_KEYS_MEET = {
     "a-supplier-never-changes": "skip",
@@ -203,6 +205,14 @@ def test_a_split_task_has_the_verdict_and_report_of_an_unsplit_one() -> None:
     assert nightly.idle(report.reached, SPLIT_BY_40, SPLITTING_SEEDS / 40) == {}
 
 
+@pytest.mark.nightly("tests/integration/master/repositories/test_closed_pull_requests.py")
+@pytest.mark.timeout(14_400)
+def test_a_retired_preview_stays_removed_and_a_used_one_is_never_retired() -> None:
+    report = runs.run(range(12), mode="previews")
+    assert report.failures == []
+    assert nightly.idle(report.reached, PREVIEWED_BY_12, 1) == {}
+
+
 def test_the_reference_interpreter_imports_nothing_of_pistage() -> None:
     code = (
         "import sys, tests.support.ci_simulator.generated.reference; print([m for m in sys.modules if 'pistage' in m])"
@@ -218,7 +228,7 @@ def test_simulated_file_listing_matches_git(tmp_path: Path) -> None:
     assert forge.list_files(commit) == subprocess.run(command, env=ENVIRONMENT, capture_output=True, check=True).stdout
 
 
-@pytest.mark.parametrize("mode", ["", *nightly.only("deploys", "reuse", "pipelines", "releases", "splits")])
+@pytest.mark.parametrize("mode", ["", *nightly.only("deploys", "reuse", "pipelines", "releases", "splits", "previews")])
 def test_same_seed_produces_the_same_history(mode: str) -> None:
     assert runs.run([1], events=100, mode=mode) == runs.run([1], events=100, mode=mode)
 

@@ -11,6 +11,9 @@ from playwright.async_api import Browser, expect
 from pistage.core import limits
 from tests.support.console.accessibility import barriers_of
 from tests.support.console.pages import a_page_of_master
+from tests.support.forges.github import FakeGitHub
+from tests.support.forges.previews import CLOSED, PATH, some_previews
+from tests.support.forges.servers import a_forge
 from tests.support.git.commit_statuses import a_checked
 from tests.support.master.approvals import waiting
 
@@ -80,3 +83,22 @@ async def test_deployment_can_be_approved_and_rolled_back(
         await page.get_by_role("button", name="Unfreeze").click()
         await dialog.get_by_role("button", name="Unfreeze").click()
         await expect(current).not_to_contain_text("Incident")
+
+
+@pytest.mark.nightly("tests/integration/master/repositories/test_closed_pull_requests.py")
+async def test_a_retired_environment_is_marked_and_keeps_its_history(browser: Browser, tmp_path: Path) -> None:
+    async with (
+        a_forge(FakeGitHub, tmp_path / "forge") as forge,
+        some_previews(forge, tmp_path) as previews,
+        a_page_of_master(browser, previews.api) as page,
+    ):
+        await forge.set_open(PATH, number := await previews.open("fix"), is_open=False)
+        await previews.ended(number, CLOSED)
+        rows = page.locator("main tbody tr")
+        await page.goto("/environments")
+        await expect(rows).to_contain_text("review/fix retired")
+        assert await barriers_of(page) == []
+        await rows.get_by_role("link", name="review/fix").click()
+        await expect(page.get_by_role("region", name="Current deployment")).to_contain_text("Retired by")
+        await expect(rows).to_contain_text(["retirement", "Roll back to #1"])
+        assert await barriers_of(page) == []

@@ -41,7 +41,9 @@ async def list_environments(client: Client, *, fmt: str) -> None:
         return lambda one: cell(one["current"]) if one["current"] else "-"
 
     columns: dict[str, stdio.Cell] = {
-        "ENVIRONMENT": lambda one: f"{one['name']}{' (frozen)' if one.get('freeze') else ''}",
+        "ENVIRONMENT": lambda one: (
+            f"{one['name']}{' (frozen)' if one.get('freeze') else ''}{' (retired)' if one.get('is_retired') else ''}"
+        ),
         "REPOSITORY": lambda one: one.get("scope") or "(shared)",
         **{heading: of_current(cell) for heading, cell in _columns().items()},
         "WAITING": lambda one: str(one["waiting"]),
@@ -84,7 +86,8 @@ def _columns() -> dict[str, stdio.Cell]:
 
 
 def _run_of(deployment: Any) -> str:
-    return f"{deployment['name']}#{deployment['number']}{' (rollback)' if deployment['is_rollback'] else ''}"
+    kind = " (rollback)" if deployment["is_rollback"] else " (retirement)" if deployment.get("is_retirement") else ""
+    return f"{deployment['name']}#{deployment['number']}{kind}"
 
 
 def _commit_of(deployment: Any) -> str:

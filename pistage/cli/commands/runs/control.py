@@ -67,7 +67,7 @@ _BEFORE_REASON = 28  # terminal columns for the commit, if a reason follows it
 @click.option("--pull-request", type=click.IntRange(1), metavar="NUMBER", help="Only runs of this pull request.")
 @click.option(
     "--event",
-    type=click.Choice(["push", "tag", "pull_request", "schedule", "manual", "local"]),
+    type=click.Choice(["push", "tag", "pull_request", "pull_request_closed", "schedule", "manual", "local"]),
     help="Only runs of this event.",
 )
 @timestamps.timestamp_option(

@@ -62,7 +62,7 @@ def is_guard(report: DocumentReport, name: str, value: Node) -> bool:
         return isinstance(value, ScalarNode) and _CONDITION.match(value.text) is not None
     if name == "needs":
         return report.source is not None and not report.source.task_names.isdisjoint(_list_words(value))
-    return name in {"approve", "deploys"} and not is_null(value) and not isinstance(value, ListNode)
+    return name in {"approve", "deploys", "retires"} and not is_null(value) and not isinstance(value, ListNode)
 
 
 def has_events(key: str, value: Node) -> bool:

@@ -133,7 +133,7 @@ def _key_of_another_level(key: str, level: Level, homes: Mapping[str, KeyHome]) 
         return UnknownKey("misplaced-key", f"'{key}' has no effect in {level.what}", hint)
     # Suggest only these three keys for a near match. Words that resemble the others are often the author's own keys:
     # `path`, `dept`, `step`.
-    if near := key if key in WORK | GUARDS else closest_match(key, ("approve", "deploys", "needs")):
+    if near := key if key in WORK | GUARDS else closest_match(key, ("approve", "deploys", "retires", "needs")):
         return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'? it belongs at another level")
     known = f"{level.what} can have {', '.join(sorted(level.keys))}; custom keys start with 'x-'"
     return UnknownKey("unknown-key", f"{unrecognized} and is ignored", known, "warning")
@@ -169,7 +169,7 @@ WORK: Final = frozenset(
     {"run", "script", "command", "entrypoint", "entryPoint", "dep", "steps", "tasks", "pipelineTasks"}
 )
 #: Keys that decide whether and when a task or step runs.
-GUARDS: Final = frozenset({"when", "needs", "approve", "deploys", "paths", "changed"})
+GUARDS: Final = frozenset({"when", "needs", "approve", "deploys", "retires", "paths", "changed"})
 #: Known keys that are probably notes when they appear at another level.
 _ALSO_NOTES: Final = frozenset({"name", "description", "todo", "language", "file", "from"})
 #: Known keys that resemble common notes, such as `TODO` and `built`.

@@ -33,11 +33,25 @@ _REF_NAME: Final = f".git.pull_request.number ~ '/merge' if {_IS_PULL} else .git
 EVENT_NAMES: Final = {
     name: among(".git.event", [event for event in EVENTS if EVENTS[event][0] == name]) for name, _ in EVENTS.values()
 }
-_IS_FORK: Final = f"{_IS_PULL} and .git.pull_request.is_fork"
+_IS_CLOSED: Final = ".git.event == 'pull_request_closed'"
+#: The properties that are known both while a pull request is open and when it is closed: names, expression, variable.
+_OF_PULL: Final = (
+    ("event.pull_request.html_url", ".git.pull_request.url", ""),
+    ("event.pull_request.base.repo.full_name", ".git.repository", ""),
+    ("head_ref event.pull_request.head.ref", ".git.pull_request.branch", "GITHUB_HEAD_REF"),
+    ("base_ref event.pull_request.base.ref", ".git.pull_request.base", "GITHUB_BASE_REF"),
+    ("event.number event.pull_request.number", "(.git.pull_request.number | string)", ""),
+    ("event.pull_request.title", ".git.pull_request.title", ""),
+    ("event.pull_request.user.login", ".git.pull_request.author", ""),
+    ("event.pull_request.head.repo.full_name", "('(fork)' if .git.pull_request.is_fork else .git.repository)", ""),
+)
 
 
-def _of_pull(expression: str, variable: str = "") -> PlannedTerm:
-    return planned_text(f"{expression} if {_IS_PULL} else ''", variable)
+def _pull_facts(is_pull: str) -> Iterator[tuple[str, Term]]:
+    """Yield the properties that describe a pull request, for the runs in which the condition `is_pull` holds."""
+    yield from ((names, planned_text(f"{text} if {is_pull} else ''", variable)) for names, text, variable in _OF_PULL)
+    yield "event.pull_request.head.repo.fork", planned_condition(f"{is_pull} and .git.pull_request.is_fork")
+    yield "event.pull_request", PlannedTerm(is_pull, is_pull)
 
 
 #: The properties of the `github` context.
@@ -61,26 +75,21 @@ _NAMED: Final[Sequence[tuple[str, Term]]] = (
     ("event.head_commit.id", planned_text(f".git.commit if {EVENT_NAMES['push']} else ''")),
     ("event.repository.html_url", planned_text(".git.url")),
     ("server_url", planned_text(".git.url | replace('/' ~ .git.repository, '') if .git.url else ''")),
-    ("event.pull_request.html_url", _of_pull(".git.pull_request.url")),
-    ("event.pull_request.base.repo.full_name", _of_pull(".git.repository")),
-    ("event.pull_request.head.repo.fork", planned_condition(_IS_FORK)),
-    ("head_ref event.pull_request.head.ref", _of_pull(".git.pull_request.branch", "GITHUB_HEAD_REF")),
-    ("base_ref event.pull_request.base.ref", _of_pull(".git.pull_request.base", "GITHUB_BASE_REF")),
-    ("event.number event.pull_request.number", _of_pull("(.git.pull_request.number | string)")),
-    ("event.pull_request.title", _of_pull(".git.pull_request.title")),
-    ("event.pull_request.user.login", _of_pull(".git.pull_request.author")),
-    ("event.pull_request.head.sha", _of_pull(".git.commit")),
-    (
-        "event.pull_request.head.repo.full_name",
-        _of_pull("('(fork)' if .git.pull_request.is_fork else .git.repository)"),
-    ),
-    ("event.pull_request", PlannedTerm(_IS_PULL, _IS_PULL)),
+    ("event.pull_request.head.sha", planned_text(f".git.commit if {_IS_PULL} else ''")),
+    *_pull_facts(_IS_PULL),
     *(
         (name, running_variable(f"GITHUB_{name.upper()}"))
         for name in ("run_id", "run_number", "run_attempt", "job", "triggering_actor")
     ),
 )
 _FACTS: Final = {name: term for names, term in _NAMED for name in names.split()}
+#: The values that differ in a workflow which only closed pull requests start.
+OF_CLOSED_PULL: Final[Mapping[str, Term]] = {
+    **{f"github.{name}": term for names, term in _pull_facts(_IS_CLOSED) for name in names.split()},
+    "github.event_name": planned_choice({"pull_request": _IS_CLOSED}, "push"),
+    "github.event.action": planned_choice({"closed": _IS_CLOSED}, "none"),
+    "github.event.pull_request.merged": planned_condition(f"{_IS_CLOSED} and .git.pull_request.is_merged"),
+}
 _CONSTANTS: Final[Mapping[str, tuple[Any, str]]] = {
     "runner.os": ("Linux", ""),
     "runner.temp": ("/tmp", "RUNNER_TEMP"),
@@ -147,6 +156,8 @@ class WorkflowContexts(Mutable):
             for key in path[1:]:
                 values = {job: OPERATIONS["["](value, key) for job, value in values.items()}
             return KnownTerm(values)
+        if name in self.values:
+            return self.values[name]
         if name in _DIFFERENCES:
             scope.conversion.change(self.at, f"'{name}' {_DIFFERENCES[name]}")
         known = {**_CONSTANTS, "github.workflow": (self.workflow, "")}
@@ -155,7 +166,7 @@ class WorkflowContexts(Mutable):
             return replace(scope.constant(value), variable=variable)
         if name == "github.token":
             return scope.secret("github_token")
-        found = self.values.get(name) or (_FACTS.get(name[7:]) if path[0] == "github" else self._in_job(scope, path))
+        found = _FACTS.get(name[7:]) if path[0] == "github" else self._in_job(scope, path)
         if found is None:
             raise NotConvertedError(_why_not(name))
         return found

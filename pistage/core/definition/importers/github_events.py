@@ -16,7 +16,7 @@ from pistage.core.definition.importers.conversion import (
     as_texts,
     both,
 )
-from pistage.core.definition.importers.github_contexts import EVENT_NAMES, WorkflowContexts
+from pistage.core.definition.importers.github_contexts import EVENT_NAMES, OF_CLOSED_PULL, WorkflowContexts
 from pistage.core.definition.importers.github_expressions import (
     ExpressionScope,
     Term,
@@ -79,7 +79,9 @@ def set_events(node: Node, scope: ExpressionScope, contexts: WorkflowContexts) -
     for event in sorted(events, key=lambda one: one in {"release", "merge_group"}):  # these two extend the others
         said = events[event]
         with conversion.attempt(draft, node.keys[event] if isinstance(node, MapNode) else node, f"on.{event}"):
-            if event in {"push", "pull_request"}:
+            if event == "pull_request" and len(events) == 1 and as_texts(as_mapping(said).get("types")) == ["closed"]:
+                _set_closed(as_mapping(said, "types", *_FILTERS[:2]), scope, contexts)
+            elif event in {"push", "pull_request"}:
                 refs, changed[event] = _filters_of(event, said, conversion)
                 on |= refs
             elif event == "schedule":
@@ -117,11 +119,20 @@ def _filters_of(event: str, node: Node, conversion: Conversion) -> tuple[Draft, 
         return {key: some or True for key, some in refs.items() if some or not (branches or tags)}, paths
     if types := set(as_texts(filters.get("types"))):
         when = "a pull request runs when it is opened or reopened, and at each commit"
-        if not {"opened", "synchronize"} <= types or "closed" in types:
+        if "closed" in types:
+            raise NotConvertedError("'types': write pull_request_closed: true, and test .git.event in each task")
+        if not {"opened", "synchronize"} <= types:
             raise NotConvertedError(f"{when}: no other 'types'")
         conversion.drop(filters, f"'types': {when}")
     conversion.change(filters, "'pull_request': the run checks out the pull request's head, not a merge with its base")
     return {event: branches or True}, paths
+
+
+def _set_closed(filters: MapNode, scope: ExpressionScope, contexts: WorkflowContexts) -> None:
+    scope.step["on"]["pull_request_closed"] = patterns_in(filters, "branches", scope.conversion) or True
+    contexts.values = {**contexts.values, **OF_CLOSED_PULL}
+    message = "'closed': the run checks out the default branch, but its ref is refs/pull/NUMBER, and it has no head.sha"
+    scope.conversion.change(filters, f"{message}; to remove a preview, write 'retires' instead of 'deploys'")
 
 
 def _set_release(at: Node, node: Node, scope: ExpressionScope, contexts: WorkflowContexts) -> None:

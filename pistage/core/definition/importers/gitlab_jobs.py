@@ -460,6 +460,10 @@ def _add_outputs_step(job: GitLabJob, files: list[str]) -> None:
 
 
 def _set_environment(job: GitLabJob, node: Node) -> None:
+    if isinstance(node, MapNode) and (node.get("on_stop") or as_text(node.get("action")) == "stop"):
+        raise NotConvertedError(
+            "write deploys: review/NAME, and retires: review/NAME in a task for pull_request_closed"
+        )
     name = as_text(
         as_mapping(node, "name", "url", "deployment_tier").get("name") if isinstance(node, MapNode) else node
     )

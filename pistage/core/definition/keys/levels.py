@@ -61,7 +61,7 @@ LEAF: Final = level_of(
     "a pipeline file",
     *_keys_at(KeyPlacement.STEP, but=("from", "may_fail")),
     *_keys_at(KeyPlacement.DEFINITION, but=TASKS_KEYS),
-    *(key for key in GROUP.declared if key.name in {"artifacts", "reports", "approve", "deploys", "reuse"}),
+    *(key for key in GROUP.declared if key.name in {"artifacts", "reports", "approve", "deploys", "retires", "reuse"}),
     KeySpec(
         "on", "The events that trigger the pipeline, and the retries of its step.", events_schema(is_of_step_too=True)
     ),

@@ -312,6 +312,15 @@ _OF_TASKS: Final = (
         example="production",
     ),
     KeySpec(
+        "retires",
+        "The `review/…` environment that the task removes. The task follows the rules of a deployment.",
+        text(),
+        TASKS,
+        more="See [previews](../guides/previews.md).",
+        home="a task",
+        example="review/{{ .git.pull_request.number }}",
+    ),
+    KeySpec(
         "reuse",
         "Reuse an earlier result if no input has changed: `true`, or a mapping.",
         reuse_schema(),

@@ -40,6 +40,9 @@ def check_deployments(plan: Plan, report: DocumentReport, at: SourcePosition) ->
         if (other := first.setdefault(task.deploys, task)) is not task:
             message = f"the tasks '{shortened(other.name, 40)}' and '{name}' both deploy to '{environment}'"
             hint = f"make them steps of one task, or name the parts, as in {environment}/api"
+            if task.is_retirement != other.is_retirement:
+                message = f"the tasks '{shortened(other.name, 40)}' and '{name}' deploy to and retire '{environment}'"
+                hint = "give each a condition, such as when: .git.event == 'pull_request_closed'"
             report.error(at, "bad-deployment", message, hint)
         if task.on_partition is OnPartition.CONTINUE:
             message = f"the task '{name}' deploys, so it must stop when its agent loses contact with the masters"

@@ -164,11 +164,12 @@ class Expander(Mutable, kw_only=False):
             task.add_constraints(own.constraints, use.conditions)
             task.has_docker |= own.fields_of(Task).get("has_docker", False)
         self._ask_for_approval(use, group, task)
-        if group.deploys is not None and use.skip_reason is None:  # an action's `deploys` also applies to its caller
-            environment = deploys_field(
-                report, self.renderer.node(group.deploys, use.scope, report, SpecialValues.LATE)
-            )
-            task.add_environment(environment, *(use.caller or (report, group.node)))
+        for key, name in (("deploys", group.deploys), ("retires", group.retires)):
+            if name is not None and use.skip_reason is None:  # an action's environment also applies to its caller
+                environment = deploys_field(
+                    report, self.renderer.node(name, use.scope, report, SpecialValues.LATE), key
+                )
+                task.add_environment(environment, *(use.caller or (report, group.node)), is_retirement=key == "retires")
         settings = own.over(use.far)
         base = replace(settings, timeout_s=None, retry=None) if use.is_root else settings
         images = first = self._images_of(use, group)

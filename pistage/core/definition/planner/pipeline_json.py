@@ -185,6 +185,7 @@ class _Pipeline(Frozen, kw_only=False):
         builder.add_constraints(own.constraints)
         builder.add_approval(self._approval(node, late), report, node)
         builder.add_environment(deploys_field(report, node.get("deploys")), report, node)
+        builder.add_environment(deploys_field(report, node.get("retires"), "retires"), report, node, is_retirement=True)
         steps_node = node.get("steps")
         items = list_field(report, steps_node, "steps", "a list of steps")
         if not items and (steps_node is None or isinstance(steps_node, ListNode)):

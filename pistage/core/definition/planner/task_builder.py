@@ -149,6 +149,7 @@ class TaskBuilder(Mutable, kw_only=False):
     late: list[LateValue] = field(default_factory=list)
     _approval: Approval | None = None
     _deploys: str | None = None
+    _is_retirement: bool = False
     _steps: int = 0
     _named: Scope | None = None  # kept, because steps share parameters only if they have the same scope
     _conditional: list[tuple[_Constraints, tuple[RuntimeString, ...]]] = field(default_factory=list)
@@ -210,6 +211,7 @@ class TaskBuilder(Mutable, kw_only=False):
             "shares_workspace": settings.workspace is Workspace.SHARED,
             "approval": self._approval,
             "deploys": self._deploys,
+            "is_retirement": self._is_retirement,
             "checkout": self.checkout,
             "has_docker": self.has_docker,
         }
@@ -319,17 +321,23 @@ class TaskBuilder(Mutable, kw_only=False):
         if isinstance(approval.message, RuntimeString):
             self.late.append(LateValue(kind=LateKind.MESSAGE, text=approval.message.late))
 
-    def add_environment(self, name: str | None, report: DocumentReport, at: SourcePosition) -> None:
-        """Mark the task being built as a deployment to the environment `name`.
+    def add_environment(
+        self, name: str | None, report: DocumentReport, at: SourcePosition, *, is_retirement: bool = False
+    ) -> None:
+        """Mark the task being built as a deployment to the environment `name`, or as its retirement.
 
         Report an error if it already deploys to another one.
 
-        The name comes from the `deploys` key of the task, or of an action that the task calls.
+        The name comes from the `deploys` or `retires` key of the task, or of an action that the task calls.
         """
-        if name is not None and self._deploys not in {None, name}:
+        if name is None:
+            return
+        if self._deploys is not None and self._is_retirement != is_retirement:
+            report.error(at, "bad-deployment", "a task cannot have both 'deploys' and 'retires'", "write two tasks")
+        elif self._deploys not in {None, name}:
             message = f"this action deploys to '{shortened(name)}', but its task deploys to another environment"
             report.error(at, "bad-deployment", message, "give each environment a task of its own")
-        self._deploys = self._deploys or name
+        self._deploys, self._is_retirement = self._deploys or name, is_retirement
 
     def add_services(self, services: tuple[Service, ...], report: DocumentReport, at: SourcePosition) -> None:
         """Add the services of a step. Several steps may declare an identical service."""

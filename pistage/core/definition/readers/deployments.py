@@ -1,20 +1,24 @@
-"""Reader for `deploys`, the environment that a task deploys to."""
+"""Reader for `deploys` and `retires`, the environment that a task deploys to or removes."""
 
 from __future__ import annotations
 
 from pistage.core.definition.document.fields import text_field
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.templates.runtime_expressions import RuntimeString
-from pistage.core.repositories.environments import ENVIRONMENT_NAMES, is_environment_name
+from pistage.core.repositories.environments import ENVIRONMENT_NAMES, PREVIEWS, is_environment_name
 from pistage.core.values.nodes import Node, shortened
 
 
-def deploys_field(report: DocumentReport, node: Node | None) -> str | None:
-    """Read the environment name from a rendered `deploys` value."""
-    name = text_field(report, node, "deploys")
+def deploys_field(report: DocumentReport, node: Node | None, key: str = "deploys") -> str | None:
+    """Read the environment name from a rendered value of `key`, which is `deploys` or `retires`."""
+    name = text_field(report, node, key)
     if node is not None and isinstance(name, RuntimeString):
         message = "the name of an environment cannot use matrix values or outputs: a matrix is one deployment"
         report.error(node, "bad-deployment", message, "use a fixed name, or a task for each environment")
+        return None
+    if node is not None and name is not None and key == "retires" and not name.startswith(PREVIEWS):
+        message = f"only an environment in {PREVIEWS} can be retired, not {shortened(name)!r}"
+        report.error(node, "bad-name", message, f"write {PREVIEWS}NAME in 'deploys' and in 'retires'")
         return None
     if node is None or name is None or is_environment_name(name):
         return name

@@ -26,7 +26,7 @@ from pistage.core.values.scalars import ScalarKind
 from pistage.errors import closest_match
 from pistage.value import Frozen, field, replace
 
-_KINDS: Final = (GitEvent.PUSH, GitEvent.TAG, GitEvent.PULL_REQUEST, GitEvent.MANUAL)
+_KINDS: Final = (GitEvent.PUSH, GitEvent.TAG, GitEvent.PULL_REQUEST, GitEvent.PULL_REQUEST_CLOSED, GitEvent.MANUAL)
 _REFS: Final = schemas.any_of(schemas.boolean(), patterns_schema())
 EVENTS: Final = level_of(
     "on",
@@ -38,6 +38,12 @@ EVENTS: Final = level_of(
     ),
     KeySpec("tag", "Tags that trigger a run, written like branches.", _REFS, example="v*"),
     KeySpec("pull_request", "Pull requests that trigger a run, by their base branch.", _REFS, example="main"),
+    KeySpec(
+        "pull_request_closed",
+        "Pull requests that trigger a run of the default branch's file when they are closed or merged, by base branch.",
+        _REFS,
+        example="main",
+    ),
     KeySpec(
         "manual",
         "Whether users with the `runner` role may start the file manually, at any branch or tag.",
@@ -70,6 +76,7 @@ _FOREIGN: Final[Mapping[str, str]] = {
         ("tags release create", "write tag: true, or tag: 'v*'"),
         ("branch branches", "write push: [main], with the names of the branches"),
         ("pull_requests pull-request merge_request merge_requests pr", "write pull_request: true"),
+        ("closed close merged pr_closed merge_request_closed", "write pull_request_closed: true"),
         ("pull_request_target", "write pull_request: true; the run uses the pull request's own commit"),
         ("schedule cron", "write it at the top level: schedule: '30 2 * * *'"),
         ("workflow_dispatch", BY_HAND),
@@ -161,7 +168,7 @@ def events_field(report: DocumentReport, node: Node | None) -> Events | None:
 
 
 def _name_of(git: GitFacts) -> str:
-    if git.event is GitEvent.PULL_REQUEST and git.pull_request is not None:
+    if git.is_of_pull_request and git.pull_request is not None:
         return git.pull_request.base
     return git.tag if git.is_of_tag else git.branch
 
@@ -211,6 +218,8 @@ def _instead_of(kind: GitEvent, node: MapNode) -> Iterator[str]:
     branches, tags, paths = (_listed(node, name) for name in ("branches", "tags", "paths"))
     if kind is GitEvent.TAG:
         yield f"tag: {tags or 'true'}"
+    elif "'closed'" in _listed(node, "types"):
+        yield f"{GitEvent.PULL_REQUEST_CLOSED}: {branches or 'true'}"
     elif branches or not tags:
         yield f"{kind}: {branches or 'true'}"
     if tags and kind is not GitEvent.TAG:

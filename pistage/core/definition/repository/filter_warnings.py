@@ -51,6 +51,7 @@ _OF_NAMES: Final[Sequence[_Rule]] = (
     ),
     (r"all|any|always|branches", "is read as a name", "write {key}: true for all"),
 )
+_ACTIVITY: Final = "is an activity type, but is read as the name of the target branch"
 _TAG_EVENT: Final = "is matched against branches, never tags"
 _RULES: Final[dict[str, Sequence[_Rule]]] = {
     GitEvent.PUSH: (
@@ -66,12 +67,17 @@ _RULES: Final[dict[str, Sequence[_Rule]]] = {
         (r"(main|master|develop)", "is matched against tags, never branches", "write push: {1}"),
         *_OF_NAMES,
     ),
+    GitEvent.PULL_REQUEST_CLOSED: (
+        (r"merged?", "is read as the name of the target branch", "write when: .git.pull_request.is_merged in a task"),
+        *_OF_NAMES,
+    ),
     GitEvent.PULL_REQUEST: (
+        (r"closed?|merged?", _ACTIVITY, "write pull_request_closed: true"),
         (
-            r"(?:re)?open(?:ed)?|synchroni[sz]ed?|closed?|merged?|updated?|edited|ready_for_review|converted_to_draft"
+            r"(?:re)?open(?:ed)?|synchroni[sz]ed?|updated?|edited|ready_for_review|converted_to_draft"
             r"|(?:un)?(?:labeled|assigned|locked)|review_request(?:ed|_removed)|(?:de)?milestoned|(?:en|de)queued"
             r"|auto_merge_(?:en|dis)abled",
-            "is an activity type, but is read as the name of the target branch",
+            _ACTIVITY,
             "write pull_request: true, which runs it when a pull request is opened and for each new commit",
         ),
         *_OF_NAMES,

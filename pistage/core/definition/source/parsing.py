@@ -52,7 +52,7 @@ from pistage.value import Frozen, field, replace
 
 _NO_SETTINGS = MapNode(entries={}, keys={})
 #: In a single-step file, these keys apply to the implicit task rather than to the step.
-_OF_ONLY_TASK = ("artifacts", "reports", "approve", "deploys", "reuse")
+_OF_ONLY_TASK = ("artifacts", "reports", "approve", "deploys", "retires", "reuse")
 _NOT_OF_ONLY_STEP = DEFINITION.keys - {*TASKS_KEYS, "image", "description"} | {*_OF_ONLY_TASK}
 
 
@@ -97,6 +97,7 @@ class TaskSource(Frozen):
     reports: Node | None = None
     approve: Node | None = None
     deploys: Node | None = None
+    retires: Node | None = None
     reuse: Node | None = None
     split: Node | None = None
     paths: NameFilter | None = None
@@ -301,6 +302,7 @@ def _group_with(
         reports=keys.get("reports"),
         approve=keys.get("approve"),
         deploys=keys.get("deploys"),
+        retires=keys.get("retires"),
         reuse=keys.get("reuse"),
         paths=check_paths(report, keys.get("paths"), task_paths_field(report, keys.get("paths"))),
         split=keys.get("split"),

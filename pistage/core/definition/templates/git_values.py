@@ -25,7 +25,7 @@ _PULL_REQUEST: Final = "pull_request"
 _SHORT_COMMIT_CHARS: Final = 7
 #: The fields of `.git` that contain only hashes, numbers or fixed words, and so are safe in scripts.
 _FIXED: Final = frozenset(
-    {("event",), ("commit",), ("short_commit",), (_PULL_REQUEST, "number"), (_PULL_REQUEST, "is_fork")}
+    {("event",), ("commit",), ("short_commit",), *((_PULL_REQUEST, one) for one in ("number", "is_fork", "is_merged"))}
 )
 _WITHOUT_VARIABLES: Final = frozenset({("commit_url",), (_PULL_REQUEST, "author"), (_PULL_REQUEST, "url")})
 _TO_NUMBERS: Final = frozenset({"length", "count", "int", "float"})
@@ -138,7 +138,7 @@ def _values_of(git: GitFacts) -> dict[str, Value]:
 
 def _values_of_pull(about: PullRequest) -> dict[str, Value]:
     texts = {"title": about.title, "author": about.author, "branch": about.branch, "base": about.base, "url": about.url}
-    return {"number": about.number, **_for_commands(texts), "is_fork": about.is_fork}
+    return {"number": about.number, **_for_commands(texts), "is_fork": about.is_fork, "is_merged": about.is_merged}
 
 
 def _for_commands(texts: dict[str, str]) -> dict[str, Value]:

@@ -33,7 +33,7 @@ def _about(run: Mapping[str, Any]) -> Iterator[str]:
     git, actor, trigger = run.get("git"), run.get("actor"), run.get("started_by") or {}
     is_pushed = git and git["event"] in _PUSHED
     if git:
-        pull = git["pull_request"] if git["event"] == "pull_request" else None
+        pull = git["pull_request"] if git["event"] in {"pull_request", "pull_request_closed"} else None
         ref = f"pull request #{pull['number']}{' of a fork' * pull['is_fork']}" if pull else git["branch"] or git["tag"]
         subject = git["message"].partition("\n")[0]
         by = f" by {actor}" if actor else f", written by {git['author']}"

@@ -98,6 +98,7 @@ ALTER TABLE deployment ADD COLUMN scope TEXT NOT NULL DEFAULT '';
 ALTER TABLE deployment ADD COLUMN contents TEXT NOT NULL DEFAULT '';
 ALTER TABLE deployment ADD COLUMN watched_contents TEXT NOT NULL DEFAULT '';
 ALTER TABLE deployment ADD COLUMN tests TEXT;
+ALTER TABLE deployment ADD COLUMN is_retirement INTEGER NOT NULL DEFAULT 0;
 DROP INDEX deployment_by_environment;
 DROP INDEX deployment_by_number;
 DROP INDEX deployment_by_state;

@@ -17,7 +17,7 @@ from pistage.core.machine.runs.submissions import Origin, draft_of, make_runs
 from pistage.core.machine.triggers import owners
 from pistage.core.model import Starter, Trigger
 from pistage.core.plans.approvals import Approval
-from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, GitFacts
+from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, GitEvent, GitFacts
 from pistage.core.plans.plan import Plan, SequenceBlock, Task
 from pistage.core.repositories.pushes import Causes
 from pistage.core.repositories.ref_rules import ref_text
@@ -32,6 +32,10 @@ WHERE project = ? AND state IN ('pending', 'queued', 'running') AND cancel_reaso
   AND +pull_request IS NOT NULL AND +git_ref <> ?
 ORDER BY +id
 """
+_CLOSING_RUNS: Final = f"""
+SELECT id FROM run WHERE project = ? AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL
+AND +repository_id = ? AND +git_ref = ? AND +git_event = '{GitEvent.PULL_REQUEST_CLOSED}' ORDER BY +id
+"""
 _RESTORED: Final = "it is newer than the backup that was restored, and may have run already; a retry runs it"
 
 
@@ -45,6 +49,9 @@ def make_runs_of(
     """
     if move.before not in {"", move.after}:
         _cancel_older(tx, repository, move)
+    if move.pull_request is not None and not move.before:
+        for (run_id,) in tx.db.execute(_CLOSING_RUNS, (repository.project, repository.id, move.ref)).fetchall():
+            cancellation.cancel_outdated(tx, run_id, f"{ref_text(move.ref)} was reopened")
     if not move.after:
         artifacts_and_caches.remove_caches_of(tx, repository.project, repository.id, move.ref)
     for run in move.runs:
@@ -95,6 +102,8 @@ def _make(tx: Transaction, repository: StoredRepository, run: c.FileRun, causes:
 
 def _question(git: GitFacts) -> str:
     by = f" by {git.pull_request.author}" if git.pull_request and git.pull_request.author else ""
+    if git.event is GitEvent.PULL_REQUEST_CLOSED:
+        return f"Run {git.file} for the closed {ref_text(git.ref)}{by}? Its title and branch name are from a fork."
     return f"Run commit {git.commit} of {ref_text(git.ref)}{by}? It is from a fork: read its changes first."
 
 

@@ -30,6 +30,7 @@ _PUT: Final = """
 INSERT OR REPLACE INTO head (repository_id, ref, commit_id, at, pull_request, files, skips, may_have_caches)
 VALUES (?, ?, ?, ?, ?, ?, ?, ?)
 """
+_CAUSES: Final = "SELECT causes FROM head WHERE repository_id = ? AND ref = ?"
 _SET_CAUSES: Final = "UPDATE head SET causes = ? WHERE repository_id = ? AND ref = ?"
 _NOTE: Final = """
 UPDATE repository SET default_branch = COALESCE(?, default_branch), problem = COALESCE(?, problem),
@@ -103,6 +104,9 @@ def _move(tx: Transaction, repository: StoredRepository, command: c.MoveHeads) -
 
 
 def _causes_of(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Causes | None:
+    if not move.after and move.runs:  # whoever caused the runs of a pull request also causes those for its closing
+        (text,) = tx.db.execute(_CAUSES, (repository.id, move.ref)).fetchone() or (None,)
+        return None if text is None else codec.from_json(Causes, text)
     if not move.after or command_version(tx.db) < versions.PUSHES_SINCE:
         return None
     if move.pull_request is None:

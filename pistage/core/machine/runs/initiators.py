@@ -17,7 +17,7 @@ from pistage.core.machine.access.rows import credential_holders
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.model import Starter
-from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.plans.git import GitFacts
 from pistage.core.repositories.pushes import Causes, ForgeAccount
 from pistage.value import Frozen, replace
 
@@ -68,7 +68,7 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
     names, logins = {*credential_holders(owner, known_by), *json.loads(earlier_owners or "[]")}, set()
     git: GitFacts | None = facts and codec.from_json_or_none(GitFacts, facts)
     if git is not None and (is_of_fork or kind in {Starter.REPOSITORY, Starter.SCHEDULE}):
-        author = git.pull_request.author if git.pull_request and git.event is GitEvent.PULL_REQUEST else ""
+        author = git.pull_request.author if git.pull_request and git.is_of_pull_request else ""
         names = logins = {author.lower(), "" if is_of_fork else git.sender.lower()} - {""}
     if (causes := causes_of(db, run_id)) is None:
         return Starters(frozenset(names - {""}))

@@ -219,7 +219,9 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             )
             repository = await deployment_queries.repository_of(snapshot, own["repository_id"])
         found, dropped, problem = [], [], "the run does not belong to a repository"
-        if repository is not None:
+        if own["is_retirement"]:
+            problem = ""
+        elif repository is not None:
             since = current["commit_id"] if current and current["repository"] == own["repository"] else None
             span = (own["commit_id"], since) if own["is_rollback"] and since else (since, own["commit_id"])
             try:
@@ -234,6 +236,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             environment=own["environment"],
             current=environment_queries.optional_view(current),
             is_rollback=bool(own["is_rollback"]),
+            is_retirement=bool(own["is_retirement"]),
             commits=_commit_views(found[:_COMMITS_MAX]),
             dropped=_commit_views(dropped),
             has_more=len(found) > _COMMITS_MAX,

@@ -47,6 +47,7 @@ def pull_request_view(about: PullRequest) -> ShownPullRequest:
         "branch": about.branch,
         "base": about.base,
         "is_fork": about.is_fork,
+        "is_merged": about.is_merged,
         "url": web_url(about.url),
     }
 

@@ -19,6 +19,7 @@ from pistage.master.repositories.forges.interface import (
     MergedPullRequest,
     OpenPullRequest,
     PostedComment,
+    PullRequestState,
 )
 from pistage.validation import AlternativeKeys, Model
 from pistage.value import replace
@@ -76,6 +77,10 @@ class ClosedPull(Model):
         return [
             Push(ref=ref, after=commit, account=who.account, is_author=has) for who, has in people if who and commit
         ]
+
+
+class _SinglePull(ClosedPull):
+    state: str
 
 
 class _Repository(Model):
@@ -142,6 +147,7 @@ class RestRepository:
 
     _GIT_USER = "pistage"
     _PAGE_SIZE = ("per_page", 100)
+    _PULLS = "/pulls"
     _CLOSED = "/pulls?state=closed&sort=updated&direction=desc"  # most recently updated first
     _COMMENTS = "/issues/{number}/comments"
     _COMMENT = "/issues/comments/{id}"
@@ -166,6 +172,19 @@ class RestRepository:
 
     async def fetch_id(self) -> str:
         return str((await self._http.fetch(ForgeItem, self._path, await self._token())).id)
+
+    async def fetch_pull_request_state(self, number: int) -> PullRequestState:
+        try:
+            pull = await self._http.fetch(_SinglePull, f"{self._path}{self._PULLS}/{number}", await self._token())
+        except ForgeRefusalError as refusal:
+            if refusal.status != 404:
+                raise
+            return PullRequestState()
+        return PullRequestState(
+            is_open=pull.state not in {"closed", "merged"},  # GitLab's `locked` is a merge that may still fail
+            is_merged=pull.state == "merged" or bool(pull.merged_at),
+            merged_by=pull.merged_by.account.login if pull.merged_by else "",
+        )
 
     async def fetch_merges(self, pages: int = 1) -> Sequence[Push]:
         closed = await self._fetch_newest(

@@ -110,6 +110,7 @@ class GitLabApi:
 
 class _Repository(RestRepository):
     _GIT_USER = "oauth2"
+    _PULLS = "/merge_requests"
     _CLOSED = "/merge_requests?state=merged&order_by=updated_at&sort=desc"
     _COMMENTS = "/merge_requests/{number}/notes"
     _COMMENT = "/merge_requests/{number}/notes/{id}"

@@ -63,6 +63,14 @@ class OpenPullRequest(Frozen):
     author: ForgeAccount | None = None
 
 
+class PullRequestState(Frozen):
+    """Whether a pull request is open, merged, or closed without a merge."""
+
+    is_open: bool = False
+    is_merged: bool = False
+    merged_by: str = ""  # a login, if the Git provider reports it
+
+
 class MergedPullRequest(Frozen):
     """A merged pull request. `merge_commit` is the last commit that the merge, squash or rebase put on its base."""
 
@@ -94,6 +102,9 @@ class ForgeRepository(Protocol):
 
     async def fetch_pull_requests(self) -> Sequence[OpenPullRequest]:
         """Return all open pull requests. Raises PistageError `too_large` above `limits.PULL_REQUESTS_MAX`."""
+
+    async def fetch_pull_request_state(self, number: int) -> PullRequestState:
+        """Return the current state of a pull request. One that was deleted counts as closed."""
 
     async def fetch_id(self) -> str:
         """Return the provider's id of the repository. The id survives renames and is never reused."""

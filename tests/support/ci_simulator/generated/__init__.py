@@ -26,6 +26,14 @@ frozen       only a rollback starts in a frozen environment, or a deployment tha
 unstarted    a deployment that has started no step is not in the history, and supersedes no other
 whole        `cancel-old` stops no deployment that has started a step
 
+`--previews` (`previewing_world`) adds tasks that deploy and retire the preview of a pull request. Pull requests are
+closed, merged and reopened, share their branches, and come from forks with the same branch names.
+
+closed       each close that Pistage has seen starts one run, with the commit of main and the right `is_merged`
+removed      no run that is older than a retirement deploys after it
+in use       no retirement follows a newer deployment, or starts for a fork or while its branch has an open pull request
+retired      an environment is shown as retired if, and only if, a retirement was the last to change it and succeeded
+
 `--splits` (`splitting_world`) adds `split` and test files, which are added, renamed and removed. Tests are flaky, their
 runner crashes or stops early, reports are truncated, and attempts are lost.
 

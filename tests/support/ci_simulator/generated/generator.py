@@ -10,6 +10,7 @@ from tests.support.ci_simulator.contents import PARTS, TaskModel
 from tests.support.ci_simulator.generated.models import (
     CONDITIONS,
     MODES,
+    PREVIEW_CONDITIONS,
     TEST_PREFIX,
     GeneratedContents,
     GeneratedPipeline,
@@ -20,7 +21,9 @@ from tests.support.ci_simulator.generated.program import VERSIONS
 
 ENVIRONMENTS = ("staging", "production")
 _NAMES = tuple("abcdef")
-_INHERITED = {one.name for one in fields(TaskModel)} - {"reads", "has_paths", "when", "deploys", "is_gated"}
+_INHERITED = {one.name for one in fields(TaskModel)} - {"reads", "has_paths", "when", "deploys", "is_gated"} | {
+    "preview"
+}
 _EDITED = [one.name for one in fields(GeneratedTask) if one.name not in _INHERITED]
 _EDITED_SETTINGS = ("scheduled_mode", "group", "overflow", "is_reversed", "has_paths")
 
@@ -53,6 +56,31 @@ def edit_releasing_contents(contents: GeneratedContents, rng: Random) -> Generat
         edited = edit_contents(contents, rng)
         if {task.deploys for task in edited.files[0].tasks} >= set(ENVIRONMENTS):
             return edited
+
+
+def generate_previewing_contents(rng: Random) -> GeneratedContents:
+    """Generate a first commit whose pipeline also deploys a preview of each pull request, and retires it."""
+    contents = generate_contents(rng)
+    return replace(contents, files=(with_previews(contents.files[0], rng),))
+
+
+def edit_previewing_contents(contents: GeneratedContents, rng: Random) -> GeneratedContents:
+    """Edit a commit like `edit_contents`. If that changes its other tasks, generate new tasks for previews."""
+    pipeline = contents.files[0]
+    bare = replace(pipeline, tasks=tuple(task for task in pipeline.tasks if not task.preview))
+    edited = edit_contents(replace(contents, files=(bare,)), rng)
+    return replace(edited, files=(pipeline if edited.files[0] == bare else with_previews(edited.files[0], rng),))
+
+
+def with_previews(pipeline: GeneratedPipeline, rng: Random) -> GeneratedPipeline:
+    """Add a task that deploys a preview, and one that retires it."""
+    names = [task.name for task in pipeline.tasks]
+    tasks = [
+        replace(_task(rng, key, names * (rng.random() < 0.5)), preview=key, when="", deploys="", reuse="")
+        for key in PREVIEW_CONDITIONS
+    ]
+    tasks = [replace(task, has_reports=rng.random() < 0.3) for task in tasks]
+    return _with_tasks(replace(pipeline, push="main"), [*pipeline.tasks, *tasks])
 
 
 def generate_splitting_contents(rng: Random) -> GeneratedContents:

@@ -37,11 +37,12 @@ _REASONS = {
 LEFT_OUT = {name: reason for reason, names in _REASONS.items() for name in names.split()}
 #: Pairs that Pistage rejects in one task. They meet in a task and a task that it needs, or a pipeline that it follows.
 INCOMPATIBLE = {
-    *(frozenset(("split", other)) for other in ("checkout", "deploys")),
-    *(frozenset(("reuse", other)) for other in ("approve", "deploys", "build", "docker")),
+    *(frozenset(("split", other)) for other in ("checkout", "deploys", "retires")),
+    *(frozenset(("reuse", other)) for other in ("approve", "deploys", "retires", "build", "docker")),
+    frozenset(("deploys", "retires")),
     *(
         frozenset(("after", other))
-        for other in ("checkout", "dep", "deploys", "effects", "on", "paths", "schedule", "split", "with")
+        for other in ("checkout", "dep", "deploys", "effects", "on", "paths", "retires", "schedule", "split", "with")
     ),
 }
 
@@ -58,6 +59,8 @@ class KeyCoverage:
             self._add(generator.generate_follower(rng), upstream)
             upstream = self._add(generator.generate_splitting_contents(rng).files[0], set())
             self._add(generator.with_splits(generator.generate_follower(rng), rng), upstream)
+            splitting = generator.generate_splitting_contents(rng).files[0]
+            self._add(generator.generate_follower(rng), self._add(generator.with_previews(splitting, rng), set()))
 
     def missing_pairs(self) -> list[list[str]]:
         """Return the pairs of generated keys that never meet."""

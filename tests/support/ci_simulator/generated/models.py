@@ -20,6 +20,11 @@ CONDITIONS = {
     "strict": ".mode == 'strict'",
     "not strict": ".mode != 'strict'",
 }
+#: The conditions of the tasks that deploy and retire previews, by their key.
+PREVIEW_CONDITIONS = {
+    "deploys": ".git.event == 'pull_request' and not .git.pull_request.is_fork",
+    "retires": ".git.event == 'pull_request_closed'",
+}
 DEFAULT_OUTPUTS = {"stamp": "", "found": "no", "shards": []}
 _OUTPUTS = {"stamp": {"default": ""}, "found": {"default": "no"}, "shards": {"type": "list", "default": []}}
 
@@ -66,6 +71,7 @@ class GeneratedTask(TaskModel):
     split_jobs: int = 0  # its first step also runs the test files in `reads`
     reruns_failed: bool = False
     has_reports: bool = False
+    preview: str = ""  # the key with which it names the preview of its pull request: "deploys" or "retires"
 
     @property
     def all_needs(self) -> list[str]:
@@ -83,7 +89,9 @@ class GeneratedTask(TaskModel):
     def has_job_files(self) -> bool:
         """Return whether each matrix job also reads a directory that is named after its value."""
         return (
-            bool(self.values and self.reads and self.flag) and self.has_checkout and not (self.found_of or self.deploys)
+            bool(self.values and self.reads and self.flag)
+            and self.has_checkout
+            and not (self.found_of or self.deploys or self.preview)
         )
 
     def directories_of(self, value: str) -> list[str]:
@@ -102,7 +110,7 @@ class GeneratedTask(TaskModel):
 
     def written(self) -> Document:
         conditions = [
-            CONDITIONS.get(self.when, self.when),
+            PREVIEW_CONDITIONS.get(self.preview) or CONDITIONS.get(self.when, self.when),
             self.found_of and f".needs.{self.found_of}.outputs.found == 'yes'",
         ]
         env = {
@@ -132,6 +140,8 @@ class GeneratedTask(TaskModel):
             "approve": self.is_gated,
             "steps": [self._written_step(step) for step in self.steps],
         }
+        if self.preview:
+            keys[self.preview] = "review/{{ .git.pull_request.branch }}"
         if self.split_jobs:
             files = [f"{part}/{TEST_PREFIX}*" for part in self.reads]
             keys["split"] = {
@@ -194,6 +204,7 @@ class GeneratedPipeline(FileModel):
     def document(self) -> Document:
         paths = self.has_paths and sorted({part for task in self.tasks for part in task.directories_of("*")})
         events = {"push": self.push, "pull_request": self.pull_request, "tag": True, "manual": True, "paths": paths}
+        events["pull_request_closed"] = any(task.preview for task in self.tasks)
         tasks = self.tasks[::-1] if self.is_reversed else self.tasks
         keys = {
             "name": self.stem,

@@ -27,6 +27,7 @@ class RunRequest:
     mode: str = "quick"
     date: str = ""
     has_caches: bool = True  # a schedule that is run with a user's parameters has none
+    is_fork: bool = False
 
     def holds(self, condition: str) -> bool:
         """Evaluate a condition that is known before the run starts."""
@@ -35,6 +36,8 @@ class RunRequest:
             "pull request": self.event == "pull_request",
             "main": self.branch == "main",
             "push to main": (self.event, self.branch) == ("push", "main"),
+            "deploys": self.event == "pull_request" and not self.is_fork,
+            "retires": self.event == "pull_request_closed",
             "strict": self.mode == "strict",
             "not strict": self.mode != "strict",
         }.get(condition, True)
@@ -105,7 +108,7 @@ class ReferenceRun:
         inherited = next((one for one in ("failed", "cancelled") if one in before), "ok")
         if self.forced.get(task.name) == "cancelled":
             return "cancelled"
-        if task.name in self.skipped or not self.request.holds(task.when):
+        if task.name in self.skipped or not self.request.holds(task.preview or task.when):
             return inherited
         if task.when != "always" and inherited != ("failed" if task.when == "failure" else "ok"):
             return inherited

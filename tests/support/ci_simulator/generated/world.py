@@ -48,7 +48,9 @@ SELECT name, json_extract(spec, '$.unchanged_jobs.patterns') AS patterns FROM ta
 WHERE run_id = ? AND leg_of IS NULL AND patterns NOT NULL
 """
 _DEPLOYED = "SELECT task FROM deployment WHERE run_id = ? AND state = 'succeeded'"
-_SUPERSEDED = "SELECT run_id, task, reason FROM deployment WHERE state = 'superseded' ORDER BY id"
+_SUPERSEDED = """
+SELECT run_id, task, reason FROM deployment WHERE state = 'superseded' AND environment NOT LIKE 'review/%' ORDER BY id
+"""
 _HISTORY = "SELECT run_id, state FROM deployment WHERE environment = ? AND begun NOT NULL ORDER BY begun"
 _NAME = "SELECT name FROM task WHERE run_id = ? AND position = ?"
 _HIT = "SELECT name, kept_from FROM task WHERE run_id = ? AND position = ? AND reuse_state = 'hit'"
@@ -148,6 +150,8 @@ class GeneratingWorld(World):
         branch = ref.removeprefix(BRANCHES) if ref.startswith(BRANCHES) and event != "pull_request" else ""
         asked = ({"mode": contents.files[0].scheduled_mode} if event == "schedule" else {}) | asked
         request = RunRequest(contents.files[0], contents, event, branch, **asked)
+        if any(task.preview for task in request.pipeline.tasks) and (about := plan["git"].get("pull_request")):
+            request = replace(request, is_fork=about.get("is_fork", True))
         run = ObservedRun(row["id"], row["title"], request, row["git_commit"], ref, bool(row["is_untrusted"]))
         run.skipped = frozenset(one["task"] for one in plan.get("fingerprints", ()) if one.get("relies_on"))
         for task, text in self.leader.rows(_UNCHANGED_JOBS, run.id):

@@ -14,10 +14,13 @@ from pistage.core.machine.repositories.environments import WAITS_FOR_SLOT
 from pistage.core.machine.repositories.rows import COLUMNS, StoredRepository
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.model import State
+from pistage.core.plans.git import BRANCHES, GitEvent
 from pistage.core.repositories.environments import SHARED, EnvironmentRule
+from pistage.core.repositories.ref_rules import ref_text
 from pistage.core.repositories.releases import OrderedDeployment as OrderedDeployment  # noqa: PLC0414 - a public name here
+from pistage.core.repositories.releases import since_retirement
 from pistage.master.state.database import Snapshot
-from pistage.value import Frozen
+from pistage.value import Frozen, replace
 
 _AT_ONCE: Final = 20  # deployments decided per Raft command; each decision may skip thousands of tasks
 _OF_TURN: Final = """
@@ -40,10 +43,10 @@ UNION SELECT project, environment, scope FROM deployment AS turn WHERE {_HAS_TUR
 """
 _ORDERED: Final = """
 pipeline, deployment.number, age, is_rollback, is_protected, deployment.repository, commit_id, begun_at, ref, task,
-release, contents, watched_contents, deployment.state, run_id, position
+release, contents, watched_contents, deployment.state, run_id, position, is_retirement
 """
 _CASES: Final = f"""
-SELECT {_ORDERED}, problem, deployment.repository_id, run.is_untrusted,
+SELECT {_ORDERED}, problem, deployment.repository_id, run.is_untrusted, run.git_event,
   (json_extract(run.started_by, '$.kind') = 'api' OR run.git_event IS 'manual' OR EXISTS (
     SELECT 1 FROM deployment AS earlier WHERE earlier.run_id = run.retry_of AND earlier.position = deployment.position
     AND (earlier.begun IS NOT NULL OR +earlier.state = 'superseded')))
@@ -75,6 +78,16 @@ SELECT task.name, task.demand, {SPEC} AS spec, task_values.late, task_values.mat
 FROM task LEFT JOIN task_values USING (run_id, position)
 WHERE task.run_id = ?1 AND ?2 IN (task.position, task.leg_of) AND task.legs_max IS NULL ORDER BY task.name
 """
+# Selects a ref that still uses the preview of the closed pull request of run ?1: that pull request if it was reopened,
+# another one from its branch, or the ref ?2 of the latest deployment, unless that is its own branch.
+_USER: Final = """
+SELECT head.ref FROM (
+  SELECT repository_id, git_ref, json_extract(plan, '$.git.pull_request.branch') AS branch FROM run WHERE id = ?1
+) AS own JOIN head ON head.repository_id = own.repository_id
+WHERE head.ref = own.git_ref OR head.ref = ?2 AND head.ref != 'refs/heads/' || own.branch
+  OR json_extract(head.pull_request, '$.branch') = own.branch AND json_extract(head.pull_request, '$.is_fork') IS 0
+ORDER BY head.ref LIMIT 1
+"""
 _HEAD: Final = "SELECT commit_id FROM head WHERE repository_id = ? AND ref = 'refs/heads/' || ?"
 
 
@@ -103,6 +116,7 @@ class DeploymentCase(Frozen):
     known_since: int = 0  # `begun` may be missing deployments from before this time
     scope: str = SHARED
     is_by_person: bool = False  # a person started the run, or retried this very deployment
+    used_by: str = ""  # for the retirement by a closed pull request: who else still uses the environment
 
 
 async def due_environments(snapshot: Snapshot) -> list[EnvironmentKey]:
@@ -157,6 +171,8 @@ async def due_cases(snapshot: Snapshot, project: str, name: str, scope: str | No
             scope=key.scope,
             is_by_person=bool(row["is_by_person"]),
         )
+        if case.own.is_retirement and row["git_event"] == GitEvent.PULL_REQUEST_CLOSED:
+            case = replace(case, used_by=await _other_user(snapshot, case))
         cases.append(case)
     return cases
 
@@ -170,6 +186,14 @@ async def repository_of(snapshot: Snapshot, repository_id: str | None) -> Stored
     """Return a deployment's repository, or None if it has none or the repository was removed."""
     row = await snapshot.row(f"SELECT {COLUMNS} FROM repository WHERE id = ?", (repository_id,))
     return None if row is None else StoredRepository.of(tuple(row))
+
+
+async def _other_user(snapshot: Snapshot, case: DeploymentCase) -> str:
+    last = next(iter(since_retirement(case.begun)), None)
+    if last is not None and (last.repository != case.own.repository or last.ref == BRANCHES + case.default_branch):
+        return last.title
+    row = await snapshot.row(_USER, (case.run_id, "" if last is None else last.ref))
+    return "" if row is None else ref_text(row["ref"])
 
 
 def _ordered(row: Row) -> OrderedDeployment:
@@ -191,4 +215,5 @@ def _ordered(row: Row) -> OrderedDeployment:
         has_succeeded=row["state"] == State.SUCCEEDED,
         run_id=row["run_id"],
         position=row["position"],
+        is_retirement=bool(row["is_retirement"]),
     )

@@ -18,7 +18,7 @@ from pistage.master.state.timestamps import rfc3339
 
 _SELECT: Final = f"""
 SELECT environment, scope, deployment.run_id, pipeline, number, task, release, is_rollback, is_protected, repository_id,
-  repository, ref, commit_id, started_by, approved_by, created_at, begun_at, deployment.finished_at,
+  repository, ref, commit_id, started_by, approved_by, created_at, begun_at, deployment.finished_at, is_retirement,
   IIF(deployment.state IN {WAITING}, 'waiting', deployment.state) AS state,
   EXISTS (SELECT 1 FROM run WHERE run.id = deployment.run_id) AS has_run,
   IIF(deployment.finished_at IS NULL, task.reason, deployment.reason) AS reason
@@ -71,7 +71,7 @@ async def of_task(snapshot: Snapshot, run_id: str, task: str) -> Row | None:
 
 async def success_of(snapshot: Snapshot, name: str, run_id: str) -> Row | None:
     """Return a run's deployment to an environment if it succeeded, otherwise None."""
-    sql = f"{_SELECT} WHERE run_id = ? AND environment = ? AND +deployment.state = 'succeeded'"
+    sql = f"{_SELECT} WHERE run_id = ? AND environment = ? AND +deployment.state = 'succeeded' AND NOT is_retirement"
     return await snapshot.row(sql, (run_id, name))
 
 
@@ -85,13 +85,15 @@ async def environment_view(snapshot: Snapshot, row: Row) -> Environment:
     """Convert an environment to its JSON form for the API."""
     place, rule = (row["project"], row["name"], row["scope"]), codec.from_json(EnvironmentRule, row["rule"])
     refs = DeploymentRule(repositories=list(rule.repositories), branches=list(rule.branches), tags=list(rule.tags))
+    last = optional_view(await current(snapshot, *place))
     return {
         "name": row["name"],
         "scope": row["scope"],
         "rule": refs if rule.repositories else None,
         "approved_by": list(rule.approved_by),
         "freeze": {"reason": row["freeze_reason"], "by": row["frozen_by"]} if row["freeze_reason"] else None,
-        "current": optional_view(await current(snapshot, *place)),
+        "is_retired": last is not None and last["is_retirement"] and last["state"] == "succeeded",
+        "current": last,
         "last_success": optional_view(await snapshot.row(_LAST.format(_SUCCEEDED), place)),
         "waiting": await snapshot.value(_WAITING, place),
     }
@@ -131,6 +133,7 @@ def _view(row: Row) -> Deployment:
         "started_by": row["started_by"],
         "approved_by": row["approved_by"],
         "is_rollback": bool(row["is_rollback"]),
+        "is_retirement": bool(row["is_retirement"]),
         "created_at": rfc3339(row["created_at"]),
         "begun_at": rfc3339(row["begun_at"]),
         "finished_at": rfc3339(row["finished_at"]),

@@ -27,13 +27,13 @@ CHECKED_RUN: Final = f"""
 SELECT id, git_file, git_event, IIF(is_undeployed, 'succeeded', state) AS state, debugged, failed_before,
   (finished_at IS NULL OR failed_before != '[]') AND {HAS_DEPLOYMENTS} AS has_deployments FROM run
 """
+_IS_CHECK: Final = "git_event NOT IN ('manual', 'pull_request_closed') AND NOT is_backfill"
 _BASE: Final = "IIF(pull_request IS NULL, '', json_extract(plan, '$.git.pull_request.base'))"
 # Match the repository by id, because runs outlive their repository and its name may be reused. Exclude pull request
 # runs for a different base branch, and backfill runs, which are only about a past date.
 _OF_COMMIT: Final = f"""{CHECKED_RUN} WHERE id IN (
   SELECT MAX(id) FROM run INDEXED BY run_by_commit
-  WHERE project = ?1 AND git_commit = ?2 AND repository_id = ?3 AND git_ref IN (?4, ?5) AND git_event != 'manual'
-    AND NOT is_backfill
+  WHERE project = ?1 AND git_commit = ?2 AND repository_id = ?3 AND git_ref IN (?4, ?5) AND {_IS_CHECK}
     AND (?6 IS NULL OR git_event != 'pull_request' OR {_BASE} = ?6)
   GROUP BY git_file, git_ref, git_event, IIF(git_event = 'push', {_BASE}, ''))
 """
@@ -51,8 +51,7 @@ WITH RECURSIVE file (path) AS (
   FROM file WHERE path IS NOT NULL)
 {CHECKED_RUN} WHERE +repository_id = ?4 AND id IN (
   SELECT (SELECT MAX(id) FROM run INDEXED BY run_by_file
-          WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file = path AND git_event != 'manual'
-            AND NOT is_backfill)
+          WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file = path AND {_IS_CHECK})
   FROM file WHERE path IS NOT NULL)
 """
 _IN_PULL_REQUESTS: Final = """

@@ -9,12 +9,23 @@ from random import Random
 import pytest
 
 from pistage.core.definition.importers.github_images import image_of
-from pistage.core.plans.git import GitEvent
+from pistage.core.plans.git import GitEvent, PullRequest
 from tests.support.core.definition.commits import a_commit, of_pull_request, of_tag, plan_at
 from tests.support.core.definition.imports import converted, said, what_runs, workflow
 
+CLOSED = "on: {pull_request: {types: [closed], branches: [main]}}"
 PUSH = {"branch": "Main", "message": "false"}
 EVENTS = [PUSH, {"branch": "topic"}, of_tag("v1"), of_pull_request(), {"event": GitEvent.SCHEDULE}]
+
+
+@pytest.mark.parametrize("is_merged", [True, False])
+def test_a_workflow_for_closed_pull_requests_knows_their_number_and_whether_they_were_merged(is_merged: bool) -> None:
+    steps = "{run: x, env: {A: '${{ github.event_name }} ${{ github.event.action }} ${{ github.event.number }}'}}"
+    text = workflow(f"{steps}, {{run: y, if: github.event.pull_request.merged == true}}", top=CLOSED)
+    about = PullRequest(number=7, branch="fix", base="main", is_fork=False, is_merged=is_merged)
+    found = what_runs(text, event=GitEvent.PULL_REQUEST_CLOSED, branch="", pull_request=about)["a"]
+    assert (len(found), found[0].env["A"]) == (1 + is_merged, "pull_request closed 7")
+    assert ("pull_request_closed: main" in converted(text).text.replace("[", ""), said(text)) == (True, "")
 
 
 def holds(condition: str, **facts: object) -> bool:
@@ -175,7 +186,8 @@ def test_secrets_and_commit_text_reach_scripts_as_variables() -> None:
         (workflow(job="strategy: {matrix: '${{ fromJSON(needs.b.outputs.c) }}'},"), "needs.b.outputs.c"),
         (workflow(job="runs-on: windows-latest,"), "none of the jobs can run"),
         (workflow("{run: x, if: github.event_name == 'release'}", top="on: [push, release]"), "'on.release'"),
-        (workflow(top="on: {pull_request: {types: [closed]}}"), "'types'"),
+        (workflow(top="on: {pull_request: {types: [opened, closed]}}"), "write pull_request_closed: true"),
+        (workflow(top="on: {pull_request: {types: [labeled]}}"), "no other 'types'"),
         (workflow(top="on: {push: {tags: ['v1+']}}"), "matches different names"),
         (workflow(top="on: {schedule: [{cron: soon}]}"), "schedule"),
     ],

@@ -451,3 +451,8 @@ MAILTO=""
     times = [(one.cron, one.timezone) for result in checked[:2] for one in result.schedules.values()]
     assert times == [("30 2 * * mon", "Europe/Berlin"), ("@daily", "Asia/Tokyo")]
     assert not any("a b" in one.text for one in files)
+
+
+@pytest.mark.parametrize("key", ["on_stop: stop", "action: stop"])
+def test_a_job_that_stops_an_environment_is_pointed_to_retires(key: str) -> None:
+    assert "retires: review/NAME" in said(f"a: {{image: alpine, script: x, environment: {{name: review/a, {key}}}}}")

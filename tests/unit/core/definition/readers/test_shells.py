@@ -12,8 +12,8 @@ from pistage.core.definition import lint
 from pistage.core.definition.planner.local_runs import with_only
 from pistage.core.definition.planner.runtime_expressions import resolve_task
 from pistage.core.demand import demands_of
-from pistage.core.plans.compat import EVENTS
-from pistage.core.plans.git import GitEvent
+from pistage.core.plans.compat import compat_variables
+from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
 from pistage.core.plans.plan import Compat
 from pistage.core.plans.resolved_tasks import texts_of
 from tests.support.core.definition.commits import a_commit, errors_at, plan_at
@@ -46,7 +46,11 @@ def test_invalid_shell_is_rejected(shell: str) -> None:
 
 
 def test_every_git_event_has_a_name_in_compat_mode() -> None:
-    assert set(GitEvent) <= EVENTS.keys()
+    about = PullRequest(number=1, branch="fix", base="main")
+    for event in GitEvent:
+        git = GitFacts(repository="", event=event, commit="", pull_request=about)
+        assert compat_variables(Compat.GITHUB, git, {})["GITHUB_EVENT_NAME"]
+        assert compat_variables(Compat.GITLAB, git, {})["CI_PIPELINE_SOURCE"]
 
 
 def test_variables_that_compat_sets_get_no_warning() -> None:

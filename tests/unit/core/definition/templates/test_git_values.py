@@ -76,7 +76,10 @@ def test_parameter_cannot_shadow_the_git_context(text: str) -> None:
     ("condition", "hint"),
     [
         (".git.branch == 'refs/heads/main'", "write 'main', or compare .git.ref"),
-        (".git.event in ['push', 'pr']", "the events are push, tag, pull_request, schedule, local, manual"),
+        (
+            ".git.event in ['push', 'pr']",
+            "the events are push, tag, pull_request, pull_request_closed, schedule, local, manual",
+        ),
     ],
 )
 def test_comparison_with_an_impossible_value_is_an_error(condition: str, hint: str) -> None:

@@ -1,0 +1,60 @@
+"""Plans the runs that start when a pull request is closed.
+
+Such a run has the file and the commit of the default branch, but the ref and the trust of the pull request. So it
+gets only what the pull request's other runs got, and never counts as a run of the default branch.
+"""
+
+from __future__ import annotations
+
+from pistage.core.commands import FileRun, HeadMove, versions
+from pistage.core.plans.git import BRANCHES, GitEvent, PullRequest
+from pistage.core.repositories.commits import Commit
+from pistage.errors import Code, PistageError
+from pistage.master.planning.commits import plan_file
+from pistage.master.planning.planner import Planner
+from pistage.master.repositories.commit_reader import CommitReader
+from pistage.value import replace
+
+
+async def with_closing_runs(
+    planner: Planner, project: str, reader: CommitReader, move: HeadMove, about: PullRequest, *, command_version: int
+) -> HeadMove:
+    """Add the runs for `on.pull_request_closed` to `move`, which deletes the ref of the pull request `about`.
+
+    Raises PistageError `unavailable` if the next poll must try again.
+    """
+    commit = await replace(reader, is_rereading=True).read_default_branch()
+    event = GitEvent.PULL_REQUEST_CLOSED.encode()
+    files = [] if commit is None else [file for file in commit.pipelines if event in commit.files[file]]
+    if commit is None or not files:
+        return move
+    if command_version < versions.CLOSED_PULL_REQUESTS_SINCE:
+        return replace(move, reason=f"{move.reason}, but some masters do not support `pull_request_closed` yet")
+    commit = await _as_closing(reader, commit, about)
+    runs, reasons = [], [move.reason]
+    for file in files:
+        planned = await plan_file(planner, replace(commit, git=replace(commit.git, file=file)), project)
+        if not isinstance(planned, FileRun):
+            reasons.append(f"{file}: {planned}")
+        elif commit.git.is_untrusted and any(task.is_retirement for task in planned.plan.tasks):
+            reasons.append(f"{file}: an untrusted pull request has no environment to retire")
+        else:
+            runs.append(planned)
+    return replace(move, runs=tuple(runs), reason="; ".join(reasons))
+
+
+async def _as_closing(reader: CommitReader, commit: Commit, about: PullRequest) -> Commit:
+    """Ask the Git provider how a pull request ended, and give `commit` the Git context of that event."""
+    assert reader.at_forge is not None, "only a Git provider has pull requests"
+    end = await reader.at_forge.fetch_pull_request_state(about.number)
+    # A list that is read in pages can miss an open pull request.
+    if end.is_open and (about.is_fork or BRANCHES + about.branch in reader.seen):
+        raise PistageError(Code.UNAVAILABLE, f"pull request {about.number} is open, but was not listed as open")
+    git = replace(
+        commit.git,
+        event=GitEvent.PULL_REQUEST_CLOSED,
+        branch="",
+        pull_request=replace(about, is_merged=end.is_merged),
+        sender=end.merged_by,
+    )
+    return replace(commit, git=reader.distrust.marked(git))

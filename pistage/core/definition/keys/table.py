@@ -797,7 +797,7 @@ _OF_RUNS: Final = (
         "Upstream pipelines whose runs trigger this pipeline. With a list, a run of any one of them is enough.",
         afters_schema(),
         ROOTS,
-        more="See [triggers](../guides/triggers.md#run-after-another-pipeline).",
+        more="Files in `.pistage/` cannot have it. See [triggers](../guides/triggers.md#run-after-another-pipeline).",
         home=WHOLE_DEFINITION,
         example="Build",
     ),

@@ -84,6 +84,7 @@ _CLI_SHARED = {
     "local",
     "cluster_actions",
     "connection",
+    "editor_schema",
     "pipeline_files",
     "follow_options",
     "foreground",

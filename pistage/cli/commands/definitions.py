@@ -148,8 +148,8 @@ def _print_lint(report: Mapping[str, Any]) -> None:
     "schema",
     help="""Print the JSON Schema (draft 2020-12) of pipeline files, for validation and completion in editors.
 
-    For yaml-language-server, run `pistage schema >schema.json` and add the line `# yaml-language-server:
-    $schema=schema.json` to the pipeline file.
+    For yaml-language-server, run `pistage schema >pistage.schema.json` and start the pipeline file with the line
+    `# yaml-language-server: $schema=pistage.schema.json`. Masters serve the schema at /api/v1/schema/definition.
     """,
 )
 @stdio.format_option("json", "yaml")

@@ -18,7 +18,6 @@ from pistage.predefined import example, examples
 _FIRST = "hello"
 _FIRST_FILE = "pipeline.yaml"
 _ABOUT_CI = "# Each task starts with the files of the repository in /workspace."
-_EDITORS = "# For editors: pistage schema >schema.json, and here `# yaml-language-server: $schema=schema.json`"
 _WHERE = "needs WSL 2" if IS_WINDOWS else "no server needed"
 
 
@@ -28,6 +27,9 @@ _WHERE = "needs WSL 2" if IS_WINDOWS else "no server needed"
 
     In a Git working tree, the file is .pistage/ci.yaml at the root and runs the tests of the project's languages.
     Elsewhere, or if DIRECTORY is not the root of a working tree, the file is pipeline.yaml.
+
+    The first line points editors to the JSON Schema: on the configured server if that needs no private CA, or else in
+    pistage.schema.json, which is written next to the file.
     """,
 )
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path), required=False, metavar="[DIRECTORY]")
@@ -44,8 +46,7 @@ def _begin_directory(directory: Path) -> dict[str, str]:
     """Write a starter pipeline.yaml into `directory`. Return suggested next commands with their descriptions."""
     _make_directory(directory)
     file = directory / _FIRST_FILE
-    about, _, definition = example(_FIRST).text.partition("\n")
-    _write(file, f"{about}\n{_EDITORS}\n{definition}", otherwise="name another directory: pistage init DIRECTORY")
+    _write_with_schema(file, example(_FIRST).text, otherwise="name another directory: pistage init DIRECTORY")
     name = _quoted(file)
     stdio.print_message(f"wrote {name}. Next:")
     return {
@@ -63,7 +64,7 @@ def _begin_tree(top: Path) -> dict[str, str]:
     starters = starters_for(top)
     file = Path(relative_path(top / DIRECTORY / "ci.yaml"))
     _make_directory(file.parent)
-    _write(file, f"{_ABOUT_CI}\n{_EDITORS}\n{definition_of(starters)}", otherwise="`pistage run` runs it")
+    _write_with_schema(file, f"{_ABOUT_CI}\n{definition_of(starters)}", otherwise="`pistage run` runs it")
     markers = ", ".join(one.marker for one in starters)
     for one in starters:
         if one.recipe and not one.recipe.test:
@@ -129,6 +130,14 @@ def _make_directory(directory: Path) -> None:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise PistageError(Code.USAGE, f"cannot create {directory}: {error.strerror}") from None
+
+
+def _write_with_schema(file: Path, text: str, *, otherwise: str) -> None:
+    from pistage.cli.editor_schema import EditorSchema
+
+    schema = EditorSchema()
+    _write(file, schema.line + text, otherwise=otherwise)
+    schema.provide_for(file)
 
 
 def _write(file: Path, text: str, *, otherwise: str) -> None:

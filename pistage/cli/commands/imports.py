@@ -15,6 +15,7 @@ from typing import Any, Final
 import click
 
 from pistage.cli.arguments.wildcards import expand_wildcards
+from pistage.cli.editor_schema import EditorSchema
 from pistage.cli.local.tree_paths import DIRECTORY, find_tree_root, relative_path, require_tree_root
 from pistage.cli.screen import stdio, terminal
 from pistage.core import limits
@@ -42,6 +43,7 @@ def importable_files(top: Path) -> list[Path]:
 
     Without a FILE, converts .github/workflows/ and .gitlab-ci.yml of the working tree. `-` reads standard input. The
     results go to .pistage/, and those of a crontab to the current directory. Existing files are never overwritten.
+    As with `pistage init`, the first line of each file points editors to the JSON Schema.
 
     Whatever cannot be converted becomes a `todo`, which fails its task and is an error in `lint`. The output ends with
     a list of what is left, by file. The exit code is 1 if a `todo` is left, and 2 if a file could not be read or
@@ -62,9 +64,10 @@ def import_verb(files: tuple[str, ...], to: Path | None, is_system: bool, fmt: s
         message = "this working tree has neither .github/workflows/ nor .gitlab-ci.yml"
         raise PistageError(Code.NOT_FOUND, message, hint="name a FILE, or start with pistage init")
     items: list[dict[str, Any]] = []
+    schema = EditorSchema()
     for name in names:
         try:
-            items += _converted(name, to, is_system=is_system)
+            items += _converted(name, to, schema, is_system=is_system)
         except PistageError as error:
             items.append({"source": name, "error": error.message + (f": {error.hint}" if error.hint else "")})
     _mark_ignored([item for item in items if "file" in item])
@@ -77,7 +80,7 @@ def import_verb(files: tuple[str, ...], to: Path | None, is_system: bool, fmt: s
         raise click.exceptions.Exit(1)
 
 
-def _converted(name: str, to: Path | None, *, is_system: bool) -> list[dict[str, Any]]:
+def _converted(name: str, to: Path | None, schema: EditorSchema, *, is_system: bool) -> list[dict[str, Any]]:
     from pistage.core.definition.importers.crontab import CronMachine
     from pistage.core.definition.planner.importing import import_foreign_file
 
@@ -96,7 +99,9 @@ def _converted(name: str, to: Path | None, *, is_system: bool) -> list[dict[str,
             continue
         made: dict[str, Any] = {"file": str(target), "remarks": remarks}
         made |= {key: list(getattr(one, key)) for key in _LEFT}
-        problem = _write(target, one.text)
+        problem = _write(target, schema.line + one.text)
+        if not problem:
+            schema.provide_for(target)
         items.append({"source": origin} | ({"error": problem} if problem else made))
     return items
 

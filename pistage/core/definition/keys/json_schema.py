@@ -114,7 +114,7 @@ def _with_work(step: Schema) -> Schema:
     """
     alone: Schema = {"not": {"required": ["dep"]}}
     without_build: Schema = {"properties": {"build": NULL}}
-    has_command = one_present("run", "dep", *_COMMANDS[1:], "settings")
+    has_command = one_present("run", "dep", *_COMMANDS[1:], "settings", "todo")
     beside_build = none_of(("dep", *_COMMANDS, "settings", *NOT_WITH_BUILD), "has no effect together with 'build'")
     return step | {
         "dependentSchemas": {"build": {"if": without_build, "else": beside_build}},

@@ -24,6 +24,7 @@ from pistage.core.values.scalars import Boolean, Number
 from pistage.errors import Code, PistageError
 
 _COMMENT = re.compile(r"\A(?:# ?[^\n]+\n)+")
+_EDITOR_LINE = re.compile(r"\A# yaml-language-server:.*\n")
 
 
 def declared_inputs(text: str | bytes) -> Inputs | None:
@@ -65,7 +66,7 @@ def file_description(text: str) -> str:
         said = scalar_field(LintReport().for_document(), document.root.get("description"), "description")
         if said:
             return said
-    comment = _COMMENT.match(text)
+    comment = _COMMENT.match(_EDITOR_LINE.sub("", text))
     return "" if comment is None else " ".join(comment[0].replace("#", " ").split()).partition(". ")[0].rstrip(".")
 
 

@@ -239,7 +239,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         return http.answer({"used_by": await dependents.load_for_action(self.replica, project, name, is_removal=False)})
 
     @Route(
-        "GET", "/api/v1/schema/definition", Permission.USER, By.THIS_MASTER, answers={200: dict[str, Any], 304: None}
+        "GET", "/api/v1/schema/definition", Permission.PUBLIC, By.THIS_MASTER, answers={200: dict[str, Any], 304: None}
     )
     @summary("Get the JSON Schema (2020-12) of pipeline files, for editors.")
     async def definition_schema(self, request: web.Request) -> web.Response:

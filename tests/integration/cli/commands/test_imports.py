@@ -16,7 +16,7 @@ CRONTAB = "0 1 * * * /bin/first café\n0 2 * * * /bin/second\n"
 def imported(directory: Path, content: bytes, to: str) -> tuple[int, dict[str, bytes]]:
     (directory / "crontab").write_bytes(content)
     code = execute(["import", str(directory / "crontab"), "--to", str(directory / to)])
-    return code, {file.name: file.read_bytes() for file in (directory / to).glob("*")}
+    return code, {file.name: file.read_bytes() for file in (directory / to).glob("*.yaml")}
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

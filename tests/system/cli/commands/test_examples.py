@@ -27,7 +27,7 @@ def test_pipeline_from_init_matches_the_schema(
     monkeypatch.chdir(tmp_path)
     assert execute(["init"]) == 0
     text = Path("pipeline.yaml").read_text(encoding="utf-8")
-    assert "pistage schema >schema.json" in text
+    assert text.startswith("# yaml-language-server: $schema=pistage.schema.json\n")
     capsys.readouterr()
     assert execute(["schema"]) == 0
     Draft202012Validator(json.loads(capsys.readouterr().out)).validate(yaml.safe_load(text))
@@ -36,7 +36,7 @@ def test_pipeline_from_init_matches_the_schema(
 def test_init_defaults_to_the_current_directory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
     assert execute(["init"]) == 0
-    assert [file.name for file in tmp_path.iterdir()] == ["pipeline.yaml"]
+    assert {file.name for file in tmp_path.iterdir()} == {"pipeline.yaml", "pistage.schema.json"}
 
 
 @pytest.mark.parametrize(

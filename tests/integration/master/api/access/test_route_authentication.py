@@ -30,6 +30,7 @@ OPEN = {
     "GET /readyz",
     "GET /.well-known/openid-configuration",
     "GET /.well-known/jwks.json",
+    "GET /api/v1/schema/definition",
     "GET /console/{file}",
     "POST /api/v1/session",
     "DELETE /api/v1/session",

@@ -7,11 +7,14 @@ hooks: [scripts/reference/site.py]
 
 theme:
   name: material
+  custom_dir: scripts/reference/theme
+  logo: project/pistage/console/icon.svg
+  favicon: project/pistage/console/icon.svg
   font: false # nothing is loaded from another host
   features: [content.code.copy, navigation.sections, navigation.tabs, navigation.footer, search.highlight]
   palette:
-    - {media: "(prefers-color-scheme: light)", scheme: default, primary: blue grey}
-    - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: blue grey}
+    - {media: "(prefers-color-scheme: light)", scheme: default, primary: black}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: black}
 
 plugins:
   - search: {separator: '[\s\-,:;()]+'} # so that "SSO" finds "(SSO)"

@@ -35,6 +35,7 @@ from tests.support.paths import ROOT
 
 PAGES = [
     "README",
+    "index",
     "start/tutorial",
     *(f"guides/{page.stem}" for page in sorted(ROOT.glob("docs/guides/*.md"))),
     "concepts/scheduling",
@@ -164,6 +165,7 @@ async def run_through(client: Client, example: Example) -> None:
     ("page", "section"),
     [
         ("README", "Run a pipeline"),
+        ("index", "A first pipeline"),
         ("start/tutorial", None),
         ("guides/scripts", ""),
         ("guides/webhooks", "Create a webhook"),

@@ -70,7 +70,8 @@ class AddedMasks:
         """Load the values of an earlier agent process. Raise ExecutionError if one is gone, as after a reboot."""
         for key, positions in self._entry.notes(_NOTE):
             name = key.removeprefix(_NOTE)
-            if (text := self._files and self._files.read(self._entry.attempt_id, _DIRECTORY, name)) is None:
+            text = None if self._files is None else self._files.read(self._entry.attempt_id, _DIRECTORY, name)
+            if text is None:
                 reason = "the agent restarted without the values of ::add-mask::, so the logs cannot be masked"
                 raise ExecutionError(FailureClass.LOST, reason)
             value = self._stored[name] = json.loads(text)

@@ -229,6 +229,7 @@ class StepOutput:
                 await self._send(target, b"::add-mask::" + MASK + piece.end)
             elif self.on_annotation is not None:
                 self.on_annotation(piece, await self._added.masks(self.masks))
+                await asyncio.sleep(0)  # a chunk may have thousands of annotations
 
     async def _send_masked(self, target: _Stream, data: bytes) -> None:
         """Mask and send `data`. Each added value is masked from the position that was recorded for it."""

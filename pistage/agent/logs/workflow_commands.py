@@ -10,13 +10,16 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+import re2
+
 from pistage.core import limits
 from pistage.value import Frozen
 
 ADD_MASK: Final = "add-mask"
 SEVERITIES: Final = ("error", "warning", "notice")
 _STOP: Final = "stop-commands"
-_KNOWN: Final = re.compile(f"::(?i:{'|'.join((*SEVERITIES, ADD_MASK, _STOP))})[ :]".encode())
+# RE2 searches ordinary output several times faster than `re`.
+_KNOWN: Final = re2.compile(f"::(?i:{'|'.join((*SEVERITIES, ADD_MASK, _STOP))})[ :]".encode())
 _ANY: Final = re.compile(b"::")
 _INDENT: Final = re.compile(rb"[ \t]*")
 _MASK_STARTS: Final = (b"::add-mask:", b"::add-mask ")

@@ -62,7 +62,7 @@ tasks:
     needs: first
     retry: {limit: 1, backoff: {initial: 1ms}}
     reports: {junit: tests.xml}
-    run: echo '<testsuite><testcase name="adds"><failure/></testcase></testsuite>' >tests.xml; echo broken; exit 3
+    run: echo '<testsuite><testcase name="adds"><failure/></testcase></testsuite>' >tests.xml; echo ::error::x; exit 3
   clean: {needs: second, when: always, run: echo clean}
 """
 _APPROVED = "name: Approved\nimage: none\napprove: {message: Go?, inputs: {ticket: }}\nrun: echo approved\n"

@@ -146,14 +146,18 @@ tasks:
     assert laptop.json("cache", "ls") == []
 
 
-def test_show_lists_failed_tests_and_coverage(laptop: Laptop) -> None:
-    cases = "".join(f'<testcase name="t{at}&#10;x"><failure message="2 != 3"/></testcase>' for at in range(12))
+def test_show_lists_failed_tests_coverage_and_annotations(laptop: Laptop) -> None:
+    cases = "".join(
+        f'<testcase name="t{at}&#10;x" file="t.c" line="4"><failure message="2 != 3"/></testcase>' for at in range(12)
+    )
     files = {"j.xml": f"<testsuite>{cases}</testsuite>", "lcov.info": "SF:a\nDA:1,1\nDA:2,0\nend_of_record\n"}
-    laptop.tree("shop", "reports: {junit: j.xml, coverage: lcov.info}\nrun: |\n  sh -c '\n  exit 1'\n", files)
+    files["lint"] = "::warning file=a.py,line=3::unused\n"
+    laptop.tree("shop", "reports: {junit: j.xml, coverage: lcov.info}\nrun: |\n  sh -c '\n  cat lint; exit 1'\n", files)
     assert "main/step 1" in laptop.says("run", "--plain", code=1)
     said = laptop.says("show", "CI")
-    assert "failed test t0 x: 2 != 3\n" in said and "t10" not in said and "and 2 more failed tests" in said
+    assert "failed test t0 x: 2 != 3 (t.c:4)\n" in said and "t10" not in said and "and 2 more failed tests" in said
     assert "coverage 50% (1 of 2 lines)" in said
+    assert "  problems\n    a.py:3: warning: unused (main)\n" in said
 
 
 def test_reuse_follows_uncommitted_edits(laptop: Laptop) -> None:

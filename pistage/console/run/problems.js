@@ -13,7 +13,7 @@ import { outside } from './git.js'
  * @typedef {(query: Record<string, string?>) => string} HrefOf Returns an address of the run page.
  */
 
-const TONES = { error: 'failed', warning: 'waiting', notice: undefined }
+const TONES = /** @type {const} */ ({ error: 'failed', warning: 'waiting', notice: undefined })
 
 /** @param {{draw: () => void}} frame @param {HrefOf} hrefOf */
 export function problemsOf(frame, hrefOf) {

@@ -119,11 +119,21 @@ async def test_added_masks_apply_to_the_summaries_of_all_steps(master: FakeMaste
     assert (await master.run(task(script('echo value-101 >>"$PISTAGE_SUMMARY"'), too_many))).summary is None
 
 
+async def test_a_summary_is_masked_with_a_value_that_a_later_step_adds(
+    master: FakeMaster, start_agent: StartAgent
+) -> None:
+    await start_agent("host")
+    steps = (script("echo is late-value >>$PISTAGE_SUMMARY"), script("echo ::add-mask::late-value", id="2"))
+    end = await master.run(task(*steps))
+    assert "is " in repr(end.summary) and "late-value" not in repr(end)
+
+
 async def test_too_many_values_fail_the_task_and_end_its_output(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("host")
-    text = f"echo ::error::a; seq -f ::add-mask::value-%g {limits.ADDED_MASKS_MAX + 1}; echo value-101"
+    masking = f"seq -f ::add-mask::value-%g {limits.ADDED_MASKS_MAX + 1}"
+    text = f"echo a >>$PISTAGE_SUMMARY; echo ::error::a; {masking}; echo value-101"
     end = await master.run(task(script(text)))
-    assert (end.result.state, end.reports) == (State.FAILED, "")
+    assert (end.result.state, end.reports, end.summary) == (State.FAILED, "", None)
     assert "::add-mask:: accepts 100 values" in end.result.reason
     assert master.stdout(end.attempt_id) == b"::error::a\n" + b"::add-mask::***\n" * (limits.ADDED_MASKS_MAX + 1)
 

@@ -272,3 +272,8 @@ def test_golangci_lint_with_go_before_1_21_is_a_todo(go: str, is_todo: bool) -> 
 def test_pnpm_installs_the_packages_of_subdirectories_too() -> None:
     step = "{uses: pnpm/action-setup@v4, with: {version: 9, run_install: true}}"
     assert "pnpm recursive install" in converted(workflow(step)).text
+
+
+def test_add_mask_is_converted_without_a_todo() -> None:
+    (step,) = what_runs(workflow("{run: 'echo ::add-mask::abcd'}"))["a"]
+    assert "echo ::add-mask::abcd" in str(step)

@@ -193,6 +193,11 @@ def test_script_that_writes_github_output_files_gets_a_warning(command: str) -> 
     assert (warned.severity, warned.code) == ("warning", "foreign-name")
 
 
+@pytest.mark.parametrize("command", ["add-mask", "error", "warning", "notice"])
+def test_supported_workflow_command_gets_no_warning(command: str) -> None:
+    assert not lint(f"name: a\nimage: alpine\nrun: echo ::{command}::text\n", actions=None).findings
+
+
 def test_file_with_newlines_stripped_by_curl_gets_a_hint() -> None:
     (finding,) = lint("name: Helloimage: alpinerun: echo hello", actions=None).errors
     assert "--data-binary" in str(finding.hint)

@@ -5,9 +5,11 @@ from pathlib import Path
 import pytest
 from playwright.async_api import Browser, Page, expect
 
+from pistage.core.model import Feature
 from tests.support.console.accessibility import barriers_of
 from tests.support.console.pages import Served, a_page_of_master
-from tests.support.master.fakes import a_master
+from tests.support.master.fakes import a_master, an_agent
+from tests.support.master.holds import a_held_run
 from tests.support.master.repositories import a_push, a_repository, a_run_of
 from tests.support.master.users import a_cookie, a_user
 
@@ -81,3 +83,18 @@ async def test_home_page_has_my_work_favorites_and_a_steady_order(browser: Brows
         await page.context.add_cookies(cluster_cookies)
         await page.reload()
         await expect(lines.nth(0)).to_have_text("shop/api")
+
+
+async def test_own_paused_run_waits_on_the_home_page(browser: Browser, tmp_path: Path) -> None:
+    async with (
+        a_master(tmp_path) as api,
+        an_agent(api, features=tuple(Feature)) as (agent, _),
+        a_page_of_master(browser, api) as page,
+    ):
+        await a_held_run(await a_user(api, "bob", default="editor"), agent)
+        own = await a_held_run(api, agent)
+        await page.goto("/")
+        waiting = page.get_by_role("region", name="Waiting for you")
+        await expect(waiting.get_by_role("link")).to_have_attribute("href", f"/runs/{own.run_id}?task=main")
+        await expect(waiting).to_contain_text("paused on failure: main")
+        await expect(page.get_by_role("region", name="with the cluster token").get_by_role("row")).to_have_count(2)

@@ -20,6 +20,7 @@ SEVERITIES: Final = ("error", "warning", "notice")
 _STOP: Final = "stop-commands"
 # RE2 searches ordinary output several times faster than `re`.
 _KNOWN: Final = re2.compile(f"::(?i:{'|'.join((*SEVERITIES, ADD_MASK, _STOP))})[ :]".encode())
+re2.purge()  # the cache of compiled expressions stays empty throughout the program
 _ANY: Final = re.compile(b"::")
 _INDENT: Final = re.compile(rb"[ \t]*")
 _MASK_STARTS: Final = (b"::add-mask:", b"::add-mask ")

@@ -89,6 +89,7 @@ async def show_run(page: Page, run: dict[str, Any], view: str = "", *, reports: 
     answers = {"why": {"tasks": []}, "plan": {"plan": {"tasks": []}}, "source": {"with": {}}}
     answers |= {"artifacts": {"items": [], "next": None}, "tests": {"items": list(reports)}}
     answers["summaries"] = {"items": [], "next": None}
+    answers["problems"] = {"items": [], "omitted": 0}
     texts = {name: json.dumps(answer) for name, answer in answers.items()} | {"": json.dumps(run), "logs": ""}
 
     async def answer(route: Route) -> None:

@@ -228,10 +228,17 @@ async def test_links_are_web_addresses_without_surrounding_punctuation(page: Pag
     assert await page.evaluate(find, [*LINKS]) == [*LINKS.values()]
 
 
-def ten_million_lines(size: int, start: str, end: str) -> str:
-    """Return a pipeline that repeats a block of `size` lines: `start`, short lines, `end`, and one more line."""
-    block = f"{{ echo {start}; yes x | head -n {size - 3}; echo {end}; echo between; }}"
-    return json.dumps({"name": "Long", "run": f'yes "$({block})" | head -n 10000000'})
+def repeated(size: int) -> str:
+    """Return a command that endlessly prints groups of short lines, each followed by one line, in blocks of `size`."""
+    return f'yes "$(echo ::group::Title; yes x | head -n {size - 3}; echo ::endgroup::; echo between)"'
+
+
+async def ten_million_lines(cluster: Served, page: Page, command: str) -> str:
+    """Run `command` for ten million lines, and return the path of the log's page."""
+    run = await cluster.ended(json.dumps({"name": "Long", "run": f"{command} | head -n 10000000"}))
+    answer = await page.request.head(f"/api/v1/runs/{run['id']}/logs?by=line&limit=1")
+    assert answer.headers["pistage-lines"] == "10000000"
+    return f"/runs/{run['id']}/log"
 
 
 #: Resolves when the screen is filled and no log request has been pending for ten frames. Returns the times of the first
@@ -272,34 +279,39 @@ async def open_log(page: Page, path: str) -> dict[str, Any]:
 
 
 @pytest.mark.nightly("tests/system/console/test_log_groups.py")
-async def test_opening_ten_million_lines_with_groups_has_a_bounded_cost(cluster: Served, page: Page) -> None:
+@pytest.mark.parametrize(
+    ("command", "folds_min"),
+    [(repeated(10), 10), (repeated(1000), 10), ("{ echo ::group::Title; yes x; }", 0)],
+    ids=["short", "long", "unclosed"],
+)
+async def test_opening_ten_million_lines_with_groups_has_a_bounded_cost(
+    cluster: Served, page: Page, command: str, folds_min: int
+) -> None:
     """The counts are the gate. With `pytest -s`, the test also prints paired timings against a log without groups."""
     await page.add_init_script(OPENED)
-    plain = await cluster.ended(ten_million_lines(1000, "..group..Title", "..endgroup.."))
-    for size, end, folds_min in ((10, "::endgroup::", 10), (1000, "::endgroup::", 10), (10**7, "unclosed", 0)):
-        grouped = await cluster.ended(ten_million_lines(size, "::group::Title", end))
-        for place in ("L1", "end"):
-            pairs = []
-            for turn in range(5):
-                order = [plain, grouped][:: -1 if turn % 2 else 1]
-                costs = {}
-                for run in order:
-                    costs[run["id"]] = await open_log(page, f"/runs/{run['id']}/log#{place}")
-                    if run is grouped:
-                        assert await page.locator('.fold[aria-expanded="false"]').count() >= folds_min
-                pairs.append((costs[plain["id"]], costs[grouped["id"]]))
-            report = [
-                f"{name} {pairs[-1][1][name]} / {pairs[-1][0][name]}" for name in ("requests", "bytes", "searched")
-            ]
-            for name in ("first", "settled"):
-                ratios = sorted(folded[name] / flat[name] for flat, folded in pairs)
-                base = statistics.median(flat[name] for flat, _ in pairs)
-                report.append(
-                    f"{name} {statistics.median(ratios):.2f} ({ratios[0]:.2f}-{ratios[-1]:.2f}) of {base:.0f} ms"
-                )
-            print(f"groups of {size} lines at {place}: {', '.join(report)}")
-            for flat, folded in pairs:
-                assert flat["searched"] == 0
-                assert folded["searched"] < 100_000  # one percent of the log
-                assert folded["requests"] <= flat["requests"] + 40  # at most one per row of the screen
-                assert folded["bytes"] < 500_000
+    plain = await ten_million_lines(cluster, page, command.replace("::", ".."))
+    grouped = await ten_million_lines(cluster, page, command)
+    for place in ("L1", "end"):
+        pairs = []
+        for turn in range(5):
+            costs = {}
+            for path in (grouped, plain) if turn % 2 else (plain, grouped):
+                costs[path] = await open_log(page, f"{path}#{place}")
+                assert path == plain or await page.locator('.fold[aria-expanded="false"]').count() >= folds_min
+            pairs.append((costs[plain], costs[grouped]))
+        print(f"\n#{place}, with / without groups: {comparison(pairs)}")
+        for flat, folded in pairs:
+            assert flat["searched"] == 0
+            assert folded["searched"] < 100_000  # one percent of the log
+            assert folded["requests"] <= flat["requests"] + 40  # at most one per row of the screen
+            assert folded["bytes"] < 500_000
+
+
+def comparison(pairs: list[tuple[dict[str, Any], dict[str, Any]]]) -> str:
+    """Describe the counts of the last pair, and the median and range of the time ratios."""
+    parts = [f"{name} {pairs[-1][1][name]} / {pairs[-1][0][name]}" for name in ("requests", "bytes", "searched")]
+    for name in ("first", "settled"):
+        ratios = sorted(folded[name] / flat[name] for flat, folded in pairs)
+        base = statistics.median(flat[name] for flat, _ in pairs)
+        parts.append(f"{name} {statistics.median(ratios):.2f} ({ratios[0]:.2f}-{ratios[-1]:.2f}) of {base:.0f} ms")
+    return ", ".join(parts)

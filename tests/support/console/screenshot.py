@@ -27,6 +27,7 @@ PROJECT = {
     ".pistage/ci.yaml": """\
 name: CI
 on: pull_request
+env: {PYTEST_DISABLE_PLUGIN_AUTOLOAD: 1}
 tasks:
   lint:
     - {name: ruff, run: ruff check}
@@ -36,7 +37,7 @@ tasks:
     reports: {junit: junit.xml}
     steps:
       - name: pytest
-        run: python -m pytest -q --color=yes --tb=short --junitxml=junit.xml tests/test_{{ .matrix.suite }}.py
+        run: python -m pytest -q --color=yes --tb=short --junitxml=junit.xml "tests/test_$PISTAGE_MATRIX_SUITE.py"
   package: {needs: [lint, test], run: tar cf prices.tar prices.py}
   deploy: {needs: package, run: ./deploy}
 """,
@@ -74,7 +75,9 @@ async def photograph(served: Served, file: Path) -> None:
     async with async_playwright() as playwright:
         path = os.environ["PISTAGE_TEST_BROWSER"]
         browser = await playwright.chromium.launch(executable_path=path, args=["--no-sandbox"])
-        async with a_page(browser, served, login={"user": "ada", "password": PASSWORD}) as page:
+        async with a_page(
+            browser, served, login={"user": "ada", "password": PASSWORD}, viewport={"width": 1280, "height": 560}
+        ) as page:
             await page.goto(f"/runs/{runs[0]['id']}")
             await expect(page.get_by_text("short test summary info").first).to_be_attached(timeout=PATIENCE_MS)
             await page.screenshot(path=file, animations="disabled")

@@ -49,7 +49,7 @@ _IN_TEXT: Final = re.compile(
 _JOINER: Final = "\u2060"
 _REFERENCE: Final = re.compile(r"(@|[#!~%&$](?=\S)(?![#!~%&$])|[#!~%&$]$|GH-)", re.IGNORECASE)
 #: A link to an issue is a reference too, which providers record in that issue.
-_ISSUE_URL: Final = re.compile(r"/(issues|pulls?|merge_requests|work_items|epics|discussions)/+\+?\d", re.IGNORECASE)
+_ISSUE_URL: Final = re.compile(r"/(issues|pulls?|merge_requests|work_items|epics|discussions)(/+\+?\d)", re.IGNORECASE)
 _ACTIVE_IN_CODE: Final = re.compile(r"((?<![A-Za-z0-9])@|^[^\S\n]*/(?=[\w-]+(?:\s|$)))", re.MULTILINE)
 _SYNTAX: Final = re.compile(r"[\\`*_\[\]<>&~|$#!{]|:(?=//)|(?<=www)\.", re.IGNORECASE)
 _STARTS_BLOCK: Final = re.compile(r"^(\d+(?=[.)])|(?=[-+=:]))")
@@ -79,6 +79,12 @@ def inert_markdown(text: str) -> str:
     Parsing 64 KiB of hostile text can take seconds, so a server calls this on a thread.
     """
     return _blocks(parse_markdown(text))
+
+
+def inert_code_span(code: str) -> str:
+    """Return a line of printable text as a code span. Outside tables, it has no effect at a Git provider."""
+    ticks, space = _backticks_around(code, 1), " " * ("`" in code or code != code.strip())
+    return f"{ticks}{space}{_inert_code(code)}{space}{ticks}"
 
 
 def text_in(node: MarkdownNode) -> str:
@@ -245,7 +251,8 @@ def _with_joined_text(nodes: Sequence[MarkdownNode]) -> Iterator[MarkdownNode]:
 
 def _span(node: MarkdownNode) -> str:
     if isinstance(node, str):
-        return _SYNTAX.sub(r"\\\g<0>", _REFERENCE.sub(rf"\1{_JOINER}", node))
+        text = _ISSUE_URL.sub(rf"/\1{_JOINER}\2", _REFERENCE.sub(rf"\1{_JOINER}", node))
+        return _SYNTAX.sub(r"\\\g<0>", text)
     match node["tag"]:
         case "br":
             return "\n"
@@ -254,8 +261,7 @@ def _span(node: MarkdownNode) -> str:
         case "code":
             if "|" in (code := text_in(node)) or not code.strip():  # parsers disagree on `|` in code in tables
                 return _span(code)
-            ticks, space = _backticks_around(code, 1), " " * ("`" in code or code != code.strip())
-            return f"{ticks}{space}{_inert_code(code)}{space}{ticks}"
+            return inert_code_span(code)
         case emphasis:
             return _emphasized(_inline(node["children"]), _MARKERS[emphasis])
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 from urllib.parse import quote
@@ -10,7 +9,7 @@ from urllib.parse import quote
 from pistage.api_types.problems import Problem
 from pistage.api_types.summaries import StepSummary
 from pistage.core import limits
-from pistage.core.markdown import inert_markdown
+from pistage.core.markdown import inert_code_span, inert_markdown
 from pistage.core.model import State
 from pistage.core.plans.plan import PlanWarning
 from pistage.core.repositories.statuses import duration_text
@@ -147,9 +146,7 @@ def _summary_block(summary: StepSummary, bytes_max: int) -> str:
 
 
 def _code(text: str, chars_max: int = _NAME_CHARS_MAX) -> str:
-    line = short_line(text, chars_max)
-    ticks = "`" * (1 + max(map(len, re.findall("`+", line)), default=0))
-    return inert_markdown(f"{ticks} {line} {ticks}") if line else "…"
+    return inert_code_span(short_line(text, chars_max) or "…")
 
 
 def _link(label: str, url: str | None) -> str:

@@ -33,7 +33,7 @@ echo '<testsuite><testcase name="test_adds" file="tests/sum.js" line="7">
 <failure message="1 != 2"/></testcase></testsuite>' >report.xml
 exit 1
 """
-HOSTILE = "@carol #2 shop/prices#2 <img src=x onerror=alert(1)> ![i](https://example.org/i.png) ` `` | </details>"
+HOSTILE = "@carol #2 shop/prices#2 <img src=x onerror=alert(1)> ![i](i.png) ` `` | </details>"
 HOSTILE_STEP = """\
 until test -e '{gate}'; do sleep 0.1; done
 cat summary.md >>"$PISTAGE_SUMMARY"
@@ -148,7 +148,8 @@ async def a_killed_leader_and_two_pushes(team: Team, comment_id: int) -> None:
 async def hostile_text(team: Team, gate: Path) -> None:
     gitea = team.gitea
     issue = (await gitea.call("POST", f"{REPOSITORY}/issues", {"title": "Unrelated"}))["html_url"]
-    summary = f"{HOSTILE}\n\n/close\n\nFixes #2, {issue} and [this]({issue})\n\n<script>x</script>\n\n```\n@carol"
+    references = f"Fixes #2, {issue} and [this]({issue}) ` | {issue} #2 ` ![i]({gitea.url}/assets/img/logo.png)"
+    summary = f"{HOSTILE}\n\n/close\n\n{references}\n\n<script>x</script>\n\n```\n@carol"
     annotations = f"::error file={HOSTILE},line=1,title={HOSTILE}::{HOSTILE}%0A/close\n::warning::{issue} @carol\n"
     files = {"test.sh": HOSTILE_STEP.format(gate=gate), "summary.md": summary, "annotations": annotations}
     commit = team.push(files | {".pistage/@carol #2 `<b>.yaml": "on: pull_request\nrun: ["})

@@ -135,3 +135,4 @@ def test_the_tree_is_proportional_to_the_text(text: str) -> None:
 def test_links_to_issues_become_code() -> None:
     text = "https://git/a/b/pull/1 and [this](https://git/a/b/%69ssues/2)"
     assert inert_markdown(text) == "`https://git/a/b/pull/1` and this (`https://git/a/b/%69ssues/2`)"
+    assert inert_markdown("`| http://git/a/b/issues/2`") == rf"\| http\://git/a/b/issues{JOINER}/2"

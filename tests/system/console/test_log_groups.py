@@ -202,9 +202,10 @@ async def test_folding_agrees_with_a_model_of_the_whole_log(page: Page) -> None:
         chance = Random(seed)
         lines, is_failed = some_lines(chance), chance.random() < 0.5
         folds = model_folds(lines, is_failed=is_failed)
-        # An outline starts 100 lines above the screen, so the first one starts at the end of a group if it can.
-        tops = [last + 100 for last in folds.values() if last + 512 < len(lines)][:1]
-        case = {"lines": lines, "tops": tops + chance.sample(range(len(lines)), 3), "isFailed": is_failed}
+        # An outline starts 100 lines above the screen, so these start at the end of a group, and far apart.
+        ends = [last for last in folds.values() if last + 512 < len(lines)]
+        tops = [last + 100 for last in ends[:1] + ends[-1:] + ends[:1]]
+        case = {"lines": lines, "tops": tops + chance.sample(range(len(lines)), 2), "isFailed": is_failed}
         *windows, (_, _, whole) = json.loads(await page.evaluate(FOLD, json.dumps(case)))
         assert whole == model_visible(folds, 0, len(lines)), seed
         for first, end, visible in windows:

@@ -37,7 +37,7 @@ _FEATURES: Final = {
     Feature.INNER_SECRETS: "secrets inside lists and mappings",
     Feature.FACTS: "runs with a Git context",
     Feature.MANUAL: "manual runs of a repository",
-    Feature.CLOSED: "runs for closed pull requests",
+    Feature.CLOSED: "runs for closed pull requests, and the key retires",
     Feature.DATES: "logical dates, and the types date and version",
     Feature.DAYS: "logical dates after a change of time zone",
     Feature.HOLD: "pausing failed steps",
@@ -273,6 +273,8 @@ def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912 - one branch
         yield Feature.REUSE
     if task.split is not None:
         yield Feature.SPLIT
+    if task.is_retirement:
+        yield Feature.CLOSED
     if task.checkout is not None:
         yield Feature.CHECKOUT
         if task.checkout.has_lfs:

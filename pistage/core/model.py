@@ -101,7 +101,7 @@ class Feature(StrEnum):
     RECALLS = "recalls"  # the agent gives back attempts for which it has no capacity
     TRUST = "trust"  # the agent is told whether a run is trusted
     SPLIT = "split"  # the key `split`
-    CLOSED = "closed"  # the Git context of a run for a closed pull request
+    CLOSED = "closed"  # the Git context of a run for a closed pull request, and the key `retires`
     BUILD = "build"  # requires the setting `allow_build`
     UNTRUSTED_BUILD = "untrusted_build"  # requires the setting `allow_untrusted_build`
     DOCKER = "docker"  # requires the setting `allow_docker`

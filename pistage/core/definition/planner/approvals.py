@@ -42,7 +42,7 @@ def check_deployments(plan: Plan, report: DocumentReport, at: SourcePosition) ->
             hint = f"make them steps of one task, or name the parts, as in {environment}/api"
             if task.is_retirement != other.is_retirement:
                 message = f"the tasks '{shortened(other.name, 40)}' and '{name}' deploy to and retire '{environment}'"
-                hint = "give each a condition, such as when: .git.event == 'pull_request_closed'"
+                hint = "give each a 'when' that tests .git.event and does not read .needs, or use two files"
             report.error(at, "bad-deployment", message, hint)
         if task.on_partition is OnPartition.CONTINUE:
             message = f"the task '{name}' deploys, so it must stop when its agent loses contact with the masters"

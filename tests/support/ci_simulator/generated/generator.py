@@ -79,7 +79,7 @@ def with_previews(pipeline: GeneratedPipeline, rng: Random) -> GeneratedPipeline
         replace(_task(rng, key, names * (rng.random() < 0.5)), preview=key, when="", deploys="", reuse="")
         for key in PREVIEW_CONDITIONS
     ]
-    tasks = [replace(task, has_reports=rng.random() < 0.3) for task in tasks]
+    tasks = [replace(task, has_reports=rng.random() < 0.3, found_of="") for task in tasks]
     return _with_tasks(replace(pipeline, push="main"), [*pipeline.tasks, *tasks])
 
 

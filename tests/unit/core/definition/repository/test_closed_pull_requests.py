@@ -43,6 +43,11 @@ def test_older_masters_and_agents_never_get_the_run() -> None:
     assert Feature.CLOSED in codec.from_json(Demand, demands_of(plan)[0]).features
 
 
+def test_older_agents_never_get_a_retirement() -> None:
+    plan = plan_at(a_commit("on: push\nimage: alpine\nretires: review/a\nrun: x"))
+    assert Feature.CLOSED in codec.from_json(Demand, demands_of(plan)[0]).features
+
+
 def test_emulated_variables_name_the_pull_request() -> None:
     git = a_commit(HEAD, **CLOSED).git
     github, gitlab = (compat_variables(one, git, {}) for one in (Compat.GITHUB, Compat.GITLAB))

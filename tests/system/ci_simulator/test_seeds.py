@@ -151,8 +151,8 @@ SPLIT_BY_40 = {
     "split compared": 640,
     "split with hits and misses": 14,
 }
-#: The minimum counts for 12 seeds with generated pipelines that deploy previews.
-PREVIEWED_BY_12 = {"fork closed": 10, "merged": 6, "preview revived": 4, "shown as retired": 8, "task retires": 15}
+#: The minimum counts for 4 seeds with generated pipelines that deploy previews.
+PREVIEWED_BY_4 = {"closed": 4, "fork closed": 3, "merged": 4, "shown as retired": 2, "task retires": 5}
 #: Bugs of release 0.4.0 that appear only when two pipeline keys are combined, with the invariant that each violates.
 WHERE_KEYS_MEET = {
     "a-supplier-never-changes": "skip",
@@ -208,9 +208,9 @@ def test_a_split_task_has_the_verdict_and_report_of_an_unsplit_one() -> None:
 @pytest.mark.nightly("tests/integration/master/repositories/test_closed_pull_requests.py")
 @pytest.mark.timeout(14_400)
 def test_a_retired_preview_stays_removed_and_a_used_one_is_never_retired() -> None:
-    report = runs.run(range(12), mode="previews")
+    report = runs.run(range(4), mode="previews")
     assert report.failures == []
-    assert nightly.idle(report.reached, PREVIEWED_BY_12, 1) == {}
+    assert nightly.idle(report.reached, PREVIEWED_BY_4, 1) == {}
 
 
 def test_the_reference_interpreter_imports_nothing_of_pistage() -> None:

@@ -8,7 +8,9 @@ from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
+from unittest import mock
 
+from pistage import wire
 from pistage.core import commands as c
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, PullRequest
 from pistage.master.state.queries.repositories import environment_queries
@@ -42,6 +44,17 @@ class PreviewingWorld(GeneratingWorld):
         self._ages: dict[str, int] = {}  # by run; a retry has the age of its original
         self._changes: defaultdict[str, list[_Change]] = defaultdict(list)  # by branch
         self._holders: set[str] = set()  # runs whose retirement has taken the lock
+
+    async def play(self, events: int) -> None:
+        """Play, close all pull requests, and then try to bring their previews back with retries."""
+        await super().play(events)
+        with mock.patch.object(wire, "now_ms", self.leader.now_ms):
+            self.forge.pulls.clear()
+            await self.come_to_rest()
+            for changes in list(self._changes.values()):
+                for old in [one for one in changes if one.key == "deploys"][-1:]:
+                    self.leader.apply(c.RetryRun(run_id=wire.new_id(), retry_of=old.run.id, owner="ada"))
+            await self.come_to_rest()
 
     def _actions(self) -> dict[Callable[[], object], float]:
         people = self.people

@@ -146,6 +146,9 @@ async def test_backfilled_range_appears_in_both_grids_and_a_day_can_run_again(cl
         "href", f"/runs/{again['id']}?task={again['tasks'][0]['name']}"
     )
     assert await barriers_of(page, "main") == []
+    await page.set_viewport_size({"width": 390, "height": 800})
+    await page.reload()
+    await expect(days.get_by_role("gridcell", name=f"{second}: failed")).to_be_in_viewport()
 
     await page.get_by_role("button", name="Run now").click()
     await page.get_by_label("note", exact=True).fill("by hand")

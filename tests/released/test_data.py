@@ -71,7 +71,8 @@ RULES_OF_INPUTS = re.compile(r"components\.schemas\.JsonDefinition\.input\..*all
 #: Patterns in the schema of pipeline files, each mapped to the wider pattern that replaced it.
 WIDENED = {
     r"^/|\{[{%]": r"\S",  # workdir
-    "^(?:push|tag|pull_request)$": "^(?:push|tag|pull_request|manual)$",
+    "^(?:push|tag|pull_request)$": "^(?:push|tag|pull_request|pull_request_closed|manual)$",
+    "^(?:push|tag|pull_request|manual)$": "^(?:push|tag|pull_request|pull_request_closed|manual)$",
 }
 #: Query parameters are optional, so there may be more of them.
 QUERY_OF_A_PATH = re.compile(r"\.paths\.[^.]+\.parameters$")

@@ -686,4 +686,5 @@ SHOWN_BY: dict[str, int] = {
     "a-half-done-file-has-passed": 4,
     "a-silent-file-has-passed": 5,
     "a-rollback-rebuilds": 7,
+    "a-retry-revives-a-preview": 1,
 }

@@ -106,7 +106,7 @@ async def test_step_stopped_with_its_container_is_lost_but_has_full_logs(scene: 
 async def test_step_that_exited_before_its_container_stopped_keeps_its_result_and_logs(scene: Scene) -> None:
     step = script("mkdir /tried 2>/dev/null && { echo first; exit 1; }" + UNSEEN + "exit 255", retries=1)
     async with scene.without_agent(step, key="1-retry1") as (assign, container):
-        trailer = rb"\x01[0-9a-f]+:255(:[0-9,]+)?\n"  # includes resource usage if the step ran long enough
+        trailer = rb"\x01[0-9a-f]+:255:blank(:[0-9,]+)?\n"  # includes resource usage if the step ran long enough
         await scene.spooled(container, "1-retry1", out=trailer, err=trailer)
         await scene.stop(container)
     end = await scene.master.finished(assign)

@@ -74,8 +74,11 @@ WIDENED = {
     "^(?:push|tag|pull_request)$": "^(?:push|tag|pull_request|pull_request_closed|manual)$",
     "^(?:push|tag|pull_request|manual)$": "^(?:push|tag|pull_request|pull_request_closed|manual)$",
 }
+#: The schema rejects a step that has none of these keys, so a further key makes it accept more.
+COMMANDS_OF_A_STEP = re.compile(r"components\.schemas\.JsonDefinition\..*\.allOf\[0\]\.(.*\.)?if\.not\.anyOf$")
 #: Query parameters are optional, so there may be more of them.
 QUERY_OF_A_PATH = re.compile(r"\.paths\.[^.]+\.parameters$")
+MAY_GROW = (FIELDS_OF_ANSWERS, QUERY_OF_A_PATH, CHOICES, COMMANDS_OF_A_STEP)
 
 
 def lasting(value: Any) -> Any:
@@ -107,7 +110,7 @@ def missing(old: Any, new: Any, where: str = "") -> list[str]:
             is_wider = (str(old.get("pattern")), str(new.get("pattern"))) in WIDENED.items()
             keys = [key for key in old if not (is_wider and key in {"pattern", "patternErrorMessage"})]
             return [line for key in keys for line in missing(old[key], new.get(key, "nothing"), f"{where}.{key}")]
-        case list(), list() if any(one.search(where) for one in (FIELDS_OF_ANSWERS, QUERY_OF_A_PATH, CHOICES)):
+        case list(), list() if any(one.search(where) for one in MAY_GROW):
             return [f"{where}: {field} is gone" for field in old if field not in new]
         case list(), list() if len(old) == len(new) or (len(old) < len(new) and RULES_OF_INPUTS.search(where)):
             return [line for n in range(len(old)) for line in missing(old[n], new[n], f"{where}[{n}]")]

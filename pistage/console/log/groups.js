@@ -6,6 +6,10 @@
 
 import { firstAbove } from './search.js'
 
+// The last lines of a failed step are never folded. Its error is not always in the last group: a cleanup group can
+// follow, and standard error can overtake the markers on standard output.
+const FAILURE_LINES = 20
+
 /**
  * @typedef {import('./markers.js').Marker & {line: number, isAlone: boolean}} LineMarker `isAlone`: its line has no text.
  * @typedef {object} Group
@@ -41,11 +45,11 @@ export function groupsOf(markers, { to, hasEnd, isFailed }) {
       groups.push(group)
       unclosed.set(name, { group, marker, problemsBefore: problems })
     } else if (started) {
-      const isLastOfFailure = isFailed && index > lastStart
+      const isEndOfFailure = isFailed && (index > lastStart || line >= to - FAILURE_LINES)
       Object.assign(started.group, {
         last: marker.isAlone ? line : line - 1,
-        isOpen: !started.marker.isCollapsed || problems > started.problemsBefore || isLastOfFailure,
-        isDecided: hasEnd || !isLastOfFailure,
+        isOpen: !started.marker.isCollapsed || problems > started.problemsBefore || isEndOfFailure,
+        isDecided: hasEnd || !isEndOfFailure,
         ms: Number(marker.ms) - Number(started.marker.ms),
       })
       unclosed.delete(name)

@@ -17,15 +17,20 @@ import { parse } from './ansi.js'
  */
 
 /** An RE2 expression that, ignoring case, matches every line for which `parseMarkers` returns a marker. */
-export const MARKER_PATTERN = String.raw`^[ \t]*(::|##\[)(group|endgroup|error)|section_(start|end):\d`
+export const MARKER_PATTERN = String.raw`(^|\r)[ \t]*(::|##\[)(group|endgroup|error)|section_(start|end):\d`
 
 const COMMAND = /^[ \t]*(?:::(group|endgroup|error|warning|notice)(?: (.*?))?::|##\[(group|endgroup|error|warning|notice)\])/i
+const LATER_ERROR = /\r[ \t]*::error[ :]/i // agents also accept an annotation after a progress bar
 const SECTION = /section_(start|end):(\d{1,12}):([\w.-]{1,200})(?:\[([^\]\r]{0,200})\])?\r/g
 
 /** Return null for an ordinary line. @param {string} line @returns {MarkedLine?} */
 export function parseMarkers(line) {
   const found = COMMAND.exec(line)
-  if (!found) return line.includes('section_') ? parseSections(line) : null
+  if (!found) {
+    const marked = line.includes('section_') ? parseSections(line) : null
+    if (!LATER_ERROR.test(line)) return marked
+    return { markers: [{ kind: 'problem', name: '' }, ...(marked?.markers ?? [])], text: marked?.text ?? line, severity: 'error' }
+  }
   const [command, text] = [(found[1] ?? found[3]).toLowerCase(), decoded(line.slice(found[0].length))]
   if (command === 'group') return { markers: [{ kind: 'start', name: '', isCollapsed: true }], text: isBlank(text) ? 'Group' : text }
   if (command === 'endgroup') return { markers: [{ kind: 'end', name: '' }], text }

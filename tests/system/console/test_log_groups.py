@@ -40,13 +40,13 @@ async def test_groups_fold_and_open_for_failures_keys_links_and_search(cluster: 
     start 100 build Build; start 101 'deps[collapsed=true]' Deps; echo fetched; end 103 deps; end 165 build
     echo '##[group]{HOSTILE}'; echo quiet; echo '##[endgroup]'
     echo ::group::Lint; echo '::error file=a%2Cb.py,line=3,title=E1::<b>100%25</b>%0Awrong'; echo ::endgroup::
-    echo ::group::Test; echo 'see (https://docs.example.org/a_(b)?c=1).'; echo ::endgroup::
+    echo ::group::Test; echo 'see (https://docs.example.org/a_(b)?c=1).'; seq 16; echo ::endgroup::
     exit 1"""
     run = await cluster.ended(json.dumps({"name": "Grouped", "retry": 0, "run": script}))
     await page.goto(f"/runs/{run['id']}")
     await expect_open(page, Install=False, Build=True, Deps=False, Lint=True, Test=True, **{HOSTILE: False})
     error, see = "Error: a,b.py:3: E1: <b>100%</b>\nwrong", "see (https://docs.example.org/a_(b)?c=1)."
-    shown = ["Install", "Build", "Deps", "", HOSTILE, "Lint", error, "", "Test", see, ""]
+    shown = ["Install", "Build", "Deps", "", HOSTILE, "Lint", error, "", "Test", see, *map(str, range(1, 17)), ""]
     await expect(page.locator(".row .text")).to_have_text(shown)
     await expect(line(page, 3001).locator(".extent")).to_have_text("4 lines, 1m 5s")
     await expect(page.locator(".log :is(img, b)")).to_have_count(0)
@@ -78,6 +78,17 @@ async def test_groups_fold_and_open_for_failures_keys_links_and_search(cluster: 
     assert await pasted(page) == f"{HOSTILE}\nquiet\n\nLint"
     await page.keyboard.press("e")
     await expect_open(page, Install=True)
+
+
+async def test_folding_hides_no_error_after_a_progress_bar_or_before_a_cleanup(cluster: Served, page: Page) -> None:
+    script = r"""
+    group() { echo "::group::$1"; printf "$2"; echo ::endgroup::; }
+    group Lint '50%%\r::error::unused import\n'; group Build 'built\n'; seq 14
+    group Test 'assertion failed\n'; group Cleanup 'removed\n'; exit 1"""
+    run = await cluster.ended(json.dumps({"name": "Hidden", "retry": 0, "run": script}))
+    await page.goto(f"/runs/{run['id']}/log")
+    await expect_open(page, Build=False, Lint=True, Test=True, Cleanup=True)
+    await expect(page.locator(".row.is-error")).to_contain_text("unused import")
 
 
 async def test_group_is_open_while_it_is_written(cluster: Served, page: Page, tmp_path: Path) -> None:
@@ -134,6 +145,7 @@ def some_lines(chance: Random) -> list[Line]:
             Line("start", name, is_collapsed, f"\x1b[0Ksection_start:1:{name}{option}\r\x1b[0KT"): 4,
             Line("end", name, text=f"\x1b[0Ksection_end:2:{name}\r\x1b[0K"): 4,
             Line("error", text=chance.choice(["::error::x", "::error file=a::x", "##[error]x", "::ERROR::x"])): 1,
+            Line("error", text="50%\r::error::x"): 0.3,
             Line("gap"): 0.3,
             Line("text", text=chance.choice(["echo ::group::x", "::groups::", "::warning::x", "section_end:2:a"])): 2,
         }
@@ -151,7 +163,7 @@ def model_folds(lines: list[Line], *, is_failed: bool) -> dict[int, int]:
         if end is None or lines[end].kind == "start" or not lines[start].is_collapsed:
             continue
         has_problem = any(one.kind in {"error", "gap"} for one in lines[start:end])
-        if not has_problem and not (is_failed and end > starts[-1]):
+        if not has_problem and not (is_failed and (end > starts[-1] or end >= len(lines) - 20)):
             folds[start] = end
     return folds
 

@@ -23,9 +23,9 @@ _ERROR: Final = re.compile(r"(?i)(?:error|exception|\bfatal|\bpanic|\bfailed)\b(
 _MARKER: Final = re.compile(r"::(?:group|endgroup|error|warning|notice|add-mask)\b.*::|section_(?:start|end):\d+:")
 _ON_DEFAULT_BRANCH: Final = {
     "flaky": "is flaky on {branch} ({run})",
-    "failing": "also fails on {branch} ({run})",
-    "not_failing": "does not fail on {branch} ({run})",
-    "unknown": "has no recent result on {branch}",
+    "failing": "also failed in {run} on {branch}",
+    "not_failing": "did not fail in {run} on {branch}",
+    "unknown": "has no conclusive result on {branch}",
 }
 
 

@@ -2,27 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping
 from typing import Any
 
+_Summary = Mapping[str, Any]
 
-def counterparts(
-    summaries: Mapping[str, Mapping[str, Any]], task: str, summary: Mapping[str, Any]
-) -> list[Mapping[str, Any]]:
+
+def counterparts(summaries: Mapping[str, _Summary], task: str, summary: _Summary) -> dict[str, _Summary]:
     """Return those of another run's `summaries`, by task, that cover the same tests as the `summary` of `task`.
 
     A test of a split task may have run in any of its jobs.
     """
     if "split" in summary:
-        return [one for one in summaries.values() if one.get("split", {}).get("title") == summary["split"]["title"]]
-    return [summaries[task]] if task in summaries else []
+        title = summary["split"]["title"]
+        return {name: one for name, one in summaries.items() if one.get("split", {}).get("title") == title}
+    return {task: summaries[task]} if task in summaries else {}
 
 
-def names_every_failure(summaries: Sequence[Mapping[str, Any]]) -> bool:
-    """Return whether the summaries of one task, or of all its split jobs, name every test that failed."""
-    return bool(summaries) and all(
-        not one["tests"].get("is_incomplete")
-        and len(one["failures"]) == one["tests"]["failed"]
-        and one.get("split", {}).get("jobs", 1) == len(summaries)
-        for one in summaries
-    )
+def is_conclusive(same: Mapping[str, _Summary], succeeded: Container[str], summary: _Summary) -> bool:
+    """Return whether the counterparts `same` of `summary` would name a test of `summary` that also fails in their run.
+
+    `succeeded` has the tasks that succeeded in that run. Any other task may have stopped early, as `pytest -x` does, so
+    it must have run at least as many tests. Split jobs cannot be compared in that way, because their files differ.
+    """
+    for task, one in same.items():
+        tests = one["tests"]
+        has_passed = task in succeeded and not tests["failed"]
+        has_got_as_far = "split" not in summary and _executed(one) >= _executed(summary)
+        is_listed = not tests.get("is_incomplete") and len(one["failures"]) == tests["failed"]
+        if not (has_passed or has_got_as_far) or not is_listed or one.get("split", {}).get("jobs", 1) != len(same):
+            return False
+    return bool(same)
+
+
+def _executed(summary: _Summary) -> int:
+    return int(summary["tests"]["passed"] + summary["tests"]["failed"])

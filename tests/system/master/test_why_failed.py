@@ -6,9 +6,12 @@ import shlex
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.support import program
 from tests.support.master.fakes import TOKEN
-from tests.support.master.reuse import Ended, Site, a_site
+from tests.support.master.history import compact_history
+from tests.support.master.reuse import Ended, Site, a_site, started
 
 TESTS = """\
 name: CI
@@ -56,9 +59,9 @@ async def test_why_in_a_clone_gives_the_whole_answer(tmp_path: Path) -> None:
         assert code == 0, printed
         assert [line.strip() for line in printed.splitlines()[3:]] == [
             "failed test: old: 1 != 2 (test)",
-            "also fails on main (shop/prices/CI#1)",
+            "also failed in shop/prices/CI#1 on main",
             "failed test: new: 1 != 2 (test)",
-            "does not fail on main (shop/prices/CI#1)",
+            "did not fail in shop/prices/CI#1 on main",
             "failed test: shaky: 1 != 2 (test)",
             "is flaky on main (shop/prices/CI#1)",
             "log of step 2:",
@@ -87,6 +90,42 @@ async def test_a_missing_report_on_the_default_branch_proves_nothing(tmp_path: P
         failure = await failure_of(await site.push_from_fork(7, report("new")))
         assert on_main(failure) == {"new": ("unknown", "1")}
         assert failure["reproduce"][-1].endswith(" --untrusted")
+
+
+async def test_a_test_that_the_default_branch_did_not_reach_is_unknown(tmp_path: Path) -> None:
+    async with a_site(tmp_path, TESTS) as site:
+        await site.push({"junit.xml": '<testsuite><testcase name="old"><failure/></testcase></testsuite>', "log": ""})
+        run = await site.push(report("new"))
+        assert await compact_history(site.watched.api.master.context.replica) == 2
+        assert on_main(await failure_of(run)) == {"new": ("unknown", "1")}
+
+
+async def test_a_flaky_test_of_another_task_is_no_excuse(tmp_path: Path) -> None:
+    text = TESTS + "  other: {reports: {junit: out.xml}, run: cp other.xml out.xml}\n"
+    async with a_site(tmp_path, text) as site:
+        await site.push(report() | {"other.xml": report(flaky="shaky")["junit.xml"], "log": ""})
+        assert on_main(await failure_of(await site.push(report("shaky")))) == {"shaky": ("not_failing", "1")}
+
+
+@pytest.mark.nightly("tests/system/master/test_why_failed.py")
+async def test_further_failed_tasks_get_a_hint(tmp_path: Path) -> None:
+    text = "name: CI\non: push\ntasks:\n  test: {retry: 0, matrix: {n: [1, 2, 3, 4, 5, 6]}, run: 'false'}\n"
+    async with a_site(tmp_path, text) as site:
+        await site.push()
+        assert (await why(site))[1].endswith("name it: pistage why 'shop/prices/CI#1/TASK'\n")
+        assert (await why(site, "shop/prices/CI#1/test:6"))[1].endswith(" --only test:6\n")
+
+
+@pytest.mark.nightly("tests/system/master/test_why_failed.py")
+async def test_no_command_is_suggested_that_cannot_be_printed(tmp_path: Path) -> None:
+    text = "name: CI\non: {push: true, manual: true}\ninputs: {note: {default: x}}\nretry: 0\nrun: 'false'\n"
+    async with a_site(tmp_path, text) as site:
+        await site.push()
+        for note, expected in (("a b", ["--with", "note=a b"]), ("a\nb", [])):
+            body = {"pipeline": "CI", "with": {"note": note}}
+            run = await started(site.watched.api, "/api/v1/repositories/shop%2Fprices/runs", body)
+            commands = (await failure_of(run))["reproduce"]
+            assert shlex.split(" ".join(commands))[-2:] == expected
 
 
 async def test_a_split_test_is_compared_with_every_job_and_reproduced_as_a_whole(tmp_path: Path) -> None:

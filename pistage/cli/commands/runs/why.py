@@ -131,6 +131,9 @@ def _lines(told: Why, *, is_of_task: bool) -> Iterator[str]:
         for attempt in task["attempts"]
     ):
         yield f"  {RETRIES}"
+    failed = [task for task in told["tasks"] if task["state"] == "failed" and task["attempts"]]
+    if 0 < sum("failure" in task for task in failed) < len(failed):  # an older master describes no failure
+        yield with_project(f"  for the details of another failed task, name it: pistage why '{title}/TASK'")
     if told.get("more"):
         yield with_project(f"  … and {told['more']} more tasks; name one: pistage why '{title}/TASK'")
     if not told["tasks"] and not is_of_task and told["state"] != "succeeded" and told.get("started_at"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from sqlite3 import Row
 from typing import Any, Final, cast
 
@@ -16,7 +16,7 @@ from pistage.core.definition.readers.captions import supplied_parameters
 from pistage.core.model import State
 from pistage.core.plans.plan import Plan, Step, Task
 from pistage.core.plans.shared_parameters import plan_for_display
-from pistage.core.reports.comparison import counterparts, names_every_failure
+from pistage.core.reports.comparison import counterparts, is_conclusive
 from pistage.core.reports.summary import shortened
 from pistage.master.api.views.statistics import flaky_runs
 from pistage.master.state.database import Snapshot
@@ -70,25 +70,39 @@ def _failed_step(attempt: Row, spec: Task) -> Step | None:
     return next((step for step in spec.steps() if blamed and step.id == blamed[1]), None)
 
 
+class _ComparedRun(Frozen):
+    """A finished run of the default branch."""
+
+    title: str
+    summaries: _Summaries
+    succeeded: frozenset[str]  # task names
+
+
 class _Baseline(Frozen):
     """The recent test results of a pipeline on its default branch."""
 
     branch: str
-    flaky: Mapping[str, str]  # the title of the latest run in which each test was flaky
-    runs: Sequence[tuple[str, _Summaries]]  # by title, newest first
+    pipeline: str
+    runs: Sequence[Row]  # searched for flaky tests, newest first
+    reports: Sequence[Row]  # of `runs`
+    compared: Sequence[_ComparedRun]  # newest first
 
-    def result_of(self, test: str, task: str, summary: Mapping[str, Any]) -> DefaultBranchResult:
-        """Compare a test that failed in `task`, whose report is `summary`, with the same task on the branch."""
-        title, same = next(
-            ((title, same) for title, summaries in self.runs if (same := counterparts(summaries, task, summary))),
-            (None, []),
-        )
-        if test in self.flaky:
-            return {"branch": self.branch, "state": "flaky", "run": self.flaky[test]}
-        if any(failure["name"] == test for one in same for failure in one["failures"]):
-            return {"branch": self.branch, "state": "failing", "run": title}
-        state = "not_failing" if names_every_failure(same) else "unknown"
-        return {"branch": self.branch, "state": state, "run": title}
+    def results_of(self, task: str, summary: Mapping[str, Any]) -> Iterator[DefaultBranchResult]:
+        """Compare each test that failed in `task`, whose report is `summary`, with the same task on the branch."""
+        title, same, is_complete = None, {}, False
+        for run in self.compared:
+            if same := counterparts(run.summaries, task, summary):
+                title, is_complete = run.title, is_conclusive(same, run.succeeded, summary)
+                break
+        failing = {failure["name"] for one in same.values() for failure in one["failures"]}
+        flaky = flaky_runs(self.runs, [row for row in self.reports if row["task"] == task or row["task"] in same])
+        titles = {run["id"]: f"{self.pipeline}#{run['number']}" for run in self.runs}
+        for test in (failure["name"] for failure in summary["failures"]):
+            if test in flaky:
+                yield {"branch": self.branch, "state": "flaky", "run": titles[flaky[test][-1]]}
+            else:
+                state = "failing" if test in failing else "not_failing" if is_complete else "unknown"
+                yield {"branch": self.branch, "state": state, "run": title}
 
 
 async def _load_baseline(snapshot: Snapshot, head: Row) -> _Baseline | None:
@@ -96,13 +110,18 @@ async def _load_baseline(snapshot: Snapshot, head: Row) -> _Baseline | None:
     if (branch := await statistics_queries.default_branch(snapshot, project, name)) is None:
         return None
     runs = await statistics_queries.last_runs(snapshot, project, name, branch, _FLAKY_RUNS)
-    titles = {run["id"]: f"{name}#{run['number']}" for run in runs}
-    flaky = flaky_runs(runs, await statistics_queries.reports_of(snapshot, list(titles)))
-    others = [run["id"] for run in runs if run["id"] != head["id"] and run["state"] in {State.SUCCEEDED, State.FAILED}]
-    return _Baseline(
-        branch=branch,
-        flaky={test: titles[run_ids[-1]] for test, run_ids in flaky.items()},
-        runs=[(titles[run_id], _latest(await test_reports(snapshot, run_id))) for run_id in others[:_COMPARED_RUNS]],
+    reports = await statistics_queries.reports_of(snapshot, [run["id"] for run in runs])
+    others = [run for run in runs if run["id"] != head["id"] and run["state"] in {State.SUCCEEDED, State.FAILED}]
+    compared = [await _load_compared(snapshot, run, name) for run in others[:_COMPARED_RUNS]]
+    return _Baseline(branch=branch, pipeline=name, runs=runs, reports=reports, compared=compared)
+
+
+async def _load_compared(snapshot: Snapshot, run: Row, pipeline: str) -> _ComparedRun:
+    tasks = await task_queries.tasks_to_explain(snapshot, run["id"])
+    return _ComparedRun(
+        title=f"{pipeline}#{run['number']}",
+        summaries=_latest(await test_reports(snapshot, run["id"])),
+        succeeded=frozenset(task["name"] for task in tasks if task["state"] == State.SUCCEEDED),
     )
 
 
@@ -121,8 +140,9 @@ async def _problems(
     tests = [one for one in items if one["test"] is not None][:_PROBLEMS_MAX]
     for problem, failure in zip(tests, summary.get("failures", ()), strict=False):
         problem["text"] = shortened(failure["text"], _TEXT_CHARS_MAX)
-        if baseline is not None:
-            problem["default_branch"] = baseline.result_of(failure["name"], task, summary)
+    if tests and baseline is not None:
+        for problem, result in zip(tests, baseline.results_of(task, summary), strict=False):
+            problem["default_branch"] = result
     shown += tests
     for one in shown:
         one["message"] = shortened(one["message"], _TEXT_CHARS_MAX)
@@ -144,7 +164,7 @@ def _commands(plan: Plan, only: str, head: Row) -> list[str]:
     for name, value in supplied_parameters(plan_for_display(plan).tasks).items():
         words += ["--with", f"{name}={value}"] if isinstance(value, str) else []
     command = shlex.join([*words, "--untrusted"] if head["is_untrusted"] else words)
-    if len(command) > _COMMAND_CHARS_MAX:
+    if len(command) > _COMMAND_CHARS_MAX or not command.isprintable():  # a terminal would show another command
         return []
     checkout = [f"git fetch origin {git.commit}", f"git switch --detach {git.commit}"]
     return [command] if git.directory else [*checkout, command]

@@ -27,6 +27,7 @@ _FEATURES: Final = {
     Feature.WORKSPACE: "shared workspaces",
     Feature.OUTPUTS: "outputs",
     Feature.VARIABLES: "$PISTAGE_ENV",
+    Feature.MASKS_AND_SUMMARIES: "::add-mask:: and $PISTAGE_SUMMARY",
     Feature.MATRIX: "matrices, may_fail, retry.on of steps and cleanup_timeout",
     Feature.FILES: "artifacts and caches",
     Feature.ORIGINAL_PATHS: "a list in files",
@@ -246,6 +247,8 @@ def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912 - one branch
         yield Feature.DATES
     if task.names_env:
         yield Feature.VARIABLES
+    if task.names_mask_or_summary:
+        yield Feature.MASKS_AND_SUMMARIES
     has_own_ends = task.cleanup_s != CLEANUP_S or any(step.retried != RETRIED_DEFAULT for step in task.steps())
     if task.matrix is not None or task.body.allows_failures or has_own_ends:
         yield Feature.MATRIX

@@ -102,6 +102,7 @@ class Feature(StrEnum):
     TRUST = "trust"  # the agent is told whether a run is trusted
     SPLIT = "split"  # the key `split`
     CLOSED = "closed"  # the Git context of a run for a closed pull request, and the key `retires`
+    MASKS_AND_SUMMARIES = "masks_and_summaries"  # `::add-mask::` and $PISTAGE_SUMMARY
     BUILD = "build"  # requires the setting `allow_build`
     UNTRUSTED_BUILD = "untrusted_build"  # requires the setting `allow_untrusted_build`
     DOCKER = "docker"  # requires the setting `allow_docker`

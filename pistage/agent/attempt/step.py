@@ -38,6 +38,7 @@ from pistage.core.model import HoldOutcome, Result, State, StreamEnd
 from pistage.core.nested_secrets import with_inner_secrets
 from pistage.core.phases import Phase
 from pistage.core.plans.compat import script_of
+from pistage.core.plans.env_files import names_mask
 from pistage.core.plans.plan import Block, Context, FailureClass, Node, Step, When
 from pistage.core.usage import StepUsage
 from pistage.core.wording import actor_name
@@ -201,7 +202,7 @@ class StepRunner:
         )
         self._annotations[step.id] = StepAnnotations(self._entry, step)
         output.on_annotation = self._annotations[step.id].add
-        output.delays_stderr = "add-mask" in (step.script or "")
+        output.delays_stderr = names_mask(step)
         try:
             with watching_runner(self._entry, step, output):
                 result = await self._outcome(step, output, cases)

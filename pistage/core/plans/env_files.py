@@ -15,6 +15,7 @@ ENV: Final = "PISTAGE_ENV"
 NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,99}")
 _LAST_NEWLINE: Final = re.compile(r"\r?\n\Z")
 _NAMES_ENV: Final = re.compile(rf"\b{ENV}\b")
+_NAMES_MASK: Final = re.compile("::add-mask", re.IGNORECASE)
 _RESERVED: Final = re.compile(r"PISTAGE_|APPROVAL_|APPROVED_BY\Z", re.IGNORECASE)
 
 
@@ -37,6 +38,16 @@ def names_env(steps: Iterable[Step]) -> bool:
     return any(
         step.compat is Compat.GITHUB or step.build or any(map(_NAMES_ENV.search, texts_in(step))) for step in steps
     )
+
+
+def names_mask(step: Step) -> bool:
+    """Return whether the step mentions `::add-mask::` in a command or variable."""
+    return any(map(_NAMES_MASK.search, texts_in(step)))
+
+
+def names_mask_or_summary(steps: Iterable[Step]) -> bool:
+    """Return whether any step mentions `::add-mask::`, which older agents ignore, or PISTAGE_SUMMARY."""
+    return any(names_mask(step) or any("PISTAGE_SUMMARY" in text for text in texts_in(step)) for step in steps)
 
 
 def names_schedule(plan: Plan) -> bool:

@@ -413,6 +413,7 @@ class Task(Frozen):
     unchanged_jobs: Annotated[UnchangedJobs | None, Since(6)] = None
     checkout: Checkout | None = None  # only in a plan that has `git`
     names_env: Annotated[bool, Since(4)] = False  # one of the steps mentions $PISTAGE_ENV
+    names_mask_or_summary: Annotated[bool, Since(6)] = False  # a step mentions `::add-mask::` or $PISTAGE_SUMMARY
     hold_s: Annotated[int, Since(4)] = (
         0  # how long a failed step is paused; set by the user who starts the run, never by a pipeline file
     )

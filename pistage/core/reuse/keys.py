@@ -80,6 +80,7 @@ NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
         "late": "the resolved task has the values",
         "matrix": "a job has only its own values",
         "gang": "it only places tasks",
+        "names_mask_or_summary": "it only places tasks",
         "queue_timeout_s": "it only applies before the task starts",
         "hold_s": "a task that was paused stores no result",
         "has_docker": "such a task cannot have `reuse`",

@@ -51,7 +51,7 @@ from pistage.core.definition.templates.rendering import LATE_IN_SERVICES, Render
 from pistage.core.definition.templates.runtime_expressions import RuntimeNames, RuntimeString, names_of_group
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.plans.approvals import Approval
-from pistage.core.plans.env_files import names_env
+from pistage.core.plans.env_files import names_env, names_mask_or_summary
 from pistage.core.plans.plan import RETRIED_DEFAULT, RegistryAuth, SequenceBlock, Step, Task, When, Workspace
 from pistage.core.plans.runtime_expressions import LateValue, Matrix
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, shortened
@@ -208,6 +208,7 @@ class _Pipeline(Frozen, kw_only=False):
             constraints=tuple(builder.constraints),
             resources=reservation_of(body, contexts, builder.services.values()),
             names_env=names_env(body.steps()),
+            names_mask_or_summary=names_mask_or_summary(body.steps()),
             **builder.task_fields(own),
         )
         check_containers(task, report, node)

@@ -50,7 +50,7 @@ from pistage.core.definition.templates.runtime_expressions import LATE_NAMES, Ru
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.paths.matrix_values import has_matrix_values
 from pistage.core.plans.dependents import dependents_of
-from pistage.core.plans.env_files import names_env
+from pistage.core.plans.env_files import names_env, names_mask_or_summary
 from pistage.core.plans.fingerprints import WHOLE_FILE
 from pistage.core.plans.git import Checkout, GitEvent
 from pistage.core.plans.plan import Compat, Concurrency, Retry, SequenceBlock, Task, When
@@ -272,13 +272,12 @@ def _task(
     if not builder.takes_matrix:
         builder.matrix = matrix_of(group, scope, use.definition.report, expander.renderer)
     builder.settle_constraints()
-    settings = expanded.settings
     body = SequenceBlock(name=group.name, children=expanded.children)
     contexts = tuple(builder.contexts)
     # In lint the memory limit may still come from a parameter, an action or a caller that is not known yet.
     unknown = (expander.renderer.needed, expander.library.missing, expander.images_missing)
     if expander.renderer.is_strict or not any(unknown):
-        check_growth(use.definition.report, settings.retry, group.name, contexts)
+        check_growth(use.definition.report, expanded.settings.retry, group.name, contexts)
     kept = FilesReader(use.definition.report, expander.renderer, scope).of_group(
         group.artifacts, group.files, group.reports, {one.name: names_of_artifacts(one.artifacts) for one in needed}
     )
@@ -303,9 +302,10 @@ def _task(
         matrix=_with_limits(matrix, group, use.definition.report),
         may_fail=group.may_fail,
         names_env=names_env(body.steps()),
-        **builder.task_fields(settings),
+        names_mask_or_summary=names_mask_or_summary(body.steps()),
+        **builder.task_fields(expanded.settings),
     )
-    task = with_engine(task, settings.workspace, use.definition.report, group.node)
+    task = with_engine(task, expanded.settings.workspace, use.definition.report, group.node)
     _check_containers(task, group, expanded.image, expander.renderer, use.definition.report)
     return _with_files(task, group, expander, use.definition.report, builder)
 

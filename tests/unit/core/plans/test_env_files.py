@@ -31,6 +31,22 @@ def test_only_a_task_that_uses_pistage_env_requires_the_feature(step: str, is_na
     assert asked == [task.hands_on_variables for task in plan.tasks] == [is_named, False]
 
 
+@each(
+    ("step", "is_named"),
+    [
+        ("run: 'echo ::add-mask::$(token)'", True),
+        ("{language: python, script: 'print(\"::ADD-MASK::\" + input())'}", True),
+        ("run: 'echo done >>$PISTAGE_SUMMARY'", True),
+        ("{compat: github, run: 'echo done >>$GITHUB_STEP_SUMMARY'}", False),  # older agents print it to the log
+        ("run: 'echo ::error::failed'", False),
+    ],
+)
+def test_a_task_that_adds_a_mask_or_writes_a_summary_requires_the_feature(step: str, is_named: bool) -> None:
+    plan = plan_of(f"name: A\nimage: i\nuses:\n  a:\n    - run: x\n    - {step}\n  b: {{run: x}}\n")
+    asked = [Feature.MASKS_AND_SUMMARIES in demand.from_json(text).features for text in demand.demands_of(plan)]
+    assert asked == [is_named, False]
+
+
 def test_only_the_final_newline_is_stripped() -> None:
     files = {"A": b"1\n", "b_2": b"1\r\n", "_C": b" 1\n\n", "D": b""}
     assert variables_in(files) == {"A": "1", "b_2": "1", "_C": " 1\n", "D": ""}

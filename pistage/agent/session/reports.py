@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from itertools import islice
 
 from pistage.background import wait_at_most
-from pistage.core import limits
+from pistage.core import codec, limits
 from pistage.core.attempt_events import AttemptEvent, Finished
 from pistage.wire import EventReport
 
@@ -17,7 +17,7 @@ from pistage.wire import EventReport
 _GATHER_MAX_S = 0.1
 #: Other events wait this long for an attempt's final event, so that a short attempt needs only one report.
 _END_WAIT_S = 0.02
-_OUTPUTS_CHARS_MAX = limits.MIB
+_RESULTS_BYTES_MAX = limits.MIB
 
 
 class Reports:
@@ -89,14 +89,14 @@ class Reports:
     def _next_batch(self) -> tuple[AttemptEvent, ...]:
         """Return the next unsent attempt events to send to the master in one message.
 
-        There are at most `REPORT_BATCH_MAX`, and fewer if the task outputs in them would be too large for one Raft log
-        entry.
+        There are at most `REPORT_BATCH_MAX`, and fewer if the outputs, test reports and summaries in them would be too
+        large for one Raft log entry.
         """
         batch: list[AttemptEvent] = []
         size = 0
         for event in islice(self._events, self._under_way, self._under_way + limits.REPORT_BATCH_MAX):
-            size += len(event.outputs) if isinstance(event, Finished) else 0
-            if size > _OUTPUTS_CHARS_MAX and batch:
+            size += len(codec.to_json(Finished, event).encode(errors="replace")) if isinstance(event, Finished) else 0
+            if size > _RESULTS_BYTES_MAX and batch:
                 break
             batch.append(event)
         return tuple(batch)

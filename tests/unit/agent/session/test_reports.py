@@ -9,7 +9,8 @@ import asyncio
 import pytest
 
 from pistage.agent.session.reports import Reports
-from pistage.core import limits
+from pistage.core import codec, limits
+from pistage.core.attempt_events import WrittenSummary
 from pistage.core.commands import Accepted, Finished
 from pistage.core.model import Result, State
 from pistage.wire import EventReport
@@ -63,6 +64,17 @@ async def test_outputs_in_a_report_are_limited_to_one_raft_entry() -> None:
     for number in range(3):
         reports.add(Finished(at=number, attempt_id="a", fence=1, result=result, outputs=f'{{"a": "{"x" * 700_000}"}}'))
     assert [len(report.events) for report in await pumped(reports, 3)] == [1, 1, 1]
+
+
+@pytest.mark.parametrize("character", ["x", "\x01"])
+async def test_many_full_summaries_and_test_reports_fit_one_raft_entry(character: str) -> None:
+    reports, result = Reports(), Result(state=State.SUCCEEDED)
+    tests = f'{{"a": "{"x" * (limits.REPORT_BYTES_MAX + limits.ANNOTATIONS_BYTES_MAX)}"}}'
+    summary = WrittenSummary(markdown=character * limits.SUMMARY_BYTES_MAX, is_truncated=False)
+    for number in range(64):
+        reports.add(Finished(at=number, attempt_id="a", fence=1, result=result, reports=tests, summary=summary))
+    (report,) = await pumped(reports, 1)
+    assert len(codec.to_json(EventReport, report).encode()) < limits.ENTRY_BYTES_MAX
 
 
 async def test_events_of_an_abandoned_attempt_are_dropped() -> None:

@@ -78,8 +78,8 @@ class AddedMasks:
             if positions is not None:
                 self._since[value] = positions
 
-    def add(self, line: CommandLine) -> None:
-        """Mask the value of an `add-mask` line in all output that has not been masked yet."""
+    def add(self, line: CommandLine, source: MaskedStream, offset: int) -> None:
+        """Mask the value of an `add-mask` line from its `offset` in `source`, and in other streams from now on."""
         command = parse_command(line.text)
         value = command.message.strip() if command else ""
         if value in self._since and not line.is_cut:
@@ -93,7 +93,8 @@ class AddedMasks:
             self._entry.write(f"{_NOTE}overflow", None)  # it has no file, so a restarted agent gives up
             self._fail(ExecutionError(FailureClass.FAILURE, _TOO_MANY))
         else:
-            self._since[value] = {_name_of(stream): list(stream.position) for stream in self.streams}
+            positions = {_name_of(stream): list(stream.position) for stream in self.streams}
+            self._since[value] = positions | {_name_of(source): [source.position[0], offset]}
             self._store(value, self._since[value])
 
     def due_at(self, stream: MaskedStream) -> tuple[int, int | None]:

@@ -46,6 +46,9 @@ from pistage.value import replace
 from pistage.wire import now_ms
 
 _STOP = "stop"  # journal key: the request to stop the attempt, once it has affected a step's result
+# Stderr waits this long for an `::add-mask::` line in stdout, and longer if the step is known to print one.
+_STDERR_DELAY_S = 0.1
+_STDERR_DELAY_WITH_MASK_S = 1.0
 _COMMANDS = "commands:"  # journal key prefix, plus a step id: the number of commands started, if above one
 _SAVING = "saving:"  # journal key prefix, plus a step id: whether caches may still have to be saved after the step
 _KILL_AGAIN_S = 10.0
@@ -202,7 +205,7 @@ class StepRunner:
         )
         self._annotations[step.id] = StepAnnotations(self._entry, step)
         output.on_annotation = self._annotations[step.id].add
-        output.delays_stderr = names_mask(step)
+        output.delay_s = _STDERR_DELAY_WITH_MASK_S if names_mask(step) else _STDERR_DELAY_S
         try:
             with watching_runner(self._entry, step, output):
                 result = await self._outcome(step, output, cases)
@@ -582,9 +585,8 @@ class StepRunner:
             bounds = StopConditions(bounds.deadline + loop.time() - began, bounds.cases)
         async with asyncio.TaskGroup() as group:
             ended = group.create_task(_outcome_of(running, output), name=f"step {step.id}")
-            if output.delays_stderr:
-                releasing = group.create_task(output.release_delayed(), name=f"stderr of step {step.id}")
-                ended.add_done_callback(lambda _: releasing.cancel())
+            releasing = group.create_task(output.release_delayed(), name=f"stderr of step {step.id}")
+            ended.add_done_callback(lambda _: releasing.cancel())
             if step.id not in self._started:
                 await self._report_started(step, running)
             outcome: Exit | Exception

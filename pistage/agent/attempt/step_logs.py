@@ -9,7 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Iterable
+import math
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
 from pistage.agent.attempt.added_masks import AddedMasks
@@ -24,8 +27,9 @@ from pistage.value import Frozen
 from pistage.wire import GapReason
 
 _TAIL_BYTES = 1_000  # the end of the log that is searched for failure hints
-_DELAY_S = 1.0
 _DELAYED_BYTES_MAX = limits.MIB  # more than this is sent without the delay
+
+_Piece = bytes | CommandLine
 
 
 class StepLogPosition(Frozen):
@@ -55,9 +59,12 @@ class StepOutput:
         self.masks = masks  # without added values; a change applies from the next command on
         self._added = added  # without it, workflow commands are ordinary output
         self.on_annotation: Callable[[CommandLine, Masks], None] | None = None
-        #: Whether stderr is withheld for a moment, so that it cannot overtake an `::add-mask::` line in stdout. The
-        #: caller must then run `release_delayed` while a command runs.
-        self.delays_stderr = False
+        #: How long stderr is withheld, so that it does not overtake an `::add-mask::` line in stdout. Later stdout
+        #: queues behind it, to keep the order. With a delay, the caller must run `release_delayed` during a command.
+        self.delay_s = 0.0
+        self._delayed: deque[_Delayed] = deque()
+        self._delayed_bytes = 0
+        self._has_delayed, self._releasing = asyncio.Event(), asyncio.Lock()
         self.tail_bytes = _TAIL_BYTES
         self.on_output: Callable[[int, bytes], None] | None = None  # receives each stream's chunks, before masking
         self.commands = 0  # commands started or reattached so far
@@ -81,6 +88,7 @@ class StepOutput:
             stream.taken, stream.gap_at = 0, -1
             stream.masker = Masker(self.masks) if self.masks else None
             stream.scanner, stream.added_count, stream.position = CommandScanner(), 0, (self.commands, 0)
+            stream.scanned = 0
 
     async def end_part(self) -> None:
         """Finish capturing the output of the step's current command.
@@ -89,21 +97,20 @@ class StepOutput:
         """
         for stream in self._streams.values():
             async with stream.lock:
-                await self._release(stream)
-                await self._take(stream, stream.scanner.finish())
+                await self._accept(stream, stream.scanner.finish(), 0)
+        await self._release()
+        for stream in self._streams.values():
+            async with stream.lock:
                 await self._flush_masker(stream)
         if self._added is not None:
             await self._added.refresh()
 
     async def release_delayed(self) -> None:
-        """Send delayed stderr once it is old enough. Cancel this only after `end_part`."""
-        stream = self._streams[STDERR]
+        """Send delayed output once it is due. Cancel this only after `end_part`."""
         with suppress(OutputRefusedError):  # the next write raises it too
-            while True:
-                due = stream.taken
-                await asyncio.sleep(_DELAY_S)
-                async with stream.lock:
-                    await self._release(stream, kept_bytes=max(0, stream.taken - due))
+            while await self._has_delayed.wait():
+                await asyncio.sleep(self._delayed[0].due - time.monotonic() if self._delayed else 0)
+                await self._release(time.monotonic())
 
     async def place(self) -> StepLogPosition:
         """Wait until the master has stored the step's log so far, and return the log's end position.
@@ -164,11 +171,8 @@ class StepOutput:
                 self.on_output(stream, fresh)
             if self._added is None:
                 await self._send_masked(target, fresh)
-            elif self.delays_stderr and stream == STDERR:
-                target.delayed += fresh
-                await self._release(target, kept_bytes=_DELAYED_BYTES_MAX)
             else:
-                await self._take(target, target.scanner.feed(fresh))
+                await self._accept(target, target.scanner.feed(fresh), len(fresh))
 
     async def note_gap(self, stream: int, offset: int) -> None:
         """Mark in the step's log that output may be missing because the container engine was unreachable.
@@ -180,7 +184,7 @@ class StepOutput:
         async with target.lock:
             if target.gap_at < offset == target.taken:
                 target.gap_at, self.has_gaps = offset, True
-                await self._release(target)
+                await self._release()
                 # The gap is placed before any bytes that the masker is withholding, so that the stream is identical for
                 # an agent process that sees no gap.
                 self._outbox.note_gap(target.key, target.length, GapReason.ENGINE)
@@ -209,27 +213,54 @@ class StepOutput:
         """Return the end of the step's stderr as a string, for diagnosing why the step failed."""
         return self._streams[STDERR].tail.decode(errors="replace")
 
-    async def _release(self, target: _Stream, *, kept_bytes: int = 0) -> None:
-        """Process the delayed output of a stream, except for its last `kept_bytes`."""
-        if (length := len(target.delayed) - kept_bytes) > 0:
-            data = bytes(target.delayed[:length])
-            del target.delayed[:length]
-            await self._take(target, target.scanner.feed(data))
+    async def _accept(self, target: _Stream, pieces: Iterable[_Piece], size: int) -> None:
+        """Send or delay the `pieces` of a chunk of `size` bytes. An `add-mask` line never waits for delayed output."""
+        scanned = await self._with_masks_added(target, pieces)
+        delay_s = self.delay_s if target.key.stream == STDERR else 0.0
+        if not (delay_s or self._delayed):
+            await self._take(target, scanned)
+            return
+        self._delayed.append(_Delayed(time.monotonic() + delay_s, target, iter(scanned), size))
+        self._delayed_bytes += size
+        self._has_delayed.set()
+        await self._release(time.monotonic())
 
-    async def _take(self, target: _Stream, pieces: Iterable[bytes | CommandLine]) -> None:
-        """Send the output among `pieces`, and carry out the workflow commands."""
+    async def _with_masks_added(self, target: _Stream, pieces: Iterable[_Piece]) -> list[_Piece]:
+        """Add the value of each `add-mask` line to the masks. Return `pieces`, up to a line that exceeds a limit."""
+        scanned: list[_Piece] = []
         for piece in pieces:
             if self._added is None or self._added.has_overflowed:
-                return
+                break
+            scanned.append(piece)
+            if isinstance(piece, bytes):
+                target.scanned += len(piece)
+            elif piece.name == ADD_MASK:
+                self._added.add(piece, target, target.scanned)
+            else:
+                await asyncio.sleep(0)  # a chunk may have thousands of annotations
+        return scanned
+
+    async def _release(self, until: float = math.inf) -> None:
+        """Send the delayed output that is due at the time `until`, or that exceeds the size limit."""
+        async with self._releasing:
+            while self._delayed and (self._delayed[0].due <= until or self._delayed_bytes > _DELAYED_BYTES_MAX):
+                first = self._delayed[0]  # it stays in the queue while it is sent, so that no write overtakes it
+                if not (self._added and self._added.has_overflowed):
+                    await self._take(first.stream, first.pieces)
+                self._delayed_bytes -= self._delayed.popleft().size
+            if not self._delayed:
+                self._has_delayed.clear()
+
+    async def _take(self, target: _Stream, pieces: Iterable[_Piece]) -> None:
+        """Send the output among `pieces`, and report the annotations."""
+        for piece in pieces:
             if isinstance(piece, bytes):
                 await self._send_masked(target, piece)
             elif piece.name == ADD_MASK:
-                self._added.add(piece)
                 await self._flush_masker(target)
                 await self._send(target, b"::add-mask::" + MASK + piece.end)
-            elif self.on_annotation is not None:
+            elif self.on_annotation is not None and self._added is not None:
                 self.on_annotation(piece, await self._added.masks(self.masks))
-                await asyncio.sleep(0)  # a chunk may have thousands of annotations
 
     async def _send_masked(self, target: _Stream, data: bytes) -> None:
         """Mask and send `data`. Each added value is masked from the position that was recorded for it."""
@@ -295,7 +326,16 @@ class _Stream:
         self.tail = b""  # the last bytes sent
         self.masker: Masker | None = None
         self.scanner = CommandScanner()
-        self.delayed = bytearray()  # output that the scanner has not seen yet
+        self.scanned = 0  # output of the current command that has left the scanner, and may still be delayed
         self.position = (0, 0)  # the number of the current command, and how much of its output has been masked
         self.added_count = 0  # how many added values the masker has
         self.lock = asyncio.Lock()
+
+
+class _Delayed(Frozen, kw_only=False):
+    """A chunk of output that is sent at the monotonic time `due`, but not before earlier chunks."""
+
+    due: float
+    stream: _Stream
+    pieces: Iterator[_Piece]  # an iterator, so that a cancelled release repeats nothing
+    size: int

@@ -1,7 +1,9 @@
 """Tests of `::add-mask::` in step logs, with random chunks and agent restarts."""
 
+import asyncio
 import re
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from random import Random
 
@@ -10,9 +12,10 @@ import pytest
 from pistage.agent.attempt.step_logs import StepOutput
 from pistage.agent.journal.entries import Journal
 from pistage.agent.logs.masking import Masks
-from pistage.agent.logs.outbox import Outbox
+from pistage.agent.logs.outbox import Outbox, StreamKey
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
 from pistage.agent.runtimes.process.secret_files import SecretFiles
+from pistage.background import running
 from tests.support.agent.fake_log_store import FakeStore, kept_by
 from tests.support.agent.fake_master import an_assign, script, task
 from tests.support.agent.masking import added_masks, cut
@@ -35,13 +38,16 @@ async def begin(directory: Path) -> None:
     journal.close()
 
 
-async def logged(directory: Path, files: SecretFiles, writes: list[Write], *, is_whole: bool = True) -> list[bytes]:
+async def logged(
+    directory: Path, files: SecretFiles, writes: list[Write], *, is_whole: bool = True, delay_s: float = 0
+) -> list[bytes]:
     """Pass `writes` through a new agent process, and return the stdout and stderr that it sends."""
     journal, outbox, store = Journal(directory), Outbox(wait_s=5), FakeStore()
     try:
         added = added_masks(journal.load()[0], files)
         added.base = Masks([SECRET.decode()])
         output = StepOutput(outbox, "attempt", "1", is_new=True, masks=added.base, added=added)
+        output.delay_s = delay_s
         output.begin_part()
         for write in writes:
             await output.write(*write)
@@ -92,14 +98,44 @@ async def test_a_value_is_masked_from_its_own_line_on_in_any_chunking(
 
 
 @pytest.mark.parametrize("seed", range(seeds(6, 100)))
+async def test_delayed_stderr_is_masked_with_the_values_that_it_overtook(
+    tmp_path: Path, files: SecretFiles, seed: int
+) -> None:
+    texts = {STDOUT: some_output(rng := Random(seed)) + b"\n::add-mask::a-token", STDERR: b"<a-token>\n" * 2}
+    await begin(tmp_path)
+    streams = await logged(tmp_path, files, some_writes(rng, texts), delay_s=3_600)
+    assert streams == [by_lines(texts[STDOUT] + b"\n")[:-1], b"<***>\n" * 2]
+
+
+async def test_delayed_output_keeps_its_order_and_is_sent_while_the_command_runs(tmp_path: Path) -> None:
+    await begin(tmp_path)
+    sent: asyncio.Queue[bytes] = asyncio.Queue()
+
+    class RecordingOutbox(Outbox):
+        async def put(self, key: StreamKey, offset: int, data: bytes) -> None:
+            sent.put_nowait(data)
+
+    with closing(Journal(tmp_path)) as journal:
+        added = added_masks(journal.load()[0], None)
+        output = StepOutput(RecordingOutbox(wait_s=5), "attempt", "1", is_new=True, masks=added.base, added=added)
+        output.delay_s = 0.01
+        output.begin_part()
+        writes = [(STDERR, 0, b"1\n"), (STDOUT, 0, b"2\n"), (STDERR, 2, b"3\n"), (STDOUT, 2, b"4\n")]
+        async with running(output.release_delayed()):
+            for write in writes:
+                await output.write(*write)
+            assert [await sent.get() for _ in writes] == [chunk for _, _, chunk in writes]
+
+
+@pytest.mark.parametrize("seed", range(seeds(6, 100)))
 async def test_a_restarted_agent_masks_the_same_bytes_in_any_order_of_the_streams(
     tmp_path: Path, files: SecretFiles, seed: int
 ) -> None:
     rng = Random(seed)
     texts = {STDOUT: some_output(rng), STDERR: some_output(rng)}
     await begin(tmp_path)
-    first = await logged(tmp_path, files, some_writes(rng, texts))
-    assert await logged(tmp_path, files, some_writes(rng, texts)) == first
+    first = await logged(tmp_path, files, some_writes(rng, texts), delay_s=rng.choice([0, 3_600]))
+    assert await logged(tmp_path, files, some_writes(rng, texts), delay_s=rng.choice([0, 3_600])) == first
     journaled = b"".join(file.read_bytes() for file in tmp_path.iterdir())
     assert b"masked:" in journaled
     assert not any(value[2:8] in journaled for value in VALUES)

@@ -109,6 +109,16 @@ async def test_an_added_value_is_masked_in_traces_and_later_steps_and_refused_as
     assert TOKEN not in master.stderr(end.attempt_id) + repr(master.events).encode()
 
 
+async def test_added_values_work_without_a_directory_in_memory(
+    master: FakeMaster, start_agent: StartAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pistage.agent.runtimes.process.secret_files._IN_MEMORY", ())  # as on macOS
+    await start_agent("host")
+    first = script(f'{MAKE_TOKEN}; echo "::add-mask::$token"; echo $token >$PISTAGE_ENV/TOKEN')
+    end = await master.run(task(first, script('echo "$TOKEN ${#TOKEN}"', id="2"), names_env=True))
+    assert master.stdout(end.attempt_id, "2") == b"*** 16\n"
+
+
 async def test_added_masks_apply_to_the_summaries_of_all_steps(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("host")
     first = script('echo "before generated-value" >>"$PISTAGE_SUMMARY"')

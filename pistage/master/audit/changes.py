@@ -22,6 +22,8 @@ def changes_in(details: Mapping[str, str | int | bool]) -> list[AuditChange]:
         old, new = (dict(_fields(name, _decoded(name, value))) for value in values)
         if old == new:  # for example null and [], which can have different meanings
             old, new = (dict(_fields(name, value)) for value in values)
+        if old == new and (text := old.get(name, "")).endswith("…"):  # the difference is in the truncated part
+            changes.append({"field": name, "before": text, "after": text})
         changes += [
             {"field": field, "before": old.get(field), "after": new.get(field)}
             for field in old | new

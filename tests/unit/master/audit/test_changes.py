@@ -33,6 +33,12 @@ def test_text_that_looks_like_json_stays_text(name: str, text: str) -> None:
     assert changes({}, {name: text}) == [(name, None, text)]
 
 
+def test_change_past_the_length_limit_is_still_listed() -> None:
+    groups = [f"group-{number}" for number in range(300)]
+    shown = ",".join(groups)[:1999] + "…"
+    assert changes({"groups": groups}, {"groups": [*groups, "admins"]}) == [("groups", shown, shown)]
+
+
 def test_no_recorded_change_is_hidden_or_unprintable() -> None:
     rng = Random(1)
 

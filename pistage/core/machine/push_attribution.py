@@ -14,7 +14,7 @@ from pistage.core import codec
 from pistage.core.commands import versions
 from pistage.core.machine.access.linked_accounts import users_of
 from pistage.core.machine.masters import command_version
-from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, PullRequest
+from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, GitFacts, PullRequest
 from pistage.core.repositories.pushes import UNTOLD, Causes, ForgeAccount, RefSpan
 from pistage.value import replace
 
@@ -90,6 +90,20 @@ def of_pull_request(db: sqlite3.Connection, repository_id: str, about: PullReque
     return (
         own if about.is_fork else merge_causes(own, of_commit(db, repository_id, BRANCHES + about.branch, commit, at))
     )
+
+
+def of_close(db: sqlite3.Connection, repository_id: str, git: GitFacts, at: int) -> Causes:
+    """Return the accounts behind the run for a closed pull request, before its ref is deleted.
+
+    They are those of the pull request's own runs, whoever merged it, and the pushers of the default branch's commit,
+    whose code runs.
+    """
+    _, text = db.execute(_HEAD, (repository_id, git.ref)).fetchone() or ("", None)
+    of_pull = trace_causes(db, codec.from_json(Causes, text)) if text else Causes(has_gap=True)
+    causes = merge_causes(of_commit(db, repository_id, BRANCHES + git.default_branch, git.commit, at), of_pull)
+    if git.sender and all(one.login != git.sender for one in causes.accounts):
+        return replace(causes, accounts=(*causes.accounts, ForgeAccount(login=git.sender)))
+    return causes
 
 
 def of_last_push(db: sqlite3.Connection, repository_id: str, ref: str, commit: str, at: int) -> Causes:

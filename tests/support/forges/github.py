@@ -105,7 +105,8 @@ class FakeGitHub(FakeForge):
                 pulls = [_shown(kept, one) for one in kept.pulls if bool(one.merge or one.is_closed) == is_closed]
                 return page_of(request, pulls if request.query.get("direction") == "asc" else pulls[::-1], 30)
             case "GET", ["pulls", number] if int(number) <= len(kept.pulls):
-                return web.json_response(_shown(kept, kept.pulls[int(number) - 1]))
+                merge = (pull := kept.pulls[int(number) - 1]).merge
+                return web.json_response(_shown(kept, pull) | {"merged_by": merge and {"login": merge.login}})
             case "POST", ["statuses", commit] if self.may_write:
                 return _set_status(kept, commit, await request.json())
             case _, ["issues", *more]:

@@ -82,7 +82,9 @@ async def _fetch(client: Client, what: str) -> tuple[Why, bool]:
 
 async def _fetch_of_commit(client: Client, commit: str) -> list[Why]:
     """Explain the latest run of each pipeline and ref for a commit, failures first."""
-    if not (runs := (await client.fetch_runs(git={"commit": commit}, limit=_LISTED_RUNS))["items"]):
+    listed = (await client.fetch_runs(git={"commit": commit}, limit=_LISTED_RUNS))["items"]
+    # The run for a closed pull request has the default branch's commit, but is no result of it.
+    if not (runs := [run for run in listed if run["git"]["event"] != "pull_request_closed"]):
         hint = "push it, or name a run; pistage ps lists them"
         raise PistageError(Code.NOT_FOUND, f"there is no run for the commit {commit[:7]}", hint=hint)
     latest = {(run["name"], run["git"]["ref"]): run for run in reversed(runs)}.values()

@@ -30,7 +30,6 @@ _PUT: Final = """
 INSERT OR REPLACE INTO head (repository_id, ref, commit_id, at, pull_request, files, skips, may_have_caches)
 VALUES (?, ?, ?, ?, ?, ?, ?, ?)
 """
-_CAUSES: Final = "SELECT causes FROM head WHERE repository_id = ? AND ref = ?"
 _SET_CAUSES: Final = "UPDATE head SET causes = ? WHERE repository_id = ? AND ref = ?"
 _NOTE: Final = """
 UPDATE repository SET default_branch = COALESCE(?, default_branch), problem = COALESCE(?, problem),
@@ -104,9 +103,8 @@ def _move(tx: Transaction, repository: StoredRepository, command: c.MoveHeads) -
 
 
 def _causes_of(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Causes | None:
-    if not move.after and move.runs:  # whoever caused the runs of a pull request also causes those for its closing
-        (text,) = tx.db.execute(_CAUSES, (repository.id, move.ref)).fetchone() or (None,)
-        return None if text is None else codec.from_json(Causes, text)
+    if not move.after and move.runs and (git := move.runs[0].plan.git) is not None:
+        return push_attribution.of_close(tx.db, repository.id, git, tx.at)
     if not move.after or command_version(tx.db) < versions.PUSHES_SINCE:
         return None
     if move.pull_request is None:

@@ -17,7 +17,7 @@ from pistage.core.machine.access.rows import credential_holders
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.model import Starter
-from pistage.core.plans.git import GitFacts
+from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.repositories.pushes import Causes, ForgeAccount
 from pistage.value import Frozen, replace
 
@@ -75,7 +75,7 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
     accounts = [one for one in causes.accounts if not is_of_fork or one.login.lower() in logins]
     known = {one.id or one for one in accounts if _is_known(db, causes, one)}
     strangers = sorted({one.login or "(deleted)" for one in accounts if (one.id or one) not in known})
-    unknown = "" if is_of_fork else _unknown_text(causes, strangers)
+    unknown = "" if is_of_fork else _unknown_closer(git) or _unknown_text(causes, strangers)
     # The user who merges a pull request is an initiator. If a bot or an unknown account merged it, the author counts
     # too, because they may have triggered the merge. An initiator can never be removed again, so an account counts as
     # unknown only after the wait for the Git provider's report has expired.
@@ -168,6 +168,12 @@ def _is_known(db: sqlite3.Connection, causes: Causes, account: ForgeAccount) -> 
         not has_other_account(db, user, forge_url=causes.forge_url, account_id=account.id, login=account.login)
         for user in _users_of(db, causes, account)
     )
+
+
+def _unknown_closer(git: GitFacts | None) -> str:
+    if git is None or git.event is not GitEvent.PULL_REQUEST_CLOSED or git.pull_request is None:
+        return ""
+    return "" if git.pull_request.is_merged and git.sender else "it is not known who closed the pull request"
 
 
 def _unknown_text(causes: Causes, strangers: list[str]) -> str:

@@ -1,5 +1,6 @@
 """Tests of runs for closed pull requests and of retired environments, with a real agent and fake Git providers."""
 
+import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -12,13 +13,14 @@ from aiohttp import web
 from pistage.core import limits
 from pistage.core.commands import versions
 from pistage.errors import PistageError
-from tests.support import nightly
+from tests.support import nightly, program
 from tests.support.chaos.cluster import until
 from tests.support.forges.github import FakeGitHub
 from tests.support.forges.gitlab import FakeGitLab
-from tests.support.forges.previews import CLOSED, PATH, PREVIEW, Previews, check_life_cycle, some_previews
+from tests.support.forges.previews import CLOSED, FILE, PATH, PREVIEW, Previews, check_life_cycle, some_previews
 from tests.support.forges.servers import a_forge, be_patient, route_of
 from tests.support.forges.site import FakeForge
+from tests.support.master.fakes import TOKEN
 from tests.support.master.users import a_user
 
 BY_DAY = "tests/integration/master/repositories/test_closed_pull_requests.py"
@@ -128,6 +130,74 @@ async def test_a_preview_stays_for_another_pull_request_and_no_older_run_brings_
         rollback = await previews.environment("review/fix", "POST", "/rollback", to=deployed["id"])
         assert (await previews.api.ended(rollback["id"]))["state"] == "succeeded"
         assert list(previews.deployed) == ["fix"]
+
+
+@pytest.mark.nightly(BY_DAY)
+async def test_another_pull_request_from_the_branch_does_not_keep_a_numbered_preview(tmp_path: Path) -> None:
+    async with at_github(tmp_path, PREVIEW.replace("request.branch }}", "request.number }}")) as (forge, previews):
+        first, pulls = await previews.open("fix"), forge.repositories[PATH].pulls
+        pulls.append(replace(pulls[0], number=2))
+        await previews.look()
+        await previews.ended(2)
+        await forge.set_open(PATH, first, is_open=False)
+        assert (await previews.ended(first, CLOSED))["state"] == "succeeded"
+        assert [(await previews.environment(f"review/{number}"))["is_retired"] for number in (1, 2)] == [True, False]
+
+
+@pytest.mark.nightly(BY_DAY)
+@pytest.mark.parametrize("is_merged", [False, True])
+async def test_a_strict_project_needs_two_approvers_unless_it_knows_who_closed(tmp_path: Path, is_merged: bool) -> None:
+    text = PREVIEW.replace("    retires:", "    checkout: false\n    retires:")
+    async with at_github(tmp_path, text) as (forge, previews):
+        users = {name: await a_user(previews.api, name, default="admin") for name in ("ada", "bob", "cy", "dan")}
+        number = await previews.open("fix")
+        await forge.push(PATH, {"by-ada": ""})
+        await previews.environment("review/fix", "PUT", repositories=[PATH], approved_by=["role:admin"])
+        assert (await previews.api.call("PUT", "/api/v1/projects/default", json={"is_strict": True}))[0] == 200
+        if is_merged:
+            await forge.merge(PATH, number)
+        run_id = await waiting_removal(previews, number)
+        approve = f"/api/v1/runs/{run_id}/approve"
+        for name, status in (("ada", 403), ("bob", 403), ("cy", 200)):
+            assert (await users[name].call("POST", approve, json={"task": "remove"}))[0] == status
+        if not is_merged:
+            tasks = (await previews.api.call("GET", f"/api/v1/runs/{run_id}"))[1]["tasks"]
+            assert tasks[1]["approval"]["unknown_starter"] == "it is not known who closed the pull request"
+            assert (await users["dan"].call("POST", approve, json={"task": "remove"}))[0] == 200
+        assert (await previews.api.ended(run_id))["state"] == "succeeded"
+
+
+@pytest.mark.nightly(BY_DAY)
+async def test_a_retried_close_lets_the_reopened_pull_request_skip_nothing(tmp_path: Path) -> None:
+    text = "on: [pull_request, pull_request_closed]\ntasks:\n  test: {paths: [src], run: 'true'}\n"
+    async with at_github(tmp_path, text) as (forge, previews):
+        await forge.push(PATH, {"src/main.c": ""})
+        await previews.look()
+        number, _ = await forge.open_pull_request(PATH, "fix")
+        await previews.ended(number)
+        await forge.set_open(PATH, number, is_open=False)
+        closed = await previews.ended(number, CLOSED)
+        await forge.update_pull_request(PATH, number, {FILE: "on: manual\nrun: 'true'\n"})
+        await forge.set_open(PATH, number, is_open=True)
+        await previews.look()
+        await reason_of_retry(previews, closed["id"])
+        await forge.update_pull_request(PATH, number, {FILE: text})
+        await previews.look()
+        assert len(await previews.runs(number, "pull_request")) == 2
+
+
+@pytest.mark.nightly(BY_DAY)
+async def test_why_does_not_explain_the_default_branch_with_a_close(tmp_path: Path) -> None:
+    async with at_github(tmp_path, "on: [push, pull_request_closed]\nrun: 'true'\n") as (forge, previews):
+        number, _ = await forge.open_pull_request(PATH, "fix")
+        await previews.look()
+        await forge.merge(PATH, number)
+        await previews.ended(number, CLOSED)
+        await previews.look()
+        environ = {"PISTAGE_SERVER": previews.api.url, "PISTAGE_TOKEN": TOKEN}
+        _, out, err = await program.call(["why", "--json"], environ, directory=forge.repositories[PATH].tree.directory)
+        [pushed] = (await previews.api.call("GET", "/api/v1/runs?branch=main"))[1]["items"]
+        assert [one["id"] for one in json.loads(out)] == [pushed["id"]], err
 
 
 @pytest.mark.nightly(BY_DAY)

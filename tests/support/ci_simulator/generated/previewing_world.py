@@ -107,7 +107,8 @@ class PreviewingWorld(GeneratingWorld):
 
     def _check_unused(self, run: ObservedRun) -> None:
         own = self._pulls[run.ref]
-        users = [one for one in self._open_pulls.values() if one.branch == own.branch and not one.is_fork]
+        deployed = {own.ref, *(one.run.ref for one in self._changes.get(own.branch, ()))}
+        users = [one for ref, one in self._open_pulls.items() if ref in deployed]
         if own.is_fork or users:
             raise Violation("in use", f"{run} retires the preview of {own}; still open: {users}")
 

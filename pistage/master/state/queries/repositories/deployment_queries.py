@@ -79,13 +79,17 @@ FROM task LEFT JOIN task_values USING (run_id, position)
 WHERE task.run_id = ?1 AND ?2 IN (task.position, task.leg_of) AND task.legs_max IS NULL ORDER BY task.name
 """
 # Selects a ref that still uses the preview of the closed pull request of run ?1: that pull request if it was reopened,
-# another one from its branch, or the ref ?2 of the latest deployment, unless that is its own branch.
+# the ref ?2 of the latest deployment unless that is its own branch, or another pull request from its branch. The last
+# counts only if it or the branch deploys to this environment, whose name may contain the pull request's number.
 _USER: Final = """
 SELECT head.ref FROM (
-  SELECT repository_id, git_ref, json_extract(plan, '$.git.pull_request.branch') AS branch FROM run WHERE id = ?1
+  SELECT project, repository_id, git_ref, json_extract(plan, '$.git.pull_request.branch') AS branch
+  FROM run WHERE id = ?1
 ) AS own JOIN head ON head.repository_id = own.repository_id
 WHERE head.ref = own.git_ref OR head.ref = ?2 AND head.ref != 'refs/heads/' || own.branch
   OR json_extract(head.pull_request, '$.branch') = own.branch AND json_extract(head.pull_request, '$.is_fork') IS 0
+  AND EXISTS (SELECT 1 FROM deployment WHERE (project, environment, scope) = (own.project, ?3, ?4)
+              AND +deployment.ref IN (head.ref, 'refs/heads/' || own.branch))
 ORDER BY head.ref LIMIT 1
 """
 _HEAD: Final = "SELECT commit_id FROM head WHERE repository_id = ? AND ref = 'refs/heads/' || ?"
@@ -192,7 +196,7 @@ async def _other_user(snapshot: Snapshot, case: DeploymentCase) -> str:
     last = next(iter(since_retirement(case.begun)), None)
     if last is not None and (last.repository != case.own.repository or last.ref == BRANCHES + case.default_branch):
         return last.title
-    row = await snapshot.row(_USER, (case.run_id, "" if last is None else last.ref))
+    row = await snapshot.row(_USER, (case.run_id, "" if last is None else last.ref, case.environment, case.scope))
     return "" if row is None else ref_text(row["ref"])
 
 

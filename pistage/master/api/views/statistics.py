@@ -6,6 +6,7 @@ import json
 from collections import defaultdict
 from collections.abc import Sequence
 from sqlite3 import Row
+from typing import cast
 
 from pistage.api_types.runs import TimedRun
 from pistage.api_types.statistics import (
@@ -50,7 +51,7 @@ def pipeline_view(
             {**timed_run(run), "is_debugged": bool(run["is_debugged"]), "has_hits": bool(run["has_hits"])}
             for run in runs
         ],
-        **_figures(timings),
+        **cast("PipelineStatistics", _figures(timings)),
         "usual_with_hits_s": statistics.typical_duration_s([one for one, has_hits in counted if has_hits]),
         "usual_wait_s": statistics.median_s(waits),
         "next_at": next_at,

@@ -183,12 +183,12 @@ async def test_a_retried_close_lets_the_reopened_pull_request_skip_nothing(tmp_p
         await reason_of_retry(previews, closed["id"])
         await forge.update_pull_request(PATH, number, {FILE: text})
         await previews.look()
-        assert len(await previews.runs(number, "pull_request")) == 2
+        assert [task["state"] for task in (await previews.ended(number, count=2))["tasks"]] == ["succeeded"]
 
 
 @pytest.mark.nightly(BY_DAY)
 async def test_why_does_not_explain_the_default_branch_with_a_close(tmp_path: Path) -> None:
-    async with at_github(tmp_path, "on: [push, pull_request_closed]\nrun: 'true'\n") as (forge, previews):
+    async with at_github(tmp_path, "on: {push: [main], pull_request_closed: true}\nrun: 'true'\n") as (forge, previews):
         number, _ = await forge.open_pull_request(PATH, "fix")
         await previews.look()
         await forge.merge(PATH, number)

@@ -28,7 +28,7 @@ def start_logging(verbose: int, *, quiet: bool = False, is_brief: bool = False, 
     if is_json:
         logging.captureWarnings(capture=True)
     logging.getLogger("aiohttp.access").setLevel(logging.DEBUG if verbose > 1 else logging.WARNING)
-    for library in ("asyncio", "aiosqlite", "aiodocker"):
+    for library in ("asyncio", "aiosqlite", "aiodocker", "markdown_it"):
         logging.getLogger(library).setLevel(logging.WARNING)
 
 

@@ -10,7 +10,7 @@ import { time } from '../time.js'
 
 /**
  * @typedef {{ id: number, at: string, user: string, credential: string, address: string, project: string, action: string,
- *   target: string, details: Record<string, string | number | boolean>, changes: Change[], outcome: string, count: number }} Row
+ *   target: string, details: Record<string, string | number | boolean>, changes?: Change[], outcome: string, count: number }} Row
  * @typedef {{ field: string, before: string | null, after: string | null }} Change
  * @typedef {{ query: URLSearchParams }} Place
  */
@@ -100,12 +100,13 @@ const changeView = ({ field, before, after }) => h('div', {}, h('dt', {}, h('bdi
 /** @param {Row} row */
 function rowView(row) {
   const details = Object.entries(row.details).filter(([name]) => !/^(before|after)\./.test(name)).map(([name, value]) => `${name}=${value}`).join(' ')
+  const changes = row.changes ?? [] // an older master sends none
   return h('tr', { key: row.id },
     h('td', {}, time(row.at, {})),
     cell('user', h('bdi', {}, row.user || 'unknown'), h('span', { class: 'reason' }, row.credential)),
     cell('address', row.address),
     cell('project', row.project),
     cell('action', row.action),
-    cell('target', h('bdi', {}, row.target), aside(details), row.changes.length > 0 && h('dl', { class: 'changed' }, row.changes.map(changeView))),
+    cell('target', h('bdi', {}, row.target), aside(details), changes.length > 0 && h('dl', { class: 'changed' }, changes.map(changeView))),
     cell('outcome', row.count > 1 ? `${row.outcome} ${row.count} times` : row.outcome))
 }

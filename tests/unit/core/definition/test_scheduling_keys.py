@@ -369,6 +369,5 @@ def test_tasks_without_settings_inherit_those_of_the_pipeline() -> None:
 
 
 def test_the_manual_names_every_key() -> None:
-    rows = re.findall(r"^\| (`[^|]*?) \|", manual.TEXT, re.MULTILINE)
-    documented = {key for row in rows for key in re.findall(r"`(\w+)`", row)}
-    assert documented >= (keys.DEFINITION.keys | keys.GROUP.keys | keys.STEP.keys) - {"steps"}  # named under `uses`
+    documented = set(re.findall(r"^#+ `(\w+)`$", manual.TEXT, re.MULTILINE))
+    assert documented >= keys.DEFINITION.keys | keys.GROUP.keys | keys.STEP.keys

@@ -75,6 +75,7 @@ async def test_submission_and_its_audit_row_share_one_raft_entry(tmp_path: Path)
         **{"user": "ada", "credential": f"token {ada.token_id}", "address": "127.0.0.1", "project": "default"},
         **{"action": "runs.create", "target": "", "outcome": "done"},
         "details": {"run": run["id"], "pipeline": "Hello"},
+        "changes": [],
     }
     log = a_log(tmp_path)
     entries = [unpack_entry(one.payload) for one in log.entries if one.kind is raft.EntryKind.NORMAL]

@@ -27,6 +27,7 @@ TELLING = {
     "cryptography": ["tests/unit/master/secrets/test_encryption.py", "tests/integration/master/tls/test_authority.py"],
     "google-re2": ["tests/integration/cli/commands/runs/test_log_search.py"],
     "jinja2": ["tests/unit/core/definition/templates/test_templates.py"],
+    "markdown-it-py": ["tests/unit/core/test_markdown.py"],
     "msgpack": ["tests/unit/wire/test_peers.py"],
     "msgspec": [
         "tests/unit/test_value.py",

@@ -71,7 +71,7 @@ class SimulatedCluster:
 
     async def _send_end(self, socket: web.WebSocketResponse) -> None:
         if socket in self._followers:
-            trailer = b"\x01" + self._nonces[self._followers.pop(socket)] + b":0\n"
+            trailer = b"\x01" + self._nonces[self._followers.pop(socket)] + b":0:blank\n"  # no summary
             await socket.send_bytes(
                 b"\x01" + frame(SupervisorAnswer.STDOUT, trailer) + frame(SupervisorAnswer.STDERR, trailer)
             )

@@ -61,7 +61,7 @@ async def test_why_in_a_clone_gives_the_whole_answer(tmp_path: Path) -> None:
             "failed test: old: 1 != 2 (test)",
             "also failed in shop/prices/CI#1 on main",
             "failed test: new: 1 != 2 (test)",
-            "did not fail in shop/prices/CI#1 on main",
+            "has no conclusive result on main",
             "failed test: shaky: 1 != 2 (test)",
             "is flaky on main (shop/prices/CI#1)",
             "log of step 2:",

@@ -92,7 +92,7 @@ class _Baseline(Frozen):
         title, same, is_complete = None, {}, False
         for run in self.compared:
             if same := counterparts(run.summaries, task, summary):
-                title, is_complete = run.title, is_conclusive(same, run.succeeded, summary)
+                title, is_complete = run.title, is_conclusive(same, run.succeeded)
                 break
         failing = {failure["name"] for one in same.values() for failure in one["failures"]}
         flaky = flaky_runs(self.runs, [row for row in self.reports if row["task"] == task or row["task"] in same])

@@ -26,9 +26,11 @@ from pistage.agent.attempt.shells import AttemptShells
 from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.attempt.step_logs import StepOutput
 from pistage.agent.attempt.summaries import collect_summary
+from pistage.agent.attempt.warnings import AttemptWarnings
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.masking import Masks
 from pistage.agent.logs.outbox import Outbox, OutputRefusedError, StreamKey
+from pistage.agent.logs.output_delay import OutputDelay
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, Exit, RunningCommand, StepCommand
 from pistage.agent.runtimes.common.private_engine import with_client
 from pistage.agent.runtimes.common.step_users import StepUsers
@@ -46,9 +48,10 @@ from pistage.value import replace
 from pistage.wire import now_ms
 
 _STOP = "stop"  # journal key: the request to stop the attempt, once it has affected a step's result
-# Stderr waits this long for an `::add-mask::` line in stdout, and longer if the step is known to print one.
-_STDERR_DELAY_S = 0.1
-_STDERR_DELAY_WITH_MASK_S = 1.0
+# Output waits this long for an `::add-mask::` line in the other stream. It waits longer if the step is known to print
+# one, or if the streams are read back from files after an agent restart.
+_OUTPUT_DELAY_S = 0.1
+_LONG_OUTPUT_DELAY_S = 1.0
 _COMMANDS = "commands:"  # journal key prefix, plus a step id: the number of commands started, if above one
 _SAVING = "saving:"  # journal key prefix, plus a step id: whether caches may still have to be saved after the step
 _KILL_AGAIN_S = 10.0
@@ -69,6 +72,7 @@ class StepRunner:
         caches: StepCaches,
         secrets: AttemptSecrets,
         added: AddedMasks,
+        warnings: AttemptWarnings,
         defaults: AttemptDefaults,
         files: checkout.AttemptCheckout,
         engine: AttemptEngine,
@@ -83,6 +87,7 @@ class StepRunner:
         self._outputs_left = outputs
         self._variables = ExportedVariables(entry, executor, secrets.title_of, added)
         self._added = added
+        self._warnings = warnings
         self._annotations: dict[str, StepAnnotations] = {}  # by step id, while the step runs
         self._caches = caches
         self._checkout = files
@@ -205,7 +210,7 @@ class StepRunner:
         )
         self._annotations[step.id] = StepAnnotations(self._entry, step)
         output.on_annotation = self._annotations[step.id].add
-        output.delay_s = _STDERR_DELAY_WITH_MASK_S if names_mask(step) else _STDERR_DELAY_S
+        output.delay = OutputDelay(_OUTPUT_DELAY_S if is_new and not names_mask(step) else _LONG_OUTPUT_DELAY_S)
         try:
             with watching_runner(self._entry, step, output):
                 result = await self._outcome(step, output, cases)
@@ -277,7 +282,7 @@ class StepRunner:
             return result
         may_have_summary = step.id in self._started and step.id not in self._without_summary and step.build is None
         if may_have_summary and not self._added.has_overflowed:
-            await collect_summary(self._entry, self._executor, step, self.masks)
+            await collect_summary(self._entry, self._executor, step, self.masks, self._warnings)
         try:
             await self._outputs_left.collect(step)
             await self._variables.collect(step, self._added.base)
@@ -585,7 +590,7 @@ class StepRunner:
             bounds = StopConditions(bounds.deadline + loop.time() - began, bounds.cases)
         async with asyncio.TaskGroup() as group:
             ended = group.create_task(_outcome_of(running, output), name=f"step {step.id}")
-            releasing = group.create_task(output.release_delayed(), name=f"stderr of step {step.id}")
+            releasing = group.create_task(output.release_delayed(), name=f"delayed output of step {step.id}")
             ended.add_done_callback(lambda _: releasing.cancel())
             if step.id not in self._started:
                 await self._report_started(step, running)

@@ -9,15 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import math
-import time
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterable
+from functools import partial
 
 from pistage.agent.attempt.added_masks import AddedMasks
 from pistage.agent.logs.masking import MASK, Masker, Masks
 from pistage.agent.logs.outbox import Outbox, OutputRefusedError, StreamKey
+from pistage.agent.logs.output_delay import OutputDelay
 from pistage.agent.logs.workflow_commands import ADD_MASK, CommandLine, CommandScanner
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
 from pistage.core import limits
@@ -27,7 +25,6 @@ from pistage.value import Frozen
 from pistage.wire import GapReason
 
 _TAIL_BYTES = 1_000  # the end of the log that is searched for failure hints
-_DELAYED_BYTES_MAX = limits.MIB  # more than this is sent without the delay
 
 _Piece = bytes | CommandLine
 
@@ -59,12 +56,8 @@ class StepOutput:
         self.masks = masks  # without added values; a change applies from the next command on
         self._added = added  # without it, workflow commands are ordinary output
         self.on_annotation: Callable[[CommandLine, Masks], None] | None = None
-        #: How long stderr is withheld, so that it does not overtake an `::add-mask::` line in stdout. Later stdout
-        #: queues behind it, to keep the order. With a delay, the caller must run `release_delayed` during a command.
-        self.delay_s = 0.0
-        self._delayed: deque[_Delayed] = deque()
-        self._delayed_bytes = 0
-        self._has_delayed, self._releasing = asyncio.Event(), asyncio.Lock()
+        self.delay: OutputDelay | None = None  # with one, the caller must run `release_delayed` during a command
+        self._refusal: OutputRefusedError | None = None  # of delayed output; the next write raises it
         self.tail_bytes = _TAIL_BYTES
         self.on_output: Callable[[int, bytes], None] | None = None  # receives each stream's chunks, before masking
         self.commands = 0  # commands started or reattached so far
@@ -98,7 +91,7 @@ class StepOutput:
         for stream in self._streams.values():
             async with stream.lock:
                 await self._accept(stream, stream.scanner.finish(), 0)
-        await self._release()
+        await self._flush_delay()
         for stream in self._streams.values():
             async with stream.lock:
                 await self._flush_masker(stream)
@@ -107,10 +100,11 @@ class StepOutput:
 
     async def release_delayed(self) -> None:
         """Send delayed output once it is due. Cancel this only after `end_part`."""
-        with suppress(OutputRefusedError):  # the next write raises it too
-            while await self._has_delayed.wait():
-                await asyncio.sleep(self._delayed[0].due - time.monotonic() if self._delayed else 0)
-                await self._release(time.monotonic())
+        try:
+            if self.delay is not None:
+                await self.delay.release_when_due()
+        except OutputRefusedError as refusal:
+            self._refusal = refusal
 
     async def place(self) -> StepLogPosition:
         """Wait until the master has stored the step's log so far, and return the log's end position.
@@ -184,7 +178,7 @@ class StepOutput:
         async with target.lock:
             if target.gap_at < offset == target.taken:
                 target.gap_at, self.has_gaps = offset, True
-                await self._release()
+                await self._flush_delay()
                 # The gap is placed before any bytes that the masker is withholding, so that the stream is identical for
                 # an agent process that sees no gap.
                 self._outbox.note_gap(target.key, target.length, GapReason.ENGINE)
@@ -215,15 +209,13 @@ class StepOutput:
 
     async def _accept(self, target: _Stream, pieces: Iterable[_Piece], size: int) -> None:
         """Send or delay the `pieces` of a chunk of `size` bytes. An `add-mask` line never waits for delayed output."""
+        if self._refusal is not None:
+            raise self._refusal
         scanned = await self._with_masks_added(target, pieces)
-        delay_s = self.delay_s if target.key.stream == STDERR else 0.0
-        if not (delay_s or self._delayed):
+        if self.delay is None:
             await self._take(target, scanned)
-            return
-        self._delayed.append(_Delayed(time.monotonic() + delay_s, target, iter(scanned), size))
-        self._delayed_bytes += size
-        self._has_delayed.set()
-        await self._release(time.monotonic())
+        else:  # with an iterator, a cancelled send repeats nothing
+            await self.delay.add(target.key.stream, size, partial(self._take_delayed, target, iter(scanned)))
 
     async def _with_masks_added(self, target: _Stream, pieces: Iterable[_Piece]) -> list[_Piece]:
         """Add the value of each `add-mask` line to the masks. Return `pieces`, up to a line that exceeds a limit."""
@@ -236,20 +228,19 @@ class StepOutput:
                 target.scanned += len(piece)
             elif piece.name == ADD_MASK:
                 self._added.add(piece, target, target.scanned)
+                target.ends_at_overflow = self._added.has_overflowed
             else:
                 await asyncio.sleep(0)  # a chunk may have thousands of annotations
         return scanned
 
-    async def _release(self, until: float = math.inf) -> None:
-        """Send the delayed output that is due at the time `until`, or that exceeds the size limit."""
-        async with self._releasing:
-            while self._delayed and (self._delayed[0].due <= until or self._delayed_bytes > _DELAYED_BYTES_MAX):
-                first = self._delayed[0]  # it stays in the queue while it is sent, so that no write overtakes it
-                if not (self._added and self._added.has_overflowed):
-                    await self._take(first.stream, first.pieces)
-                self._delayed_bytes -= self._delayed.popleft().size
-            if not self._delayed:
-                self._has_delayed.clear()
+    async def _flush_delay(self) -> None:
+        if self.delay is not None:
+            await self.delay.flush()
+
+    async def _take_delayed(self, target: _Stream, pieces: Iterable[_Piece]) -> None:
+        """Send delayed output, unless it may have overtaken an `add-mask` line whose value could not be masked."""
+        if target.ends_at_overflow or not (self._added and self._added.has_overflowed):
+            await self._take(target, pieces)
 
     async def _take(self, target: _Stream, pieces: Iterable[_Piece]) -> None:
         """Send the output among `pieces`, and report the annotations."""
@@ -329,13 +320,5 @@ class _Stream:
         self.scanned = 0  # output of the current command that has left the scanner, and may still be delayed
         self.position = (0, 0)  # the number of the current command, and how much of its output has been masked
         self.added_count = 0  # how many added values the masker has
+        self.ends_at_overflow = False  # its last line is the `add-mask` line that exceeded a limit
         self.lock = asyncio.Lock()
-
-
-class _Delayed(Frozen, kw_only=False):
-    """A chunk of output that is sent at the monotonic time `due`, but not before earlier chunks."""
-
-    due: float
-    stream: _Stream
-    pieces: Iterator[_Piece]  # an iterator, so that a cancelled release repeats nothing
-    size: int

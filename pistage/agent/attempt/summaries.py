@@ -10,11 +10,13 @@ import codecs
 import logging
 from typing import Final
 
+from pistage.agent.attempt.warnings import AttemptWarnings
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
 from pistage.core import limits
 from pistage.core.attempt_events import WrittenSummary
+from pistage.core.markdown import MarkdownNode, parse_markdown
 from pistage.core.plans.plan import Step
 
 log = logging.getLogger(__name__)
@@ -24,7 +26,9 @@ _READ_BYTES: Final = 2 * limits.SUMMARY_BYTES_MAX + 3  # masking and decoding ma
 _WITHIN_S: Final = 20.0
 
 
-async def collect_summary(entry: JournalEntry, executor: Executor, step: Step, masks: Masks) -> None:
+async def collect_summary(
+    entry: JournalEntry, executor: Executor, step: Step, masks: Masks, warnings: AttemptWarnings
+) -> None:
     """Store the summary of a finished step in the journal. Call this before its container is removed."""
     if entry.read(_NOTE + step.id) is not None or _so_far(entry).is_truncated:
         return
@@ -33,11 +37,17 @@ async def collect_summary(entry: JournalEntry, executor: Executor, step: Step, m
             data = await executor.summary(step, _READ_BYTES)
     except (ExecutionError, TimeoutError) as error:
         log.info("attempt=%s step=%s its summary could not be read: %r", entry.assign.attempt_id, step.id, error)
+        if isinstance(error, TimeoutError):
+            warnings.add(f"the summary of step {step.id} is missing: it could not be read in {_WITHIN_S:.0f} s")
         return
-    if data:
-        written = WrittenSummary(markdown=_decoded(data), is_truncated=len(data) == _READ_BYTES)
-        masked = await asyncio.to_thread(masked_markdown, written, masks)
-        kept = masked.within(limits.SUMMARY_BYTES_MAX - len(_so_far(entry).markdown.encode()))
+    if not data:
+        return
+    written = WrittenSummary(markdown=_decoded(data), is_truncated=len(data) == _READ_BYTES)
+    masked = await asyncio.to_thread(masked_markdown, written, masks)
+    kept = masked.within(limits.SUMMARY_BYTES_MAX - len(_so_far(entry).markdown.encode()))
+    if masks and await asyncio.to_thread(_shows_secret, kept.markdown, masks):
+        warnings.add(f"the summary of step {step.id} was discarded, because it shows a secret when it is rendered")
+    else:
         entry.write(_NOTE + step.id, [kept.markdown, kept.is_truncated])
 
 
@@ -50,6 +60,16 @@ def masked_markdown(summary: WrittenSummary, masks: Masks) -> WrittenSummary:
     """Mask secrets as in logs, and also where line breaks or Markdown's escapes interrupt them."""
     text = masks.in_text(summary.markdown, is_cut=summary.is_truncated).replace("\r\n", "\n")
     return WrittenSummary(markdown=masks.across_lines(text), is_truncated=summary.is_truncated)
+
+
+def _shows_secret(markdown: str, masks: Masks) -> bool:
+    """Return whether rendering reveals a secret, by decoding entities or dropping markup such as `> ` within it."""
+    rendered = "".join(map(_text_of, parse_markdown(markdown)))
+    return masks.across_lines(rendered) != rendered
+
+
+def _text_of(node: MarkdownNode) -> str:
+    return node if isinstance(node, str) else "".join(map(_text_of, node["children"]))
 
 
 def _so_far(entry: JournalEntry) -> WrittenSummary:

@@ -15,11 +15,11 @@ _TEXT_WIDTH_MAX: Final = 200
 _COLORS: Final = {"error": "red", "warning": "yellow"}
 
 
-def problem_lines(problems: RunProblems, *, shown_max: int = _SHOWN_MAX) -> Iterator[str]:
+def problem_lines(problems: RunProblems) -> Iterator[str]:
     """Yield a line for each of the first problems, and one that counts the others. The lines are safe to print."""
     items = problems["items"]
-    yield from map(_line, items[:shown_max])
-    if more := len(items[shown_max:]) + problems.get("omitted", 0):
+    yield from map(_line, items[:_SHOWN_MAX])
+    if more := len(items[_SHOWN_MAX:]) + problems.get("omitted", 0):
         yield f"and {more:,} more problem{'s' * (more != 1)}"
 
 

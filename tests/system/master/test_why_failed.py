@@ -150,3 +150,12 @@ async def test_no_command_is_suggested_that_would_deploy(tmp_path: Path) -> None
     text = "name: CI\non: push\ntasks:\n  ship: {deploys: prod, run: 'true'}\n  smoke: {needs: ship, run: 'false'}\n"
     async with a_site(tmp_path, text) as site:
         assert (await failure_of(await site.push()))["reproduce"] == []
+
+
+async def test_no_command_is_suggested_after_a_failed_checkout(tmp_path: Path) -> None:
+    text = "name: CI\non: push\ntasks:\n  api: {retry: 0, reuse: {paths: [api]}, run: 'true'}\n"
+    async with a_site(tmp_path, text) as site:
+        (api := site.watched.tree.directory / "api").mkdir()
+        (api / "conf").symlink_to("../conf")
+        [task] = (await (await site.push({"conf": ""})).get("why"))["tasks"]
+        assert ("the link api/conf points to conf" in task["reason"], task["failure"]["reproduce"]) == (True, [])

@@ -292,8 +292,8 @@ class DockerExecutor:
         image = await self._images.ensure(context.image, context.auth)
         if self._needs_wrapper(context, command, image):
             return True
-        is_roots = is_root(command.user or (image.get("Config") or {}).get("User"))
-        return not (is_roots and self._resources.has_init) and not brings_init(command, image)
+        runs_as_root = is_root(command.user or (image.get("Config") or {}).get("User"))
+        return not (runs_as_root and self._resources.has_init) and not brings_init(command, image)
 
     def _needs_wrapper(self, container: Context | Service, command: StepCommand, image: dict[str, Any]) -> bool:
         """Return whether a command needs the supervisor to receive secrets or to detect out-of-memory kills.
@@ -415,7 +415,9 @@ class DockerExecutor:
             has_init=has_init,
         )
         try:
-            return await self._start_as(spec, context, command, is_roots=is_root(command.user or config.get("User")))
+            return await self._start_as(
+                spec, context, command, runs_as_root=is_root(command.user or config.get("User"))
+            )
         except EngineError as error:
             if not spec.has_init or not is_missing(error):
                 raise
@@ -424,13 +426,13 @@ class DockerExecutor:
         return await self._shared_container(context).start(command)
 
     async def _start_as(
-        self, spec: policy.ContainerSpec, context: Context, command: StepCommand, *, is_roots: bool
+        self, spec: policy.ContainerSpec, context: Context, command: StepCommand, *, runs_as_root: bool
     ) -> RunningCommand:
         container = await self._create_step(context, spec)
         if container is None:
             return await self._found(f"{self._prefix}-{context.id}", command)
         archives = self._output_archives(context) + ([command.archive] if command.archive else [])
-        if command.summary_of and not is_roots:
+        if command.summary_of and not runs_as_root:
             archives.append(writable_file(spec.env[output_files.SUMMARY]))
         if spec.entrypoint == (supervisor.PATH,):
             archives.append(supervisor.archive(self._engine.architecture))

@@ -43,6 +43,7 @@ async def add_failures(snapshot: Snapshot, head: Row, tasks: Sequence[ExplainedT
         return
     plan = await run_queries.plan_of(snapshot, head["id"])
     attempts = await task_queries.attempts_by_position(snapshot, head["id"])
+    steps = await task_queries.steps_by_attempt(snapshot, head["id"])
     summaries = _latest(await test_reports(snapshot, head["id"]))
     has_tests = any(summaries.get(task["name"], {}).get("failures") for task in failed)
     baseline = await _load_baseline(snapshot, head) if has_tests else None
@@ -54,13 +55,15 @@ async def add_failures(snapshot: Snapshot, head: Row, tasks: Sequence[ExplainedT
         problems, omitted = await _problems(snapshot, head["id"], task["name"], summaries, baseline)
         declared = row["leg_of"] or task["name"]
         only = declared if spec.split else task["name"]  # without the cluster's timings, a job would get other files
+        # A local run would not repeat a failure that came before the first step, such as that of the checkout.
+        has_run = any(one["started_at"] is not None for one in steps.get(attempt["id"], {}).values())
         task["failure"] = TaskFailure(
             attempt=attempt["number"],
             step=step.id if step else None,
             step_name=step.name if step else None,
             problems=problems,
             omitted=omitted,
-            reproduce=[] if _deploys(plan, declared) else _commands(plan, only, head),
+            reproduce=_commands(plan, only, head) if has_run and not _deploys(plan, declared) else [],
         )
 
 

@@ -12,7 +12,8 @@ import pytest
 from pistage.agent.attempt.step_logs import StepOutput
 from pistage.agent.journal.entries import Journal
 from pistage.agent.logs.masking import Masks
-from pistage.agent.logs.outbox import Outbox, StreamKey
+from pistage.agent.logs.outbox import Outbox, OutputRefusedError, StreamKey
+from pistage.agent.logs.output_delay import OutputDelay
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
 from pistage.agent.runtimes.process.secret_files import SecretFiles
 from pistage.background import running
@@ -47,7 +48,7 @@ async def logged(
         added = added_masks(journal.load()[0], files)
         added.base = Masks([SECRET.decode()])
         output = StepOutput(outbox, "attempt", "1", is_new=True, masks=added.base, added=added)
-        output.delay_s = delay_s
+        output.delay = OutputDelay(delay_s) if delay_s else None
         output.begin_part()
         for write in writes:
             await output.write(*write)
@@ -98,13 +99,28 @@ async def test_a_value_is_masked_from_its_own_line_on_in_any_chunking(
 
 
 @pytest.mark.parametrize("seed", range(seeds(6, 100)))
-async def test_delayed_stderr_is_masked_with_the_values_that_it_overtook(
+async def test_delayed_output_is_masked_with_the_values_that_it_overtook(
     tmp_path: Path, files: SecretFiles, seed: int
 ) -> None:
-    texts = {STDOUT: some_output(rng := Random(seed)) + b"\n::add-mask::a-token", STDERR: b"<a-token>\n" * 2}
+    with_mask, with_value = (STDOUT, STDERR) if seed % 2 else (STDERR, STDOUT)
+    texts = {with_mask: some_output(rng := Random(seed)) + b"\n::add-mask::a-token", with_value: b"<a-token>\n" * 2}
     await begin(tmp_path)
     streams = await logged(tmp_path, files, some_writes(rng, texts), delay_s=3_600)
-    assert streams == [by_lines(texts[STDOUT] + b"\n")[:-1], b"<***>\n" * 2]
+    expected = {with_mask: by_lines(texts[with_mask] + b"\n")[:-1], with_value: b"<***>\n" * 2}
+    assert streams == [expected[STDOUT], expected[STDERR]]
+
+
+async def test_the_next_write_raises_if_delayed_output_was_refused(tmp_path: Path) -> None:
+    await begin(tmp_path)
+    with closing(Journal(tmp_path)) as journal:
+        added, outbox = added_masks(journal.load()[0], None), Outbox(wait_s=5)
+        output = StepOutput(outbox, "attempt", "1", is_new=True, masks=added.base, added=added)
+        output.delay = OutputDelay(0.01)
+        await output.write(STDOUT, 0, b"1\n")
+        outbox.drop(output.keys)
+        await output.release_delayed()
+        with pytest.raises(OutputRefusedError):
+            await output.write(STDOUT, 2, b"2\n")
 
 
 async def test_delayed_output_keeps_its_order_and_is_sent_while_the_command_runs(tmp_path: Path) -> None:
@@ -118,7 +134,7 @@ async def test_delayed_output_keeps_its_order_and_is_sent_while_the_command_runs
     with closing(Journal(tmp_path)) as journal:
         added = added_masks(journal.load()[0], None)
         output = StepOutput(RecordingOutbox(wait_s=5), "attempt", "1", is_new=True, masks=added.base, added=added)
-        output.delay_s = 0.01
+        output.delay = OutputDelay(0.01)
         output.begin_part()
         writes = [(STDERR, 0, b"1\n"), (STDOUT, 0, b"2\n"), (STDERR, 2, b"3\n"), (STDOUT, 2, b"4\n")]
         async with running(output.release_delayed()):
@@ -165,3 +181,9 @@ async def test_nothing_is_logged_after_an_overlong_value(tmp_path: Path, files: 
     await begin(tmp_path)
     writes = [(STDOUT, 0, b"before\n::add-mask::" + b"x" * 70_000 + b"\nafter\n"), (STDERR, 0, b"xxxx")]
     assert await logged(tmp_path, files, writes) == [b"before\n::add-mask::***\n", b""]
+
+
+async def test_delayed_output_that_overtook_an_overlong_value_is_discarded(tmp_path: Path, files: SecretFiles) -> None:
+    await begin(tmp_path)
+    writes = [(STDERR, 0, b"xxxx"), (STDOUT, 0, b"before\n"), (STDOUT, 7, b"::add-mask::" + b"x" * 70_000 + b"\nafter")]
+    assert await logged(tmp_path, files, writes, delay_s=3_600) == [b"before\n::add-mask::***\n", b""]

@@ -1,10 +1,12 @@
 """Tests of how an attempt decodes, masks and bounds the files in $PISTAGE_SUMMARY."""
 
+import asyncio
 import random
 from pathlib import Path
 
 import pytest
 
+from pistage.agent.attempt import summaries
 from pistage.agent.attempt.summaries import masked_markdown
 from pistage.agent.logs.masking import Masks
 from pistage.core import limits
@@ -19,7 +21,11 @@ KEY = "first-line-9fK2\nsecond-line-7hQ4"
 
 
 async def summary_of(directory: Path, *files: bytes) -> WrittenSummary | None:
-    """Run one step per file, check that the journal has no secret, and return the reported summary."""
+    return (await end_of(directory, *files)).summary
+
+
+async def end_of(directory: Path, *files: bytes) -> Finished:
+    """Run one step per file, check that the journal has no secret, and return the last event."""
     attempt = Attempt(directory, task(*(script(str(at), id=str(at)) for at, _ in enumerate(files, 1))))
     attempt.assign = replace(attempt.assign, masks=(SECRET, KEY))
     attempt.machine.summaries = {str(at): data for at, data in enumerate(files, 1)}
@@ -27,7 +33,7 @@ async def summary_of(directory: Path, *files: bytes) -> WrittenSummary | None:
     assert (await attempt.run()).state is State.SUCCEEDED
     entry = attempt.taken_up()._entry
     assert SECRET[:6] not in repr([*entry.notes(""), *entry.events])
-    return next(event.summary for event in attempt.events if isinstance(event, Finished))
+    return next(event for event in attempt.events if isinstance(event, Finished))
 
 
 @pytest.mark.parametrize(
@@ -43,6 +49,32 @@ async def summary_of(directory: Path, *files: bytes) -> WrittenSummary | None:
 )
 async def test_a_summary_is_decoded_and_masked(tmp_path: Path, data: bytes, markdown: str) -> None:
     assert await summary_of(tmp_path, data) == WrittenSummary(markdown=markdown)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"> {SECRET[:9]}\n> {SECRET[9:]}",
+        "".join(f"&#{ord(char)};" for char in SECRET),
+        f"{SECRET[:9]}**{SECRET[9:]}**",
+        f"<code>{SECRET[:9]}</code><br>{SECRET[9:]}",
+    ],
+)
+async def test_a_summary_that_renders_as_a_secret_is_discarded(tmp_path: Path, text: str) -> None:
+    end = await end_of(tmp_path, text.encode(), b"harmless")
+    assert end.summary == WrittenSummary(markdown="harmless\n")
+    assert end.notes == ("a task: the summary of step 1 was discarded, because it shows a secret when it is rendered",)
+
+
+async def test_a_summary_that_cannot_be_read_in_time_leaves_a_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attempt = Attempt(tmp_path, task(script("1")))
+    monkeypatch.setattr(summaries, "_WITHIN_S", 0)
+    monkeypatch.setattr(attempt.machine, "summary", lambda *_: asyncio.Event().wait())
+    await attempt.begin()
+    assert (await attempt.run()).state is State.SUCCEEDED
+    assert attempt.events[-1].notes == ("a task: the summary of step 1 is missing: it could not be read in 0 s",)
 
 
 async def test_blank_files_are_no_summary(tmp_path: Path) -> None:

@@ -195,6 +195,18 @@ async def test_a_pull_request_from_the_default_branch_does_not_publish_its_repor
         assert ("production" in body, "test_adds" in body) == (False, False)
 
 
+@pytest.mark.parametrize(("environment", "is_published"), [("staging", False), ("review/topic", True)])
+async def test_a_branch_that_deploys_publishes_its_reports_only_for_a_preview(
+    tmp_path: Path, environment: str, is_published: bool
+) -> None:
+    text = CI.replace("[main], pull_request: true", "[topic]").replace("run: x", f"run: x, deploys: {environment}")
+    async with a_scene(tmp_path, text=text) as scene:
+        _, commit = await scene.forge.open_pull_request(PATH, "topic")
+        await scene.finish(FAILED, "the deployment plan")
+        _, body = await scene.says(commit, "failed")
+        assert ("deployment plan" in body, "test_adds" in body) == (is_published, is_published)
+
+
 async def test_closing_a_pull_request_completes_its_comment(tmp_path: Path) -> None:
     async with a_scene(tmp_path, text=CI.replace("run: x", "run: x, agent: {zone: nowhere}")) as scene:
         _, commit = await scene.forge.open_pull_request(PATH, "topic")

@@ -12,10 +12,12 @@ def a_problem(**fields: object) -> Any:
 
 
 def test_problems_start_with_their_place_and_the_rest_is_counted() -> None:
-    items = [a_problem(file="a.py", line=3, test="adds"), a_problem(severity="warning", title="W1"), a_problem()]
-    assert list(map(terminal.clean, problem_lines({"items": items, "omitted": 4}, shown_max=2))) == [
+    items = [a_problem(file="a.py", line=3, test="adds"), a_problem(severity="warning", title="W1")]
+    items += [a_problem()] * 9
+    assert list(map(terminal.clean, problem_lines({"items": items, "omitted": 4}))) == [
         "a.py:3: failed test: adds: bad (lint)",
         "warning: W1: bad (lint)",
+        *["error: bad (lint)"] * 8,
         "and 5 more problems",
     ]
 

@@ -14,7 +14,7 @@ from functools import partial
 
 from pistage.agent.attempt.added_masks import AddedMasks
 from pistage.agent.logs.masking import MASK, Masker, Masks
-from pistage.agent.logs.outbox import Outbox, OutputRefusedError, StreamKey
+from pistage.agent.logs.outbox import Outbox, StreamKey
 from pistage.agent.logs.output_delay import OutputDelay
 from pistage.agent.logs.workflow_commands import ADD_MASK, CommandLine, CommandScanner
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
@@ -22,7 +22,7 @@ from pistage.core import limits
 from pistage.core.model import StreamEnd
 from pistage.core.plans.plan import FailureClass
 from pistage.value import Frozen
-from pistage.wire import GapReason
+from pistage.wire import GapReason, now_ms
 
 _TAIL_BYTES = 1_000  # the end of the log that is searched for failure hints
 
@@ -57,7 +57,6 @@ class StepOutput:
         self._added = added  # without it, workflow commands are ordinary output
         self.on_annotation: Callable[[CommandLine, Masks], None] | None = None
         self.delay: OutputDelay | None = None  # with one, the caller must run `release_delayed` during a command
-        self._refusal: OutputRefusedError | None = None  # of delayed output; the next write raises it
         self.tail_bytes = _TAIL_BYTES
         self.on_output: Callable[[int, bytes], None] | None = None  # receives each stream's chunks, before masking
         self.commands = 0  # commands started or reattached so far
@@ -100,11 +99,8 @@ class StepOutput:
 
     async def release_delayed(self) -> None:
         """Send delayed output once it is due. Cancel this only after `end_part`."""
-        try:
-            if self.delay is not None:
-                await self.delay.release_when_due()
-        except OutputRefusedError as refusal:
-            self._refusal = refusal
+        if self.delay is not None:
+            await self.delay.send_when_due()
 
     async def place(self) -> StepLogPosition:
         """Wait until the master has stored the step's log so far, and return the log's end position.
@@ -209,13 +205,11 @@ class StepOutput:
 
     async def _accept(self, target: _Stream, pieces: Iterable[_Piece], size: int) -> None:
         """Send or delay the `pieces` of a chunk of `size` bytes. An `add-mask` line never waits for delayed output."""
-        if self._refusal is not None:
-            raise self._refusal
         scanned = await self._with_masks_added(target, pieces)
         if self.delay is None:
             await self._take(target, scanned)
-        else:  # with an iterator, a cancelled send repeats nothing
-            await self.delay.add(target.key.stream, size, partial(self._take_delayed, target, iter(scanned)))
+        elif any(scanned):
+            await self.delay.add(target.key.stream, size, partial(self._take_delayed, target, scanned, now_ms()))
 
     async def _with_masks_added(self, target: _Stream, pieces: Iterable[_Piece]) -> list[_Piece]:
         """Add the value of each `add-mask` line to the masks. Return `pieces`, up to a line that exceeds a limit."""
@@ -237,10 +231,12 @@ class StepOutput:
         if self.delay is not None:
             await self.delay.flush()
 
-    async def _take_delayed(self, target: _Stream, pieces: Iterable[_Piece]) -> None:
+    async def _take_delayed(self, target: _Stream, pieces: Iterable[_Piece], at: int) -> None:
         """Send delayed output, unless it may have overtaken an `add-mask` line whose value could not be masked."""
         if target.ends_at_overflow or not (self._added and self._added.has_overflowed):
+            target.arrived_at = at
             await self._take(target, pieces)
+            target.arrived_at = None
 
     async def _take(self, target: _Stream, pieces: Iterable[_Piece]) -> None:
         """Send the output among `pieces`, and report the annotations."""
@@ -274,7 +270,7 @@ class StepOutput:
         target.tail = (target.tail + data[-self.tail_bytes :])[-self.tail_bytes :]
         for at in range(0, len(data), limits.FRAME_BYTES_MAX):
             part = data[at : at + limits.FRAME_BYTES_MAX]
-            await self._outbox.put(target.key, target.length, part)
+            await self._outbox.put(target.key, target.length, part, at=target.arrived_at)
             target.length += len(part)
             target.digest.update(part)
 
@@ -320,5 +316,6 @@ class _Stream:
         self.scanned = 0  # output of the current command that has left the scanner, and may still be delayed
         self.position = (0, 0)  # the number of the current command, and how much of its output has been masked
         self.added_count = 0  # how many added values the masker has
+        self.arrived_at: int | None = None  # when the delayed output that is being sent arrived
         self.ends_at_overflow = False  # its last line is the `add-mask` line that exceeded a limit
         self.lock = asyncio.Lock()

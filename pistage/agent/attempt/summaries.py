@@ -9,6 +9,7 @@ import asyncio
 import codecs
 import logging
 from typing import Final
+from urllib.parse import unquote
 
 from pistage.agent.attempt.warnings import AttemptWarnings
 from pistage.agent.journal.entries import JournalEntry
@@ -24,6 +25,7 @@ log = logging.getLogger(__name__)
 _NOTE: Final = "summary:"  # journal key prefix, plus a step id: the masked text, and whether it is truncated
 _READ_BYTES: Final = 2 * limits.SUMMARY_BYTES_MAX + 3  # masking and decoding may shorten the text
 _WITHIN_S: Final = 20.0
+_INLINE: Final = frozenset({"strong", "em", "s", "code", "br"})
 
 
 async def collect_summary(
@@ -69,7 +71,13 @@ def _shows_secret(markdown: str, masks: Masks) -> bool:
 
 
 def _text_of(node: MarkdownNode) -> str:
-    return node if isinstance(node, str) else "".join(map(_text_of, node["children"]))
+    """Return a node's text and the URLs of its links. A NUL follows each block, so that no match spans two."""
+    if isinstance(node, str):
+        return node
+    text = "".join(map(_text_of, node["children"]))
+    if "href" in node:
+        return f"{text}\0{unquote(node['href'])}\0"
+    return text if node["tag"] in _INLINE else f"{text}\0"
 
 
 def _so_far(entry: JournalEntry) -> WrittenSummary:

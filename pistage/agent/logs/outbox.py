@@ -111,17 +111,18 @@ class Outbox:
                 self._wake(key)
         self._admit_waiting()
 
-    async def put(self, key: StreamKey, offset: int, data: bytes) -> None:
+    async def put(self, key: StreamKey, offset: int, data: bytes, *, at: int | None = None) -> None:
         """Buffer a step's output for sending to the master, waiting first if the buffer is full.
 
-        `key` identifies the log stream, and `offset` is the position of `data` in that stream.
+        `key` identifies the log stream, and `offset` is the position of `data` in that stream. `at` is its timestamp
+        in Unix milliseconds, by default the current time.
         """
         stream = self._checked(key)
         reserved = 0
         if not stream.takes_all and (self._waiting_puts or not self._has_room(len(data))):
             reserved = await self._enter(stream, len(data))
         held = stream.held + reserved
-        if stream.add(offset, data, at=now_ms(), now=time.monotonic()) or stream.is_full or reserved:
+        if stream.add(offset, data, at=at or now_ms(), now=time.monotonic()) or stream.is_full or reserved:
             self._changed(stream, held)
         else:  # the common case: data is added to a frame that is not due yet
             self._held += stream.held - held

@@ -1,89 +1,115 @@
 """Delays a command's output, so that a value in one stream does not overtake its `::add-mask::` line in the other.
 
 No runtime preserves the order between stdout and stderr. A chunk therefore waits until whatever was printed before it
-has had time to arrive. That time is counted in ticks during which the agent was keeping up with the output. It stands
-still under back-pressure, during a flood and while the event loop is blocked, because unread output piles up then.
+has had time to arrive. That time is counted in ticks during which the agent was keeping up with the output. Unread
+output piles up under back-pressure and during a flood, so only the bytes that arrive count then.
 """
 
 from __future__ import annotations
 
 import asyncio
-import itertools
 import math
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from pistage.background import run_concurrently
 from pistage.core import limits
 from pistage.value import Frozen
 
 _TICK_S: Final = 0.05
 _FLOOD_BYTES: Final = 32 * limits.KIB  # if this much arrives in one tick, more may be waiting
-_HELD_BYTES_MAX: Final = limits.MIB  # for each stream; beyond it, the stream's oldest chunks are sent immediately
-_CHUNK_OVERHEAD_BYTES: Final = 512
+_TICK_BYTES: Final = 2 * limits.MIB  # counts as one tick; it is about as much as a runtime buffers for a stream
+# If a stream exceeds one of these limits, its oldest chunks are sent early, and its writer waits for that.
+_HELD_BYTES_MAX: Final = limits.MIB
+_HELD_CHUNKS_MAX: Final = 20_000
 
 
 class OutputDelay:
     """Withholds chunks for at least `delay_s`, and then sends them in their order of arrival.
 
-    The owner must run `release_when_due` during a command, and call `flush` at the command's end.
+    Only a stream that exceeds its limit overtakes the other. `add` and `flush` need a running `send_when_due`, which
+    sends all chunks, so a cancelled writer loses nothing. After a failed send, both raise its error.
     """
 
     def __init__(self, delay_s: float) -> None:
         self._delay_ticks = math.ceil(delay_s / _TICK_S) + 1  # the current tick has already begun
-        self._tick = 0
+        self._tick = 0.0
         self._received = 0  # bytes in the current tick
-        self._numbers = itertools.count()
+        self._added = self._flushed = 0  # the number of chunks so far, and of those that must not wait
         self._held: defaultdict[int, deque[_Chunk]] = defaultdict(deque)  # by stream
-        self._held_bytes: Counter[int] = Counter()
-        self._has_chunks, self._sending = asyncio.Event(), asyncio.Lock()
+        self._held_bytes: defaultdict[int, int] = defaultdict(int)
+        self._changed = asyncio.Event()
+        self._error: Exception | None = None
 
     async def add(self, stream: int, size: int, send: Callable[[], Awaitable[None]]) -> None:
-        """Queue a chunk of `size` bytes, and wait while too much of `stream` is withheld.
-
-        If a call of `send` is cancelled, it is called again and must continue where it stopped.
-        """
-        chunk = _Chunk(next(self._numbers), self._tick + self._delay_ticks, stream, size + _CHUNK_OVERHEAD_BYTES, send)
-        self._held[stream].append(chunk)
-        self._held_bytes[stream] += chunk.cost
+        """Queue a chunk of `size` bytes, and wait while too much of `stream` is withheld."""
+        self._held[stream].append(_Chunk(self._added, self._tick + self._delay_ticks, stream, size, send))
+        self._held_bytes[stream] += size
+        self._added += 1
         self._received += size
-        self._has_chunks.set()
-        if self._held_bytes[stream] > _HELD_BYTES_MAX:
-            async with self._sending:
-                while self._held_bytes[stream] > _HELD_BYTES_MAX:
-                    await self._send(self._held[stream][0])
-
-    async def release_when_due(self) -> None:
-        """Send each chunk once its delay is over, until cancelled."""
-        while await self._has_chunks.wait():
-            await asyncio.sleep(_TICK_S)
-            if self._received < _FLOOD_BYTES and not self._sending.locked():
-                self._tick += 1
-            self._received = 0
-            await self._release(self._tick)
+        self._notify()
+        await self._until(lambda: not self._is_full(stream))
 
     async def flush(self) -> None:
-        """Send all chunks without further delay."""
-        await self._release(math.inf)
+        """Wait until the chunks so far have been sent, without further delay."""
+        self._flushed = end = self._added
+        self._notify()
+        await self._until(lambda: all(chunk.number >= end for chunk in self._heads()))
 
-    async def _release(self, tick: float) -> None:
-        async with self._sending:
-            while heads := [chunks[0] for chunks in self._held.values() if chunks]:
-                oldest = min(heads, key=lambda chunk: chunk.number)
-                if oldest.due_tick > tick:
-                    return
-                await self._send(oldest)
-            self._has_chunks.clear()
+    async def send_when_due(self) -> None:
+        """Send each chunk once its delay is over, until cancelled or until a send fails."""
+        try:
+            await run_concurrently(self._count_ticks(), self._send_chunks())
+        except Exception as error:  # the writer raises it, and handles it like that of a direct send
+            self._error = error
+            self._notify()
 
-    async def _send(self, chunk: _Chunk) -> None:
-        await chunk.send()
-        self._held[chunk.stream].popleft()
-        self._held_bytes[chunk.stream] -= chunk.cost
+    async def _count_ticks(self) -> None:
+        while True:
+            await self._until(self._heads)
+            await asyncio.sleep(_TICK_S)  # a blocked event loop makes the tick longer
+            is_behind = self._received >= _FLOOD_BYTES or any(map(self._is_full, self._held))
+            self._tick += self._received / _TICK_BYTES if is_behind else 1
+            self._received = 0
+            self._notify()
+
+    async def _send_chunks(self) -> None:
+        while True:
+            while (chunk := self._next_due()) is None:
+                await self._changed.wait()
+            await chunk.send()
+            self._held[chunk.stream].popleft()
+            self._held_bytes[chunk.stream] -= chunk.size
+            self._notify()
+
+    def _next_due(self) -> _Chunk | None:
+        heads = self._heads()
+        if heads and (heads[0].due_tick <= self._tick or heads[0].number < self._flushed):
+            return heads[0]
+        return next((chunk for chunk in heads if self._is_full(chunk.stream)), None)
+
+    def _heads(self) -> list[_Chunk]:
+        """Return the first chunk of each stream, oldest first."""
+        return sorted((chunks[0] for chunks in self._held.values() if chunks), key=lambda chunk: chunk.number)
+
+    def _is_full(self, stream: int) -> bool:
+        return self._held_bytes[stream] > _HELD_BYTES_MAX or len(self._held[stream]) > _HELD_CHUNKS_MAX
+
+    def _notify(self) -> None:
+        self._changed.set()  # wakes the current waiters
+        self._changed.clear()
+
+    async def _until(self, condition: Callable[[], object]) -> None:
+        while self._error is None and not condition():
+            await self._changed.wait()
+        if self._error is not None:
+            raise self._error
 
 
 class _Chunk(Frozen, kw_only=False):
     number: int
-    due_tick: int
+    due_tick: float
     stream: int
-    cost: int  # bytes of memory
+    size: int
     send: Callable[[], Awaitable[None]]

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from pistage.cli.arguments.suggested_commands import for_this_shell
 from pistage.cli.screen import terminal
-from pistage.cli.screen.log_lines import is_marker
 from pistage.cli.screen.problems import problem_lines
 from pistage.core.values.text import truncate_end
 
@@ -20,6 +19,8 @@ _ERROR_LINES: Final = 5
 _LINE_CHARS_MAX: Final = 300
 _GAP: Final = "…"
 _ERROR: Final = re.compile(r"(?i)(?:error|exception|\bfatal|\bpanic|\bfailed)\b(?!\.\w)|\bERR!")
+#: Group markers, and workflow commands, of which the annotations are listed as problems.
+_MARKER: Final = re.compile(r"::(?:group|endgroup|error|warning|notice|add-mask)\b.*::|section_(?:start|end):\d+:")
 _ON_DEFAULT_BRANCH: Final = {
     "flaky": "is flaky on {branch} ({run})",
     "failing": "also failed in {run} on {branch}",
@@ -34,7 +35,7 @@ def relevant_lines(log: Iterable[str]) -> list[str]:
     Blank lines and markers are dropped, and a redrawn line keeps its final text. "…" stands for other omitted lines.
     """
     final = (terminal.clean(line).rstrip().rpartition("\n")[2] for line in log)
-    lines = [truncate_end(line, _LINE_CHARS_MAX) for line in final if line and not is_marker(line)]
+    lines = [truncate_end(line, _LINE_CHARS_MAX) for line in final if line and not _MARKER.match(line.lstrip())]
     start = max(0, len(lines) - _LAST_LINES)
     errors = [at for at in range(start) if _ERROR.search(lines[at])][:_ERROR_LINES]
     chosen, previous = [], -1

@@ -28,11 +28,6 @@ def gap_marker(gap: Gap) -> str:
     return f"[{terminal.one_line(gap.text)}]"
 
 
-def is_marker(line: str) -> bool:
-    """Return whether a sanitized line is an annotation, or starts or ends a group."""
-    return bool(re.match(_COMMAND, line) or re.fullmatch(_SECTION, line))
-
-
 def readable(lines: Iterable[str]) -> Iterator[str]:
     """Rewrite the group titles and annotations in sanitized lines for a person, and drop the other group markers."""
     for line in lines:

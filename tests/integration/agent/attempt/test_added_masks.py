@@ -17,6 +17,7 @@ from pistage.agent.logs.output_delay import OutputDelay
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
 from pistage.agent.runtimes.process.secret_files import SecretFiles
 from pistage.background import running
+from pistage.wire import now_ms
 from tests.support.agent.fake_log_store import FakeStore, kept_by
 from tests.support.agent.fake_master import an_assign, script, task
 from tests.support.agent.masking import added_masks, cut
@@ -50,10 +51,11 @@ async def logged(
         output = StepOutput(outbox, "attempt", "1", is_new=True, masks=added.base, added=added)
         output.delay = OutputDelay(delay_s) if delay_s else None
         output.begin_part()
-        for write in writes:
-            await output.write(*write)
-        if is_whole:
-            await output.end_part()
+        async with running(output.release_delayed()):
+            for write in writes:
+                await output.write(*write)
+            if is_whole:
+                await output.end_part()
         async with kept_by(outbox, store):
             await output.kept()
     finally:
@@ -123,13 +125,13 @@ async def test_the_next_write_raises_if_delayed_output_was_refused(tmp_path: Pat
             await output.write(STDOUT, 2, b"2\n")
 
 
-async def test_delayed_output_keeps_its_order_and_is_sent_while_the_command_runs(tmp_path: Path) -> None:
+async def test_delayed_output_keeps_its_order_and_time_and_is_sent_while_the_command_runs(tmp_path: Path) -> None:
     await begin(tmp_path)
-    sent: asyncio.Queue[bytes] = asyncio.Queue()
+    sent: asyncio.Queue[tuple[bytes, int | None]] = asyncio.Queue()
 
     class RecordingOutbox(Outbox):
-        async def put(self, key: StreamKey, offset: int, data: bytes) -> None:
-            sent.put_nowait(data)
+        async def put(self, key: StreamKey, offset: int, data: bytes, *, at: int | None = None) -> None:
+            sent.put_nowait((data, at))
 
     with closing(Journal(tmp_path)) as journal:
         added = added_masks(journal.load()[0], None)
@@ -140,7 +142,10 @@ async def test_delayed_output_keeps_its_order_and_is_sent_while_the_command_runs
         async with running(output.release_delayed()):
             for write in writes:
                 await output.write(*write)
-            assert [await sent.get() for _ in writes] == [chunk for _, _, chunk in writes]
+            written_at = now_ms()
+            chunks, times = zip(*[await sent.get() for _ in writes], strict=True)
+        assert list(chunks) == [chunk for _, _, chunk in writes]
+        assert max(times) <= written_at
 
 
 @pytest.mark.parametrize("seed", range(seeds(6, 100)))

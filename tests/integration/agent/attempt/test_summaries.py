@@ -58,12 +58,18 @@ async def test_a_summary_is_decoded_and_masked(tmp_path: Path, data: bytes, mark
         "".join(f"&#{ord(char)};" for char in SECRET),
         f"{SECRET[:9]}**{SECRET[9:]}**",
         f"<code>{SECRET[:9]}</code><br>{SECRET[9:]}",
+        f"[report](https://example.org/?token=&#116;{SECRET[1:]})",
     ],
 )
 async def test_a_summary_that_renders_as_a_secret_is_discarded(tmp_path: Path, text: str) -> None:
     end = await end_of(tmp_path, text.encode(), b"harmless")
     assert end.summary == WrittenSummary(markdown="harmless\n")
     assert end.notes == ("a task: the summary of step 1 was discarded, because it shows a secret when it is rendered",)
+
+
+async def test_neighboring_cells_are_not_joined_into_a_secret(tmp_path: Path) -> None:
+    table = f"|a|b|\n|-|-|\n|{SECRET[6:]}|{SECRET[:5]}|\n|{SECRET[5:]}|x|\n"
+    assert await summary_of(tmp_path, table.encode()) == WrittenSummary(markdown=table)
 
 
 async def test_a_summary_that_cannot_be_read_in_time_leaves_a_warning(

@@ -36,7 +36,7 @@ class Output:
 async def output(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Output]:
     monkeypatch.setattr(output_delay, "_TICK_S", TICK_S)
     made = Output()
-    async with running(made.delay.release_when_due()):
+    async with running(made.delay.send_when_due()):
         yield made
 
 
@@ -67,15 +67,30 @@ async def test_time_under_back_pressure_does_not_count(output: Output) -> None:
     assert output.sent == ["flood", "value"]
 
 
-async def test_a_chunk_waits_until_a_flood_in_the_other_stream_is_over(output: Output) -> None:
+async def test_a_chunk_waits_for_more_of_a_flood_than_a_runtime_buffers(output: Output) -> None:
     await output.add(STDERR, "value")
     for _ in range(200):
         await output.add(STDOUT, "flood", 64 * KIB)
         await turns(1)
-    assert set(output.sent) == {"flood"}
-    assert 200 - len(output.sent) <= MIB // (64 * KIB)
-    await turns()
-    assert (output.sent.count("flood"), output.sent.count("value")) == (200, 1)
+    assert 200 - output.sent.count("flood") <= MIB // (64 * KIB)
+    assert 4 * MIB < output.sent.index("value") * 64 * KIB < 8 * MIB
+
+
+async def test_many_small_chunks_wait_too(output: Output) -> None:
+    for _ in range(10_000):
+        await output.add(STDERR, "trace", 3)
+    await turns(3)
+    assert output.sent == []
+
+
+async def test_a_cancelled_writer_loses_nothing(output: Output) -> None:
+    output.is_accepting.clear()
+    async with running(output.add(STDOUT, "a", 2 * MIB)):
+        await turns()
+    output.is_accepting.set()
+    await output.add(STDOUT, "b")
+    await output.delay.flush()
+    assert output.sent == ["a", "b"]
 
 
 async def test_steady_output_does_not_starve_the_other_stream(output: Output) -> None:

@@ -47,7 +47,7 @@ async def collect_summary(
     written = WrittenSummary(markdown=_decoded(data), is_truncated=len(data) == _READ_BYTES)
     masked = await asyncio.to_thread(masked_markdown, written, masks)
     kept = masked.within(limits.SUMMARY_BYTES_MAX - len(_so_far(entry).markdown.encode()))
-    if masks and await asyncio.to_thread(_shows_secret, kept.markdown, masks):
+    if await asyncio.to_thread(_shows_secret, kept.markdown, masks):
         warnings.add(f"the summary of step {step.id} was discarded, because it shows a secret when it is rendered")
     else:
         entry.write(_NOTE + step.id, [kept.markdown, kept.is_truncated])
@@ -66,7 +66,7 @@ def masked_markdown(summary: WrittenSummary, masks: Masks) -> WrittenSummary:
 
 def _shows_secret(markdown: str, masks: Masks) -> bool:
     """Return whether rendering reveals a secret, by decoding entities or dropping markup such as `> ` within it."""
-    rendered = "".join(map(_text_of, parse_markdown(markdown)))
+    rendered = "".join(map(_text_of, parse_markdown(markdown))) if masks else ""
     return masks.across_lines(rendered) != rendered
 
 

@@ -20,6 +20,10 @@ from pistage.value import Frozen
 _TICK_S: Final = 0.05
 _FLOOD_BYTES: Final = 32 * limits.KIB  # if this much arrives in one tick, more may be waiting
 _TICK_BYTES: Final = 2 * limits.MIB  # counts as one tick; it is about as much as a runtime buffers for a stream
+# Docker pauses a stream whenever its log driver is 1 MB behind. After that much output, a stream's silence proves less,
+# so the other stream waits at least this many ticks.
+_BACKLOG_BYTES: Final = 1_000_000
+_BACKLOG_TICKS: Final = 40
 # If a stream exceeds one of these limits, its oldest chunks are sent early, and its writer waits for that.
 _HELD_BYTES_MAX: Final = limits.MIB
 _HELD_CHUNKS_MAX: Final = 20_000
@@ -39,12 +43,16 @@ class OutputDelay:
         self._added = self._flushed = 0  # the number of chunks so far, and of those that must not wait
         self._held: defaultdict[int, deque[_Chunk]] = defaultdict(deque)  # by stream
         self._held_bytes: defaultdict[int, int] = defaultdict(int)
+        self._total_bytes: defaultdict[int, int] = defaultdict(int)
         self._changed = asyncio.Event()
         self._error: Exception | None = None
 
     async def add(self, stream: int, size: int, send: Callable[[], Awaitable[None]]) -> None:
         """Queue a chunk of `size` bytes, and wait while too much of `stream` is withheld."""
-        self._held[stream].append(_Chunk(self._added, self._tick + self._delay_ticks, stream, size, send))
+        may_lag = any(total >= _BACKLOG_BYTES for other, total in self._total_bytes.items() if other != stream)
+        ticks = max(self._delay_ticks, _BACKLOG_TICKS if may_lag else 0)
+        self._held[stream].append(_Chunk(self._added, self._tick + ticks, stream, size, send))
+        self._total_bytes[stream] += size
         self._held_bytes[stream] += size
         self._added += 1
         self._received += size

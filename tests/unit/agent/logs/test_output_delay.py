@@ -57,8 +57,8 @@ async def test_chunks_of_both_streams_wait_and_keep_their_order(output: Output) 
 async def test_time_under_back_pressure_does_not_count(output: Output) -> None:
     output.is_accepting.clear()
     async with asyncio.TaskGroup() as group:
-        group.create_task(output.add(STDOUT, "flood", 2 * MIB))
         await output.add(STDERR, "value")
+        group.create_task(output.add(STDOUT, "flood", 2 * MIB))
         await turns()
         output.is_accepting.set()
     await turns(2)
@@ -74,6 +74,15 @@ async def test_a_chunk_waits_for_more_of_a_flood_than_a_runtime_buffers(output: 
         await turns(1)
     assert 200 - output.sent.count("flood") <= MIB // (64 * KIB)
     assert 4 * MIB < output.sent.index("value") * 64 * KIB < 8 * MIB
+
+
+async def test_a_chunk_waits_longer_after_much_output_in_the_other_stream(output: Output) -> None:
+    await output.add(STDERR, "flood", 2 * MIB)
+    await output.add(STDOUT, "value")
+    await turns(40)
+    assert output.sent == ["flood"]
+    await turns(400)
+    assert output.sent == ["flood", "value"]
 
 
 async def test_many_small_chunks_wait_too(output: Output) -> None:

@@ -388,11 +388,14 @@ async def test_step_can_write_beside_a_restored_cache_path(master: FakeMaster) -
         assert (end.result.state, master.stdout(end.attempt_id), end.notes) == (State.SUCCEEDED, expected, ())
 
 
+on_runtimes_with_binds = pytest.mark.parametrize(
+    "agent", ["sandbox", pytest.param("docker", marks=pytest.mark.engine), *ON_OCI_BY_NIGHT], indirect=True
+)
+
+
 @pytest.fixture
-def bound(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+def bound(tmp_path: Path) -> Path:
     """Return a directory that tasks may mount."""
-    if request.node.callspec.params["agent"] in {"host", "kubernetes"}:
-        pytest.skip("this runtime has no binds")
     return tmp_path / "bound"
 
 
@@ -401,6 +404,7 @@ def mounting(text: str, paths: tuple[str, ...], *mounts: Mount) -> Task:
     return task(step, contexts=(Context(id=step.context, image="busybox", mounts=mounts),))
 
 
+@on_runtimes_with_binds
 async def test_binds_below_a_cache_path_are_neither_saved_nor_overwritten(master: FakeMaster, bound: Path) -> None:
     (bound / "shared").mkdir()
     mounts = (
@@ -420,6 +424,7 @@ async def test_binds_below_a_cache_path_are_neither_saved_nor_overwritten(master
     assert set(master.files.contents(stored.bundle)) == {"tmp/c/volume/v", "tmp/c/z"}
 
 
+@on_runtimes_with_binds
 async def test_bind_is_cached_if_a_cache_path_names_it(master: FakeMaster, bound: Path) -> None:
     mount = Mount(kind="bind", source=str(bound), target="/tmp/c/shared")
     for text in ("echo 1 >/tmp/c/shared/file", "true"):
@@ -428,6 +433,7 @@ async def test_bind_is_cached_if_a_cache_path_names_it(master: FakeMaster, bound
         assert ((bound / "file").read_text(), end.notes) == ("1\n", ())
 
 
+@on_runtimes_with_binds
 async def test_bind_below_a_linked_cache_path_is_not_saved(master: FakeMaster, bound: Path) -> None:
     (bound / "token").write_text("secret")
     mount = Mount(kind="bind", source=str(bound), target="/tmp/real/shared")
@@ -435,6 +441,7 @@ async def test_bind_below_a_linked_cache_path_is_not_saved(master: FakeMaster, b
     assert [set(master.files.contents(stored.bundle)) for stored in caches(master)] == [{"tmp/c/z"}]
 
 
+@on_runtimes_with_binds
 async def test_cached_file_does_not_replace_a_mount(master: FakeMaster, bound: Path) -> None:
     (bound / "file").write_text("kept")
     await master.run(mounting("echo 1 >/tmp/c", ("/tmp/c",)))
@@ -459,6 +466,7 @@ async def test_bind_whose_target_is_behind_a_link_is_not_saved(master: FakeMaste
     ("paths", "expected"),
     [(("out",), {"z"}), (("link",), {"z"}), ((".",), {"out/z"}), (("out", "out/keys"), {"z", "keys/token"})],
 )
+@on_runtimes_with_binds
 async def test_artifact_omits_a_bind_unless_a_path_names_it(
     master: FakeMaster, bound: Path, request: pytest.FixtureRequest, paths: tuple[str, ...], expected: set[str]
 ) -> None:

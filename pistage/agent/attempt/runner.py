@@ -143,7 +143,6 @@ class Runner:
             caches=StepCaches(self._entry, self._executor, transfers, self._remarks, report=self._report),
             secrets=self._secrets,
             added=self._added,
-            warnings=self._remarks,
             defaults=self._defaults,
             files=self._checkout,
             engine=self._engine,

@@ -26,7 +26,6 @@ from pistage.agent.attempt.shells import AttemptShells
 from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.attempt.step_logs import StepOutput
 from pistage.agent.attempt.summaries import collect_summary
-from pistage.agent.attempt.warnings import AttemptWarnings
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.masking import Masks
 from pistage.agent.logs.outbox import Outbox, OutputRefusedError, StreamKey
@@ -72,7 +71,6 @@ class StepRunner:
         caches: StepCaches,
         secrets: AttemptSecrets,
         added: AddedMasks,
-        warnings: AttemptWarnings,
         defaults: AttemptDefaults,
         files: checkout.AttemptCheckout,
         engine: AttemptEngine,
@@ -87,7 +85,6 @@ class StepRunner:
         self._outputs_left = outputs
         self._variables = ExportedVariables(entry, executor, secrets.title_of, added)
         self._added = added
-        self._warnings = warnings
         self._annotations: dict[str, StepAnnotations] = {}  # by step id, while the step runs
         self._caches = caches
         self._checkout = files
@@ -282,7 +279,7 @@ class StepRunner:
             return result
         may_have_summary = step.id in self._started and step.id not in self._without_summary and step.build is None
         if may_have_summary and not self._added.has_overflowed:
-            await collect_summary(self._entry, self._executor, step, self.masks, self._warnings)
+            await collect_summary(self._entry, self._executor, step, self.masks)
         try:
             await self._outputs_left.collect(step)
             await self._variables.collect(step, self._added.base)

@@ -28,12 +28,11 @@ _WITHIN_S: Final = 20.0
 _INLINE: Final = frozenset({"strong", "em", "s", "code", "br"})
 
 
-async def collect_summary(
-    entry: JournalEntry, executor: Executor, step: Step, masks: Masks, warnings: AttemptWarnings
-) -> None:
+async def collect_summary(entry: JournalEntry, executor: Executor, step: Step, masks: Masks) -> None:
     """Store the summary of a finished step in the journal. Call this before its container is removed."""
     if entry.read(_NOTE + step.id) is not None or _so_far(entry).is_truncated:
         return
+    warnings = AttemptWarnings(entry)
     try:
         async with asyncio.timeout(_WITHIN_S):
             data = await executor.summary(step, _READ_BYTES)

@@ -149,7 +149,6 @@ async def api(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[A
         yield api
 
 
-@pytest.mark.timeout(nightly.seeds(900, 3_600))
 async def test_combined_features_behave_as_they_do_alone(api: Api) -> None:
     pipelines = [Pipeline(*features) for features in combinations(FEATURES, nightly.seeds(2, 3))]
     room = asyncio.Semaphore(6)

@@ -305,7 +305,7 @@ class Runner:
                     outputs=outputs,
                     reports=reports,
                     share=self._reports.of_share,
-                    summary=attempt_summary(self._entry),
+                    summary=await attempt_summary(self._entry, self._masks),
                     notes=self._remarks.of_run(),
                     observed=await self._inputs.end() if result.state is State.SUCCEEDED else None,
                     is_returned=result.failure in self._returns and not self._steps.has_begun(self._assign.task.body),

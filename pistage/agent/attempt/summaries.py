@@ -52,9 +52,18 @@ async def collect_summary(entry: JournalEntry, executor: Executor, step: Step, m
         entry.write(_NOTE + step.id, [kept.markdown, kept.is_truncated])
 
 
-def attempt_summary(entry: JournalEntry) -> WrittenSummary | None:
-    """Return the summaries of all steps in the order in which the steps finished, or None if there is no text."""
-    return summary if (summary := _so_far(entry)).markdown.strip() else None
+async def attempt_summary(entry: JournalEntry, masks: Masks) -> WrittenSummary | None:
+    """Return the summaries of all steps in the order in which the steps finished, or None if there is no text.
+
+    They are checked again, because `masks` may have values that were added after a summary was collected.
+    """
+    if not (summary := _so_far(entry)).markdown.strip():
+        return None
+    masked = await asyncio.to_thread(masked_markdown, summary, masks)
+    if await asyncio.to_thread(_shows_secret, masked.markdown, masks):
+        AttemptWarnings(entry).add("its summary was discarded, because it shows a secret when it is rendered")
+        return None
+    return summary
 
 
 def masked_markdown(summary: WrittenSummary, masks: Masks) -> WrittenSummary:

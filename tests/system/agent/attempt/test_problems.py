@@ -138,6 +138,16 @@ async def test_a_summary_is_masked_with_a_value_that_a_later_step_adds(
     assert "is " in repr(end.summary) and "late-value" not in repr(end)
 
 
+async def test_a_summary_is_discarded_if_it_renders_as_a_value_that_a_later_step_adds(
+    master: FakeMaster, start_agent: StartAgent
+) -> None:
+    await start_agent("host")
+    steps = (script("echo 'late&#45;value' >>$PISTAGE_SUMMARY"), script("echo ::add-mask::late-value", id="2"))
+    end = await master.run(task(*steps))
+    assert end.summary is None
+    assert end.notes == ("a task: its summary was discarded, because it shows a secret when it is rendered",)
+
+
 async def test_too_many_values_fail_the_task_and_end_its_output(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("host")
     masking = f"seq -f ::add-mask::value-%g {limits.ADDED_MASKS_MAX + 1}"

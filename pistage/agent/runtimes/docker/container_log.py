@@ -22,6 +22,8 @@ from pistage.value import Frozen, Mutable, field
 
 #: The most output that an engine can lose when it stops: the capacity of its pipe and buffers.
 _TAIL_BYTES = 64 * limits.KIB
+#: Docker closes a container's log ten seconds after the exit at the earliest, and drops what it has not logged by then.
+_LOG_GRACE_S = 9.0
 _SETTLE_S = 0.5  # a line that is unchanged after this time has been written completely
 
 
@@ -144,9 +146,17 @@ class ContainerLog(Mutable, kw_only=False):
             if is_from_log and (newline := walk.mender.finish()):
                 await sink.write(walk.stream, walk.offset, newline)
 
+    async def may_be_truncated(self, finished_s: float) -> bool:
+        """Return whether the log driver lagged so far behind the exit at `finished_s` that it may have been stopped."""
+        if self.has_absences:  # the outage explains late messages, and has its own gap
+            return False
+        return any(time_of(message) / 1e9 - finished_s > _LOG_GRACE_S for _, message in await self._tail())
+
     async def _has_more(self) -> bool:
-        last = [message async for message in self.engine.logs(self.container, is_following=False, tail=1)]
-        return last[-1:] != [self._last]
+        return (await self._tail())[-1:] != [self._last]
+
+    async def _tail(self) -> list[tuple[int, bytes]]:
+        return [message async for message in self.engine.logs(self.container, is_following=False, tail=1)]
 
     async def _poll(self, sink: Sink) -> None:
         """Copy the log's complete lines to `sink`. The last line counts as complete if two reads agree on it."""

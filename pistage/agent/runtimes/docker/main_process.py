@@ -19,7 +19,7 @@ from pistage.agent.runtimes.common.cgroups import Cgroup, UsageMeter, resident_b
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError, Exit, LaunchGate, Sink
 from pistage.agent.runtimes.docker.container_log import ContainerLog, ReceivedOutput
 from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream
-from pistage.agent.runtimes.docker.engine.attached import OUTPUT_GRACE_S, AttachedOutput, close
+from pistage.agent.runtimes.docker.engine.attached import BLOCKING_BYTES, OUTPUT_GRACE_S, AttachedOutput, close
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.loglines import strip_timestamp
@@ -64,7 +64,7 @@ class MainProcess:
         self._heard: dict[int, ReceivedOutput] = {}
         self._has_process_ended = False  # whether the process had exited when the stream ended
         self._is_oom = False  # whether the kernel reported an OOM kill
-        self._behind_ns = 0  # time when the agent caught up with the output, or 0 if it was not behind
+        self._safe_ns, self._was_behind = 0, False  # see `AttachedOutput`
         self._before = self._seen = absences
 
     @classmethod
@@ -99,8 +99,7 @@ class MainProcess:
         while True:
             try:
                 if is_exact and (code := await self._end_soon(backoff.delay_s)) is not None:
-                    if self._behind_ns:
-                        await self._note_what_was_forgotten(sink, self._behind_ns)
+                    await self._mark_possible_loss(sink, is_from_log=False)
                     return await self._exit(code)
                 # The log contains all output from the start, and the sink skips what it already has.
                 is_exact = False
@@ -110,6 +109,7 @@ class MainProcess:
                 if (code := await self._end_soon(backoff.delay_s)) is not None:
                     if not sink.is_discarding:
                         await self._log.complete(sink)
+                    await self._mark_possible_loss(sink, is_from_log=True)
                     return await self._exit(code)
                 backoff.increase()
             except EngineGoneError as gone:
@@ -139,7 +139,7 @@ class MainProcess:
         finally:
             await attached.close()
         self._has_process_ended = attached.has_process_ended
-        self._behind_ns = attached.safe_ns if attached.was_behind else 0
+        self._safe_ns, self._was_behind = attached.safe_ns, attached.was_behind
         return is_whole and not attached.has_hung_up
 
     async def _take(self, attached: AttachedOutput, sink: Sink) -> None:
@@ -150,20 +150,25 @@ class MainProcess:
             await sink.write(message.stream, heard.length, message.data)
             heard.add(message.data)
 
-    async def _note_what_was_forgotten(self, sink: Sink, safe_ns: int) -> None:
-        """Mark a gap in the step's log if the container engine may have discarded the last output.
+    async def _mark_possible_loss(self, sink: Sink, *, is_from_log: bool) -> None:
+        """Mark a gap at the end of the step's log if the engine may have discarded the last output.
 
-        The engine discards output that is still unread shortly after the container's exit. `safe_ns` is the time at
-        which the agent's slow reading stopped blocking the engine. The gap is marked if that time is too long after the
-        exit.
+        The engine closes the container's pipes shortly after the exit, and its log a little later. Until then, a slow
+        agent or a slow log driver can block the pipes, and a slow log driver also leaves the log incomplete.
         """
+        could_block = max(map(sink.length_of, (STDOUT, STDERR))) >= BLOCKING_BYTES
+        if sink.is_discarding or not (could_block or is_from_log):
+            return
         known = await self._engine.inspect(self.container) or {}
         try:
             finished_s = datetime.fromisoformat(known["State"]["FinishedAt"]).timestamp()
         except (KeyError, ValueError):
             finished_s = 0.0
-        late_s = (safe_ns + await self._engine.clock_ahead_ns()) / 1e9 - finished_s
-        if late_s > OUTPUT_GRACE_S:
+        was_read_late = (self._safe_ns + await self._engine.clock_ahead_ns()) / 1e9 - finished_s > OUTPUT_GRACE_S
+        may_be_cut = was_read_late and could_block and self._was_behind
+        if not may_be_cut and (was_read_late or is_from_log) and finished_s > 0:
+            may_be_cut = await self._log.may_be_truncated(finished_s)
+        if may_be_cut:
             for number in (STDOUT, STDERR):
                 await sink.note_gap(number, sink.length_of(number))
 

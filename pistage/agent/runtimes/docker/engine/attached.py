@@ -6,8 +6,8 @@ is lost, and is missing from the engine's log too. Only the output in the engine
 which is up to a megabyte.
 
 After the exit, this module therefore quickly reads and buffers the output that the engine's buffer cannot hold. If that
-takes too long, or if the exit cannot be detected, it disconnects in time to unblock the engine. Nothing is lost in that
-case, and the rest is read from the engine's log, which is slower.
+takes too long, or if the exit cannot be detected, it disconnects to unblock the engine. The rest is then read from the
+engine's log, which is slower.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ _LOOK_EVERY_S: Final = 0.25
 _BEHIND_S: Final = 1.0
 #: The engine buffers up to this many bytes for a client before it stops reading the container's output. A client that
 #: lags by less loses nothing.
-_ENGINE_HOLDS_BYTES: Final = 1_000_000
-#: How much output to read at once after the container exits. It exceeds `_ENGINE_HOLDS_BYTES` because the engine may
+BLOCKING_BYTES: Final = 1_000_000
+#: How much output to read at once after the container exits. It exceeds `BLOCKING_BYTES` because the engine may
 #: buffer twice that amount, and the data already in the agent and the socket must be read first.
 _ENOUGH_BYTES: Final = 1536 * limits.KIB
 
@@ -162,9 +162,11 @@ class AttachedOutput:
     def _be_safe(self) -> None:
         if not self.safe_ns:
             self.safe_ns = time.time_ns()
-            self.was_behind = self._is_behind() and self._taken_bytes - self._calm_bytes >= _ENGINE_HOLDS_BYTES
+            self.was_behind = self._is_behind() and self._taken_bytes - self._calm_bytes >= BLOCKING_BYTES
 
     def _hang_up(self) -> None:
+        self.safe_ns = self.safe_ns or time.time_ns()
+        self.was_behind = True
         self.has_hung_up = True
         hang_up(self._stream)
 

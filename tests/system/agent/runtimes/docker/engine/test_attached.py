@@ -6,7 +6,8 @@ the rest quickly.
 
 import asyncio
 import os
-from collections.abc import AsyncIterator
+import time
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
@@ -23,8 +24,10 @@ from pistage.agent.runtimes.docker.main_process import MainProcess
 from tests.support import nightly
 from tests.support.agent.fake_notes import Notes
 
-LINES = 300_000
-PRINTED = b"".join(b"%d\n" % number for number in range(1, LINES + 1))
+# Docker's log driver is slow per line. With short lines, it loses output on a busy machine, whatever the agent does.
+LINES = 20_000
+PRINT = f"""awk 'BEGIN {{ for (n = 0; n < {LINES}; n++) printf "%099d\\n", n }}'"""
+PRINTED = b"".join(b"%099d\n" % number for number in range(LINES))
 
 
 class SlowSink:
@@ -92,6 +95,24 @@ async def printed_through(engine: Engine, sink: SlowSink, command: str) -> MainP
         await engine.remove(container)
 
 
+def assert_loss_is_marked(sink: SlowSink) -> None:
+    received = bytes(sink.streams[STDOUT])
+    is_prefix = PRINTED.startswith(received)  # pytest takes minutes to explain a difference between megabytes
+    assert is_prefix
+    assert len(received) == len(PRINTED) or (STDOUT, len(received)) in sink.gaps
+
+
+async def assert_can_be_read_completely(engine: Engine, make_sink: Callable[[], SlowSink]) -> None:
+    """Check that no loss goes unmarked, and that a try is complete. A stall of the machine can spoil any single try."""
+    for _ in range(3):
+        sink = make_sink()
+        await printed_through(engine, sink, PRINT)
+        assert_loss_is_marked(sink)
+        if not sink.gaps:
+            return
+    pytest.fail("every try ended with a gap")
+
+
 async def untold(*_: object) -> bool:
     return False
 
@@ -104,25 +125,53 @@ async def test_output_is_complete_however_slowly_it_is_read(
 ) -> None:
     if not is_told:  # simulates an engine on another machine
         monkeypatch.setattr("pistage.agent.runtimes.docker.main_process.process_end", untold)
-    sink = SlowSink(bytes_s)
-    await printed_through(engine, sink, f"seq 1 {LINES}")
-    assert bytes(sink.streams[STDOUT]) == PRINTED
-    assert not sink.gaps
+    await assert_can_be_read_completely(engine, lambda: SlowSink(bytes_s))
 
 
 @pytest.mark.engine
 async def test_a_reader_that_pauses_loses_nothing(engine: Engine) -> None:
-    class Stalled(SlowSink):
+    class Pausing(SlowSink):
+        has_paused = False
+
         async def write(self, stream: int, offset: int, chunk: bytes) -> None:
-            if offset > 1_000_000 and not self.gaps:
-                self.gaps.append((0, 0))
+            if offset > 500_000 and not self.has_paused:
+                self.has_paused = True
                 await asyncio.sleep(6)
             await super().write(stream, offset, chunk)
 
-    sink = Stalled(50_000_000)
-    await printed_through(engine, sink, f"seq 1 {LINES}")
-    assert bytes(sink.streams[STDOUT]) == PRINTED
-    assert sink.gaps == [(0, 0)]
+    await assert_can_be_read_completely(engine, lambda: Pausing(50_000_000))
+
+
+@pytest.mark.engine
+async def test_a_gap_is_marked_if_the_agent_disconnects_too_late(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The agent freezes until Docker has closed the container's pipes, and then disconnects."""
+
+    async def freeze_after_exit(attached: AttachedOutput) -> None:
+        time.sleep(2.5)  # noqa: ASYNC251
+        attached._hang_up()
+
+    monkeypatch.setattr(AttachedOutput, "_hold", freeze_after_exit)
+    sink = SlowSink(600_000)
+    await printed_through(engine, sink, PRINT)
+    assert_loss_is_marked(sink)
+    assert (STDOUT, sink.length_of(STDOUT)) in sink.gaps
+
+
+@pytest.mark.engine
+@pytest.mark.parametrize(("grace_s", "gaps"), [(600, []), (-600, [(STDOUT, 4), (STDERR, 0)])])
+async def test_a_gap_is_marked_if_the_container_log_was_written_too_late(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch, grace_s: float, gaps: list[tuple[int, int]]
+) -> None:
+    async def broken(*_: object) -> None:
+        raise OSError("the connection broke")
+
+    monkeypatch.setattr(AttachedOutput, "read_out", broken)
+    monkeypatch.setattr("pistage.agent.runtimes.docker.container_log._LOG_GRACE_S", grace_s)
+    sink = SlowSink(100_000_000)
+    await printed_through(engine, sink, "echo end")
+    assert (sink.streams[STDOUT], sink.gaps) == (b"end\n", gaps)
 
 
 @pytest.mark.engine

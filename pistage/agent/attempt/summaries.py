@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 _NOTE: Final = "summary:"  # journal key prefix, plus a step id: the masked text, and whether it is truncated
 _READ_BYTES: Final = 2 * limits.SUMMARY_BYTES_MAX + 3  # masking and decoding may shorten the text
 _WITHIN_S: Final = 20.0
-_INLINE: Final = frozenset({"strong", "em", "s", "code", "br"})
+_INLINE: Final = frozenset({"a", "strong", "em", "s", "code", "br"})
 
 
 async def collect_summary(entry: JournalEntry, executor: Executor, step: Step, masks: Masks) -> None:
@@ -74,18 +74,24 @@ def masked_markdown(summary: WrittenSummary, masks: Masks) -> WrittenSummary:
 
 def _shows_secret(markdown: str, masks: Masks) -> bool:
     """Return whether rendering reveals a secret, by decoding entities or dropping markup such as `> ` within it."""
-    rendered = "".join(map(_text_of, parse_markdown(markdown))) if masks else ""
+    nodes = parse_markdown(markdown) if masks else []
+    rendered = "".join([*map(_text_of, nodes), *map(_urls_in, nodes)])
     return masks.across_lines(rendered) != rendered
 
 
 def _text_of(node: MarkdownNode) -> str:
-    """Return a node's text and the URLs of its links. A NUL follows each block, so that no match spans two."""
+    """Return a node's text. A NUL follows each block, so that no match spans two."""
     if isinstance(node, str):
         return node
     text = "".join(map(_text_of, node["children"]))
-    if "href" in node:
-        return f"{text}\0{unquote(node['href'])}\0"
     return text if node["tag"] in _INLINE else f"{text}\0"
+
+
+def _urls_in(node: MarkdownNode) -> str:
+    """Return the decoded URLs of a node's links, each after a NUL."""
+    if isinstance(node, str):
+        return ""
+    return f"\0{unquote(node['href'])}" if "href" in node else "".join(map(_urls_in, node["children"]))
 
 
 def _so_far(entry: JournalEntry) -> WrittenSummary:

@@ -58,6 +58,8 @@ async def test_a_summary_is_decoded_and_masked(tmp_path: Path, data: bytes, mark
         "".join(f"&#{ord(char)};" for char in SECRET),
         f"{SECRET[:9]}**{SECRET[9:]}**",
         f"<code>{SECRET[:9]}</code><br>{SECRET[9:]}",
+        f"[{SECRET[:9]}](https://example.org/){SECRET[9:]}",
+        f"{SECRET[:9]}[{SECRET[9:]}](https://example.org/)",
         f"[report](https://example.org/?token=&#116;{SECRET[1:]})",
     ],
 )

@@ -56,7 +56,7 @@ async def add_failures(snapshot: Snapshot, head: Row, tasks: Sequence[ExplainedT
         declared = row["leg_of"] or task["name"]
         only = declared if spec.split else task["name"]  # without the cluster's timings, a job would get other files
         # A local run would not repeat a failure that came before the first step, such as that of the checkout.
-        has_run = step or any(one["started_at"] is not None for one in steps.get(attempt["id"], {}).values())
+        has_run = bool(step) or any(one["started_at"] is not None for one in steps.get(attempt["id"], {}).values())
         task["failure"] = TaskFailure(
             attempt=attempt["number"],
             step=step.id if step else None,

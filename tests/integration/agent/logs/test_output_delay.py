@@ -92,6 +92,14 @@ async def test_many_small_chunks_wait_too(output: Output) -> None:
     assert output.sent == []
 
 
+async def test_the_oldest_chunks_are_sent_early_if_too_many_wait(output: Output) -> None:
+    output.delay = OutputDelay(3_600)
+    async with running(output.delay.send_when_due()):
+        for number in range(20_002):
+            await output.add(STDERR, str(number))
+    assert output.sent == ["0", "1"]
+
+
 async def test_a_cancelled_writer_loses_nothing(output: Output) -> None:
     output.is_accepting.clear()
     async with running(output.add(STDOUT, "a", 2 * MIB)):

@@ -24,6 +24,9 @@ from pistage.value import Frozen, Mutable, field
 _TAIL_BYTES = 64 * limits.KIB
 #: Docker closes a container's log ten seconds after the exit at the earliest, and drops what it has not logged by then.
 _LOG_GRACE_S = 9.0
+#: A log driver that blocked the pipes until Docker closed them, two seconds after the exit, needs as long again for the
+#: rest of its buffer.
+_BLOCKED_GRACE_S = 3.8
 _SETTLE_S = 0.5  # a line that is unchanged after this time has been written completely
 
 
@@ -146,11 +149,16 @@ class ContainerLog(Mutable, kw_only=False):
             if is_from_log and (newline := walk.mender.finish()):
                 await sink.write(walk.stream, walk.offset, newline)
 
-    async def may_be_truncated(self, finished_s: float) -> bool:
-        """Return whether the log driver lagged so far behind the exit at `finished_s` that it may have been stopped."""
-        if self.has_absences:  # the outage explains late messages, and has its own gap
+    async def may_be_truncated(self, finished_s: float, *, could_block: bool) -> bool:
+        """Return whether the log driver lagged so far behind the exit at `finished_s` that output may be lost.
+
+        `could_block` means that there was enough output to fill the log driver's buffer.
+        """
+        # An outage explains late messages, and has its own gap. Podman logs without a buffer, and without a time limit.
+        if self.has_absences or self.tears_lines:
             return False
-        return any(time_of(message) / 1e9 - finished_s > _LOG_GRACE_S for _, message in await self._tail())
+        grace_s = _BLOCKED_GRACE_S if could_block else _LOG_GRACE_S
+        return any(time_of(message) / 1e9 - finished_s > grace_s for _, message in await self._tail())
 
     async def _has_more(self) -> bool:
         return (await self._tail())[-1:] != [self._last]

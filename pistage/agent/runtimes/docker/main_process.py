@@ -167,7 +167,7 @@ class MainProcess:
         was_read_late = (self._safe_ns + await self._engine.clock_ahead_ns()) / 1e9 - finished_s > OUTPUT_GRACE_S
         may_be_cut = was_read_late and could_block and self._was_behind
         if not may_be_cut and (was_read_late or is_from_log) and finished_s > 0:
-            may_be_cut = await self._log.may_be_truncated(finished_s)
+            may_be_cut = await self._log.may_be_truncated(finished_s, could_block=could_block)
         if may_be_cut:
             for number in (STDOUT, STDERR):
                 await sink.note_gap(number, sink.length_of(number))

@@ -130,6 +130,7 @@ class AttachedOutput:
 
     async def close(self) -> None:
         """Disconnect. A connected client that does not read would block the container and its removal."""
+        self._be_safe()
         await close(self._stream)
 
     async def _read(self) -> Message | None:

@@ -293,3 +293,24 @@ async def test_line_that_is_still_being_written_is_not_stored(monkeypatch: pytes
     assert sink.text == b"first\n"
     await log.tell(sink)
     assert sink.text == b"first\nsecond line\n"
+
+
+@pytest.mark.parametrize(
+    ("late_s", "could_block", "may_be_truncated"),
+    [(1, True, False), (5, True, True), (5, False, False), (10, False, True)],
+)
+async def test_a_late_last_line_shows_possible_loss(late_s: int, could_block: bool, may_be_truncated: bool) -> None:
+    engine = FakeEngine()
+    engine.write(STDOUT, SECOND, b"first\n")
+    engine.write(STDOUT, (100 + late_s) * SECOND, b"last\n")
+    log = Agent(engine, Notes(), FakeStore(), is_new=True).log
+    assert await log.may_be_truncated(100, could_block=could_block) is may_be_truncated
+
+
+async def test_a_log_of_podman_is_never_taken_for_truncated() -> None:
+    engine: Any = FakeEngine()
+    engine.messages.append((STDOUT, b"2025-12-04T16:59:40-08:00 Podman 5 writes whole seconds\n"))
+    log = ContainerLog(
+        engine, "c", cast(Any, Notes()), "1", loses_newlines=False, outlives_engine=True, tears_lines=True
+    )
+    assert not await log.may_be_truncated(100, could_block=True)

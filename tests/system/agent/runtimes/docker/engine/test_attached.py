@@ -164,6 +164,9 @@ async def test_a_gap_is_marked_if_the_agent_disconnects_too_late(
 async def test_a_gap_is_marked_if_the_container_log_was_written_too_late(
     engine: Engine, monkeypatch: pytest.MonkeyPatch, grace_s: float, gaps: list[tuple[int, int]]
 ) -> None:
+    if await log_driver_of(engine) != "local":
+        gaps = []  # Podman has no time limit
+
     async def broken(*_: object) -> None:
         raise OSError("the connection broke")
 

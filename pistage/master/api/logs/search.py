@@ -35,7 +35,9 @@ from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 from pistage.value import Frozen, Mutable, replace
 
-_RUNS_AT_ONCE: Final = 64  # runs whose logs are compared with other masters concurrently
+# Runs whose logs are compared with other masters concurrently. After an election, a master needs about 30 ms for a run
+# of 30 tasks, and all runs of a comparison share one timeout.
+_RUNS_AT_ONCE: Final = 8
 #: Tolerance for clock skew on agents: log timestamps may be earlier or later than the times of their run.
 _CLOCKS_MS: Final = 3_600_000
 _CURSOR = re.compile(r"([0-9a-z]{26})(?:\.(\d{1,18})(?:\.(\d{1,18}))?)?", re.ASCII)

@@ -14,6 +14,7 @@ import pytest
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core.model import Result, State, StreamEnd
+from pistage.master.logs.replication import OutputReplication
 from tests.support.cases import each
 from tests.support.master import expected_logs
 from tests.support.master.expected_logs import BEGIN
@@ -239,6 +240,27 @@ async def test_search_across_runs_pages_from_newest_to_oldest(tmp_path: Path) ->
         assert len(await objects(api, "logs?grep=^run+[0-2]+line+5&regex=1")) == 1 + 3
         assert (await api.call("GET", "/api/v1/logs"))[0] == 400
         assert (await api.call("GET", "/api/v1/logs?grep=x&cursor=abc"))[0] == 400
+
+
+async def test_a_search_compares_only_a_few_runs_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After an election, a comparison of many runs with the other masters would exceed its timeout."""
+    compared, readable = set(), OutputReplication.readable
+
+    async def recorded(replication: OutputReplication, run_id: str) -> int:
+        compared.add(run_id)
+        return await readable(replication, run_id)
+
+    async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
+        for _ in range(20):
+            await api.submit()
+            assign = await agent.receive(wire.Assign)
+            await agent.accept(assign)
+            await agent.print(assign, b"found\n")
+            await agent.finish(assign, length=6)
+        monkeypatch.setattr(OutputReplication, "readable", recorded)
+        assert len(await objects(api, "logs?grep=found&limit=1")) == 1 + 1
+        assert 1 <= len(compared) <= 10
+        assert len(await objects(api, "logs?grep=found")) == 20 + 1
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3])

@@ -7,7 +7,7 @@ the rest quickly.
 import asyncio
 import os
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -102,15 +102,10 @@ def assert_loss_is_marked(sink: SlowSink) -> None:
     assert len(received) == len(PRINTED) or (STDOUT, len(received)) in sink.gaps
 
 
-async def assert_can_be_read_completely(engine: Engine, make_sink: Callable[[], SlowSink]) -> None:
-    """Check that no loss goes unmarked, and that a try is complete. A stall of the machine can spoil any single try."""
-    for _ in range(3):
-        sink = make_sink()
-        await printed_through(engine, sink, PRINT)
-        assert_loss_is_marked(sink)
-        if not sink.gaps:
-            return
-    pytest.fail("every try ended with a gap")
+async def assert_is_read_completely(engine: Engine, sink: SlowSink) -> None:
+    await printed_through(engine, sink, PRINT)
+    assert_loss_is_marked(sink)
+    assert not sink.gaps
 
 
 async def untold(*_: object) -> bool:
@@ -125,7 +120,7 @@ async def test_output_is_complete_however_slowly_it_is_read(
 ) -> None:
     if not is_told:  # simulates an engine on another machine
         monkeypatch.setattr("pistage.agent.runtimes.docker.main_process.process_end", untold)
-    await assert_can_be_read_completely(engine, lambda: SlowSink(bytes_s))
+    await assert_is_read_completely(engine, SlowSink(bytes_s))
 
 
 @pytest.mark.engine
@@ -139,7 +134,8 @@ async def test_a_reader_that_pauses_loses_nothing(engine: Engine) -> None:
                 await asyncio.sleep(6)
             await super().write(stream, offset, chunk)
 
-    await assert_can_be_read_completely(engine, lambda: Pausing(50_000_000))
+    await assert_is_read_completely(engine, sink := Pausing(50_000_000))
+    assert sink.has_paused
 
 
 @pytest.mark.engine

@@ -30,8 +30,8 @@ _WIDE_PIPE_BYTES = limits.FRAME_BYTES_MAX  # capacity after a pipe was found hal
 #: A background process left by a command may hold the pipe open forever. Once the command has exited, this much silence
 #: counts as the end of its output.
 _DRAIN_S = 0.25
-_KILLED_DRAIN_S = 2.0
-_LEFT_IN_PIPES_MAX = 4 * limits.MIB  # two pipes of the maximum size, and data read ahead
+_CAUGHT_UP_S = 2.0
+_LEFT_IN_PIPE_MAX = 2 * limits.MIB  # a pipe of the maximum size, and data read ahead
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
@@ -57,6 +57,7 @@ class ChildProcess:
         self._process = process
         self._pipes = pipes
         self._offsets = dict.fromkeys(pipes, 0)
+        self._offsets_at_exit: dict[int, int] = {}
         self._is_writing: set[int] = set()
         self._transports: dict[int, asyncio.BaseTransport] = {}
         self._is_killed = False
@@ -120,19 +121,19 @@ class ChildProcess:
         """Read the output that is left in the stdout and stderr pipes after the command has exited.
 
         Background processes may hold the pipes open forever. Reading therefore stops when the pipes are closed or
-        silent, or when more data has arrived than the pipes can have held at the exit.
+        silent. Each pipe is also read only until more data has arrived than it can have held at the exit.
 
-        If the command was killed, reading also stops once the agent has been caught up with the output for a while. Any
-        later output comes from a process that survived the kill.
+        After such a flood or a kill, reading also stops once the agent has been caught up with the output for a while.
+        Any later output comes from a leftover process. A write to the sink is never interrupted.
         """
-        at_end, calm_s = self._bytes_read(), 0.0
+        self._offsets_at_exit, calm_s = dict(self._offsets), 0.0
         while pending := [pump for pump in pumps if not pump.done()]:
             before = self._bytes_read()
             await asyncio.wait(pending, timeout=_DRAIN_S)
             is_silent = self._bytes_read() == before and not self._is_writing
             calm_s = 0.0 if self._is_writing else calm_s + _DRAIN_S
-            is_read = self._is_killed and calm_s >= _KILLED_DRAIN_S
-            if is_silent or is_read or self._bytes_read() - at_end > _LEFT_IN_PIPES_MAX:
+            may_stop_early = self._is_killed or any(map(self._is_flooded, self._pipes))
+            if is_silent or (may_stop_early and calm_s >= _CAUGHT_UP_S):
                 for pump in pending:
                     pump.cancel()
                 return
@@ -140,9 +141,14 @@ class ChildProcess:
     def _bytes_read(self) -> int:
         return sum(self._offsets.values())
 
+    def _is_flooded(self, number: int) -> bool:
+        """Return whether the command has exited, and this pipe's further output can only be a leftover process's."""
+        offset = self._offsets[number]
+        return offset - self._offsets_at_exit.get(number, offset) > _LEFT_IN_PIPE_MAX
+
     async def _pump(self, number: int, sink: Sink) -> None:
         is_wide = False
-        while chunk := await self._pipes[number].read(_WIDE_PIPE_BYTES):
+        while not self._is_flooded(number) and (chunk := await self._pipes[number].read(_WIDE_PIPE_BYTES)):
             if not is_wide and len(chunk) >= _PIPE_BYTES // 2:
                 is_wide = True
                 self._widen(number)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from pistage.agent.runtimes.common.contract import STDERR
 from pistage.agent.runtimes.process.child import ChildProcess, ProcessSpec
 from pistage.agent.runtimes.process.namespaces import bubblewrapped, unshared
 from pistage.agent.runtimes.process.sandbox import wrapper_problem
@@ -46,6 +47,24 @@ async def test_a_kill_reaches_processes_that_left_their_group(tmp_path: Path, is
         await (child.signal("KILL") if is_signalled else child.kill())
         assert not Path(f"/proc/{left.read_text().strip()}").exists()
         assert (await ended).code == 137
+
+
+@pytest.mark.parametrize("leftover", [":", "while :; do echo x >&2; sleep 0.1; done"], ids=["silent", "trickling"])
+async def test_a_leftover_flood_in_one_stream_does_not_cut_off_the_other(tmp_path: Path, leftover: str) -> None:
+    class SlowForErrors(Heard):
+        async def write(self, stream: int, offset: int, chunk: bytes) -> None:
+            if stream == STDERR:
+                await asyncio.sleep(len(chunk) / 50_000)
+                await super().write(stream, offset, chunk)
+
+    text = f"head -c 100000 /dev/zero >&2; yes & {leftover} &"
+    child = await ChildProcess.launch(ProcessSpec(argv=["sh", "-c", text], env=dict(os.environ), directory=tmp_path))
+    heard = SlowForErrors()
+    try:
+        assert (await child.ended(heard)).code == 0
+    finally:
+        await child.kill()
+    assert heard.data.count(0) == 100_000
 
 
 async def test_pipe_buffer_grows_to_the_log_frame_size_for_heavy_output(tmp_path: Path) -> None:

@@ -54,6 +54,7 @@ from pistage.wire.log_replication import (
 log = logging.getLogger(__name__)
 
 SURVEYED_AT_ONCE = 128
+_SURVEY_GROWTH = 8  # runs that a batch gains after each success
 LISTED_AT_ONCE = 500
 _ASK_S = 2.0
 _FETCH_S = 15.0
@@ -318,17 +319,21 @@ class ReplicationLeader:
             self._has_requests.set()
 
     async def _survey_runs(self) -> None:
+        """Survey the requested runs in batches, which shrink if large runs or slow disks exceed the timeout."""
+        size = SURVEYED_AT_ONCE
         async with asyncio.TaskGroup() as group:
             while True:
                 await self._has_requests.wait()
                 self._has_requests.clear()
-                while batch := list(islice(self._to_survey.values(), SURVEYED_AT_ONCE)):
+                while batch := list(islice(self._to_survey.values(), size)):
                     try:
                         ours, theirs = await self._survey([run.run_id for run in batch])
                     except PistageError as refusal:
                         self._last_error = str(refusal)
+                        size = max(1, len(batch) // 2)
                         await asyncio.sleep(self._timing.retry_s)
                         continue
+                    size = min(SURVEYED_AT_ONCE, size + _SURVEY_GROWTH)
                     for run in batch:
                         del self._to_survey[run.run_id]
                         run.is_catching_up = True

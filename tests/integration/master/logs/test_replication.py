@@ -25,7 +25,7 @@ from pistage.master.logs.follower_feed import FollowerFeed, FollowerPosition, Re
 from pistage.master.logs.run_index import RECORD_BYTES
 from pistage.master.logs.store import OutputStore
 from pistage.master.logs.writer import OutputLimits
-from pistage.wire.log_replication import Copy, CopyAnswer, Extent, Fit, RecordBatch
+from pistage.wire.log_replication import Copy, CopyAnswer, Extent, Fit, RecordBatch, Survey
 from tests.support.master.fakes import a_replica
 from tests.support.master.logs.replicas import (
     ATTEMPT,
@@ -231,6 +231,16 @@ async def test_background_repair_replicates_the_logs_of_inactive_runs(
         await group.elect("m2")
         await asyncio.sleep(0.2)  # nothing differs, so nothing is written
         assert before == {run_id: (tmp_path / "m1" / run_id / "index").read_bytes() for run_id in runs}
+
+
+async def test_runs_become_readable_although_a_survey_of_all_would_time_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    runs = [wire.new_id() for _ in range(40)]
+    async with a_group(tmp_path, timing=replace(SHORT_WAITS, append_timeout_s=60.0)) as group:
+        monkeypatch.setattr(group, "loses", lambda _, __, asked: isinstance(asked, Survey) and len(asked.run_ids) > 3)
+        leader = await group.elect("m1")
+        assert await asyncio.gather(*map(leader.replication.readable, runs)) == [0] * len(runs)
 
 
 async def test_logs_lost_by_a_follower_are_resent_in_the_same_term(tmp_path: Path) -> None:

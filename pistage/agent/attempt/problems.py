@@ -8,7 +8,7 @@ import json
 import posixpath
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -109,12 +109,16 @@ async def with_annotations(report: str, entry: JournalEntry, executor: Executor)
     return json.dumps(json.loads(report or "{}") | annotations, ensure_ascii=False)
 
 
-async def locate_failures(failures: Sequence[FailedTest], task: Task, executor: Executor) -> list[FailedTest]:
+async def locate_failures(
+    failures: Sequence[FailedTest], task: Task, executor: Executor, warn: Callable[[str], None]
+) -> list[FailedTest]:
     """Make the places of failed tests relative to the workspace, and remove those that are ambiguous."""
     places = {one.place for one in failures if one.place is not None}
     roots = await _workspace_paths(executor) if places else ()
     relative = {_relative(place.file, ()) for place in places}
     found = await _files(executor, [f"**/{glob.escape(path)}" for path in relative if not leaves(path)])
+    if found is None:
+        warn(f"failed tests may lack their file: searching the workspace failed or took over {_WITHIN_S:g} s")
     workdirs = {_relative(step.workdir, roots) for step in task.steps()} - {"."}
 
     def located(place: FailurePlace) -> FailurePlace | None:

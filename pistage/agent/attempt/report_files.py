@@ -87,7 +87,8 @@ class ReportFiles:
         if self._share and by_file:
             self.of_share = await self._share.report(by_file, result) if self._asked.junit else None
             coverage.is_incomplete |= by_file.is_partial
-        tests.failures = await locate_failures(tests.failures, self._entry.assign.task, self._executor)
+        task = self._entry.assign.task
+        tests.failures = await locate_failures(tests.failures, task, self._executor, self._remarks.add)
         return await asyncio.to_thread(summary_of, tests, coverage, notes, by_file.share if by_file else None)
 
 

@@ -196,6 +196,19 @@ echo '<testsuite>{"".join(cases)}</testsuite>' >junit.xml"""
     assert places_of(end) == [("b/x_test.go", 3), (None, None), ("src/com/x/T.java", 4), (None, None)]
 
 
+async def test_a_search_for_test_files_that_times_out_leaves_a_warning(
+    master: FakeMaster, start_agent: StartAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pistage.agent.attempt.problems._WITHIN_S", 0)
+    await start_agent("host")
+    case = '<testcase classname="test_x" name="t"><failure>test_x.py:5: AssertionError</failure></testcase>'
+    end = await master.run(
+        task(script(f"touch test_x.py; echo '<testsuite>{case}</testsuite>' >junit.xml"), **WITH_REPORT)
+    )
+    assert places_of(end) == [(None, None)]
+    assert end.notes == ("a task: failed tests may lack their file: searching the workspace failed or took over 0 s",)
+
+
 @pytest.mark.engine
 @pytest.mark.parametrize("context", ["c1", pytest.param("c2", marks=NIGHTLY)])
 async def test_added_values_and_annotations_survive_an_agent_restart(

@@ -15,8 +15,9 @@ from collections.abc import AsyncIterator, Mapping
 
 from pistage.agent.journal.entries import JournalError
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, AttemptNotes, Sink
+from pistage.agent.runtimes.docker.engine.attached import BLOCKING_BYTES, OUTPUT_GRACE_S
 from pistage.agent.runtimes.docker.engine.client import Engine
-from pistage.agent.runtimes.docker.engine.loglines import LineReassembler, time_of
+from pistage.agent.runtimes.docker.engine.loglines import LineReassembler, strip_timestamp, time_of
 from pistage.core import limits
 from pistage.value import Frozen, Mutable, field
 
@@ -24,9 +25,6 @@ from pistage.value import Frozen, Mutable, field
 _TAIL_BYTES = 64 * limits.KIB
 #: Docker closes a container's log ten seconds after the exit at the earliest, and drops what it has not logged by then.
 _LOG_GRACE_S = 9.0
-#: A log driver that blocked the pipes until Docker closed them, two seconds after the exit, needs as long again for the
-#: rest of its buffer.
-_BLOCKED_GRACE_S = 3.8
 _SETTLE_S = 0.5  # a line that is unchanged after this time has been written completely
 
 
@@ -154,11 +152,36 @@ class ContainerLog(Mutable, kw_only=False):
 
         `could_block` means that there was enough output to fill the log driver's buffer.
         """
-        # An outage explains late messages, and has its own gap. Podman logs without a buffer, and without a time limit.
-        if self.has_absences or self.tears_lines:
+        if not self._shows_delays:
             return False
-        grace_s = _BLOCKED_GRACE_S if could_block else _LOG_GRACE_S
-        return any(time_of(message) / 1e9 - finished_s > grace_s for _, message in await self._tail())
+        if await self._ends_after(finished_s + _LOG_GRACE_S):
+            return True
+        closed_s = finished_s + OUTPUT_GRACE_S
+        return could_block and await self._ends_after(closed_s) and await self._had_full_buffer(closed_s)
+
+    async def may_have_been_blocked(self, finished_s: float) -> bool:
+        """Return whether a client may have blocked the pipes until Docker closed them, after the exit at `finished_s`.
+
+        Docker logs the chunk that is stuck only once the client disconnects, so the last timestamp tells when that was.
+        A split line has no such timestamp. Call this after `complete`.
+        """
+        is_unknown = any(one.offset > BLOCKING_BYTES and one.mender.is_last_line_split for one in self._walks.values())
+        return self._shows_delays and (is_unknown or await self._ends_after(finished_s + OUTPUT_GRACE_S))
+
+    @property
+    def _shows_delays(self) -> bool:
+        # An outage explains late messages, and has its own gap. Podman logs without a buffer, and without a time limit.
+        return not (self.has_absences or self.tears_lines)
+
+    async def _ends_after(self, at_s: float) -> bool:
+        return any(time_of(message) / 1e9 > at_s for _, message in await self._tail())
+
+    async def _had_full_buffer(self, at_s: float) -> bool:
+        """Return whether the log driver still had so much to write at `at_s` that it blocked a stream's pipe."""
+        backlog = dict.fromkeys((STDOUT, STDERR), 0)
+        async for stream, message in self.engine.logs(self.container, is_following=False, since_s=at_s):
+            backlog[stream] += len(strip_timestamp(message))
+        return max(backlog.values()) > BLOCKING_BYTES - _TAIL_BYTES
 
     async def _has_more(self) -> bool:
         return (await self._tail())[-1:] != [self._last]

@@ -64,7 +64,8 @@ class MainProcess:
         self._heard: dict[int, ReceivedOutput] = {}
         self._has_process_ended = False  # whether the process had exited when the stream ended
         self._is_oom = False  # whether the kernel reported an OOM kill
-        self._safe_ns, self._was_behind = 0, False  # see `AttachedOutput`
+        self._is_inherited = stream is None  # an earlier agent process was attached, at the latest until now
+        self._safe_ns, self._was_behind = time.time_ns(), False  # see `AttachedOutput`
         self._before = self._seen = absences
 
     @classmethod
@@ -98,7 +99,7 @@ class MainProcess:
         )
         while True:
             try:
-                if is_exact and (code := await self._end_soon(backoff.delay_s)) is not None:
+                if is_exact and (code := await self._end_with_stream(backoff.delay_s)) is not None:
                     await self._mark_possible_loss(sink, is_from_log=False)
                     return await self._exit(code)
                 # The log contains all output from the start, and the sink skips what it already has.
@@ -156,21 +157,35 @@ class MainProcess:
         The engine closes the container's pipes shortly after the exit, and its log a little later. Until then, a slow
         agent or a slow log driver can block the pipes, and a slow log driver also leaves the log incomplete.
         """
-        could_block = max(map(sink.length_of, (STDOUT, STDERR))) >= BLOCKING_BYTES
+        could_block = max(map(sink.length_of, (STDOUT, STDERR))) > BLOCKING_BYTES
         if sink.is_discarding or not (could_block or is_from_log):
             return
-        known = await self._engine.inspect(self.container) or {}
-        try:
-            finished_s = datetime.fromisoformat(known["State"]["FinishedAt"]).timestamp()
-        except (KeyError, ValueError):
-            finished_s = 0.0
-        was_read_late = (self._safe_ns + await self._engine.clock_ahead_ns()) / 1e9 - finished_s > OUTPUT_GRACE_S
-        may_be_cut = was_read_late and could_block and self._was_behind
-        if not may_be_cut and (was_read_late or is_from_log) and finished_s > 0:
-            may_be_cut = await self._log.may_be_truncated(finished_s, could_block=could_block)
-        if may_be_cut:
+        if await self._may_have_lost_output(could_block=could_block, is_from_log=is_from_log):
             for number in (STDOUT, STDERR):
                 await sink.note_gap(number, sink.length_of(number))
+
+    async def _may_have_lost_output(self, *, could_block: bool, is_from_log: bool) -> bool:
+        finished_s = await self._finished_s()
+        was_read_late = await self._safe_s() - finished_s > OUTPUT_GRACE_S
+        if was_read_late and could_block and self._was_behind:
+            return True  # this agent process blocked the pipes
+        if finished_s <= 0 or not (was_read_late or is_from_log):
+            return False
+        if was_read_late and could_block and self._is_inherited:
+            return await self._log.may_have_been_blocked(finished_s)  # by an earlier process, or by the log driver
+        return await self._log.may_be_truncated(finished_s, could_block=could_block)
+
+    async def _finished_s(self) -> float:
+        """Return when the container exited, on the engine's clock. The result is not positive if that is unknown."""
+        known = await self._engine.inspect(self.container) or {}
+        try:
+            return datetime.fromisoformat(known["State"]["FinishedAt"]).timestamp()
+        except (KeyError, ValueError):
+            return 0.0
+
+    async def _safe_s(self) -> float:
+        """Return since when no agent process has been blocking the container's pipes, on the engine's clock."""
+        return (self._safe_ns + await self._engine.clock_ahead_ns()) / 1e9
 
     def _note_kill(self) -> None:
         self._is_oom = True
@@ -192,6 +207,16 @@ class MainProcess:
             self._log.note_absence(at_ns, self._heard)
             self._heard = {}  # no client was attached when later outages started
         self._seen = self._engine.absence_count
+
+    async def _end_with_stream(self, wait_s: float) -> int | None:
+        """Return the exit code if the attached stream ended because the container exited, and otherwise None.
+
+        Docker reports an exit only after its log driver has caught up, which can take ten seconds.
+        """
+        code = await self._end_soon(wait_s)
+        if code is None and 0 < await self._finished_s() <= await self._safe_s():
+            return await self._engine.wait(self.container)
+        return code
 
     async def _end_soon(self, wait_s: float) -> int | None:
         try:

@@ -327,15 +327,17 @@ class Engine:
             await Exec(docker, exec_id, tty=False).start(detach=True)
 
     async def logs(
-        self, container: str, *, is_following: bool, tail: int | None = None
+        self, container: str, *, is_following: bool, tail: int | None = None, since_s: float | None = None
     ) -> AsyncIterator[tuple[int, bytes]]:
         """Yield the stream number and the timestamped message of each entry in a container's log.
 
-        `tail` limits the result to the last entries. Iteration stops at the end of the log, which a restarted engine
-        sometimes reports too early while following. Raise `EngineGoneError` if the connection breaks.
+        `tail` limits the result to the last entries, and `since_s` to those from that Unix time on. Iteration stops at
+        the end of the log, which a restarted engine sometimes reports too early while following. Raise
+        `EngineGoneError` if the connection breaks.
         """
         query = {"stdout": "1", "stderr": "1", "timestamps": "1", "follow": "1" if is_following else "0"}
         query |= {} if tail is None else {"tail": str(tail)}
+        query |= {} if since_s is None else {"since": f"{since_s:.9f}"}
         async with self._request("GET", f"containers/{container}/logs", query=query) as response:
             rest = b""
             async for chunk in response.content.iter_any():

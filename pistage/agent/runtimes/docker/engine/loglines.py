@@ -31,6 +31,7 @@ class LineReassembler:
     """
 
     def __init__(self, *, loses_newlines: bool) -> None:
+        self.is_last_line_split = False  # if so, the last message has the timestamp of the line's start
         self._loses_newlines = loses_newlines
         self._open_since: bytes | None = None
         self._open_bytes = 0
@@ -39,6 +40,7 @@ class LineReassembler:
         """Return the output bytes that a timestamped log message adds to the stream."""
         space = message.index(b" ")
         at, text = message[:space], message[space + 1 :]
+        self.is_last_line_split = at == self._open_since or len(text) >= _CUT_BYTES
         lost = b""
         if self._loses_newlines and self._open_since not in {None, at}:
             lost = b"\n"

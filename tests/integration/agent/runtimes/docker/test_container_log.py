@@ -51,8 +51,12 @@ class FakeEngine:
     async def clock_ahead_ns(self) -> int:
         return self.ahead_ns
 
-    async def logs(self, container: str, *, is_following: bool, tail: int = 0) -> AsyncIterator[tuple[int, bytes]]:
+    async def logs(
+        self, container: str, *, is_following: bool, tail: int = 0, since_s: float = 0
+    ) -> AsyncIterator[tuple[int, bytes]]:
         for number, message in enumerate(self.messages[-tail:]):
+            if since_s and time_of(message[1]) < since_s * SECOND:
+                continue
             if is_following and number >= self.breaks_after:
                 raise EngineGoneError("it broke off")
             if is_following and number >= self.ends_after:
@@ -296,15 +300,16 @@ async def test_line_that_is_still_being_written_is_not_stored(monkeypatch: pytes
 
 
 @pytest.mark.parametrize(
-    ("late_s", "could_block", "may_be_truncated"),
-    [(1, True, False), (5, True, True), (5, False, False), (10, False, True)],
+    ("late_s", "late_lines", "may_be_truncated"), [(1, 1000, False), (3, 1000, True), (8, 500, False), (10, 1, True)]
 )
-async def test_a_late_last_line_shows_possible_loss(late_s: int, could_block: bool, may_be_truncated: bool) -> None:
+async def test_a_full_buffer_or_a_very_late_line_shows_possible_loss(
+    late_s: int, late_lines: int, may_be_truncated: bool
+) -> None:
     engine = FakeEngine()
-    engine.write(STDOUT, SECOND, b"first\n")
-    engine.write(STDOUT, (100 + late_s) * SECOND, b"last\n")
+    for at_s in [1] * 2000 + [100 + late_s] * late_lines:
+        engine.write(STDOUT, at_s * SECOND, b"x" * 999 + b"\n")
     log = Agent(engine, Notes(), FakeStore(), is_new=True).log
-    assert await log.may_be_truncated(100, could_block=could_block) is may_be_truncated
+    assert await log.may_be_truncated(100, could_block=True) is may_be_truncated
 
 
 async def test_a_log_of_podman_is_never_taken_for_truncated() -> None:

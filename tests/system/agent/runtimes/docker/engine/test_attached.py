@@ -6,8 +6,10 @@ the rest quickly.
 
 import asyncio
 import os
+import signal
 import time
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +19,7 @@ from aiodocker.stream import Message
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, LaunchGate
 from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.container_log import ContainerLog
-from pistage.agent.runtimes.docker.engine.attached import AttachedOutput, UrgentReads
+from pistage.agent.runtimes.docker.engine.attached import BLOCKING_BYTES, AttachedOutput, UrgentReads, close
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.process_end import _kills_of, process_end
 from pistage.agent.runtimes.docker.main_process import MainProcess
@@ -72,14 +74,16 @@ async def log_driver_of(engine: Engine) -> str:
     return "local" if "local" in (await engine.info())["Plugins"]["Log"] else "json-file"
 
 
-async def printed_through(engine: Engine, sink: SlowSink, command: str) -> MainProcess:
+@asynccontextmanager
+async def container_log(engine: Engine, command: str) -> AsyncIterator[ContainerLog]:
+    """Create a container without starting it, and yield its log."""
     driver = await log_driver_of(engine)
     spec = policy.ContainerSpec(image="busybox", entrypoint=("/bin/sh", "-ec"), command=(command,), log_driver=driver)
     container = await engine.create(f"keeping-up-{os.getpid()}-{os.urandom(4).hex()}", spec.render())
     try:
         notes: Any = Notes()
         is_local = driver == "local"
-        log = ContainerLog(
+        yield ContainerLog(
             engine,
             container,
             notes,
@@ -88,11 +92,15 @@ async def printed_through(engine: Engine, sink: SlowSink, command: str) -> MainP
             outlives_engine=not is_local,
             tears_lines=not is_local,
         )
+    finally:
+        await engine.remove(container)
+
+
+async def printed_through(engine: Engine, sink: SlowSink, command: str) -> MainProcess:
+    async with container_log(engine, command) as log:
         process = await MainProcess.start(engine, log, LaunchGate())
         assert (await process.ended(sink)).code == 0
         return process
-    finally:
-        await engine.remove(container)
 
 
 def assert_loss_is_marked(sink: SlowSink) -> None:
@@ -156,6 +164,37 @@ async def test_a_gap_is_marked_if_the_agent_disconnects_too_late(
 
 
 @pytest.mark.engine
+@pytest.mark.parametrize("flood", ["yes $(printf %099d 0)", "cat /dev/zero"], ids=["lines", "one line"])
+async def test_a_restarted_agent_marks_a_gap_if_its_predecessor_blocked_the_pipes(engine: Engine, flood: str) -> None:
+    """The first agent reads nothing, and dies shortly after Docker has closed the container's full pipes."""
+    async with container_log(engine, f"{flood} | head -c 20000000 & exec sleep 600") as log:
+        stream = await engine.attach(log.container)
+        await engine.start(log.container)
+        previous, logged = -1, 0
+        while logged < BLOCKING_BYTES or logged != previous:
+            await asyncio.sleep(0.5)
+            sizes = [len(message) async for _, message in engine.logs(log.container, is_following=False)]
+            previous, logged = logged, sum(sizes)
+        os.kill((await engine.inspect(log.container))["State"]["Pid"], signal.SIGKILL)
+        await asyncio.sleep(3)
+        await close(stream)
+        sink = SlowSink(100_000_000)
+        await MainProcess(engine, log, None).ended(sink)
+    assert (STDOUT, sink.length_of(STDOUT)) in sink.gaps
+
+
+@pytest.mark.engine
+async def test_a_restarted_agent_marks_no_gap_if_no_client_blocked_the_pipes(engine: Engine) -> None:
+    async with container_log(engine, "yes $(printf %0999d 0) | head -n 1200") as log:
+        await engine.start(log.container)
+        await engine.wait(log.container)
+        await asyncio.sleep(2)
+        sink = SlowSink(100_000_000)
+        await MainProcess(engine, log, None).ended(sink)
+    assert (sink.length_of(STDOUT), sink.gaps) == (1_200_000, [])
+
+
+@pytest.mark.engine
 @pytest.mark.parametrize(("grace_s", "gaps"), [(600, []), (-600, [(STDOUT, 4), (STDERR, 0)])])
 async def test_a_gap_is_marked_if_the_container_log_was_written_too_late(
     engine: Engine, monkeypatch: pytest.MonkeyPatch, grace_s: float, gaps: list[tuple[int, int]]
@@ -178,6 +217,19 @@ async def test_step_with_little_output_is_read_without_the_container_log(engine:
     sink = SlowSink(100_000_000)
     process = await printed_through(engine, sink, "for i in 1 2 3; do echo $i; sleep 1; done")
     assert bytes(sink.streams[STDOUT]) == b"1\n2\n3\n"
+    assert not process._log._walks, "the log was not needed"
+
+
+@pytest.mark.engine
+async def test_attached_output_is_not_read_again_if_the_log_driver_delays_the_exit(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pistage.agent.runtimes.docker.main_process._END_DELAY_S", 0.001)
+    monkeypatch.setattr("pistage.agent.runtimes.docker.main_process._END_DELAY_MAX_S", 0.001)
+    monkeypatch.setattr("pistage.agent.runtimes.docker.container_log._LOG_GRACE_S", 0)
+    sink = SlowSink(100_000_000)
+    process = await printed_through(engine, sink, "yes '' | head -n 200000")
+    assert (sink.length_of(STDOUT), sink.gaps) == (200_000, [])
     assert not process._log._walks, "the log was not needed"
 
 

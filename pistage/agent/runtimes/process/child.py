@@ -31,7 +31,7 @@ _WIDE_PIPE_BYTES = limits.FRAME_BYTES_MAX  # capacity after a pipe was found hal
 #: counts as the end of its output.
 _DRAIN_S = 0.25
 _CAUGHT_UP_S = 2.0
-_LEFT_IN_PIPE_MAX = 2 * limits.MIB  # a pipe of the maximum size, and data read ahead
+_LEFT_IN_PIPE_MAX = 4 * limits.MIB  # well above a pipe of the maximum size, and data read ahead
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
@@ -57,7 +57,7 @@ class ChildProcess:
         self._process = process
         self._pipes = pipes
         self._offsets = dict.fromkeys(pipes, 0)
-        self._offsets_at_exit: dict[int, int] = {}
+        self._flooded: set[int] = set()  # pipes whose further output can only come from a leftover process
         self._is_writing: set[int] = set()
         self._transports: dict[int, asyncio.BaseTransport] = {}
         self._is_killed = False
@@ -126,14 +126,14 @@ class ChildProcess:
         After such a flood or a kill, reading also stops once the agent has been caught up with the output for a while.
         Any later output comes from a leftover process. A write to the sink is never interrupted.
         """
-        self._offsets_at_exit, calm_s = dict(self._offsets), 0.0
+        at_exit, calm_s = dict(self._offsets), 0.0
         while pending := [pump for pump in pumps if not pump.done()]:
             before = self._bytes_read()
             await asyncio.wait(pending, timeout=_DRAIN_S)
             is_silent = self._bytes_read() == before and not self._is_writing
             calm_s = 0.0 if self._is_writing else calm_s + _DRAIN_S
-            may_stop_early = self._is_killed or any(map(self._is_flooded, self._pipes))
-            if is_silent or (may_stop_early and calm_s >= _CAUGHT_UP_S):
+            self._flooded = {number for number, at in at_exit.items() if self._offsets[number] - at > _LEFT_IN_PIPE_MAX}
+            if is_silent or ((self._is_killed or self._flooded) and calm_s >= _CAUGHT_UP_S):
                 for pump in pending:
                     pump.cancel()
                 return
@@ -141,14 +141,9 @@ class ChildProcess:
     def _bytes_read(self) -> int:
         return sum(self._offsets.values())
 
-    def _is_flooded(self, number: int) -> bool:
-        """Return whether the command has exited, and this pipe's further output can only be a leftover process's."""
-        offset = self._offsets[number]
-        return offset - self._offsets_at_exit.get(number, offset) > _LEFT_IN_PIPE_MAX
-
     async def _pump(self, number: int, sink: Sink) -> None:
         is_wide = False
-        while not self._is_flooded(number) and (chunk := await self._pipes[number].read(_WIDE_PIPE_BYTES)):
+        while number not in self._flooded and (chunk := await self._pipes[number].read(_WIDE_PIPE_BYTES)):
             if not is_wide and len(chunk) >= _PIPE_BYTES // 2:
                 is_wide = True
                 self._widen(number)

@@ -150,7 +150,8 @@ class ContainerLog(Mutable, kw_only=False):
     async def may_be_truncated(self, finished_s: float, *, could_block: bool) -> bool:
         """Return whether the log driver lagged so far behind the exit at `finished_s` that output may be lost.
 
-        `could_block` means that there was enough output to fill the log driver's buffer.
+        `could_block` means that there was enough output to fill the log driver's buffer, and that the engine does not
+        wait for blocked pipes.
         """
         if not self._shows_delays:
             return False
@@ -174,7 +175,8 @@ class ContainerLog(Mutable, kw_only=False):
         return not (self.has_absences or self.tears_lines)
 
     async def _ends_after(self, at_s: float) -> bool:
-        return any(time_of(message) / 1e9 > at_s for _, message in await self._tail())
+        # The very last message can be the other stream's unfinished line, with an old timestamp.
+        return any(time_of(message) / 1e9 > at_s for _, message in await self._tail(2))
 
     async def _had_full_buffer(self, at_s: float) -> bool:
         """Return whether the log driver still had so much to write at `at_s` that it blocked a stream's pipe."""
@@ -186,8 +188,8 @@ class ContainerLog(Mutable, kw_only=False):
     async def _has_more(self) -> bool:
         return (await self._tail())[-1:] != [self._last]
 
-    async def _tail(self) -> list[tuple[int, bytes]]:
-        return [message async for message in self.engine.logs(self.container, is_following=False, tail=1)]
+    async def _tail(self, count: int = 1) -> list[tuple[int, bytes]]:
+        return [message async for message in self.engine.logs(self.container, is_following=False, tail=count)]
 
     async def _poll(self, sink: Sink) -> None:
         """Copy the log's complete lines to `sink`. The last line counts as complete if two reads agree on it."""

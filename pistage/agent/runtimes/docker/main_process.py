@@ -19,7 +19,13 @@ from pistage.agent.runtimes.common.cgroups import Cgroup, UsageMeter, resident_b
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError, Exit, LaunchGate, Sink
 from pistage.agent.runtimes.docker.container_log import ContainerLog, ReceivedOutput
 from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream
-from pistage.agent.runtimes.docker.engine.attached import BLOCKING_BYTES, OUTPUT_GRACE_S, AttachedOutput, close
+from pistage.agent.runtimes.docker.engine.attached import (
+    BLOCKING_BYTES,
+    DRAINS_PIPES,
+    OUTPUT_GRACE_S,
+    AttachedOutput,
+    close,
+)
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.loglines import strip_timestamp
@@ -154,10 +160,11 @@ class MainProcess:
     async def _mark_possible_loss(self, sink: Sink, *, is_from_log: bool) -> None:
         """Mark a gap at the end of the step's log if the engine may have discarded the last output.
 
-        The engine closes the container's pipes shortly after the exit, and its log a little later. Until then, a slow
-        agent or a slow log driver can block the pipes, and a slow log driver also leaves the log incomplete.
+        An older engine closes the container's pipes shortly after the exit, even if a slow agent or a slow log driver
+        is blocking them. Every engine closes the log a little later, even if the log driver has not finished.
         """
-        could_block = max(map(sink.length_of, (STDOUT, STDERR))) > BLOCKING_BYTES
+        longest = max(map(sink.length_of, (STDOUT, STDERR)))
+        could_block = longest > BLOCKING_BYTES and self._engine.api_version < DRAINS_PIPES
         if sink.is_discarding or not (could_block or is_from_log):
             return
         if await self._may_have_lost_output(could_block=could_block, is_from_log=is_from_log):

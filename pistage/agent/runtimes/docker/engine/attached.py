@@ -1,9 +1,9 @@
 """Reads a container's attached output stream, without losing output when the container exits.
 
 While the container runs, output is read only as fast as the consumer accepts it. Two seconds after the container exits,
-the engine closes the container's pipes. If a slow client has blocked the engine, any output that is still in the pipes
-is lost, and is missing from the engine's log too. Only the output in the engine's buffer for that client survives,
-which is up to a megabyte.
+Docker before 24.0 closes the container's pipes. If a slow client has blocked the engine, any output that is still in
+the pipes is lost, and is missing from the engine's log too. Only the output in the engine's buffer for that client
+survives, which is up to a megabyte.
 
 After the exit, this module therefore quickly reads and buffers the output that the engine's buffer cannot hold. If that
 takes too long, or if the exit cannot be detected, it disconnects to unblock the engine. The rest is then read from the
@@ -28,6 +28,8 @@ from pistage.core import limits
 
 #: The engine's grace period for reading output after a container exits, minus a small margin.
 OUTPUT_GRACE_S: Final = 1.9
+#: From this API version on (Docker 24.0), the engine waits until the pipes are empty, without a time limit.
+DRAINS_PIPES: Final = (1, 43)
 _HANG_UP_S: Final = 1.5
 _LOOK_EVERY_S: Final = 0.25
 _BEHIND_S: Final = 1.0

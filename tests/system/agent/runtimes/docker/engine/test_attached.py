@@ -19,12 +19,20 @@ from aiodocker.stream import Message
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, LaunchGate
 from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.container_log import ContainerLog
-from pistage.agent.runtimes.docker.engine.attached import BLOCKING_BYTES, AttachedOutput, UrgentReads, close
+from pistage.agent.runtimes.docker.engine.attached import (
+    BLOCKING_BYTES,
+    DRAINS_PIPES,
+    AttachedOutput,
+    UrgentReads,
+    close,
+)
 from pistage.agent.runtimes.docker.engine.client import Engine
-from pistage.agent.runtimes.docker.engine.process_end import _kills_of, process_end
+from pistage.agent.runtimes.docker.engine.loglines import strip_timestamp
+from pistage.agent.runtimes.docker.engine.process_end import _is_of, _kills_of, process_end
 from pistage.agent.runtimes.docker.main_process import MainProcess
 from tests.support import nightly
 from tests.support.agent.fake_notes import Notes
+from tests.support.waiting import until
 
 # Docker's log driver is slow per line. With short lines, it loses output on a busy machine, whatever the agent does.
 LINES = 20_000
@@ -72,6 +80,11 @@ async def engine() -> AsyncIterator[Engine]:
 async def log_driver_of(engine: Engine) -> str:
     """Return `local`, or `json-file` for an engine that lacks that driver, as Podman does."""
     return "local" if "local" in (await engine.info())["Plugins"]["Log"] else "json-file"
+
+
+async def require_local_log_driver(engine: Engine) -> None:
+    if await log_driver_of(engine) != "local":
+        pytest.skip("Podman logs without a buffer, and without a time limit")
 
 
 @asynccontextmanager
@@ -160,27 +173,31 @@ async def test_a_gap_is_marked_if_the_agent_disconnects_too_late(
     sink = SlowSink(600_000)
     await printed_through(engine, sink, PRINT)
     assert_loss_is_marked(sink)
-    assert (STDOUT, sink.length_of(STDOUT)) in sink.gaps
+    assert ((STDOUT, sink.length_of(STDOUT)) in sink.gaps) is (engine.api_version < DRAINS_PIPES)
 
 
 @pytest.mark.engine
 @pytest.mark.parametrize("flood", ["yes $(printf %099d 0)", "cat /dev/zero"], ids=["lines", "one line"])
 async def test_a_restarted_agent_marks_a_gap_if_its_predecessor_blocked_the_pipes(engine: Engine, flood: str) -> None:
-    """The first agent reads nothing, and dies shortly after Docker has closed the container's full pipes."""
+    """The first agent reads nothing, and dies shortly after an older Docker has closed the container's full pipes."""
+    await require_local_log_driver(engine)
     async with container_log(engine, f"{flood} | head -c 20000000 & exec sleep 600") as log:
         stream = await engine.attach(log.container)
         await engine.start(log.container)
         previous, logged = -1, 0
-        while logged < BLOCKING_BYTES or logged != previous:
-            await asyncio.sleep(0.5)
-            sizes = [len(message) async for _, message in engine.logs(log.container, is_following=False)]
+        while logged <= BLOCKING_BYTES or logged != previous:
+            await asyncio.sleep(1)
+            sizes = [len(strip_timestamp(one)) async for _, one in engine.logs(log.container, is_following=False)]
             previous, logged = logged, sum(sizes)
-        os.kill((await engine.inspect(log.container))["State"]["Pid"], signal.SIGKILL)
+        pid = (await engine.inspect(log.container))["State"]["Pid"]
+        assert _is_of(pid, log.container), "the engine must run on this machine"
+        os.kill(pid, signal.SIGKILL)  # `docker kill` would wait for the blocked client
+        await until(lambda: not Path(f"/proc/{pid}").exists())
         await asyncio.sleep(3)
         await close(stream)
         sink = SlowSink(100_000_000)
         await MainProcess(engine, log, None).ended(sink)
-    assert (STDOUT, sink.length_of(STDOUT)) in sink.gaps
+    assert ((STDOUT, sink.length_of(STDOUT)) in sink.gaps) is (engine.api_version < DRAINS_PIPES)
 
 
 @pytest.mark.engine
@@ -224,6 +241,7 @@ async def test_step_with_little_output_is_read_without_the_container_log(engine:
 async def test_attached_output_is_not_read_again_if_the_log_driver_delays_the_exit(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    await require_local_log_driver(engine)
     monkeypatch.setattr("pistage.agent.runtimes.docker.main_process._END_DELAY_S", 0.001)
     monkeypatch.setattr("pistage.agent.runtimes.docker.main_process._END_DELAY_MAX_S", 0.001)
     monkeypatch.setattr("pistage.agent.runtimes.docker.container_log._LOG_GRACE_S", 0)

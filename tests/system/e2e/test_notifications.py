@@ -57,10 +57,9 @@ async def test_leader_kills_lose_no_notifications(tmp_path: Path) -> None:
             taken[delivery].add(await request.read())
         return web.Response(status=status)
 
-    async with (
-        a_receiver(answer=answer) as receiver,
-        a_group(tmp_path, PISTAGE_NOTICE_ALLOW="127.0.0.0/8") as (masters, ask),
-    ):
+    # Without a public URL, each leader would link to itself, and a repeated notification would have another body.
+    settings = {"PISTAGE_NOTICE_ALLOW": "127.0.0.0/8", "PISTAGE_PUBLIC_URL": "http://ci.example.org"}
+    async with a_receiver(answer=answer) as receiver, a_group(tmp_path, **settings) as (masters, ask):
         asked = {"url": receiver.url, "on": ["always"], "secret": SECRET}
         await send(ask, "PUT", "/api/v1/notices/ops", json=asked)
         ended: list[str] = []

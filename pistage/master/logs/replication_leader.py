@@ -54,7 +54,6 @@ from pistage.wire.log_replication import (
 log = logging.getLogger(__name__)
 
 SURVEYED_AT_ONCE = 128
-_SURVEY_GROWTH = 8  # runs that a batch gains after each success
 LISTED_AT_ONCE = 500
 _ASK_S = 2.0
 _FETCH_S = 15.0
@@ -333,7 +332,7 @@ class ReplicationLeader:
                         size = max(1, len(batch) // 2)
                         await asyncio.sleep(self._timing.retry_s)
                         continue
-                    size = min(SURVEYED_AT_ONCE, size + _SURVEY_GROWTH)
+                    size = min(SURVEYED_AT_ONCE, size + 1)
                     for run in batch:
                         del self._to_survey[run.run_id]
                         run.is_catching_up = True

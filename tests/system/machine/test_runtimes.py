@@ -37,6 +37,9 @@ CONTRACT = [
 NEED_A_PACKET_FILTER = ("find_each_other_by_their_aliases", "service_is_ready_before", "service_that_exits_while")
 #: In user-mode Linux, starting a container takes more CPU time than this test tolerates.
 NEEDS_A_FAST_KERNEL = "cpu_and_memory_usage"
+#: These tests bind a directory of the agent's machine, which shares no files with the engine's. The tests with current
+#: Docker and with crun include them.
+NEED_SHARED_FILES = ("test_bind", "omits_a_bind", "does_not_replace_a_mount")
 
 
 def check_contract(engine: str, tmp_path: Path, *left_out: str) -> None:
@@ -83,8 +86,8 @@ def test_contract_holds_on_current_docker(current_docker: str, tmp_path: Path) -
 
 @pytest.mark.parametrize("engine", ["docker", "podman", "podman-rootless"])
 def test_contract_holds_on_an_engine_with_cgroup_v2(engine: str, tmp_path: Path) -> None:
-    left_out = NEED_A_PACKET_FILTER if engine == "docker" else ()
-    check_contract(f"unix://{require_machine()}/{engine}.sock", tmp_path, NEEDS_A_FAST_KERNEL, *left_out)
+    left_out = (NEEDS_A_FAST_KERNEL, *NEED_SHARED_FILES, *(NEED_A_PACKET_FILTER if engine == "docker" else ()))
+    check_contract(f"unix://{require_machine()}/{engine}.sock", tmp_path, *left_out)
 
 
 def test_contract_holds_on_crun_with_cgroup_v2() -> None:

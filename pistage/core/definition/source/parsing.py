@@ -385,7 +385,10 @@ def _check_build(node: MapNode, report: DocumentReport) -> None:
         build = node.get("build")
         tell = report.slip if isinstance(build, MapNode) and build.get("tags") is not None else report.warn
         message = f"'build' has no effect in a step with '{first}'"
-        tell(node.keys["build"], "misplaced-key", message, "give it its own step")
+        # Below a mapping, the likely cause is a dash that is missing on the line of the command.
+        is_joined = isinstance(build, MapNode) and node.keys[first].line > node.keys["build"].line
+        hint = "give each its own step, starting with '- '"
+        tell(node.keys[first if is_joined else "build"], "misplaced-key", message, hint)
     for key in (key for key in NOT_WITH_BUILD if first == "build" and node.get(key) is not None):
         hint = "remove it; the Dockerfile selects the base image, and 'build' has its own 'cache'"
         report.error(node.keys[key], "no-effect", f"'{key}' has no effect in a step with 'build'", hint)

@@ -37,6 +37,11 @@ def test_damaged_generated_files_lose_nothing_silently(seed: int) -> None:
     assert counts["error"] > 10
 
 
+def test_a_command_that_joins_the_build_above_it_gets_a_warning_on_its_line() -> None:
+    text = "image: i\ntasks:\n  a:\n    - build:\n        context: web\n        target: runtime\n    - run: make\n"
+    assert try_mutations(text, Random(0), 10_000)[1] == []
+
+
 def test_damage_test_fails_if_a_validation_check_is_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     text = "on: push\ntasks:\n  a:\n    run: make\n    env:\n      A: b\n    deploys: production\n"
     assert try_mutations(text, Random(0), 10_000)[1] == []

@@ -5,8 +5,9 @@ is due. An embedded cluster is the temporary one that the CLI starts if no serve
 """
 
 import json
-from datetime import UTC, datetime
+from datetime import datetime
 from pathlib import Path
+from zoneinfo import ZoneInfo
 
 import pytest
 from aiohttp import web
@@ -169,7 +170,7 @@ def test_the_next_times_of_an_expression_need_no_server(
 ) -> None:
     assert pistage("cron", "next", "0 0 1 1 *", "--timezone", "Asia/Shanghai", "-n", "2") == 0
     head, first, second = capsys.readouterr().out.splitlines()
-    year = datetime.now(UTC).year + 1
+    year = datetime.now(ZoneInfo("Asia/Shanghai")).year + 1
     assert head.split() == ["Asia/Shanghai", "UTC"]
     assert f"{year}-01-01 00:00:00 +0800  {year - 1}-12-31 16:00:00 UTC" in first and f"{year + 1}-01-01" in second
     assert pistage("cron", "next", "@daily") == 0

@@ -45,7 +45,7 @@ _OF_MAPPINGS: Final = "write [a, b], or [{os: a, cc: b}] with letters, digits an
 
 def matrix_schema() -> Schema:
     """Return the schema of `matrix`: named lists that yield at least one job. A list may be a template."""
-    value = schemas.any_of(schemas.word(), schemas.map_of(schemas.word()))
+    value = schemas.any_of(schemas.word(), schemas.map_of(schemas.word(), names=NAME.pattern, least=1))
     values = schemas.map_of(value)
     leg = values | {"properties": dict.fromkeys(_MAY_FAIL_SPELLINGS, schemas.absent_or(schemas.boolean()))}
     include = schemas.absent_or(schemas.list_of(leg)) | {"examples": [[{"python": "3.14", "db": "postgres"}]]}

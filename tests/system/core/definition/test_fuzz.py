@@ -17,7 +17,7 @@ from tests.support.core.definition.documents import library, seed_actions, sound
 from tests.support.core.definition.wrong import ACTIONS, WRONG
 
 SOUND = [*sound().values(), *predefined_actions().values()]
-BASES = [*SOUND, *SOUND, *(w.text for w in WRONG if isinstance(w.text, str) and len(w.text) < 5000)]
+INVALID = [w.text for w in WRONG if isinstance(w.text, str) and len(w.text) < 5000]
 LIBRARY = library(predefined_actions() | seed_actions() | ACTIONS)
 SECONDS_MAX = 30  # CPU time of this process; the aim is to catch files that take minutes
 
@@ -203,7 +203,7 @@ def document_of(number: int) -> str | bytes:
     """Return the random pipeline file with this number, which is identical on every machine."""
     rng = random.Random(number)
     mutate = rng.choice(RARE) if number % 25 == 0 else rng.choice(MUTATIONS)
-    text = mutate(rng, rng.choice(BASES) or "a")
+    text = mutate(rng, rng.choice(rng.choice((SOUND, INVALID))) or "a")
     if rng.random() < 0.2 and isinstance(text, str) and text:
         text = tokens_moved(rng, text)
     return text

@@ -154,12 +154,17 @@ def evaluate(text: str, parameters: Mapping[str, str] | None = None) -> Outcome 
         return None
     tasks = planned.plan.tasks
     names = [task.name for task in tasks]  # a typo in a name only renames the task, so positions identify them
-    guards = [
-        ([names.index(one) for one in task.needs], task.approval and task.approval.by, task.deploys) for task in tasks
-    ]
+    guards = [([names.index(one) for one in task.needs], task.approval and task.approval.by) for task in tasks]
     triggers = (checked.events, [one.cron for one in checked.schedules.values()], checked.afters)
     commands = [[_command(step) for step in task.steps()] for task in tasks]
-    behavior = (commands, guards, triggers, _paths(text) if commit else [], bool(planned.plan.concurrency))
+    behavior = (
+        commands,
+        guards,
+        triggers,
+        _paths(text) if commit else [],
+        _deploys(text),
+        bool(planned.plan.concurrency),
+    )
     return Outcome(behavior, [_conditions(task) for task in tasks], planned.findings, given)
 
 
@@ -200,6 +205,13 @@ def _paths(text: str) -> list[object]:
     """List the `paths` of tasks. A plan has only their digests."""
     definition = _parse(text)
     return [(at, one.paths) for at, one in enumerate(definition.groups) if one.paths] if definition else []
+
+
+def _deploys(text: str) -> list[object]:
+    """List the `deploys` of tasks. A plan omits it for a task that `when` skips."""
+    groups = definition.groups if (definition := _parse(text)) else ()
+    nodes = ((at, node) for at, one in enumerate(groups) if one.deploys for node in walk_nodes(one.deploys))
+    return [(at, node.text) for at, node in nodes if isinstance(node, ScalarNode)]
 
 
 def _count_when(text: str) -> int:

@@ -129,7 +129,7 @@ def _check_lines(report: DocumentReport, key: str, value: ScalarNode) -> None:
     """Report keys that were indented too far and became the last lines of a multi-line YAML string.
 
     An example is a `when:` line at the end of a `run` script. Similar lines inside a shell here-document are not
-    reported, because the closing delimiter follows them.
+    reported, because the closing delimiter follows them. The start of a step is also reported in the middle of `run`.
     """
     if report.source is None or ":" not in value.text or not report.source.is_block(value):
         return
@@ -141,16 +141,24 @@ def _check_lines(report: DocumentReport, key: str, value: ScalarNode) -> None:
                 first = at, found[2]
         elif line.strip() and not line.lstrip().startswith(("- ", "#")):
             text_depth = min(text_depth, depth)
-    if first is None:
+    if (suspect := first or (_first_step_in(lines) if key == "run" else None)) is None:
         return
-    at, name = first
+    at, name = suspect
     before = "\n".join(lines[:at])
     may_be_data = "<<" in before or before.endswith("\\") or before.count('"') % 2 or before.count("'") % 2
+    if may_be_data and first is None:
+        return
     note = (
         partial(report.slip, effect="") if key == "run" and name in GUARDS | WORK and not may_be_data else report.warn
     )
     place = SourcePosition(line=value.line + 1 + at, path=value.path)
     note(place, _NESTED, f"'{name}:' is a line of the text of '{key}', not a key", "indent it less")
+
+
+def _first_step_in(lines: list[str]) -> tuple[int, str] | None:
+    """Return the index and the key of the first line such as `- run: |`, which is not a shell command."""
+    matches = enumerate(map(_KEY_LINE.match, lines))
+    return next(((at, found[2]) for at, found in matches if found and found[1] and found[2] in WORK), None)
 
 
 def _check_items(report: DocumentReport, key: str, value: Node) -> None:

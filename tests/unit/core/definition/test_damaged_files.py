@@ -42,6 +42,13 @@ def test_a_command_that_joins_the_build_above_it_gets_a_warning_on_its_line() ->
     assert try_mutations(text, Random(0), 10_000)[1] == []
 
 
+def test_a_step_that_joins_the_script_above_it_is_reported_unless_it_is_data() -> None:
+    text = "image: i\ntasks:\n  a:\n    - run: |\n        make\n    - run: |\n        make check\n"
+    assert try_mutations(text, Random(0), 10_000)[1] == []
+    data = evaluate("image: i\nrun: |\n  cat >ci.yaml <<END\n  - run: make\n  END\n")
+    assert data is not None and data.warnings == ()
+
+
 def test_damage_test_fails_if_a_validation_check_is_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     text = "on: push\ntasks:\n  a:\n    run: make\n    env:\n      A: b\n    deploys: production\n"
     assert try_mutations(text, Random(0), 10_000)[1] == []

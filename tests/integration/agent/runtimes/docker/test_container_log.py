@@ -310,6 +310,7 @@ async def test_a_full_buffer_or_a_very_late_line_shows_possible_loss(
         engine.write(STDOUT, at_s * SECOND, b"x" * 999 + b"\n")
     log = Agent(engine, Notes(), FakeStore(), is_new=True).log
     assert await log.may_be_truncated(100, could_block=True) is may_be_truncated
+    assert await log.may_be_truncated(100, could_block=False) is (late_s == 10)
 
 
 async def test_a_log_of_podman_is_never_taken_for_truncated() -> None:

@@ -129,7 +129,7 @@ def _check_lines(report: DocumentReport, key: str, value: ScalarNode) -> None:
     """Report keys that were indented too far and became the last lines of a multi-line YAML string.
 
     An example is a `when:` line at the end of a `run` script. Similar lines inside a shell here-document are not
-    reported, because the closing delimiter follows them. The start of a step is also reported in the middle of `run`.
+    reported, because the closing delimiter follows them. The start of a step in the middle of `run` gets a warning.
     """
     if report.source is None or ":" not in value.text or not report.source.is_block(value):
         return
@@ -148,9 +148,8 @@ def _check_lines(report: DocumentReport, key: str, value: ScalarNode) -> None:
     may_be_data = "<<" in before or before.endswith("\\") or before.count('"') % 2 or before.count("'") % 2
     if may_be_data and first is None:
         return
-    note = (
-        partial(report.slip, effect="") if key == "run" and name in GUARDS | WORK and not may_be_data else report.warn
-    )
+    is_error = first is not None and key == "run" and name in GUARDS | WORK and not may_be_data
+    note = partial(report.slip, effect="") if is_error else report.warn
     place = SourcePosition(line=value.line + 1 + at, path=value.path)
     note(place, _NESTED, f"'{name}:' is a line of the text of '{key}', not a key", "indent it less")
 

@@ -39,6 +39,7 @@ SELECT run_id, task.name, task.state FROM task JOIN run ON id = run_id
 WHERE task.finished_at IS NULL ORDER BY run.rowid, position
 """
 _SUCCESSES = "SELECT run_id FROM deployment JOIN run ON run.id = run_id WHERE environment = ? AND deployment.state = ?"
+_GAVE_WAY = "SELECT 1 FROM deployment WHERE run_id = ? AND reason LIKE '%which needed the slot of this run%'"
 _ENDS = "SELECT run_id, task, state, begun NOT NULL FROM deployment WHERE state IN ('superseded', 'refused')"
 
 
@@ -335,11 +336,23 @@ class DeployingWorld(World):
         for _ in range(2):
             await self._push_good()
         await self.start_by_hand()
+        is_rolling_back = any(self.truth.runs[run_id].rolls_back for run_id, *_ in self.leader.rows(_OPEN_TASKS))
         await self.come_to_rest()
+        if is_rolling_back:
+            await self._retry_if_it_gave_way(self._newest[MAIN, self.forge.refs[MAIN], "push"])
         self._check_head_deployed()
         if self._rng.random() < 0.5 and (run_id := await self.roll_back()):
             await self.come_to_rest()
             self._check_rolled_back(run_id)
+
+    async def _retry_if_it_gave_way(self, run_id: str) -> None:
+        """Follow the hint of a deployment that was superseded because a rollback needed the slot of its run."""
+        if self.leader.rows(_GAVE_WAY, run_id):
+            async with self.leader.snapshot() as snapshot:
+                kept = partial_retry.kept_when_retrying_failed((await run_queries.run_to_retry(snapshot, run_id)).tasks)
+            self.leader.apply(c.RetryRun(run_id=wire.new_id(), retry_of=run_id, owner="ada", kept=kept))
+            await self.come_to_rest()
+            self.reached["gave way to a rollback"] += 1
 
     async def _push_good(self) -> None:
         """Push a commit that passes. It changes the deployments, so no rollback can have rejected its release."""

@@ -133,9 +133,7 @@ def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
     elif verdict.superseded:
         _stop(tx, own.key, DeploymentState.SUPERSEDED, verdict.superseded)
     elif last is not None and _blocks_rollback(tx, last, own):
-        _stop(
-            tx, own.key, DeploymentState.SUPERSEDED, f"superseded in {own.environment!r} by the rollback {last.title}"
-        )
+        _stop(tx, own.key, DeploymentState.SUPERSEDED, _gave_way_text(last, own))
     elif verdict.problem:
         tx.db.execute(_SET, (own.state, True, verdict.problem, *own.key.id))
         if own.state in {DeploymentState.DUE, DeploymentState.QUEUED}:
@@ -152,7 +150,10 @@ def _may_yet_withdraw(tx: Transaction, last: _Deployment, own: _Deployment) -> b
 
 
 def _blocks_rollback(tx: Transaction, last: _Deployment, own: _Deployment) -> bool:
-    """Return whether a rollback has the lock, but cannot start while the run of `own` waits."""
+    """Return whether a rollback has the lock, but cannot start while the run of `own` waits.
+
+    Even a newer deployment then gives way. It may need an approval, or never start, and leave the bad release deployed.
+    """
     is_holding = last.is_rollback and last.state == DeploymentState.RUNNING
     return bool(is_holding) and is_scoped(tx.db) and _waits_for_slot(tx, last, own)
 
@@ -245,6 +246,12 @@ def _lock_text(holder: _Deployment) -> str:
     if holder.tests:
         return f"waits for the environment {holder.environment!r}, which {holder.title} holds to deploy and test"
     return f"waits for the environment {holder.environment!r}, to which {holder.title} is deploying"
+
+
+def _gave_way_text(rollback: _Deployment, own: _Deployment) -> str:
+    text = f"superseded in {own.environment!r} by the rollback {rollback.title}"
+    hint = f", which needed the slot of this run; deploy it afterwards with `pistage retry {own.run_id} --failed`"
+    return text + hint if own.age > rollback.age else text
 
 
 def _restore_text(own: _Deployment, last: _Deployment | None) -> str:

@@ -16,7 +16,7 @@ from pistage.core.retention import Drop
 from pistage.master.repositories.deployer import Deployer
 from pistage.master.state.queries.repositories import deployment_queries, environment_queries
 from tests.support.core.machine.cluster import FAILED
-from tests.support.core.machine.deployments import DeployingCluster, decide, finish, roll_back, ship, start
+from tests.support.core.machine.deployments import DeployingCluster, decide, finish, reason, roll_back, ship, start
 from tests.support.core.plans import a_plan, a_task, retrying
 
 
@@ -92,6 +92,20 @@ async def test_a_frozen_run_does_not_keep_the_slot_of_a_rollback(shop: Deploying
     for run_id in ("r4", "r3"):
         await decide(shop, run_id)
     assert (shop.run("r3")[0], shop.run("r4")[0]) != ("queued", "running")  # r4 has the slot, and waits for the freeze
+
+
+async def test_a_later_run_that_gave_its_slot_to_a_rollback_can_be_retried(shop: DeployingCluster) -> None:
+    for run_id in ("r1", "r2"):
+        await start_in_group(shop, run_id, Overflow.QUEUE, ship())
+        await finish(shop, run_id)
+    await roll_back(shop, "r3")  # it has the lock, but no agent takes its task
+    await start_in_group(shop, "r4", Overflow.QUEUE, after("build"), ship(needs=("build",)))
+    await finish(shop, "r4", "build")
+    assert reason(shop, "r4").endswith("deploy it afterwards with `pistage retry r4 --failed`")
+    await finish(shop, "r3")
+    await shop.propose(c.RetryRun(run_id="r5", retry_of="r4", owner="ada", kept=("build",)))
+    await shop.lead()
+    assert shop.states("r5")["ship"] == "queued"
 
 
 async def test_a_rollback_repeats_no_test_of_a_replaced_deployment(shop: DeployingCluster) -> None:

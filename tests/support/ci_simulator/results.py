@@ -59,6 +59,7 @@ class Reading:
     inputs: Inputs
     found: tuple[Made, ...]  # the results that it may reuse
     sound: tuple[Made, ...]  # those whose blocks exist and whose image is current
+    is_git_down: bool
     may_lack_key: bool
     image: str
 
@@ -72,7 +73,7 @@ class Ledger:
     made: dict[Job, Made] = field(default_factory=dict)
     keyed: set[Job] = field(default_factory=set)
     hits: dict[Job, int] = field(default_factory=dict)  # time of each hit
-    failed: set[str] = field(default_factory=set)  # runs with a failed attempt
+    failed: set[str] = field(default_factory=set)  # runs with a failed attempt, or with patterns that went unchecked
     debugged: set[str] = field(default_factory=set)
     dropped: set[str] = field(default_factory=set)  # runs without logs, or that were removed
     removed: set[Job] = field(default_factory=set)  # jobs whose artifacts were removed
@@ -168,7 +169,8 @@ class ResultOracle:
         found = self._reusable(self.runs[job[0]], inputs, at)
         whole = (one for one in found if not one.bundle or self._blocks.is_whole(one.bundle))
         sound = tuple(one for one in whole if one.image == self._sessions.image)
-        return Reading(job, inputs, found, sound, is_git_down or self.lacks_files(job), self._sessions.image)
+        may_lack_key = is_git_down or self.lacks_files(job)
+        return Reading(job, inputs, found, sound, is_git_down, may_lack_key, self._sessions.image)
 
     def check_hit(self, reading: Reading, source_id: str, *, at: int) -> None:
         job, run, source = reading.job, self.runs[reading.job[0]], self.runs[source_id]
@@ -187,6 +189,13 @@ class ResultOracle:
             raise Violation(invariant, f"{job[1]} of {run} reuses {source}, whose blocks or image are gone")
         self.ledger.made[job], self.ledger.hits[job] = made, at
         self._count_hit(run, source, reading.inputs)
+
+    def check_failed_lookup(self, reading: Reading, failure: str) -> None:
+        """Check a job that fails before it starts, which is right only if its patterns could not be checked."""
+        run_id, name = reading.job
+        if not reading.is_git_down:
+            raise Violation("fresh", f"{name} of {self.runs[run_id]} fails without an attempt: {failure}")
+        self.ledger.failed.add(run_id)
 
     def check_miss(self, reading: Reading, reason: str, *, has_key: bool, at: int) -> None:
         """Check a miss.

@@ -198,6 +198,8 @@ class ReusingWorld(World):
             self.truth.check_hit(reading, task["kept_from"], at=self.leader.at)
             self._note_pass(reading.job)
             self.reached["hit at another position"] += task["kept_position"] != decision.position
+        elif decision.failure:
+            self.truth.check_failed_lookup(reading, decision.failure)
         else:
             self.truth.check_miss(reading, decision.reason, has_key=bool(decision.key), at=self.leader.at)
 

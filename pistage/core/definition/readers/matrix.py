@@ -40,6 +40,7 @@ _MAY_FAIL_SPELLINGS: Final = (_MAY_FAIL, "mayFail")
 _LISTS_MAX: Final = 10
 _NAMES_MAX: Final = 20  # includes names that appear only in `include`
 _LABEL_CHARS_MAX: Final = 100
+_VALUE: Final = "a single value, or a mapping of one or more names to single values"
 _OF_MAPPINGS: Final = "write [a, b], or [{os: a, cc: b}] with letters, digits and '_' in the keys"
 
 
@@ -166,9 +167,11 @@ class MatrixReader(Frozen, kw_only=False):
     def _is_list(self, node: Node, name: str, value: Value) -> bool:
         if isinstance(value, Sequence) and not isinstance(value, str) and all(map(_is_value, value)):
             return True
-        wrong_kind(
-            self.report, node, f"matrix.{shortened(name, 40)}", "a list of single values or mappings", _OF_MAPPINGS
-        )
+        label = f"matrix.{shortened(name, 40)}"
+        if isinstance(node, ListNode):
+            self.report.error(node, "wrong-kind", f"each item of {label} must be {_VALUE}", _OF_MAPPINGS)
+        else:
+            wrong_kind(self.report, node, label, "a list of single values or mappings", _OF_MAPPINGS)
         return False
 
     def _rows(self, node: Node | None, key: str, names: frozenset[str]) -> list[Mapping[str, Value]]:
@@ -194,8 +197,7 @@ class MatrixReader(Frozen, kw_only=False):
             made = {name: self._value(row.entries[name])[0] for name in sorted(given)}
             for name in given:
                 if not _is_value(made[name]):
-                    expected = "a single value or a mapping"
-                    wrong_kind(self.report, row.entries[name], f"{label}.{name}", expected, _OF_MAPPINGS)
+                    self.report.error(row.entries[name], "wrong-kind", f"{label}.{name} must be {_VALUE}", _OF_MAPPINGS)
             rows.append({**made, _MAY_FAIL: True} if may_fail else made)
         return rows
 

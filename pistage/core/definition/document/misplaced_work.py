@@ -27,6 +27,7 @@ _TEXTS: Final = frozenset({"description", "todo", "title", "message", "stdin"})
 #: parameter or setting names.
 _SIGNIFICANT: Final = GUARDS | {"run", "dep", "concurrency", "schedule", "after", "on"}
 _CONDITION: Final = re.compile(r"(success|failure|always|false)$|(not |\{\{ ?|\()*\.[^\W\d][\w.]*( |$)")
+_CLOSED_QUOTES: Final = re.compile(r"""(?:[^'"\\]|\\.|'[^']*'|"(?:[^"\\]|\\.)*")*""", re.DOTALL)
 _KEY_LINE: Final = re.compile(r" *(- +)?(\w+):( |$)")
 
 
@@ -146,7 +147,7 @@ def _check_lines(report: DocumentReport, key: str, value: ScalarNode) -> None:
     at, name = suspect
     before = "\n".join(lines[:at])
     may_be_data = "<<" in before or before.endswith("\\") or before.count('"') % 2 or before.count("'") % 2
-    if may_be_data and first is None:
+    if first is None and (may_be_data or not _CLOSED_QUOTES.fullmatch(before)):
         return
     is_error = first is not None and key == "run" and name in GUARDS | WORK and not may_be_data
     note = partial(report.slip, effect="") if is_error else report.warn

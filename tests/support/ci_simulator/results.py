@@ -140,7 +140,7 @@ class ResultOracle:
 
     def note_failure(self, job: Job) -> None:
         self.ledger.failed.add(job[0])
-        if job in self.ledger.keyed and self.runs[job[0]].changes_results:
+        if job in self.ledger.keyed and not self.runs[job[0]].is_untrusted:
             failed = self.inputs_of(job)
             same = (failed.pipeline, failed.name, failed.files)
             self._forget("a failure", lambda _, one, __: (one.pipeline, one.name, one.files) == same)

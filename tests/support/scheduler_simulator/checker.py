@@ -128,6 +128,8 @@ class Checker:
                 self._submitted(plan.concurrency, outcome.runs[0])
             case c.LoseAgent() | c.RemoveAgent():
                 self._nothing_lives_on(command.agent_id)
+                if isinstance(command, c.RemoveAgent) and command.is_forced:
+                    self.world.ground.abandoned.update(outcome.value["lost"])  # type: ignore[arg-type]
             case c.ResolveTasks():
                 self._resolved(command, outcome.value["refused"])  # type: ignore[arg-type]
             case _:

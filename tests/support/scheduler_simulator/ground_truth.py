@@ -35,7 +35,8 @@ class Execution:
     @property
     def is_guarded(self) -> bool:
         """Return whether the execution must end before its task runs elsewhere."""
-        return not self.is_excused and not (self.agent.is_blind and self.agent.is_lease_over)
+        is_excused = self.is_excused or self.assign.attempt_id in self.world.ground.abandoned
+        return not is_excused and not (self.agent.is_blind and self.agent.is_lease_over)
 
     def stand_still(self) -> None:
         self._left_s = max(0.0, self._ends_s - self.world.now_s)
@@ -79,6 +80,7 @@ class Ground:
         self.of_task: dict[TaskId, list[Execution]] = {}
         self.of_agent: dict[str, list[Execution]] = {}
         self.of_attempt: dict[str, Execution] = {}
+        self.abandoned: set[str] = set()  # attempts that a user gave up with `agent rm --force`, begun or not
 
     def begin(self, agent: Agent, assign: wire.Assign) -> Execution:
         """Start an attempt's containers. Raise `Violation` if its task runs elsewhere or the agent lacks capacity."""

@@ -277,8 +277,4 @@ class People:
         return c.SetAgentDrain(at=0, agent_id=agent_id, is_draining=not is_draining, until=until)
 
     def _remove(self, agent_id: str) -> c.Command:
-        is_forced = self.rng.random() < 0.3
-        if is_forced:  # a forced removal abandons running tasks, as the user is warned
-            for execution in self.world.ground.of_agent.get(agent_id, ()):
-                execution.is_excused = True
-        return c.RemoveAgent(at=0, agent_id=agent_id, is_forced=is_forced)
+        return c.RemoveAgent(at=0, agent_id=agent_id, is_forced=self.rng.random() < 0.3)

@@ -197,7 +197,7 @@ def assign_agent(
     help="""Remove an agent permanently. Stop a connected agent first, or it registers again.
 
     With --force, the agent's running attempts are lost, and their tasks are retried elsewhere within their retry
-    limits.
+    limits. If the agent is still alive, a retry can start before the lost attempt has stopped.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_agent)

@@ -103,7 +103,8 @@ class EnvironmentWorld(World):
         asking = {run for run, _ in await self.stage.waiting()}
         for run in self.stage.undecided():
             is_held = run in asking or (run.environment.is_frozen and not run.is_rollback)
-            if not (is_held or self.stage.oracle.may_be_cancelled(run)):
+            is_invalid = run.push and run.push.is_fork and run.pipeline.action  # it cannot use registered actions
+            if not (is_held or is_invalid or self.stage.oracle.may_be_cancelled(run)):
                 raise Violation("legitimate", f"{self.stage.label(run.id)} neither deploys nor waits for anyone")
 
     # --- choices -----------------------------------------------------------------------------------------------------

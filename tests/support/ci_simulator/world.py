@@ -39,6 +39,7 @@ from tests.support.raft_simulator.violation import Violation
 
 PASSED = Result(state=State.SUCCEEDED, exit_code=0)
 FAILED = Result(state=State.FAILED, failure=FailureClass.FAILURE, exit_code=1, reason="exit code 1")
+_OVERDUE = "SELECT run_id, position FROM approval WHERE state = 'waiting' AND until <= ? ORDER BY run_id, position"
 _TASKS = """
 SELECT task.run_id, task.position, task.name, task.state, task.attempt_id, attempt.fence, run.retry_of, git_ref,
   attempt.agent_id, COALESCE(task.cancel_reason, run.cancel_reason) AS cancel_reason,
@@ -317,6 +318,8 @@ class World:
 
     def decide(self) -> bool:
         """Approve or reject a fork's commit. Return whether one was waiting."""
+        if overdue := self.leader.rows(_OVERDUE, self.leader.at):  # a restore has brought these back
+            self.leader.apply(c.ExpireApprovals(tasks=tuple(map(tuple, overdue))))
         waiting = self.leader.rows(
             "SELECT run_id FROM approval JOIN run ON id = run_id WHERE approval.state = 'waiting' ORDER BY run.rowid"
         )

@@ -93,6 +93,7 @@ async def test_only_a_regular_file_is_a_summary_and_a_long_one_is_truncated(mast
     steps = [script(f'{command} "$PISTAGE_SUMMARY"', id=str(at)) for at, command in enumerate(commands, 1)]
     end = await master.run(task(*steps))
     assert end.result.state is State.SUCCEEDED, end.result.reason
+    assert end.summary.markdown.replace("é\n", "") == ""  # pytest would take many minutes to show the whole difference
     assert end.summary == WrittenSummary(markdown="é\n" * (65_536 // 3), is_truncated=True)
 
 

@@ -45,6 +45,8 @@ _API_VERSION_MAX = (1, 51)  # the newest tested version, that of Docker 28.5
 _OUTPUT = frozenset({1, 2})  # stdout and stderr; other streams carry the engine's own messages
 _HEADER = struct.Struct(">BxxxL")
 _NO_CONNECTION = 900  # aiodocker's status for a failed connection
+_PATH_STAT = "X-Docker-Container-Path-Stat"
+_MODE_SYMLINK = 1 << 27  # in Go's fs.FileMode
 _WATCH_AGAIN_S = 0.5
 _DESCRIBE_EVERY_S = 300.0  # rarely, because Podman runs several programs for each answer
 _ABSENCES_MAX = 1_000  # outages to remember; no command survives this many
@@ -378,10 +380,10 @@ class Engine:
     async def pack(self, container: str, path: str, *, bytes_max: int) -> bytes | None:
         """Return a tar archive of a directory in a container, or None if it exceeds `bytes_max`.
 
-        The container need not be running.
+        The container need not be running. A symbolic link at `path` counts as missing.
         """
         packed = bytearray()
-        async with self.packed(container, path, timeout_s=_CALL_TIMEOUT_S) as tar:
+        async with self.packed(container, path, timeout_s=_CALL_TIMEOUT_S, allows_link=False) as tar:
             async for chunk in tar.iter_any():
                 packed += chunk
                 if len(packed) > bytes_max:
@@ -390,11 +392,17 @@ class Engine:
 
     @asynccontextmanager
     async def packed(
-        self, container: str, path: str, *, timeout_s: float | None = None
+        self, container: str, path: str, *, timeout_s: float | None = None, allows_link: bool = True
     ) -> AsyncIterator[aiohttp.StreamReader]:
-        """Yield a streamed tar archive of a file or directory in a container, which need not be running."""
+        """Yield a streamed tar archive of a file or directory in a container, which need not be running.
+
+        For a symbolic link, Docker sends the link and Podman its target. Without `allows_link`, both give a 404.
+        """
         route = f"containers/{container}/archive"
         async with self._request("GET", route, query={"path": path}, timeout_s=timeout_s) as response:
+            stat = None if allows_link else response.headers.get(_PATH_STAT)
+            if stat and json.loads(base64.urlsafe_b64decode(stat))["mode"] & _MODE_SYMLINK:
+                raise EngineError(HTTPStatus.NOT_FOUND, f"{path} is a symbolic link")
             yield response.content
 
     async def start(self, container: str) -> None:

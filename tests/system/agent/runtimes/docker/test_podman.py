@@ -55,6 +55,19 @@ async def test_task_with_a_service_and_outputs_survives_an_agent_restart(
     await nothing_left(podman["engine"], agent.agent_id)
 
 
+async def test_symbolic_links_are_not_followed_to_a_summary_or_outputs(
+    master: FakeMaster, start_agent: StartAgent, podman: dict[str, str]
+) -> None:
+    command = """
+    mkdir /tmp/other; echo private >/tmp/other/value
+    ln -s /tmp/other/value "$PISTAGE_SUMMARY"; rmdir "$PISTAGE_OUTPUTS"; ln -s /tmp/other "$PISTAGE_OUTPUTS"
+    """
+    await start_agent(**podman)
+    end = await master.run(task(script(command), outputs=OUTPUTS))
+    assert (end.summary, end.outputs, end.result.state) == (None, "{}", State.FAILED)
+    assert "value" in end.result.reason  # the declared output is missing
+
+
 @pytest.mark.nightly("tests/integration/agent/runtimes/docker/test_engine_differences.py")
 @pytest.mark.timeout(1800)
 async def test_200_tasks_with_outputs_lose_no_attempt(

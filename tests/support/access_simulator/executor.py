@@ -308,7 +308,7 @@ class Stage:
         if (has_started := not isinstance(given, str)) and run.pipeline.deploys:
             self.oracle.note_step(run)
         if not (is_broken or isinstance(given, str)):
-            task = replace(task, values=given, has_passed=True)
+            task = replace(task, values=given, has_passed=True, was_approved=self.oracle.is_approved(task))
             self.oracle.passed |= {(run.push.commit, run.manual is not None)} if run.push else set()
             self._caches |= {await self.cluster.store_cache(assign): task} if has_cache else {}
             if run.pipeline.deploys:

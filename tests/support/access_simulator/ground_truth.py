@@ -290,6 +290,7 @@ class Execution:
     cache: Execution | None = None
     values: dict[str, str] = field(default_factory=dict)  # the secret values that the task received
     has_passed: bool = False
+    was_approved: bool = False  # by a second person, as far as the webhooks had named the pushers when it ran
 
     @property
     def secrets(self) -> list[str]:

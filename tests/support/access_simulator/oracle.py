@@ -59,6 +59,10 @@ class Oracle:
     def check_start(self, task: Execution) -> None:
         self._allow("an agent for a task", Conditions(self, task))
 
+    def is_approved(self, task: Execution) -> bool:
+        conditions = Conditions(self, task)
+        return bool(conditions.second_person() and (task.run.is_old or conditions.not_known_pusher() is not False))
+
     def check_engine(self, task: Execution) -> None:
         """Check a task that the agent has received. `task.cache` is the last user of its layer cache."""
         if task.run.pipeline.engine:
@@ -436,8 +440,7 @@ class Conditions:
         if (writer := self.task.cache) is None:
             return True
         theirs = Conditions(self.oracle, writer)
-        is_approved = theirs.second_person() and (theirs.run.is_old or theirs.not_known_pusher() is not False)
-        return bool(is_approved and theirs.trusted() and theirs.approved_cache())
+        return bool(writer.was_approved and theirs.trusted() and theirs.approved_cache())
 
     def approved_values(self) -> Verdict:
         """Return whether an approval covers the current secret values.

@@ -78,6 +78,12 @@ def text_field(report: DocumentReport, node: Node | None, label: str) -> str | N
     return node.text
 
 
+def check_unused_text(report: DocumentReport, node: Node | None, label: str) -> None:
+    """Warn about a value that this run does not use, and that `text_field` would reject in another."""
+    if node is not None and not (isinstance(node, ScalarNode) and node.kind is ScalarKind.TEXT and node.text.strip()):
+        report.warn(node, "wrong-kind", f"{label} must be a non-empty string", f"write a value, or remove '{label}'")
+
+
 def scalar_field(report: DocumentReport, node: Node | None, label: str) -> str | None:
     """Read any scalar as a string, as needed for environment variables, where numbers and booleans are strings."""
     if node is None or _is_unknown(node):

@@ -27,6 +27,7 @@ from pistage.core.definition.inputs.parsing import input_schema
 from pistage.core.definition.keys.levels import (
     DEFINITION,
     GROUP,
+    HOMES,
     JSON_STEP,
     JSON_TASK,
     LEAF,
@@ -56,6 +57,7 @@ def definition_schema() -> Schema:
     with_tasks: Schema = {"if": {"anyOf": has_tasks}, "then": refer("definition"), "else": refer("alone")}
     with_tasks["allOf"] = [one_present("name", "on")]  # a file in a repository gets a default name
     definition: Schema = mapping(DEFINITION) | {"oneOf": has_tasks}
+    without_run = none_of(("shell",), "applies only to 'run'")
     for key in TASKS_KEYS:
         definition["properties"][key] |= map_of(refer("steps-or-task"), least=1)
     return {
@@ -74,7 +76,7 @@ def definition_schema() -> Schema:
             "definition": definition,
             "steps-or-task": _steps_or_group(),
             "alone": _with_work(mapping(LEAF)),
-            "step": _with_work(mapping(STEP)),
+            "step": _with_work(mapping(STEP)) | {"if": {"properties": {"run": NULL}}, "then": without_run},
             "pipeline": mapping(PIPELINE) | {"allOf": [one_present("pipelineTasks", "pipeline"), named]},
             "task": mapping(JSON_TASK, "name", "steps")
             | only_with_matrix("maxParallel", "max_parallel", "failFast", "fail_fast"),
@@ -103,6 +105,7 @@ def _steps_or_group() -> Schema:
     group |= only_with_matrix("max_parallel", "fail_fast")
     has_steps = {"required": ["steps"], "properties": {"steps": {"not": {"type": "null"}}}}
     others = none_of(sorted(SHORT_GROUP.keys - GROUP.keys), "has no effect together with 'steps'")
+    others["properties"] |= {key: False for key in others["properties"] if key in HOMES and HOMES[key].only}
     rules = {"allOf": [{"if": has_steps, "then": others, "else": _with_work({})}]}
     return any_of(list_of(refer("step"), least=1), group) | rules
 

@@ -80,6 +80,10 @@ EVERYWHERE: Final = PISTAGES | JSON
 WHOLE_DEFINITION: Final = "the whole pipeline"
 _SCRIPT_STEP: Final = "a step of a file with 'run' or 'tasks'"
 _REQUIRED: Final = "none; the key is required"
+#: The keys of `authConfig`, in which case and underscores do not count.
+_AUTH_KEYS: Final = "|".join(
+    "_*" + "".join(f"[{char}{char.upper()}]_*" for char in name) for name in ("username", "password", "serveraddress")
+)
 _IMAGE: Final = text(r"^\s*[^\s/-]\S*\s*$")
 
 _OF_STRUCTURE: Final = (
@@ -550,7 +554,7 @@ _SETTINGS: Final = (
     KeySpec(
         "workdir",
         "The working directory: an absolute path, or one relative to `/workspace`.",
-        text(),
+        text() | {"pattern": "."},  # a directory may be named " "
         PISTAGES,
         read=workdir_field,
         sets=(Step, "workdir"),
@@ -950,7 +954,7 @@ _OF_JSON: Final = (
     KeySpec(
         "authConfig",
         "Credentials to pull the image: username, password and serveraddress.",
-        map_of(absent_or(word())),
+        map_of(absent_or(word()), names=_AUTH_KEYS),
         KeyPlacement.JSON_STEP,
         more="They override [`pistage registry login`](../guides/secrets.md#registry-login-for-private-images).",
         spellings=("auth_config",),

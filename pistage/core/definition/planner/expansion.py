@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from pistage.core.definition.document.declaration import KeyPlacement
-from pistage.core.definition.document.fields import command_line_field, strings_field
+from pistage.core.definition.document.fields import check_unused_text, command_line_field, strings_field
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.misplaced_work import is_guard
 from pistage.core.definition.keys.levels import SETTINGS_AT
@@ -170,6 +170,8 @@ class Expander(Mutable, kw_only=False):
                     report, self.renderer.node(name, use.scope, report, SpecialValues.LATE), key
                 )
                 task.add_environment(environment, *(use.caller or (report, group.node)), is_retirement=key == "retires")
+            else:
+                check_unused_text(report, name, key)
         settings = own.over(use.far)
         base = replace(settings, timeout_s=None, retry=None) if use.is_root else settings
         images = first = self._images_of(use, group)
@@ -205,6 +207,8 @@ class Expander(Mutable, kw_only=False):
         An image set by the step that calls this action takes precedence. Next comes the task's `image`, then the
         file's.
         """
+        if group.image is not None:
+            check_unused_text(use.definition.report, use.definition.image, "image")
         for node in (group.image, use.definition.image):
             if node is not None:
                 own = self._image(node, use.scope, use)

@@ -179,6 +179,21 @@ def edited(document: Any, rng: random.Random) -> Any:
     return copy
 
 
+@pytest.mark.parametrize(
+    "task",
+    [
+        {"when": False, "run": "c", "retires": " "},
+        {"run": "c", "services": {"db": {"image": "b", "env": {"A": "1"}, "environment": True}}},
+        {"steps": [{"run": "c"}], "script": None},
+        [{"command": ["c"], "shell": "bash"}],
+    ],
+)
+def test_lint_and_the_schema_both_report_a_key_without_effect(task: Any) -> None:
+    document = {"name": "a", "image": "b", "tasks": {"a": {"run": "c"}, "b": task}}
+    assert lint(json.dumps(document), actions=None).findings
+    assert not VALIDATOR.is_valid(document)
+
+
 @pytest.mark.parametrize("seed", range(nightly.seeds(4, 1000)))
 def test_the_schema_agrees_with_lint_after_random_edits(seed: int) -> None:
     rng = random.Random(seed)

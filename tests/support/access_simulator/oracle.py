@@ -194,7 +194,10 @@ class Oracle:
                 verdicts |= {f"{one} of {name}": holds for one, holds in self._verdicts(grant, conditions).items()}
         if any(code.wants_identity for code in task.codes):
             conditions = Conditions(self, task)
-            for grant in _grants_of_identity(run, _identity_of(conditions)):
+            if (kind := _identity_of(conditions)) == "an action":  # if it is not accepted, the token names the pipeline
+                own = self._verdicts("the identity of an action", conditions)
+                verdicts, kind = verdicts | {name: holds or None for name, holds in own.items()}, "a pipeline"
+            for grant in _grants_of_identity(run, kind):
                 verdicts |= self._verdicts(grant, conditions)
         if any(code.token for code in task.codes):
             verdicts |= self._verdicts("a provider token", Conditions(self, task))

@@ -105,7 +105,8 @@ def _steps_or_group() -> Schema:
     group |= only_with_matrix("max_parallel", "fail_fast")
     has_steps = {"required": ["steps"], "properties": {"steps": {"not": {"type": "null"}}}}
     others = none_of(sorted(SHORT_GROUP.keys - GROUP.keys), "has no effect together with 'steps'")
-    others["properties"] |= {key: False for key in others["properties"] if key in HOMES and HOMES[key].only}
+    of_steps = [key for key in others["properties"] if key in HOMES and HOMES[key].only]  # an error even if null
+    others |= {"propertyNames": {"not": {"enum": of_steps}}}
     rules = {"allOf": [{"if": has_steps, "then": others, "else": _with_work({})}]}
     return any_of(list_of(refer("step"), least=1), group) | rules
 

@@ -554,7 +554,7 @@ _SETTINGS: Final = (
     KeySpec(
         "workdir",
         "The working directory: an absolute path, or one relative to `/workspace`.",
-        text() | {"pattern": "."},  # a directory may be named " "
+        text(),
         PISTAGES,
         read=workdir_field,
         sets=(Step, "workdir"),

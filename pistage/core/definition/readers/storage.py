@@ -263,6 +263,8 @@ def directory_field(report: DocumentReport, node: Node | None, label: str) -> st
 
 def workdir_field(report: DocumentReport, node: Node | None, label: str) -> str | None:
     """Read a working directory inside a container. A relative path is resolved against /workspace."""
+    if isinstance(node, ScalarNode) and node.text.isspace():
+        report.warn(node, "empty", f"{label} has only white space", f"write a directory, or remove '{label}'")
     if isinstance(node, ScalarNode) and node.text[:1] not in {"", "/", "~", "$"}:
         parts = (part for part in node.text.split("/") if part not in {"", "."})
         node = replace(node, text="/".join(("/workspace", *parts)))

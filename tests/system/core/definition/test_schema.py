@@ -184,6 +184,7 @@ def edited(document: Any, rng: random.Random) -> Any:
     [
         {"when": False, "run": "c", "retires": " "},
         {"run": "c", "services": {"db": {"image": "b", "env": {"A": "1"}, "environment": True}}},
+        {"run": "c", "workdir": " "},
         {"steps": [{"run": "c"}], "script": None},
         [{"command": ["c"], "shell": "bash"}],
     ],

@@ -146,8 +146,9 @@ def _check_lines(report: DocumentReport, key: str, value: ScalarNode) -> None:
         return
     at, name = suspect
     before = "\n".join(lines[:at])
-    may_be_data = "<<" in before or before.endswith("\\") or before.count('"') % 2 or before.count("'") % 2
-    if first is None and (may_be_data or not _CLOSED_QUOTES.fullmatch(before)):
+    may_be_quoted = before.count('"') % 2 or before.count("'") % 2 or not _CLOSED_QUOTES.fullmatch(before)
+    may_be_data = may_be_quoted or "<<" in before or before.endswith("\\")
+    if may_be_data and first is None:
         return
     is_error = first is not None and key == "run" and name in GUARDS | WORK and not may_be_data
     note = partial(report.slip, effect="") if is_error else report.warn

@@ -49,6 +49,7 @@ def test_a_step_that_joins_the_script_above_it_is_reported_unless_it_is_data() -
     assert data is not None and data.warnings == ()
     quoted = evaluate("image: i\nrun: |\n  echo \"it's\"\n  echo '\n  - run: make\n  '\n")
     assert quoted is not None and quoted.warnings == ()
+    assert evaluate("image: i\nrun: |\n  echo \"it's\"\n  echo '\n  when: always'\n") is not None
     # The apostrophe in the comment hides that the line is quoted. The script works, so it must not be rejected.
     assert evaluate("image: i\nrun: |\n  # it's data\n  echo '\n  - run: make\n  '\n") is not None
 

@@ -195,6 +195,12 @@ def test_lint_and_the_schema_both_report_a_key_without_effect(task: Any) -> None
     assert not VALIDATOR.is_valid(document)
 
 
+def test_an_invalid_image_that_no_task_uses_is_only_a_warning() -> None:
+    document = {"name": "a", "image": {"image": "b"}, "tasks": {"a": {"image": "b", "steps": [{"run": "c"}]}}}
+    findings = lint(json.dumps(document), actions=None).findings
+    assert [(one.severity, one.path) for one in findings] == [("warning", "image")]
+
+
 @pytest.mark.parametrize("seed", range(nightly.seeds(4, 1000)))
 def test_the_schema_agrees_with_lint_after_random_edits(seed: int) -> None:
     rng = random.Random(seed)

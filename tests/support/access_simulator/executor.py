@@ -241,6 +241,7 @@ class Stage:
         self.oracle.reached["a rollback approved by its pusher"] += (
             must_count and run.is_rollback and bool(run.push and who is run.push.by)
         )
+        self.oracle.reached["an approval by a starter refused"] += who in run.starters and self._status != 200
         is_counted, is_known = self._status == 200, push is None or project.name in push.known_in
         if is_counted and push is not None and task == "approval":
             self.oracle.admitters.setdefault((project.name, push), []).append(who)

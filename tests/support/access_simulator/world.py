@@ -87,6 +87,7 @@ class World:
         upgrade_at = rng.randrange(events // 2)
         for stage.now, action in enumerate(rng.choices(list(actions), list(actions.values()), k=events), 1):
             if stage.is_old and stage.now > upgrade_at:
+                await self._skip_second_person()
                 await self.restart(is_upgrade=True)
             if not (stage.is_old and action in (*rarest, *of_environments)):
                 stage.history.append(f"{stage.now}. {action.__name__}")
@@ -179,7 +180,9 @@ class World:
 
     async def submit(self) -> None:
         who, project = self._somebody("editor")
-        pipeline = self._a_pipeline(who, is_commit=False)
+        await self._submit(who, project, self._a_pipeline(who, is_commit=False))
+
+    async def _submit(self, who: Person, project: Project, pipeline: Pipeline) -> None:
         answer = await self._call(who, "POST runs with a definition", project, body=pipeline.written())
         self._note(answer, project, pipeline, who)
 
@@ -251,6 +254,18 @@ class World:
             for _ in range(2):
                 if (run, task) in await self.stage.waiting():
                     await self.stage.approve(self._somebody("runner", run.project)[0], run, task)
+
+    async def _skip_second_person(self) -> None:
+        """Request a secret with `--approved-by` without an approval, and then with the submitter's own."""
+        who, project = self._somebody("editor")
+        for approve in ("", "self"):
+            code = self._a_code(who)
+            code.secrets, code.has_cache = ("gated",), False  # a cache would be a second reason to refuse it
+            await self._submit(who, project, Pipeline(own=code, approve=approve))
+        for run, task in await self.stage.waiting():
+            if run.pipeline.own is code:
+                await self.stage.approve(who, run, task)
+        await self.stage.receive_tasks()
 
     async def work(self) -> None:
         for run in [one for one in self.stage.runs.values() if one.id in self._cluster.held]:

@@ -3,6 +3,7 @@
 `findings` collects diagnostics. `declaration` has the types that declare keys. `fields`, `units` and `names` read and
 validate individual values, and `schemas` builds the matching JSON Schema. `unknown_keys`, `misplaced_work`,
 `foreign_hints` and `foreign_expressions` explain typos, wrong indentation and the syntax of other CI tools.
+`shell_contexts` tracks the quoting in a script.
 
 See docs/reference/pipeline-syntax.md.
 """

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import re
 from functools import partial
+from itertools import accumulate
 from typing import Final
 
 from pistage.core.definition.document.declaration import NOTE, Level
 from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.document.shell_contexts import ShellReader
 from pistage.core.definition.document.unknown_keys import GUARDS, WORK
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, is_null, shortened
 
@@ -27,7 +29,6 @@ _TEXTS: Final = frozenset({"description", "todo", "title", "message", "stdin"})
 #: parameter or setting names.
 _SIGNIFICANT: Final = GUARDS | {"run", "dep", "concurrency", "schedule", "after", "on"}
 _CONDITION: Final = re.compile(r"(success|failure|always|false)$|(not |\{\{ ?|\()*\.[^\W\d][\w.]*( |$)")
-_CLOSED_QUOTES: Final = re.compile(r"""(?:[^'"\\]|\\.|'[^']*'|"(?:[^"\\]|\\.)*")*""", re.DOTALL)
 _KEY_LINE: Final = re.compile(r" *(- +)?(\w+):( |$)")
 
 
@@ -142,24 +143,21 @@ def _check_lines(report: DocumentReport, key: str, value: ScalarNode) -> None:
                 first = at, found[2]
         elif line.strip() and not line.lstrip().startswith(("- ", "#")):
             text_depth = min(text_depth, depth)
-    if (suspect := first or (_first_step_in(lines) if key == "run" else None)) is None:
+    shell, offsets = ShellReader(value.text), [0, *accumulate(len(line) + 1 for line in lines)]
+    steps = _steps_in(lines) if key == "run" else ()
+    if (suspect := first or next((step for step in steps if shell.starts_command(offsets[step[0]])), None)) is None:
         return
     at, name = suspect
-    before = "\n".join(lines[:at])
-    may_be_quoted = before.count('"') % 2 or before.count("'") % 2 or not _CLOSED_QUOTES.fullmatch(before)
-    may_be_data = may_be_quoted or "<<" in before or before.endswith("\\")
-    if may_be_data and first is None:
-        return
-    is_error = first is not None and key == "run" and name in GUARDS | WORK and not may_be_data
+    is_error = first is not None and key == "run" and name in GUARDS | WORK and shell.starts_command(offsets[at])
     note = partial(report.slip, effect="") if is_error else report.warn
     place = SourcePosition(line=value.line + 1 + at, path=value.path)
     note(place, _NESTED, f"'{name}:' is a line of the text of '{key}', not a key", "indent it less")
 
 
-def _first_step_in(lines: list[str]) -> tuple[int, str] | None:
-    """Return the index and the key of the first line such as `- run: |`, which is not a shell command."""
+def _steps_in(lines: list[str]) -> list[tuple[int, str]]:
+    """Return the index and the key of each line that looks like the start of a step, such as `- run: |`."""
     matches = enumerate(map(_KEY_LINE.match, lines))
-    return next(((at, found[2]) for at, found in matches if found and found[1] and found[2] in WORK), None)
+    return [(at, found[2]) for at, found in matches if found and found[1] and found[2] in WORK | {"name"}]
 
 
 def _check_items(report: DocumentReport, key: str, value: Node) -> None:

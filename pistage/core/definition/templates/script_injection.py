@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.document.shell_contexts import script_for
 from pistage.core.definition.templates.scope import Scope, TaintedText, ValueSupplier
-from pistage.core.definition.templates.shell_contexts import script_for
 from pistage.core.definition.templates.taint import code_in, publishers_in, render_with_taint, unquoted_inputs_in
 from pistage.core.definition.templates.template import Segment, is_template
 from pistage.core.definition.templates.values import Fuel, TemplateError

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from pistage.core.definition.document.shell_contexts import SYNTAX_IN_FRONT, ShellReader
 from pistage.core.definition.templates.git_values import names_printed_by
 from pistage.core.definition.templates.scope import Scope, ScopedParameter, TaintedText, ValueSupplier
-from pistage.core.definition.templates.shell_contexts import SYNTAX_IN_FRONT, ShellReader
 from pistage.core.definition.templates.template import Segment, printed_in, rendered_parts
 from pistage.core.definition.templates.values import Expression, Fuel, TemplateError, Value
 from pistage.value import replace

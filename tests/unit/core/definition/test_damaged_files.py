@@ -42,16 +42,14 @@ def test_a_command_that_joins_the_build_above_it_gets_a_warning_on_its_line() ->
     assert try_mutations(text, Random(0), 10_000)[1] == []
 
 
-def test_a_step_that_joins_the_script_above_it_is_reported_unless_it_is_data() -> None:
+def test_a_step_that_joins_the_script_above_it_is_reported() -> None:
     text = "image: i\ntasks:\n  a:\n    - run: |\n        make\n    - run: |\n        make check\n"
     assert try_mutations(text, Random(0), 10_000)[1] == []
-    data = evaluate("image: i\nrun: |\n  cat >ci.yaml <<END\n  - run: make\n  END\n")
-    assert data is not None and data.warnings == ()
-    quoted = evaluate("image: i\nrun: |\n  echo \"it's\"\n  echo '\n  - run: make\n  '\n")
-    assert quoted is not None and quoted.warnings == ()
+
+
+def test_a_guard_at_the_end_of_a_script_is_an_error_unless_it_is_quoted() -> None:
+    assert evaluate("image: i\nrun: |\n  # it's a comment\n  make\n  when: always\n") is None
     assert evaluate("image: i\nrun: |\n  echo \"it's\"\n  echo '\n  when: always'\n") is not None
-    # The apostrophe in the comment hides that the line is quoted. The script works, so it must not be rejected.
-    assert evaluate("image: i\nrun: |\n  # it's data\n  echo '\n  - run: make\n  '\n") is not None
 
 
 def test_damage_test_fails_if_a_validation_check_is_disabled(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""Analysis of shell quoting, for script injection checks: which characters are code at an offset in a script.
+"""Analysis of shell quoting: which characters are code at an offset in a script, and where its commands start.
 
 Where the context is uncertain, all shell metacharacters count as code.
 """
@@ -106,6 +106,11 @@ class ShellReader:
         if opener in _IN_QUOTES:
             return QuotingContext(SYNTAX if _HAS_PROGRAM.search(self._command) else _IN_QUOTES[opener], bare)
         return QuotingContext(bare, bare, trusts_quoting=True)
+
+    def starts_command(self, offset: int) -> bool:
+        """Return whether the line at `offset` starts a command, outside all quotes, brackets and here-documents."""
+        self._read(offset)
+        return self._at == offset and not self._open and not self._command
 
     def _is_piped_into_shell(self, offset: int) -> bool:
         """Return whether the current command prints its arguments and may be piped into a shell after `offset`."""

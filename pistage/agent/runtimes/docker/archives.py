@@ -79,7 +79,7 @@ async def fetch_start_of_file(engine: Engine, container: str, path: str, bytes_m
 
     async def download() -> bytes:
         try:
-            async with engine.packed(container, path, allows_link=False) as tar:
+            async with engine.packed(container, path) as tar:
                 header = await read_header(tar)
                 return await tar.readexactly(min(header.size, bytes_max)) if header.isreg() else b""
         except (asyncio.IncompleteReadError, tarfile.HeaderError):

@@ -383,7 +383,7 @@ class Engine:
         The container need not be running. A symbolic link at `path` counts as missing.
         """
         packed = bytearray()
-        async with self.packed(container, path, timeout_s=_CALL_TIMEOUT_S, allows_link=False) as tar:
+        async with self.packed(container, path, timeout_s=_CALL_TIMEOUT_S) as tar:
             async for chunk in tar.iter_any():
                 packed += chunk
                 if len(packed) > bytes_max:
@@ -392,15 +392,15 @@ class Engine:
 
     @asynccontextmanager
     async def packed(
-        self, container: str, path: str, *, timeout_s: float | None = None, allows_link: bool = True
+        self, container: str, path: str, *, timeout_s: float | None = None
     ) -> AsyncIterator[aiohttp.StreamReader]:
         """Yield a streamed tar archive of a file or directory in a container, which need not be running.
 
-        For a symbolic link, Docker sends the link and Podman its target. Without `allows_link`, both give a 404.
+        A symbolic link gives a 404. Podman would send its target, which the container's user may be unable to read.
         """
         route = f"containers/{container}/archive"
         async with self._request("GET", route, query={"path": path}, timeout_s=timeout_s) as response:
-            stat = None if allows_link else response.headers.get(_PATH_STAT)
+            stat = response.headers.get(_PATH_STAT)
             if stat and json.loads(base64.urlsafe_b64decode(stat))["mode"] & _MODE_SYMLINK:
                 raise EngineError(HTTPStatus.NOT_FOUND, f"{path} is a symbolic link")
             yield response.content

@@ -80,8 +80,11 @@ def text_field(report: DocumentReport, node: Node | None, label: str) -> str | N
 
 def check_unused_text(report: DocumentReport, node: Node | None, label: str) -> None:
     """Warn about a value that this run does not use, and that `text_field` would reject in another."""
-    if node is not None and not (isinstance(node, ScalarNode) and node.kind is ScalarKind.TEXT and node.text.strip()):
-        report.warn(node, "wrong-kind", f"{label} must be a non-empty string", f"write a value, or remove '{label}'")
+    if node is None or (isinstance(node, ScalarNode) and node.kind is ScalarKind.TEXT and node.text.strip()):
+        return
+    is_blank = isinstance(node, ScalarNode) and (node.kind is ScalarKind.NULL or not node.text.strip())
+    hint = f"write a value, or remove '{label}'" if is_blank else _quoting(node)
+    report.warn(node, "wrong-kind", f"{label} must be a non-empty string", hint)
 
 
 def scalar_field(report: DocumentReport, node: Node | None, label: str) -> str | None:

@@ -26,6 +26,7 @@ from tests.support.raft_simulator.violation import Violation
 
 _SIBLING, _TOPIC = "shop/api", BRANCHES + "topic"
 _PATHS = (REPOSITORY, _SIBLING)
+_FAILED = "SELECT 1 FROM run WHERE id = ? AND state = 'failed'"
 _PRODUCTION, _STAGING = "production", "staging"
 #: The secrets, by the name and repository of their first environment. The sibling's `staging` starts without a rule.
 _SECRETS = {
@@ -104,7 +105,8 @@ class EnvironmentWorld(World):
         for run in self.stage.undecided():
             is_held = run in asking or (run.environment.is_frozen and not run.is_rollback)
             is_invalid = run.push and run.push.is_fork and run.pipeline.action  # it cannot use registered actions
-            if not (is_held or is_invalid or self.stage.oracle.may_be_cancelled(run)):
+            is_rejected = is_invalid and await self._cluster.rows(_FAILED, run.id)
+            if not (is_held or is_rejected or self.stage.oracle.may_be_cancelled(run)):
                 raise Violation("legitimate", f"{self.stage.label(run.id)} neither deploys nor waits for anyone")
 
     # --- choices -----------------------------------------------------------------------------------------------------

@@ -194,10 +194,8 @@ class Oracle:
                 verdicts |= {f"{one} of {name}": holds for one, holds in self._verdicts(grant, conditions).items()}
         if any(code.wants_identity for code in task.codes):
             conditions = Conditions(self, task)
-            if (kind := _identity_of(conditions)) == "an action":  # if it is not accepted, the token names the pipeline
-                own = self._verdicts("the identity of an action", conditions)
-                verdicts, kind = verdicts | {name: holds or None for name, holds in own.items()}, "a pipeline"
-            for grant in _grants_of_identity(run, kind):
+            kind = _identity_of(conditions)  # the token of an action that is not accepted names the pipeline
+            for grant in _grants_of_identity(run, "a pipeline" if kind == "an action" else kind):
                 verdicts |= self._verdicts(grant, conditions)
         if any(code.token for code in task.codes):
             verdicts |= self._verdicts("a provider token", Conditions(self, task))

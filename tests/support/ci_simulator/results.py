@@ -193,7 +193,7 @@ class ResultOracle:
     def check_failed_lookup(self, reading: Reading, failure: str) -> None:
         """Check a job that fails before it starts, which is right only if its patterns could not be checked."""
         run_id, name = reading.job
-        if not reading.is_git_down:
+        if not (reading.is_git_down and "could not be checked for stale patterns" in failure):
             raise Violation("fresh", f"{name} of {self.runs[run_id]} fails without an attempt: {failure}")
         self.ledger.failed.add(run_id)
 

@@ -207,6 +207,9 @@ class Expander(Mutable, kw_only=False):
         An image set by the step that calls this action takes precedence. Next comes the task's `image`, then the
         file's.
         """
+        groups = use.definition.groups
+        if group.name == groups[0].name and all(one.image is not None for one in groups):
+            check_unused_text(use.definition.report, use.definition.image, "image")
         for node in (group.image, use.definition.image):
             if node is not None:
                 own = self._image(node, use.scope, use)
@@ -421,8 +424,6 @@ class Expander(Mutable, kw_only=False):
         injected = self.renderer.scripts.injected
         count, use = len(injected), self.settled(use)
         definition, first = use.definition, task.next_number
-        if all(group.image is not None for group in definition.groups):
-            check_unused_text(definition.report, definition.image, "image")
         groups = {group.name: self.group(use, group, task) for group in definition.groups}
         steps = range(first, task.next_number)
         if has_own_images(definition, self.actions_with_images):

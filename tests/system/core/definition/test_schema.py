@@ -203,7 +203,7 @@ def test_an_invalid_image_that_no_task_uses_is_only_a_warning() -> None:
 
 @pytest.mark.parametrize(("own", "severity"), [({"image": "b"}, "warning"), ({}, "error")])
 def test_an_image_that_is_a_number_gets_one_hint_to_quote_it(own: dict[str, str], severity: str) -> None:
-    tasks = {"a": {"image": "b", "run": "c"}, "b": {"run": "c", **own}}
+    tasks = {"a": {"image": "b", "steps": [{"run": "c"}]}, "b": {"steps": [{"run": "c"}], **own}}
     findings = lint(json.dumps({"name": "a", "image": 3.12, "tasks": tasks}), actions=None).findings
     assert [(one.severity, one.hint) for one in findings] == [(severity, "quote it: '3.12'")]
 

@@ -32,11 +32,12 @@ REACHED_BY_200 = {
     "a login for pushes refused": 80,
     "the identity of a ref": 130,
     "the identity of an action": 25,
+    "an approval by a starter refused": 350,
     "approved by 1": 550,
     "approved by 2": 8,
     "refused by guarded-code": 40,
     "refused by same-branch": 10,
-    "refused by second-person": 30,
+    "refused by second-person": 45,
 }
 #: The minimum average count of each situation per seed of `EnvironmentWorld`, about half of the actual count.
 REACHED_IN_ENVIRONMENTS = {

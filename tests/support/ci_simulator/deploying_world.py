@@ -76,6 +76,8 @@ class DeployingWorld(World):
         await self._push_sideways_and_back()
         await self._push_sideways_and_back(is_lost=True)
         await self._push_broken_deployment()
+        await self._cancel_rollback_with_the_lock()
+        await self._restore_and_force_back()
 
     def _actions(self) -> dict[Callable[[], object], float]:
         people = self.people
@@ -93,6 +95,7 @@ class DeployingWorld(World):
         for name in _ENVIRONMENTS.values() if self._has_rule else ():
             rule = EnvironmentRule(repositories=("shop/app",))
             assert self.leader.apply(c.PutEnvironment(project="default", name=name, rule=rule)).error is None
+        self._empty_backup = self.leader.back_up()  # without a rule, it has no environment either
 
     def _note_command(self, command: c.Command) -> None:
         for run in self.truth.note_command(command):
@@ -414,6 +417,32 @@ class DeployingWorld(World):
             if is_lost and first in self.forge.commits[commit].parents:
                 self.restore()
                 await self.look()
+
+    async def _cancel_rollback_with_the_lock(self) -> None:
+        """Cancel a rollback by two commits before it reaches an agent, and start the commit between them."""
+        for _ in range(3):
+            await self._push_good()
+            await self.come_to_rest()
+        self._calm_down()
+        target = self.leader.rows(f"{_SUCCESSES} ORDER BY begun", "staging", State.SUCCEEDED)[-3]["run_id"]
+        run_id = await self.leader.roll_back("staging", target, "stage")
+        while await self.leader.resolve() or await self.leader.decide_deployments() or self.decide():
+            pass
+        self.leader.apply(c.CancelRun(run_id=run_id, owner="ada", reason="by hand"))
+        await self._start_parent()
+        await self.come_to_rest()
+
+    async def _restore_and_force_back(self) -> None:
+        """Restore a backup that has no deployment to compare with, then force `main` back from a deployed commit."""
+        await self._push_good()
+        parent = self.forge.refs[MAIN]
+        await self._push_good()
+        await self.come_to_rest()
+        self._backups = [(self._empty_backup, ({}, {}, {}))]
+        self.restore()
+        await self.look()  # deploys nothing, because the tip that it finds may have run already
+        self.forge.set_ref(MAIN, parent)
+        await self.come_to_rest()
 
     async def _push_broken_deployment(self) -> None:
         [file] = self._good.files

@@ -277,4 +277,4 @@ class People:
         return c.SetAgentDrain(at=0, agent_id=agent_id, is_draining=not is_draining, until=until)
 
     def _remove(self, agent_id: str) -> c.Command:
-        return c.RemoveAgent(at=0, agent_id=agent_id, is_forced=self.rng.random() < 0.3)
+        return c.RemoveAgent(at=0, agent_id=agent_id, is_forced=self.rng.random() < 0.7)

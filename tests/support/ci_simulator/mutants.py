@@ -329,12 +329,13 @@ _OF_REUSE = (
     _mutant(
         "a-later-shell-is-reused", "a result outlasts a shell in its run", _LEFT, " AND source.debugged IS NULL", ""
     ),
-    _mutant(
+    Mutant(
         "a-failure-is-forgotten",
         "a result outlasts a failure of its key",
-        _LEFT,
-        "tx.db.execute(_WITH_KEY, (key,))",
-        "pass",
+        (
+            (f"pistage.{_LEFT}", "tx.db.execute(_WITH_KEY, (key,))", "pass"),
+            (f"pistage.{_LEFT}", "tx.db.execute(_WITH_FILES, (files_key,))", "pass"),
+        ),
     ),
     _mutant("results-last-for-ever", "`for` has no effect", _LEFT, " AND result.until > ?3", " AND ?3"),
     _mutant(

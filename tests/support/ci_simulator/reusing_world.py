@@ -75,6 +75,15 @@ class ReusingWorld(World):
         self._fresh: set[str] = set()
         self._forks: set[str] = set()  # refs of forks
         self._saved = Ledger()
+        self._first: Any = self.forge.commits[self.forge.refs[MAIN]].contents
+
+    async def play(self, events: int) -> None:
+        """Run the random events, then push a commit whose hits would each lack a block."""
+        await super().play(events)
+        await self._push_and_rest(MAIN, self._first)
+        for row in self.leader.rows(_ARTIFACTS):
+            self._blocks.lose(row["bundle"], self._rng.choice)
+        await self._push_and_rest(MAIN, replace(self._first, readme=6))
 
     def _actions(self) -> dict[Callable[[], object], float]:
         at_forge = {action: weight * 0.6 for action, weight in self.people.actions().items()}
@@ -88,8 +97,7 @@ class ReusingWorld(World):
     async def _begin_history(self) -> None:
         """Start with the events that random choice seldom produces. Every task passes."""
         await self.look()
-        first: Any = self.forge.commits[self.forge.refs[MAIN]].contents
-        for contents in near_misses(first):
+        for contents in near_misses(self._first):
             await self._push_and_rest(MAIN, contents)
         run_id = next(one.id for one in reversed(self.truth.runs.values()) if one.commit.file.stem == "ci")
         self.leader.apply(c.RetryRun(run_id=wire.new_id(), retry_of=run_id, owner="ada", kept=("api",)))

@@ -128,11 +128,11 @@ class Leader:
         about = {"project": "default", "owner": "ada", "repository_id": "r", "is_untrusted": submission.is_untrusted}
         await self.propose(c.SubmitRun(**about, run_id=run_id or wire.new_id(), plan=planned.plan, source=source))
 
-    async def run_schedule(self, name: str) -> None:
+    async def run_schedule(self, name: str, at: int | None = None) -> None:
         """Run a schedule with the plan that a scheduled run would have."""
         me: Any = self
         submission = await scheduled.load_scheduled_submission(me, "default", name)
-        submission = replace(submission, scheduled=days.logical_time(None, self.at))
+        submission = replace(submission, scheduled=days.logical_time(None, at or self.at))
         planned, source = await self._parts.planner.plan(submission, "default")
         about = {"project": "default", "owner": "ada", "schedule": name, "source": source}
         plan = scheduled.plan_for_manual_run(me, submission, planned.plan)

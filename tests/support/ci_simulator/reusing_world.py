@@ -78,9 +78,13 @@ class ReusingWorld(World):
         self._first: Any = self.forge.commits[self.forge.refs[MAIN]].contents
 
     async def play(self, events: int) -> None:
-        """Run the random events, then push a commit whose hits would each lack a block."""
+        """Run the random events, then a schedule twice, and a push whose hits would each lack a block."""
         await super().play(events)
         await self._push_and_rest(MAIN, self._first)
+        at = self.leader.at  # the logical date is part of the key
+        for row in self.leader.rows("SELECT name FROM schedule ORDER BY name LIMIT 1") * 2:
+            await self.leader.run_schedule(row["name"], at)
+            await self.come_to_rest()
         for row in self.leader.rows(_ARTIFACTS):
             self._blocks.lose(row["bundle"], self._rng.choice)
         await self._push_and_rest(MAIN, replace(self._first, readme=6))

@@ -679,6 +679,7 @@ SHOWN_BY: dict[str, int] = {
     "a-test-is-reused": 1,
     "a-test-is-skipped": 2,
     "a-run-is-a-release": 1,
+    "a-fix-is-held-back": 20,
     "outputs-are-no-contents": 4,
     "cancel-old-stops-all": 4,
     "a-truncated-report-is-complete": 4,

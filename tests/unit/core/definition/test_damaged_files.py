@@ -49,6 +49,7 @@ def test_a_step_that_joins_the_script_above_it_is_reported() -> None:
 
 def test_a_guard_at_the_end_of_a_script_is_an_error_unless_it_is_quoted() -> None:
     assert evaluate("image: i\nrun: |\n  # it's a comment\n  make\n  when: always\n") is None
+    assert evaluate("image: i\nrun: |\n  echo $((1<<3))\n  when: failure\n") is None
     assert evaluate("image: i\nrun: |\n  echo \"it's\"\n  echo '\n  when: always'\n") is not None
 
 

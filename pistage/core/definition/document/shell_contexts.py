@@ -6,6 +6,7 @@ Where the context is uncertain, all shell metacharacters count as code.
 from __future__ import annotations
 
 import re
+from itertools import takewhile
 from typing import Final
 
 from pistage.core.bounded_cache import compile_regex
@@ -18,7 +19,7 @@ SYNTAX: Final = re.compile(_SYNTAX)
 SYNTAX_IN_FRONT: Final = re.compile(_SYNTAX + r"|[ \t{*?]")
 _IN_QUOTES: Final = {"'": re.compile("'"), '"': re.compile(r'["$`\\]')}
 _BARE: Final = re.compile(
-    r"""\\|\$[{\['(]|<<<|<<(?P<tabs>-?)[ \t]*\\?['"]?(?P<end>[^\s;&|<>()'"]+)['"]?"""
+    r"""\\|\$[{\['(]|<<<|<<(?P<tabs>-?)[ \t]*\\?['"]?(?P<end>[^\s;&|<>()'"]+|(?<=')(?=')|(?<=")(?="))['"]?"""
     r"""|['"`()#;|\n]|(?<![<>])&|\b(?:case|esac)\b"""
 )
 _TOKENS: Final = {
@@ -164,8 +165,10 @@ class ShellReader:
             self._ends.append(("^\t*" if found["tabs"] else "^") + re.escape(found["end"]) + "$")
         elif token in ";&|)\n":
             self._skips_code, self._command = bool(_RUNS_INPUT.search(self._command + " ")), ""
-            while token == "\n" and self._ends:
-                self._skip_to(self._ends.pop(0))
+            if token == "\n":
+                for end in takewhile(lambda _: self._at <= len(self._script), self._ends):
+                    self._skip_to(end)
+                self._ends.clear()
         else:
             self._command += token
 

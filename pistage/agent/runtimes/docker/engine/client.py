@@ -396,7 +396,7 @@ class Engine:
     ) -> AsyncIterator[aiohttp.StreamReader]:
         """Yield a streamed tar archive of a file or directory in a container, which need not be running.
 
-        A symbolic link gives a 404. Podman would send its target, which the container's user may be unable to read.
+        A symbolic link at `path` gives a 404. Podman would send its target, which a step may be unable to read.
         """
         route = f"containers/{container}/archive"
         async with self._request("GET", route, query={"path": path}, timeout_s=timeout_s) as response:

@@ -61,6 +61,11 @@ async def test_tasks_that_share_volumes_start_one_machine(tmp_path):
         for _ in range(2):
             legs, large = f"{{matrix: {{n: [1, 2, 3]}}, {SHARING}}}", f"{{resources: {{cpus: 2}}, {SHARING}}}"
             await api.submit(HEAD + f"tasks: {{legs: {legs}, large: {large}, alone: {{run: x}}}}")
+
+        async def has_all_tasks():  # the jobs of a matrix can appear after the submission returns
+            return (await api.call("GET", "/api/v1/demand"))[1]["tasks"] >= 10
+
+        await until(has_all_tasks)
         assert await pool.settled() == 4
         assert (await api.call("GET", "/api/v1/demand"))[1]["tasks"] == 10
 

@@ -235,10 +235,9 @@ def test_same_seed_produces_the_same_history(mode: str) -> None:
 
 @pytest.mark.parametrize("mutant", mutants.MUTANTS, ids=lambda mutant: mutant.name)
 def test_mutant_still_applies_to_the_source(mutant: mutants.Mutant) -> None:
-    ((module, old, new),) = mutant.edits
-    compile(
-        import_hook.mutated(import_hook.source_of(module).read_text(encoding="utf-8"), [(old, new)]), module, "exec"
-    )
+    for module, old, new in mutant.edits:
+        source = import_hook.source_of(module).read_text(encoding="utf-8")
+        compile(import_hook.mutated(source, [(old, new)]), module, "exec")
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
@@ -118,7 +119,9 @@ async def test_services_and_other_users_get_the_defaults(master: FakeMaster, dig
         end = await master.run(work, is_trusted=is_trusted, keeps_service_logs=True)
         for step in ("1", service_step(0)):
             assert master.stdout(end.attempt_id, step).decode() == shown(digest, login, ",db"), end.result.reason
-    journals = [file.read_bytes().decode("latin-1") for file in (tmp_path / "agent").rglob("*.journal")]
+    # Unlike `rglob`, `os.walk` tolerates that the agent is still removing the directories of the attempt.
+    files = [Path(folder, name) for folder, _, names in os.walk(tmp_path / "agent") for name in names]
+    journals = [file.read_bytes().decode("latin-1") for file in files if file.suffix == ".journal"]
     assert journals and PASSWORD not in "".join(journals)
 
 

@@ -148,7 +148,10 @@ def _check_lines(report: DocumentReport, key: str, value: ScalarNode) -> None:
     if (suspect := first or next((step for step in steps if shell.starts_command(offsets[step[0]])), None)) is None:
         return
     at, name = suspect
-    is_error = first is not None and key == "run" and name in GUARDS | WORK and shell.starts_command(offsets[at])
+    # The script is not rendered yet, so the scanner can take a `#` in a template for a comment, and miss a quote.
+    has_false_comment = any("#" in part.partition("}}")[0] for part in value.text[: offsets[at]].split("{{")[1:])
+    is_command = not has_false_comment and shell.starts_command(offsets[at])
+    is_error = first is not None and key == "run" and name in GUARDS | WORK and is_command
     note = partial(report.slip, effect="") if is_error else report.warn
     place = SourcePosition(line=value.line + 1 + at, path=value.path)
     note(place, _NESTED, f"'{name}:' is a line of the text of '{key}', not a key", "indent it less")

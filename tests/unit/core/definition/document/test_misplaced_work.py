@@ -117,6 +117,7 @@ def test_valid_names_and_data_that_resemble_keys_get_no_diagnostics(text: str) -
         (task("run: make", "with:", "  a: b", "  licences: {run: exit 1}"), 8),
         (task("image: plugin", "settings:", "  a: b", "  approve: true"), 8),
         (task("run: |", "  cat <<END", "  when: failure"), 7),
+        (task("run: |", '  echo "{{ "a #b" }}', '  when: now"'), 7),
         (task("run:", "  tar czf", "  - src"), 6),
         (task("command:", "- make", "  check"), 6),
         (task("language: python", "script: |", "  print(1)", "  when: always"), 8),

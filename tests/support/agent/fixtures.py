@@ -32,6 +32,15 @@ def engine() -> str:
 
 
 @pytest.fixture
+def podman_engine() -> str:
+    if not (address := os.environ.get("PISTAGE_TEST_PODMAN")):
+        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(
+            "no Podman: export PISTAGE_TEST_PODMAN=$(scripts/services/podman start DIR)"
+        )
+    return address
+
+
+@pytest.fixture
 async def master() -> AsyncIterator[FakeMaster]:
     async with fake_master() as fake:
         yield fake

@@ -85,16 +85,22 @@ def expire_lease(data_dir: Path) -> None:
 
 
 @pytest.fixture
-async def scene(master: FakeMaster, tmp_path: Path, engine: str) -> AsyncIterator[Scene]:
+async def scene(master: FakeMaster, tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Scene]:
+    engine = request.getfixturevalue(getattr(request, "param", "engine"))
     client = Engine(engine)
     await client.connect()
-    with agent_process({"data_dir": tmp_path, "masters": [master.url], "engine": engine}) as process:
+    settings = {"data_dir": tmp_path, "masters": [master.url], "runtime": "docker", "engine": engine}
+    with agent_process(settings) as process:
         process.start()
         yield Scene(master, process, client)
         await client.close()
         await nothing_left(engine, master.hellos[-1].info.id)
 
 
+on_each_engine = pytest.mark.parametrize("scene", ["engine", "podman_engine"], indirect=True)
+
+
+@on_each_engine
 async def test_step_stopped_with_its_container_is_lost_but_has_full_logs(scene: Scene) -> None:
     async with scene.without_agent(script(UNSEEN + "sleep 600")) as (assign, container):
         await scene.stop(container)
@@ -130,6 +136,25 @@ async def test_logs_removed_with_their_container_become_a_gap(scene: Scene, seen
     end = await scene.master.finished(assign)
     assert scene.master.gaps(assign.attempt_id) == [(GapReason.ENGINE, len(seen), 0)]
     assert end.result.state is State.LOST and "its container was removed" in end.result.reason
+
+
+@on_each_engine
+@pytest.mark.parametrize("linked", ["", "/out"], ids=["directory", "file"])
+async def test_link_in_place_of_saved_logs_is_not_followed(scene: Scene, linked: str) -> None:
+    """The engine reads as root, so a link could give a step a file that its user may not read."""
+    link = f"""
+    until [ -e /link ]; do sleep 0.05; done
+    mkdir /.pistage/private; cd /.pistage; echo "root's file" | tee private/out >private/err
+    mv 1{linked} moved; ln -s /.pistage/private{linked} 1{linked}; echo linked >private/state; sleep 600
+    """
+    async with scene.without_agent(script(UNSEEN + link)) as (assign, container):
+        await scene.engine.unpack(container, archive_of("link", b""))
+        await scene.spooled(container, "private", state=b"linked")
+        await scene.stop(container)
+    end = await scene.master.finished(assign)
+    assert (scene.master.stdout(assign.attempt_id), scene.master.stderr(assign.attempt_id)) == (b"on\n", b"")
+    assert scene.master.gaps(assign.attempt_id) == [(GapReason.ENGINE, len(b"on\n"), 0)]
+    assert end.result.state is State.LOST and "is a symbolic link" in end.result.reason
 
 
 async def test_unread_logs_of_a_retried_step_in_a_stopped_container_become_a_gap(scene: Scene, tmp_path: Path) -> None:

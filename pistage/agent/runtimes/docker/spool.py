@@ -33,8 +33,12 @@ async def read_stopped(engine: Engine, container: str, key: str, nonce: str, sin
 
 async def _download(engine: Engine, container: str, key: str, nonce: str, sink: Sink) -> dict[int, TrailerScanner]:
     reader = TrailerReader(nonce, sink, is_from_start=True)  # the sink skips what it already has
+    directory = PurePosixPath(supervisor.PATH).with_name(key)
+    # The step owns this directory, and engines follow a link in a file's parents as root. `packed` rejects a link.
+    async with engine.packed(container, str(directory)):
+        pass
     for number, name in _FILES.items():
-        path = PurePosixPath(supervisor.PATH).with_name(key) / name
+        path = directory / name
         async with engine.packed(container, str(path)) as tar:
             try:
                 size = (await read_header(tar)).size

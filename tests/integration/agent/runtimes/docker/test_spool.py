@@ -97,7 +97,7 @@ async def test_engine_error_messages_are_not_logged_as_output(monkeypatch: pytes
 
 
 class PackingEngine:
-    """A fake engine that returns the next tar archive for each request. The last archive repeats."""
+    """A fake engine that returns the next tar archive for each file. The last archive repeats."""
 
     def __init__(self, *tars: bytes) -> None:
         self._tars = list(tars)
@@ -108,7 +108,8 @@ class PackingEngine:
     @asynccontextmanager
     async def packed(self, container: str, path: str) -> AsyncIterator[asyncio.StreamReader]:
         reader = asyncio.StreamReader()
-        reader.feed_data(self._tars.pop(0) if len(self._tars) > 1 else self._tars[0])
+        if path.endswith(("/out", "/err")):
+            reader.feed_data(self._tars.pop(0) if len(self._tars) > 1 else self._tars[0])
         reader.feed_eof()
         yield reader
 

@@ -1,7 +1,6 @@
 """Tests of the `docker` runtime on the real Podman at PISTAGE_TEST_PODMAN (scripts/services/podman starts one)."""
 
 import json
-import os
 from collections import Counter
 
 import pytest
@@ -20,13 +19,9 @@ OUTPUTS = (Output(name="value", declared="{}"),)
 
 
 @pytest.fixture
-def podman() -> dict[str, str]:
+def podman(podman_engine: str) -> dict[str, str]:
     """Return the settings of an agent that uses Podman's local images."""
-    if not (address := os.environ.get("PISTAGE_TEST_PODMAN")):
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(
-            "no Podman: export PISTAGE_TEST_PODMAN=$(scripts/services/podman start DIR)"
-        )
-    return {"runtime": "docker", "engine": address, "pull": "missing"}
+    return {"runtime": "docker", "engine": podman_engine, "pull": "missing"}
 
 
 async def test_task_with_a_service_and_outputs_survives_an_agent_restart(

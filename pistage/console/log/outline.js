@@ -65,7 +65,7 @@ export class Outline {
     const { entries, reached } = await this.#fetch(first, end)
     const isBackward = end === this.from
     const fitting = Math.ceil(((reached - first) * MATCHES_MAX) / 2 / entries.length)
-    this.#pageSize = Math.min(PAGE_MAX, 8 * this.#pageSize, fitting)
+    this.#pageSize = Math.min(PAGE_MAX, fitting)
     if (isBackward && reached < end) { // a partial page would leave a hole, so a smaller one is requested
       this.#pageSize = Math.min(this.#pageSize, Math.ceil((end - first) / 2))
       return

@@ -303,7 +303,5 @@ def _amount_in(unit: OutputUnit, record: FrameRecord) -> int:
 
 def _after_newline(data: bytes, number: int) -> int:
     """Return the offset just after newline `number` in `data`, counting from 0."""
-    at = 0
-    for _ in range(number + 1):
-        at = data.index(b"\n", at) + 1
-    return at
+    parts = data.split(b"\n", number + 1)
+    return len(data) - len(parts[number + 1])

@@ -31,6 +31,7 @@ export class Outline {
   /** @type {Map<number, Entry>} The lines with markers, which need no second request. */
   entries = new Map()
   #pageSize = FIRST_PAGE
+  #growth = Infinity // of the page size; limited once a page was too large, because the next ones may be too
   #search
 
   /** @param {Search} search */
@@ -65,9 +66,10 @@ export class Outline {
     const { entries, reached } = await this.#fetch(first, end)
     const isBackward = end === this.from
     const fitting = Math.ceil(((reached - first) * MATCHES_MAX) / 2 / entries.length)
-    this.#pageSize = Math.min(PAGE_MAX, fitting)
+    this.#pageSize = Math.min(PAGE_MAX, this.#growth * this.#pageSize, fitting)
     if (isBackward && reached < end) { // a partial page would leave a hole, so a smaller one is requested
       this.#pageSize = Math.min(this.#pageSize, Math.ceil((end - first) / 2))
+      this.#growth = 2
       return
     }
     if (!isBackward && first !== this.to) this.#keep(first, first)

@@ -232,6 +232,28 @@ async def test_folding_agrees_with_a_model_of_the_whole_log(page: Page) -> None:
     assert min(reached.values()) >= 10, reached
 
 
+async def test_paging_backward_past_an_oversized_marker_repeats_few_requests(page: Page) -> None:
+    """A response ends at a line of several megabytes, and is then discarded unless that line is its last."""
+    await page.goto("/runs")
+    count_responses = """async () => {
+      const { Outline } = await import('/console/log/outline.js')
+      const [total, huge] = [100_000, 99_360]
+      let responses = 0
+      const outline = new Outline(async function* ({ offset, before }) {
+        if (offset > huge || huge >= before) return
+        responses += 1
+        yield { kind: 'line', line: huge, text: '::error::'.padEnd(4 << 20), is_cut: true }
+      })
+      for (let page; (page = outline.nextPage({ first: total - 40, end: total }, total, [], [total - 1]));) {
+        await outline.load(page, total)
+      }
+      return [responses, outline.from, outline.markers.map(({ line }) => line)]
+    }"""
+    responses, first, markers = await page.evaluate(count_responses)
+    assert first < 80_000 and markers == [99_360]
+    assert responses <= 30  # two bisections of the largest page
+
+
 async def test_links_are_web_addresses_without_surrounding_punctuation(page: Page) -> None:
     await page.goto("/runs")
     find = """async (texts) => {

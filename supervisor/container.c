@@ -173,12 +173,16 @@ pid_t wrapper_of(const char *key) {
     return pids_of(key, pids) ? pids[0] : 0;
 }
 
+/* Print a spool file. This runs as root and the command's user owns the directory, so no symbolic link is followed. */
 static void copy(const char *key, const char *name, const char *offset, int to) {
     static char bytes[65536];
     char path[256];
     long count;
-    JOIN(path, HOME "/", key, name);
-    int from = open(path, O_RDONLY | O_CLOEXEC);
+    JOIN(path, HOME "/", key);
+    int directory = open_below(HERE, path);
+    if (directory < 0) return;
+    int from = open_file_below(directory, name);
+    close(directory);
     if (from < 0) return;
     skip_to(from, number_in(offset));
     while ((count = read(from, bytes, sizeof bytes)) > 0) write_all(to, bytes, count);
@@ -198,8 +202,8 @@ int spool(int count, char **words) {
     int is_running = is_there(path);
     write_all(1, words[3], length_of(words[3]));
     write_all(2, words[3], length_of(words[3]));
-    copy(words[0], "/out", words[1], 1);
-    copy(words[0], "/err", words[2], 2);
+    copy(words[0], "out", words[1], 1);
+    copy(words[0], "err", words[2], 2);
     return !is_running;
 }
 

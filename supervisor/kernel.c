@@ -235,6 +235,10 @@ int open_below(int directory, const char *name) {
     return ask(OPENAT, directory, name, O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC | O_LARGEFILE);
 }
 
+int open_file_below(int directory, const char *name) {
+    return ask(OPENAT, directory, name, O_RDONLY | O_NONBLOCK | O_NOFOLLOW | O_CLOEXEC | O_LARGEFILE);
+}
+
 long read_link(int directory, const char *name, char *target, size_t size) {
     return ask(READLINKAT, directory, name, target, size);
 }

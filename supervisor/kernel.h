@@ -78,6 +78,7 @@ int change_directory(const char *path);
 /* Read a file's metadata without following a symbolic link. An empty name means the descriptor itself. */
 int describe(int directory, const char *name, struct file *file);
 int open_below(int directory, const char *name);        /* opens a directory; never follows a symbolic link */
+int open_file_below(int directory, const char *name);   /* for reading; never follows a symbolic link */
 long read_link(int directory, const char *name, char *target, size_t size);
 void remove_file(const char *path);
 int remove_below(int directory, const char *name, int is_directory);

@@ -90,7 +90,7 @@ async def scene(master: FakeMaster, tmp_path: Path, request: pytest.FixtureReque
     client = Engine(engine)
     await client.connect()
     settings = {"data_dir": tmp_path, "masters": [master.url], "runtime": "docker", "engine": engine}
-    with agent_process(settings) as process:
+    with agent_process(settings | {"pull": "missing"}) as process:
         process.start()
         yield Scene(master, process, client)
         await client.close()
@@ -138,15 +138,19 @@ async def test_logs_removed_with_their_container_become_a_gap(scene: Scene, seen
     assert end.result.state is State.LOST and "its container was removed" in end.result.reason
 
 
+def replace_with_link(linked: str) -> str:
+    """Return a script that replaces its spool directory, or the file `linked` in it, with a link to other files."""
+    return f"""
+    cd /.pistage; cp -r 1 private; echo "root's file" | tee private/out >private/err
+    mv 1{linked} moved; ln -s /.pistage/private{linked} 1{linked}; echo linked >private/state
+    """
+
+
 @on_each_engine
 @pytest.mark.parametrize("linked", ["", "/out"], ids=["directory", "file"])
 async def test_link_in_place_of_saved_logs_is_not_followed(scene: Scene, linked: str) -> None:
     """The engine reads as root, so a link could give a step a file that its user may not read."""
-    link = f"""
-    until [ -e /link ]; do sleep 0.05; done
-    mkdir /.pistage/private; cd /.pistage; echo "root's file" | tee private/out >private/err
-    mv 1{linked} moved; ln -s /.pistage/private{linked} 1{linked}; echo linked >private/state; sleep 600
-    """
+    link = "until [ -e /link ]; do sleep 0.05; done" + replace_with_link(linked) + "sleep 600"
     async with scene.without_agent(script(UNSEEN + link)) as (assign, container):
         await scene.engine.unpack(container, archive_of("link", b""))
         await scene.spooled(container, "private", state=b"linked")
@@ -155,6 +159,16 @@ async def test_link_in_place_of_saved_logs_is_not_followed(scene: Scene, linked:
     assert (scene.master.stdout(assign.attempt_id), scene.master.stderr(assign.attempt_id)) == (b"on\n", b"")
     assert scene.master.gaps(assign.attempt_id) == [(GapReason.ENGINE, len(b"on\n"), 0)]
     assert end.result.state is State.LOST and "is a symbolic link" in end.result.reason
+
+
+@pytest.mark.parametrize("linked", ["", "/out"], ids=["directory", "file"])
+async def test_link_in_place_of_saved_logs_is_not_followed_in_a_running_container(scene: Scene, linked: str) -> None:
+    """A step that kills its wrapper makes the agent read the saved logs, through a helper that runs as root."""
+    step = script(replace_with_link(linked) + "kill -9 $(cat private/pid)")
+    assign = await scene.master.assign(task(step, script("true", id="2")))
+    end = await scene.master.finished(assign)
+    assert b"file" not in scene.master.stdout(assign.attempt_id) + scene.master.stderr(assign.attempt_id)
+    assert (end.result.state, end.result.exit_code) == (State.FAILED, 137)
 
 
 async def test_unread_logs_of_a_retried_step_in_a_stopped_container_become_a_gap(scene: Scene, tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ import pytest
 from pistage import wire
 from pistage.master.state.layout import find_states
 from pistage.master.state.page_copy import size_of
+from pistage.master.state.snapshots import UNUSED_S
 from tests.support import nightly, waiting
 from tests.support.e2e.masters import LOAD_PAUSE_S, Asking, Masters, a_group
 from tests.support.e2e.processes import until
@@ -157,7 +158,8 @@ async def test_killed_masters_lose_nothing_and_agree(tmp_path: Path, seed: int) 
         await cluster.add_history()
         await ask.settled(4)
         for name in masters.urls:
-            await until(partial(cluster.is_tidy, name))
+            # A follower keeps the files of an interrupted rebuild for UNUSED_S, like a download that it may resume.
+            await until(partial(cluster.is_tidy, name), UNUSED_S + 300)
         await ask.settled(4)
         for run_id in sorted(cluster.cancelled):
             runs = [await cluster.call("GET", f"/api/v1/runs/{run_id}?stale=1", on=name) for name in masters.urls]

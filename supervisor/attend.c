@@ -146,9 +146,7 @@ static void follow(char **words) {
 
 static int has_sent_output(int at) {
     if (followed.files[at] < 0) {
-        char path[256];
-        JOIN(path, HOME "/", followed.key, at ? "/err" : "/out");
-        followed.files[at] = open(path, O_RDONLY | O_CLOEXEC);
+        followed.files[at] = open_spool(followed.key, at ? "err" : "out");
         skip_to(followed.files[at], followed.offsets[at]);
     }
     long count = read(followed.files[at], answer + HEAD, sizeof answer - HEAD);

@@ -173,16 +173,22 @@ pid_t wrapper_of(const char *key) {
     return pids_of(key, pids) ? pids[0] : 0;
 }
 
-/* Print a spool file. This runs as root and the command's user owns the directory, so no symbolic link is followed. */
-static void copy(const char *key, const char *name, const char *offset, int to) {
-    static char bytes[65536];
+/* Open a command's spool file. No symbolic link is followed, because the command's user owns the directory and the
+ * caller may be root. */
+int open_spool(const char *key, const char *name) {
     char path[256];
-    long count;
     JOIN(path, HOME "/", key);
     int directory = open_below(HERE, path);
-    if (directory < 0) return;
-    int from = open_file_below(directory, name);
+    if (directory < 0) return directory;
+    int file = open_file_below(directory, name);
     close(directory);
+    return file;
+}
+
+static void copy(const char *key, const char *name, const char *offset, int to) {
+    static char bytes[65536];
+    long count;
+    int from = open_spool(key, name);
     if (from < 0) return;
     skip_to(from, number_in(offset));
     while ((count = read(from, bytes, sizeof bytes)) > 0) write_all(to, bytes, count);

@@ -56,6 +56,7 @@ int has_found(const char *name, unsigned *user, unsigned *group);
 int has_made(const char *directory);
 void make_directories(int count, char **words);
 pid_t wrapper_of(const char *key);
+int open_spool(const char *key, const char *name);
 const char *become_user(const char *name);
 
 /* keep.c */

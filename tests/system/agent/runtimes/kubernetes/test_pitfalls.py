@@ -124,6 +124,24 @@ async def test_attempt_is_marked_lost_if_its_pod_is_preempted(
         await cluster.kubectl("delete", "priorityclass", name)
 
 
+@pytest.mark.parametrize("linked", ["", "/out"], ids=["directory", "file"])
+async def test_link_in_place_of_saved_logs_is_not_followed(
+    master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, restricted: Namespace, linked: str
+) -> None:
+    link = f"""
+    cd /.pistage; cp -r 1 private; echo "another user's file" >private/out
+    mv 1{linked} moved; ln -s /.pistage/private{linked} 1{linked}; echo linked >/workspace/done
+    """
+    agent = await start_agent(**settings_in(restricted))
+    assign = await master.assign(task(script(UNTIL_GO + link)))
+    await printed(master, assign, b"on")
+    await stop_agent(agent)
+    await in_pod(restricted, assign, "cd /workspace; touch go; until [ -s done ]; do sleep 0.1; done")
+    await start_agent(**settings_in(restricted))
+    assert (await master.finished(assign)).result.state is not State.SUCCEEDED
+    assert master.stdout(assign.attempt_id) == b"on\n"
+
+
 async def test_command_keeps_running_until_a_restarted_agent_reattaches_to_its_pod(
     master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, restricted: Namespace
 ) -> None:

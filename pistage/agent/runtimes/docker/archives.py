@@ -10,13 +10,15 @@ import asyncio
 import io
 import re
 import tarfile
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from http import HTTPStatus
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from aiohttp import StreamReader
 
+from pistage.agent.runtimes import supervisor
+from pistage.agent.runtimes.common.containers import DirectoryOwner
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
@@ -35,6 +37,18 @@ class IncompleteArchiveError(EngineError):
 
     def __init__(self, path: str) -> None:
         super().__init__(HTTPStatus.BAD_GATEWAY, f"the engine sent only a part of {path}")
+
+
+def can_redirect_downloads(known: Mapping[str, Any] | None) -> bool:
+    """Return whether a step could make a download contain a file that it may not read, given the inspect data.
+
+    Engines check a file's type first and open it later, as root. A process that still runs can replace the file with a
+    symbolic link in between. This gains nothing if all steps of the container run as root.
+    """
+    if known is None or known["State"]["Status"] != "running":
+        return False
+    words = [known["Path"], *known["Args"]]  # any other kind of container stops with its only step
+    return words[:2] == [supervisor.PATH, "init"] and words[2] != DirectoryOwner.ROOT
 
 
 async def retry_download(engine: Engine, container: str, download: Callable[[], Awaitable[T]]) -> T:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import posixpath
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -37,7 +36,7 @@ from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.step_users import marked_if_private
 from pistage.agent.runtimes.common.volumes import own_volumes
 from pistage.agent.runtimes.docker import policy
-from pistage.agent.runtimes.docker.archives import fetch_directory, fetch_start_of_file, writable_file
+from pistage.agent.runtimes.docker.archives import writable_file
 from pistage.agent.runtimes.docker.attachments import AttemptAttachments
 from pistage.agent.runtimes.docker.container_files import ContainerTree
 from pistage.agent.runtimes.docker.container_log import ContainerLog
@@ -56,6 +55,7 @@ from pistage.agent.runtimes.docker.scripts import DockerPrograms
 from pistage.agent.runtimes.docker.services import Services, archive_of_links, refuse_links_over_volumes
 from pistage.agent.runtimes.docker.shared_container import SharedContainer, is_supervised_container
 from pistage.agent.runtimes.docker.shell_exec import ShellExec
+from pistage.agent.runtimes.docker.step_files import StepFiles
 from pistage.agent.runtimes.docker.supervised_service import ExecService, needs_supervisor
 from pistage.agent.runtimes.gateway.attempt import AttemptGateway
 from pistage.agent.runtimes.supervisor.ports import forward_argv, wait_until_forwarding
@@ -578,30 +578,18 @@ class DockerExecutor:
         return known is not None and known["State"]["Status"] != "created"
 
     async def outputs(self, context: Context) -> Mapping[str, bytes]:
-        return await self._files_in(context.id, output_files.DIRECTORY, output_files.VARIABLE)
+        return await self._step_files(context.id).small_files(output_files.DIRECTORY, output_files.VARIABLE)
 
     async def variables(self, step: Step) -> Mapping[str, bytes]:
-        return await self._files_in(step.context, output_files.variables_directory(step.id), ENV)
+        return await self._step_files(step.context).small_files(output_files.variables_directory(step.id), ENV)
 
     async def summary(self, step: Step, bytes_max: int) -> bytes:
         directory = output_files.SUMMARIES if step.context in self._shared else _OWN_SUMMARIES
-        path = posixpath.join(directory, output_files.summary_name(step.id))
-        with translated_errors():
-            return await fetch_start_of_file(self._engine, f"{self._prefix}-{step.context}", path, bytes_max)
+        name = output_files.summary_name(step.id)
+        return await self._step_files(step.context).start_of_file(directory, name, bytes_max)
 
-    async def _files_in(self, context_id: str, directory: str, variable: str) -> Mapping[str, bytes]:
-        with translated_errors():
-            while True:
-                try:
-                    archive = await fetch_directory(
-                        self._engine, f"{self._prefix}-{context_id}", directory, bytes_max=output_files.TAR_BYTES_MAX
-                    )
-                    break
-                except EngineGoneError as gone:
-                    await wait_for_engine(self._engine, gone)
-        if archive is None:
-            raise output_files.too_large(variable)
-        return await asyncio.to_thread(output_files.files_of_tar, archive, variable)
+    def _step_files(self, context_id: str) -> StepFiles:
+        return StepFiles(self._engine, f"{self._prefix}-{context_id}")
 
     async def complaints(self) -> Sequence[str]:
         """Return messages that describe failed services."""

@@ -30,7 +30,9 @@ from pistage.agent.runtimes.common.contract import (
     Sink,
     StepCommand,
 )
+from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.agent.runtimes.docker import policy, secret_files, spool
+from pistage.agent.runtimes.docker.archives import can_redirect_downloads
 from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream
 from pistage.agent.runtimes.docker.engine.attached import close
 from pistage.agent.runtimes.docker.engine.client import Engine
@@ -295,10 +297,7 @@ class ExecProcess:
             return await self._read_spool(sink)
         except (EngineError, EngineGoneError) as error:
             if await self._is_starved():
-                return (
-                    exit_of(await spool.read_stopped(self._engine, self.container, self._key, self._nonce, sink))
-                    or _OOM
-                )
+                return await self._read_starved(sink)
             if isinstance(error, EngineGoneError) or not await self._has_stopped():
                 raise
         return await self._read_stopped(sink)
@@ -313,6 +312,18 @@ class ExecProcess:
             return False
         execs = [await self._engine.exec_state(one) for one in known.get("ExecIDs") or ()]
         return not any(one and one["Running"] and self._key in one["ProcessConfig"]["arguments"] for one in execs)
+
+    async def _read_starved(self, sink: Sink) -> Exit:
+        """Download the saved output of a command whose container is too full for an exec, and return the exit status.
+
+        If the download could contain another file, only its exit status is used, and unread output becomes a gap.
+        """
+        target = OutputTail() if can_redirect_downloads(await self._engine.inspect(self.container)) else sink
+        scanners = await spool.read_stopped(self._engine, self.container, self._key, self._nonce, target)
+        for stream in scanners:
+            if target.length_of(stream) > sink.length_of(stream):
+                await sink.note_gap(stream, sink.length_of(stream))
+        return exit_of(scanners) or _OOM
 
     async def _has_stopped(self) -> bool:
         """Wait briefly for the container to stop, and return whether it did.

@@ -26,7 +26,7 @@ async def read_stopped(engine: Engine, container: str, key: str, nonce: str, sin
     status. Raise `EngineError` if the container or an output file is gone.
 
     Use this on a running container only as a last resort. The engine cannot kill a container during the transfer, and
-    the transfer may stall while `sink` waits for a master.
+    the transfer may stall while `sink` waits for a master. See also `can_redirect_downloads`.
     """
     return await retry_download(engine, container, lambda: _download(engine, container, key, nonce, sink))
 

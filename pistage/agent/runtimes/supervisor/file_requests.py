@@ -5,20 +5,14 @@ from __future__ import annotations
 import os
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from typing import Final, Protocol
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import Protocol
 
-from pistage.agent.runtimes.common import output_files
-from pistage.agent.runtimes.common.contract import FileChangedError
 from pistage.agent.runtimes.common.file_trees import ContentChunk
 from pistage.agent.runtimes.supervisor.file_writes import write_files
 from pistage.agent.runtimes.supervisor.listed_files import ListedTree, SupervisorCommandOutput
 from pistage.agent.runtimes.supervisor.requests import PIECE_BYTES, file_orders
-from pistage.core.paths.selection import Selection
-from pistage.value import replace
-from pistage.wire.bundles import BundleEntry, FileKind
-
-_READS_AGAIN: Final = 3
+from pistage.wire.bundles import BundleEntry
 
 
 class SupervisorLink(Protocol):
@@ -99,31 +93,3 @@ class SupervisorFileTree(ListedTree):
         `contents` yields the concatenated contents of the files. Subclasses call this to implement `FileTree.write`.
         """
         await write_files(link.carry_out, entries, contents, top=self._top, before=self._become)
-
-    async def start_of_file(self, name: str, bytes_max: int) -> bytes:
-        """Read up to `bytes_max` bytes of a file in this directory. Return b"" if it is not a regular file."""
-        found = [one for one in await self.look_at([name]) if one.kind is FileKind.FILE and one.size]
-        files = [replace(one, size=min(one.size, bytes_max), is_growing=True) for one in found]
-        return b"".join([bytes(piece) async for piece in self.read(files, [one.size for one in files])])
-
-    async def small_files(self, variable: str) -> dict[str, bytes]:
-        """Return the files that steps wrote to this directory, such as task outputs, keyed by name.
-
-        Only regular files directly in the directory are read, within the size and count limits of `output_files`.
-        `variable` names the directory in error messages, for example PISTAGE_OUTPUTS.
-        """
-        for _ in range(_READS_AGAIN):
-            with suppress(FileChangedError):  # a parallel step is writing there
-                return await self._small_files(variable)
-        return await self._small_files(variable)
-
-    async def _small_files(self, variable: str) -> dict[str, bytes]:
-        found = await self.find(Selection(["*"]))
-        files = [one for one in found.entries if one.kind is FileKind.FILE and "/" not in one.path]
-        output_files.refuse_if_too_many(len(files), variable)
-        most = output_files.FILE_BYTES_MAX
-        filled = [replace(one, size=min(one.size, most), is_growing=True) for one in files if one.size]
-        if sum(one.size for one in filled) > output_files.TAR_BYTES_MAX:
-            raise output_files.too_large(variable)
-        contents = [bytes(piece) async for piece in self.read(filled, [one.size for one in filled])]
-        return {one.path: b"" for one in files} | {one.path: data for one, data in zip(filled, contents, strict=True)}

@@ -5,15 +5,17 @@ from __future__ import annotations
 import re
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing
+from contextlib import AbstractAsyncContextManager, aclosing, suppress
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
+from pistage.agent.runtimes.common import output_files
 from pistage.agent.runtimes.common.contract import STDERR, FileChangedError, refuse_too_many
 from pistage.agent.runtimes.common.file_trees import Contents, FoundFiles, fingerprint_of_lines, path_sort_key
 from pistage.background import run_in_thread
 from pistage.core import limits
 from pistage.core.paths.selection import Selection
+from pistage.value import replace
 from pistage.wire.bundles import BundleEntry, FileKind, Inode
 
 #: The file types, by the first of the four hex digits of a mode.
@@ -29,6 +31,7 @@ _Row = tuple[str, tuple[str, ...]]  # a relative path, and the groups of its rec
 _BATCH_BYTES: Final = 256 * limits.KIB  # a listing is parsed on a thread, in parts of this size
 _WORDS_MAX: Final = 1_000  # paths per command
 _ROW_BYTES_MAX: Final = 65_536
+_READS_AGAIN: Final = 3
 _GROWING: Final = 1_000_000_000  # sent instead of the mtime's nanoseconds for a file that may grow, as in files.c
 
 
@@ -133,6 +136,34 @@ class ListedTree(ABC):
             for length in lengths:
                 yield await contents.next(length)
             await stream.write_in(b"\n")
+
+    async def start_of_file(self, name: str, bytes_max: int) -> bytes:
+        """Read up to `bytes_max` bytes of a file in this directory. Return b"" if it is not a regular file."""
+        found = [one for one in await self.look_at([name]) if one.kind is FileKind.FILE and one.size]
+        files = [replace(one, size=min(one.size, bytes_max), is_growing=True) for one in found]
+        return b"".join([bytes(piece) async for piece in self.read(files, [one.size for one in files])])
+
+    async def small_files(self, variable: str) -> dict[str, bytes]:
+        """Return the files that steps wrote to this directory, such as task outputs, keyed by name.
+
+        Only regular files directly in the directory are read, within the size and count limits of `output_files`.
+        `variable` names the directory in error messages, for example PISTAGE_OUTPUTS.
+        """
+        for _ in range(_READS_AGAIN):
+            with suppress(FileChangedError):  # a parallel step is writing there
+                return await self._small_files(variable)
+        return await self._small_files(variable)
+
+    async def _small_files(self, variable: str) -> dict[str, bytes]:
+        found = await self.find(Selection(["*"]))
+        files = [one for one in found.entries if one.kind is FileKind.FILE and "/" not in one.path]
+        output_files.refuse_if_too_many(len(files), variable)
+        most = output_files.FILE_BYTES_MAX
+        filled = [replace(one, size=min(one.size, most), is_growing=True) for one in files if one.size]
+        if sum(one.size for one in filled) > output_files.TAR_BYTES_MAX:
+            raise output_files.too_large(variable)
+        contents = [bytes(piece) async for piece in self.read(filled, [one.size for one in filled])]
+        return {one.path: b"" for one in files} | {one.path: data for one, data in zip(filled, contents, strict=True)}
 
     def _row(self, file: BundleEntry) -> bytes:
         seconds, nanoseconds = divmod(file.mtime_ns, 1_000_000_000)

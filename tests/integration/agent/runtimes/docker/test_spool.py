@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from aiodocker.stream import Message
 
+from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.shared_container import ExecProcess
@@ -157,3 +158,42 @@ async def test_spool_of_a_running_container_is_not_downloaded(monkeypatch: pytes
     with pytest.raises(ExecutionError, match="no room for an exec") as raised:
         await ExecProcess(RefusingEngine(), "c", "1", NONCE, user="").ended(Kept())
     assert raised.value.is_cut_off
+
+
+class StarvedEngine(PackingEngine):
+    """A fake engine whose container runs, but has no memory for an exec. `owner` is the user of its steps."""
+
+    create_exec = RefusingEngine.create_exec
+
+    def __init__(self, owner: str, spool: bytes) -> None:
+        super().__init__(tar_of(spool))
+        self._owner = owner
+
+    async def inspect(self, container: str) -> dict[str, Any]:
+        state = {"Status": "running", "OOMKilled": True}
+        return {"State": state, "Path": supervisor.PATH, "Args": ["init", self._owner, "/workspace", "--"]}
+
+
+class KeptWithGaps(Kept):
+    def __init__(self, received: bytes) -> None:
+        self.streams, self.gaps = dict.fromkeys((STDOUT, STDERR), received), []
+
+    async def note_gap(self, stream: int, offset: int) -> None:
+        self.gaps.append((stream, offset))
+
+
+@pytest.mark.parametrize("trailer", [b"", b"\x01%s:7\n" % NONCE.encode()])
+@pytest.mark.parametrize(
+    ("owner", "received", "logged", "gaps"),
+    [
+        ("", b"first", b"first second", []),
+        ("1001", b"first", b"first", [(STDOUT, 5), (STDERR, 5)]),
+        ("1001", b"first second", b"first second", []),
+    ],
+)
+async def test_download_from_a_starved_container_is_logged_only_if_its_steps_run_as_root(
+    owner: str, received: bytes, logged: bytes, gaps: list[tuple[int, int]], trailer: bytes
+) -> None:
+    engine, sink = StarvedEngine(owner, b"first second" + trailer), KeptWithGaps(received)
+    assert (await ExecProcess(engine, "c", "1", NONCE, user=owner).ended(sink)).code == (7 if trailer else 137)
+    assert (sink.streams, sink.gaps) == ({STDOUT: logged, STDERR: logged}, gaps)

@@ -88,6 +88,17 @@ async def test_kill_of_the_supervisor_is_named_if_it_frees_no_memory(
     assert end.result.failure is FailureClass.OOM, end.result.reason
 
 
+async def test_kill_that_frees_no_memory_is_named_for_a_user_other_than_root(
+    master: FakeMaster, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pistage.agent.runtimes.docker.step_files._DELAYS_S", ())
+    await start("2")
+    text = "echo before; echo 1000 >/proc/$PPID/oom_score_adj; cat /dev/zero >/dev/shm/full"
+    assign = await master.assign(limited(script(text, user="1001")))
+    end = await master.finished(assign)
+    assert (end.result.failure, master.stdout(assign.attempt_id)) == (FailureClass.OOM, b"before\n"), end.result.reason
+
+
 @pytest.mark.usefixtures("missed_kills")
 async def test_kill_of_a_service_is_named(master: FakeMaster, start: Start) -> None:
     await start("2")

@@ -1,0 +1,76 @@
+"""Reads the files that steps write for Pistage in a Docker container: summaries, outputs and exported variables."""
+
+from __future__ import annotations
+
+import asyncio
+import posixpath
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final, TypeVar
+
+from pistage.agent.runtimes.common import output_files
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.docker.archives import can_redirect_downloads, fetch_directory, fetch_start_of_file
+from pistage.agent.runtimes.docker.container_files import ContainerTree
+from pistage.agent.runtimes.docker.engine.client import Engine
+from pistage.agent.runtimes.docker.engine.errors import EngineGoneError
+from pistage.agent.runtimes.docker.failures import translated_errors
+from pistage.agent.runtimes.docker.main_process import wait_for_engine
+from pistage.core.plans.plan import FailureClass
+
+T = TypeVar("T")
+
+_DELAYS_S: Final = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2)  # a restarted Docker daemon responds before it can start an exec
+
+
+class StepFiles:
+    """Downloads a container's small files from the engine, or reads them through the supervisor if that is unsafe."""
+
+    def __init__(self, engine: Engine, container: str) -> None:
+        self._engine = engine
+        self._container = container
+
+    async def start_of_file(self, directory: str, name: str, bytes_max: int) -> bytes:
+        """Return up to `bytes_max` bytes of a file, or b"" if there is no such regular file."""
+        return await self._fetch(
+            lambda: fetch_start_of_file(self._engine, self._container, posixpath.join(directory, name), bytes_max),
+            lambda: self._tree(directory).start_of_file(name, bytes_max),
+        )
+
+    async def small_files(self, directory: str, variable: str) -> Mapping[str, bytes]:
+        """Return the regular files in a directory by name. `variable` names the directory in error messages."""
+
+        async def download() -> Mapping[str, bytes]:
+            bytes_max = output_files.TAR_BYTES_MAX
+            archive = await fetch_directory(self._engine, self._container, directory, bytes_max=bytes_max)
+            if archive is None:
+                raise output_files.too_large(variable)
+            return await asyncio.to_thread(output_files.files_of_tar, archive, variable)
+
+        return await self._fetch(download, lambda: self._tree(directory).small_files(variable))
+
+    def _tree(self, directory: str) -> ContainerTree:
+        async def container() -> str:
+            return self._container
+
+        return ContainerTree(self._engine, container, top=directory, user="0")
+
+    async def _fetch(self, download: Callable[[], Awaitable[T]], read: Callable[[], Awaitable[T]]) -> T:
+        """Call `download` or `read`, and repeat the call if the engine restarts or the container stops meanwhile."""
+        delays = iter(_DELAYS_S)
+        with translated_errors():
+            while True:
+                try:
+                    if not await self._needs_supervisor():
+                        return await download()
+                    try:
+                        return await read()
+                    except ExecutionError as error:
+                        is_final = error.failure is not FailureClass.LOST and await self._needs_supervisor()
+                        if is_final or (delay_s := next(delays, None)) is None:
+                            raise
+                    await asyncio.sleep(delay_s)
+                except EngineGoneError as gone:
+                    await wait_for_engine(self._engine, gone)
+
+    async def _needs_supervisor(self) -> bool:
+        return can_redirect_downloads(await self._engine.inspect(self._container))

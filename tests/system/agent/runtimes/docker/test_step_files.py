@@ -1,0 +1,106 @@
+"""Tests that a step's summary, outputs and variables are not downloaded while it could replace them with links."""
+
+import json
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+
+from pistage.agent.runtimes.docker.container_files import ContainerTree
+from pistage.agent.runtimes.docker.engine.client import Engine
+from pistage.agent.runtimes.docker.engine.errors import EngineGoneError
+from pistage.core.model import State
+from pistage.core.plans.plan import FailureClass, Task
+from pistage.core.plans.runtime_expressions import Output
+from tests.support.agent.fake_master import FakeMaster, script, task
+from tests.support.agent.fixtures import StartAgent, nothing_left
+
+pytestmark = [pytest.mark.engine]
+
+WRITE = 'echo text >"$PISTAGE_SUMMARY"; echo value >"$PISTAGE_OUTPUTS/value"; echo exported >"$PISTAGE_ENV/NAME"'
+
+
+def writing(*users: str, first: str = "true") -> Task:
+    """Return a task whose first step writes all kinds of files, and whose later steps check the exported variable."""
+    later = [script('test "$NAME" = exported', id=str(at), user=user) for at, user in enumerate(users[1:], 2)]
+    outputs = (Output(name="value", declared="{}"),)
+    return task(script(f"{WRITE}; {first}", user=users[0]), *later, outputs=outputs, names_env=True)
+
+
+@pytest.fixture(params=["engine", "podman_engine"], autouse=True)
+async def agent(request: pytest.FixtureRequest, start_agent: StartAgent) -> AsyncIterator[None]:
+    engine = request.getfixturevalue(request.param)
+    agent = await start_agent("docker", engine=engine, pull="missing")
+    yield
+    await nothing_left(engine, agent.agent_id)
+
+
+@pytest.fixture
+def downloads(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Record the paths that are requested from the engine's archive API."""
+    packed, paths = Engine.packed, []
+
+    def recorded(client: Engine, container: str, path: str, **options: Any) -> Any:
+        paths.append(path)
+        return packed(client, container, path, **options)
+
+    monkeypatch.setattr(Engine, "packed", recorded)
+    return paths
+
+
+async def check_files_arrive(master: FakeMaster, body: Task) -> None:
+    end = await master.run(body)
+    assert end.result.state is State.SUCCEEDED, end.result.reason
+    assert (end.summary.markdown, json.loads(end.outputs)) == ("text\n", {"value": "value"})
+
+
+@pytest.mark.parametrize("users", [("1001",), ("1001", "1001"), ("0", "1001"), ("0", "root")], ids="+".join)
+async def test_running_container_is_downloaded_from_only_if_all_steps_run_as_root(
+    master: FakeMaster, downloads: list[str], users: Sequence[str]
+) -> None:
+    await check_files_arrive(master, writing(*users))
+    assert bool(downloads) == ("1001" not in users)
+
+
+@pytest.mark.parametrize("event", ["connection breaks", "container stops"])
+async def test_interrupted_read_is_repeated(
+    master: FakeMaster, downloads: list[str], monkeypatch: pytest.MonkeyPatch, event: str
+) -> None:
+    listing, calls = ContainerTree.listing, []
+
+    @asynccontextmanager
+    async def interrupted(tree: ContainerTree, words: Sequence[str]) -> AsyncIterator[Any]:
+        calls.append(words)
+        if len(calls) == 1 and event == "connection breaks":
+            raise EngineGoneError("the connection was reset")
+        if event == "container stops":
+            await tree._engine.kill(await tree._opened(), "SIGKILL")
+            await tree._engine.wait(await tree._opened())
+        async with listing(tree, words) as stream:
+            yield stream
+
+    monkeypatch.setattr(ContainerTree, "listing", interrupted)
+    await check_files_arrive(master, writing("1001"))
+    assert bool(downloads) == (event == "container stops")
+
+
+async def test_files_are_not_downloaded_if_the_supervisor_cannot_start(
+    master: FakeMaster, downloads: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a step could force a download by filling its container's memory."""
+    create_exec = Engine.create_exec
+
+    async def killed(client: Engine, container: str, body: dict[str, Any]) -> str:
+        is_listing = body["Cmd"][1] == "list"
+        return await create_exec(client, container, body | {"Cmd": ["sh", "-c", "kill -9 $$"]} if is_listing else body)
+
+    monkeypatch.setattr(Engine, "create_exec", killed)
+    monkeypatch.setattr("pistage.agent.runtimes.docker.step_files._DELAYS_S", (0.0,))
+    end = await master.run(writing("1001"))
+    assert (end.result.failure, end.summary, downloads) == (FailureClass.LOST, None, [])
+
+
+async def test_too_many_files_fail_the_task(master: FakeMaster) -> None:
+    end = await master.run(writing("1001", first='cd "$PISTAGE_OUTPUTS"; touch $(seq 1000)'))
+    assert end.result.failure is FailureClass.FAILURE and "more than 1000 files" in end.result.reason

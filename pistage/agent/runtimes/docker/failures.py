@@ -15,18 +15,22 @@ from pistage.core.plans.plan import FailureClass
 _KILLED_AT_START = "OOM-killed"
 
 
+class EngineExecutionError(ExecutionError):
+    """The engine refused a request or became unreachable."""
+
+
 @contextmanager
 def translated_errors() -> Iterator[None]:
     """Re-raise engine errors as `ExecutionError` with the matching failure class."""
     try:
         yield
     except EngineGoneError as gone:
-        raise ExecutionError(FailureClass.LOST, f"the engine became unreachable: {gone}") from None
+        raise EngineExecutionError(FailureClass.LOST, f"the engine became unreachable: {gone}") from None
     except EngineError as error:
         failure = FailureClass.LOST if is_shortage(error) else FailureClass.FAILURE
         if _KILLED_AT_START in error.message:
             failure = FailureClass.OOM
-        raise ExecutionError(failure, error.message, exit_code=_exit_code(error)) from None
+        raise EngineExecutionError(failure, error.message, exit_code=_exit_code(error)) from None
 
 
 def is_removed(state: Mapping[str, Any]) -> bool:

@@ -13,13 +13,14 @@ from pistage.agent.runtimes.docker.archives import can_redirect_downloads, fetch
 from pistage.agent.runtimes.docker.container_files import ContainerTree
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineGoneError
-from pistage.agent.runtimes.docker.failures import translated_errors
+from pistage.agent.runtimes.docker.failures import EngineExecutionError, translated_errors
 from pistage.agent.runtimes.docker.main_process import wait_for_engine
 from pistage.core.plans.plan import FailureClass
 
 T = TypeVar("T")
 
 _DELAYS_S: Final = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2)  # a restarted Docker daemon responds before it can start an exec
+_READ_S: Final = 120.0
 
 
 class StepFiles:
@@ -55,22 +56,25 @@ class StepFiles:
         return ContainerTree(self._engine, container, top=directory, user="0")
 
     async def _fetch(self, download: Callable[[], Awaitable[T]], read: Callable[[], Awaitable[T]]) -> T:
-        """Call `download` or `read`, and repeat the call if the engine restarts or the container stops meanwhile."""
+        """Call `download` or `read`, and try again if the engine restarts or the container stops meanwhile."""
         delays = iter(_DELAYS_S)
         with translated_errors():
             while True:
                 try:
-                    if not await self._needs_supervisor():
+                    if not can_redirect_downloads(await self._engine.inspect(self._container)):
                         return await download()
-                    try:
+                    async with asyncio.timeout(_READ_S):
                         return await read()
-                    except ExecutionError as error:
-                        is_final = error.failure is not FailureClass.LOST and await self._needs_supervisor()
-                        if is_final or (delay_s := next(delays, None)) is None:
-                            raise
-                    await asyncio.sleep(delay_s)
                 except EngineGoneError as gone:
                     await wait_for_engine(self._engine, gone)
+                except TimeoutError:
+                    raise _unreadable(f"no response within {_READ_S:g} s") from None
+                except EngineExecutionError as error:
+                    if (delay_s := next(delays, None)) is None:
+                        raise _unreadable(error.reason) from None
+                    await asyncio.sleep(delay_s)
 
-    async def _needs_supervisor(self) -> bool:
-        return can_redirect_downloads(await self._engine.inspect(self._container))
+
+def _unreadable(cause: str) -> ExecutionError:
+    reason = f"its files could not be read, perhaps because its container is out of memory ({cause})"
+    return ExecutionError(FailureClass.LOST, reason)

@@ -9,7 +9,7 @@ import pytest
 
 from pistage.agent.runtimes.docker.container_files import ContainerTree
 from pistage.agent.runtimes.docker.engine.client import Engine
-from pistage.agent.runtimes.docker.engine.errors import EngineGoneError
+from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.core.model import State
 from pistage.core.plans.plan import FailureClass, Task
 from pistage.core.plans.runtime_expressions import Output
@@ -63,7 +63,7 @@ async def test_running_container_is_downloaded_from_only_if_all_steps_run_as_roo
     assert bool(downloads) == ("1001" not in users)
 
 
-@pytest.mark.parametrize("event", ["connection breaks", "container stops"])
+@pytest.mark.parametrize("event", ["connection breaks", "exec is refused", "container stops"])
 async def test_interrupted_read_is_repeated(
     master: FakeMaster, downloads: list[str], monkeypatch: pytest.MonkeyPatch, event: str
 ) -> None:
@@ -74,6 +74,8 @@ async def test_interrupted_read_is_repeated(
         calls.append(words)
         if len(calls) == 1 and event == "connection breaks":
             raise EngineGoneError("the connection was reset")
+        if len(calls) == 1 and event == "exec is refused":
+            raise EngineError(500, "OCI runtime exec failed")
         if event == "container stops":
             await tree._engine.kill(await tree._opened(), "SIGKILL")
             await tree._engine.wait(await tree._opened())
@@ -82,23 +84,27 @@ async def test_interrupted_read_is_repeated(
 
     monkeypatch.setattr(ContainerTree, "listing", interrupted)
     await check_files_arrive(master, writing("1001"))
+    assert calls
     assert bool(downloads) == (event == "container stops")
 
 
-async def test_files_are_not_downloaded_if_the_supervisor_cannot_start(
-    master: FakeMaster, downloads: list[str], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("text", ["kill -9 $$", "sleep 600"], ids=["killed", "stalled"])
+async def test_files_are_not_downloaded_if_the_supervisor_does_not_respond(
+    master: FakeMaster, downloads: list[str], monkeypatch: pytest.MonkeyPatch, text: str
 ) -> None:
     """Otherwise a step could force a download by filling its container's memory."""
     create_exec = Engine.create_exec
 
-    async def killed(client: Engine, container: str, body: dict[str, Any]) -> str:
+    async def replaced(client: Engine, container: str, body: dict[str, Any]) -> str:
         is_listing = body["Cmd"][1] == "list"
-        return await create_exec(client, container, body | {"Cmd": ["sh", "-c", "kill -9 $$"]} if is_listing else body)
+        return await create_exec(client, container, body | {"Cmd": ["sh", "-c", text]} if is_listing else body)
 
-    monkeypatch.setattr(Engine, "create_exec", killed)
+    monkeypatch.setattr(Engine, "create_exec", replaced)
     monkeypatch.setattr("pistage.agent.runtimes.docker.step_files._DELAYS_S", (0.0,))
+    monkeypatch.setattr("pistage.agent.runtimes.docker.step_files._READ_S", 1.0)
     end = await master.run(writing("1001"))
     assert (end.result.failure, end.summary, downloads) == (FailureClass.LOST, None, [])
+    assert "its files could not be read" in end.result.reason
 
 
 async def test_too_many_files_fail_the_task(master: FakeMaster) -> None:

@@ -1,28 +1,43 @@
-"""Selects the tests closest to a diff, for `scripts/test --changed`: `python -m tests.support.changed_tests BASE`.
+"""Selects the tests nearest to a diff, for `scripts/test --changed`.
 
-Prints the servers that the tests need on the first line, then one test file per line. The reasons go to standard error.
+A module selects the tests that are named after it in any layer, import it, or are in the folder that mirrors its own.
 Tests that use a changed module only indirectly are not selected; the full suite covers them.
 """
 
 from __future__ import annotations
 
 import ast
-import contextlib
-import io
+import re
 import subprocess
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from functools import cached_property
 from pathlib import Path, PurePosixPath
 from typing import Final
 
-import pytest
-
 from tests.support.paths import ROOT
 
 _KINDS: Final = ("unit", "integration", "system")
-#: The markers for which scripts/test starts a server.
-_SERVERS: Final = ("engine", "kubernetes")
+
+
+def select(base: str, root: Path = ROOT) -> list[str]:
+    """Return the sorted test files nearest to the changes since `base`, and print the reasons to standard error.
+
+    Exits with a message if Git cannot compare with `base`.
+    """
+    try:
+        files = changed_files(root, base)
+    except subprocess.CalledProcessError:
+        sys.exit(f"changed: git cannot compare with {base!r}; name a branch or a commit after --changed")
+    suite = Suite(root)
+    chosen: set[str] = set()
+    for file in files:
+        nearest = suite.nearest(file)
+        print(file if nearest else f"{file}: no test is near", file=sys.stderr)
+        for test in sorted(nearest.keys() - chosen):
+            print(f"  {test}: {nearest[test]}", file=sys.stderr)
+        chosen |= nearest.keys()
+    return sorted(chosen)
 
 
 def changed_files(root: Path, base: str) -> list[str]:
@@ -51,11 +66,17 @@ class Suite:
         path = PurePosixPath(changed)
         reasons = {
             "it has changed": [test for test in self._tests if test == path],
+            "it shares the file's name": self.namesakes(path),
             "it mirrors the file's folder": self._mirrors(path),
             "it imports the module": self._users(path) if path.suffix == ".py" else [],
             "it names the file": [] if path.suffix == ".py" else self._naming(path),
         }
         return {str(test): reason for reason, tests in reversed(reasons.items()) for test in tests}
+
+    def namesakes(self, path: PurePosixPath) -> list[PurePosixPath]:
+        """Return the tests that are named after a source file. A subject has the same file name in every layer."""
+        subject = _subject_of(path) if path.parts[0] == "pistage" else None
+        return [test for test in self._tests if _subject_of(test) == subject]
 
     def _mirrors(self, path: PurePosixPath) -> list[PurePosixPath]:
         """Return the tests in the folder that mirrors `path`, or in the nearest parent folder that has tests."""
@@ -65,7 +86,7 @@ class Suite:
             mirrors = {PurePosixPath("tests", kind, folder) for kind in _KINDS}
             if found := [test for test in self._tests if test.parent in mirrors]:
                 return found
-        return [test for test in self._tests if len(test.parts) == 3 and test.stem == f"test_{path.stem}"]
+        return []
 
     def _users(self, path: PurePosixPath) -> list[PurePosixPath]:
         """Return the tests that import a module. For modules under `tests`, indirect imports count too."""
@@ -89,35 +110,10 @@ class Suite:
         return {path: set(_imported_by(text)) for path, text in self._texts.items()}
 
 
-def servers_for(tests: Iterable[str]) -> list[str]:
-    """Return the servers that the tests need, according to their markers. Collection errors surface later, in the
-    run.
-    """
-    markers: set[str] = set()
-
-    class Markers:
-        def pytest_collection_finish(self, session: pytest.Session) -> None:
-            markers.update(marker.name for item in session.items for marker in item.iter_markers())
-
-    with contextlib.redirect_stdout(io.StringIO()):
-        pytest.main(["--collect-only", "-qqq", *tests], plugins=[Markers()])
-    return [server for server in _SERVERS if server in markers]
-
-
-def main(base: str) -> None:
-    try:
-        files = changed_files(ROOT, base)
-    except subprocess.CalledProcessError:
-        sys.exit(f"changed: git cannot compare with {base!r}; name a branch or a commit after --changed")
-    suite = Suite(ROOT)
-    chosen: set[str] = set()
-    for file in files:
-        nearest = suite.nearest(file)
-        print(file if nearest else f"{file}: no test is near", file=sys.stderr)
-        for test in sorted(nearest.keys() - chosen):
-            print(f"  {test}: {nearest[test]}", file=sys.stderr)
-        chosen |= nearest.keys()
-    print(" ".join(servers_for(chosen)) if chosen else "", *sorted(chosen), sep="\n")
+def _subject_of(path: PurePosixPath) -> str:
+    """Return a file's name without its ending, so that `summary_queries.py` and `test_summaries.py` match."""
+    name = path.stem.removeprefix("test_").removesuffix("_queries")
+    return re.sub(r"(ies|y|es|e|s)$", "", name).rstrip("s")
 
 
 def _module_of(path: PurePosixPath) -> str:
@@ -131,7 +127,3 @@ def _imported_by(text: str) -> Iterator[str]:
         elif isinstance(node, ast.ImportFrom) and node.module:
             yield node.module
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
-
-
-if __name__ == "__main__":
-    main(sys.argv[1])

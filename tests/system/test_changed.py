@@ -1,13 +1,11 @@
 """Tests of test selection by `scripts/test --changed`, which runs only the tests related to the changed files."""
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.support.changed_tests import Suite, changed_files
-from tests.support.paths import ROOT
+from tests.support.changed_tests import Suite, changed_files, select
+from tests.support.git.working_trees import commit, git, write
 
 FILES = {
     "tests/support/fakes.py": "from pistage.master.logs import store",
@@ -18,23 +16,25 @@ FILES = {
     "tests/integration/master/logs/test_archive.py": "",
     "tests/integration/master/logs/reading/test_reading.py": "",
     "tests/integration/cli/test_logs.py": "def test_it():\n    from pistage.master.logs.store import Store",
+    "tests/integration/master/api/runs/test_summaries.py": "",
+    "tests/integration/master/secrets/test_provider_tokens.py": "",
     "tests/system/e2e/conftest.py": "import tests.support.fixtures",
     "tests/system/e2e/test_leader_failover.py": "",
 }
 
 
-def write(root: Path, files: dict[str, str]) -> None:
-    for name, text in files.items():
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_text(text)
-
-
 @pytest.mark.parametrize(
     ("changed", "expected"),
     [
-        ("pistage/master/logs/store.py", {"store": "mirrors", "archive": "mirrors", "logs": "imports"}),
+        ("pistage/master/logs/store.py", {"store": "shares", "archive": "mirrors", "logs": "imports"}),
         ("pistage/master/logs/untested/schema.sql", {"store": "mirrors", "archive": "mirrors"}),
-        ("pistage/errors.py", {"errors": "mirrors"}),
+        ("pistage/errors.py", {"errors": "shares"}),
+        ("pistage/core/machine/runs/summaries.py", {"summaries": "shares"}),
+        ("pistage/master/state/queries/summary_queries.py", {"summaries": "shares"}),
+        ("pistage/console/run/summaries.js", {"summaries": "shares"}),
+        ("pistage/master/repositories/provider_tokens.py", {"provider_tokens": "shares"}),
+        ("pistage/master/api/access/tokens.py", {}),
+        ("scripts/summaries.py", {}),
         ("tests/integration/cli/test_logs.py", {"logs": "has"}),
         ("tests/integration/cli/test_removed.py", {}),
         ("tests/support/fakes.py", {"leader_failover": "imports"}),
@@ -50,28 +50,23 @@ def test_nearest_tests_are_selected_with_a_reason(tmp_path: Path, changed: str, 
 
 
 def test_changed_files_include_committed_and_uncommitted_changes(tmp_path: Path) -> None:
-    def git(*words: str) -> None:
-        author = ("-c", "user.name=Ada", "-c", "user.email=ada@example.invalid")
-        subprocess.run(["git", *author, *words], cwd=tmp_path, check=True, capture_output=True)
-
-    def commit(files: dict[str, str]) -> None:
-        write(tmp_path, files)
-        git("add", ".")
-        git("commit", "-m", "Change")
-
-    git("init", "--initial-branch=main")
-    commit({"same": "1", "edited": "2", "moved": "3", ".gitignore": "ignored"})
-    git("branch", "topic")
-    commit({"later on main": "4"})
-    git("switch", "topic")
-    git("mv", "moved", "moved here")
-    commit({"committed": "5"})
+    git(tmp_path, "init", "--initial-branch=main")
+    commit(tmp_path, {"same": "1", "edited": "2", "moved": "3", ".gitignore": "ignored"})
+    git(tmp_path, "branch", "topic")
+    commit(tmp_path, {"later on main": "4"})
+    git(tmp_path, "switch", "topic")
+    git(tmp_path, "mv", "moved", "moved here")
+    commit(tmp_path, {"committed": "5"})
     write(tmp_path, {"edited": "6", "new": "7", "ignored": "8"})
     assert changed_files(tmp_path, "main") == ["committed", "edited", "moved", "moved here", "new"]
 
 
-def test_only_servers_needed_by_the_selected_tests_are_listed(tmp_path: Path) -> None:
-    write(tmp_path, {"test_some.py": "import pytest\n@pytest.mark.engine\ndef test_it(): ..."})
-    program = "from tests.support.changed_tests import servers_for; import sys; print(servers_for(sys.argv[1:]))"
-    said = subprocess.check_output([sys.executable, "-c", program, tmp_path / "test_some.py"], cwd=ROOT, text=True)
-    assert said == "['engine']\n"
+def test_selection_is_sorted_and_explained(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    git(tmp_path, "init", "--initial-branch=main")
+    commit(tmp_path, FILES)
+    write(tmp_path, {"docs/sso.md": "", "pistage/errors.py": "", "SECURITY.md": ""})
+    assert select("main", tmp_path) == ["tests/unit/test_errors.py", "tests/unit/test_manual.py"]
+    output = capsys.readouterr()
+    assert not output.out and "SECURITY.md: no test is near" in output.err
+    with pytest.raises(SystemExit, match="cannot compare with 'missing'"):
+        select("missing", tmp_path)

@@ -1,4 +1,4 @@
-"""The Git provider of the recorded data: a fake GitHub with one repository, restored with its saved state and
+"""The Git provider of the recorded data: a fake GitHub with two repositories, restored with its saved state and
 address.
 """
 
@@ -19,11 +19,13 @@ from yarl import URL
 
 from tests.support.forges.github import FakeGitHub, refusal
 from tests.support.forges.servers import a_forge
-from tests.support.forges.site import Pull
+from tests.support.forges.site import Kept, Pull
 
 Result = TypeVar("Result")
 
 REPOSITORY = "shop/prices"
+#: The repository with previews and comments. It is empty in the records of releases without them.
+WEBSITE = "shop/website"
 #: The masters have stored the provider's port. No other test uses ports of this loopback address.
 _HOST = "127.0.3.1"
 _PORT_WAIT_S = 300  # another process may have opened the same record
@@ -32,7 +34,7 @@ _PORT_WAIT_S = 300  # another process may have opened the same record
 class RecordedForge:
     """A fake GitHub that serves on a thread until `close`.
 
-    `directory` holds the Git repository and, after `save`, the provider's remaining state.
+    `directory` holds the Git repositories and, after `save`, the provider's remaining state.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -41,17 +43,13 @@ class RecordedForge:
         self._thread.start()
         saved = json.loads(self._file.read_text()) if self._file.exists() else {"port": 0}
         self.site = self._wait_for(self._listen(directory, saved["port"]))
-        self._wait_for(self.site.add_repository(REPOSITORY))
-        self.kept = self.site.repositories[REPOSITORY]
+        self.kept = self._restore(REPOSITORY, saved)
+        self.website = self._restore(WEBSITE, saved.get("website", {}))
         self.saved_statuses: dict[str, list[dict[str, Any]]] = saved.get("statuses", {})
-        if saved["port"]:
-            self.kept.is_empty, self.kept.pulls = False, [Pull(**pull) for pull in saved["pulls"]]
-            self.kept.hooks = dict(saved["hooks"])
 
     def save(self) -> None:
-        kept = self.kept
-        saved = {"port": URL(self.site.url).port, "hooks": list(kept.hooks.items()), "statuses": kept.statuses}
-        self._file.write_text(json.dumps(saved | {"pulls": [asdict(pull) for pull in kept.pulls]}, indent=1))
+        saved = {"port": URL(self.site.url).port, **_state_of(self.kept), "website": _state_of(self.website)}
+        self._file.write_text(json.dumps(saved, indent=1))
 
     def close(self) -> None:
         self._wait_for(self._stack.aclose())
@@ -62,18 +60,21 @@ class RecordedForge:
 
     def deliver_to(self, master_url: str) -> None:
         """Point the webhooks at `master_url`, because masters get a new port at each start."""
-        for hook in self.kept.hooks.values():
+        for hook in (*self.kept.hooks.values(), *self.website.hooks.values()):
             hook["config"]["url"] = master_url + URL(hook["config"]["url"]).raw_path_qs
 
-    def push(self, files: Mapping[str, str], branch: str = "main") -> str:
-        return self._wait_for(self.site.push(REPOSITORY, files, branch))
+    def push(self, files: Mapping[str, str], branch: str = "main", *, path: str = REPOSITORY) -> str:
+        return self._wait_for(self.site.push(path, files, branch))
 
     def tag(self, name: str) -> None:
         self.kept.tree.git("tag", name, "main")
         self._wait_for(self.site.tell(self.kept, "push"))
 
-    def open_pull_request(self, branch: str, *, is_fork: bool = False) -> str:
-        return self._wait_for(self.site.open_pull_request(REPOSITORY, branch, is_fork=is_fork))[1]
+    def open_pull_request(self, branch: str, *, is_fork: bool = False, path: str = REPOSITORY) -> str:
+        return self._wait_for(self.site.open_pull_request(path, branch, is_fork=is_fork))[1]
+
+    def close_pull_request(self, number: int, *, path: str) -> None:
+        self._wait_for(self.site.set_open(path, number, is_open=False))
 
     def states(self, commit: str) -> dict[str, str]:
         """Return the newest state of each status context that was posted since the provider started."""
@@ -84,6 +85,14 @@ class RecordedForge:
             return refusal(503, "Service Unavailable") if "/statuses/" in request.path else None
 
         self.site.interfere = interfere
+
+    def _restore(self, path: str, saved: Mapping[str, Any]) -> Kept:
+        self._wait_for(self.site.add_repository(path))
+        kept = self.site.repositories[path]
+        if saved.get("hooks"):
+            kept.is_empty, kept.pulls = False, [Pull(**pull) for pull in saved["pulls"]]
+            kept.hooks, kept.comments = dict(saved["hooks"]), dict(saved.get("comments", ()))
+        return kept
 
     async def _listen(self, directory: Path, port: int) -> FakeGitHub:
         async with asyncio.timeout(_PORT_WAIT_S):
@@ -97,3 +106,12 @@ class RecordedForge:
 
     def _wait_for(self, work: Coroutine[Any, Any, Result]) -> Result:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+
+
+def _state_of(kept: Kept) -> dict[str, Any]:
+    return {
+        "hooks": list(kept.hooks.items()),
+        "statuses": kept.statuses,
+        "pulls": [asdict(pull) for pull in kept.pulls],
+        "comments": list(kept.comments.items()),
+    }

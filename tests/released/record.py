@@ -26,7 +26,7 @@ from typing import Any
 if __name__ == "__main__":  # run by its path, from any directory
     sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from tests.released.forge import REPOSITORY, RecordedForge
+from tests.released.forge import REPOSITORY, WEBSITE, RecordedForge
 
 TOKEN = "token-of-released-data"
 SECRET = "secret-of-released-data"
@@ -146,6 +146,48 @@ uses:
     "docs/index.md": "# Prices\n",
 }
 REPOSITORY_ROUTE = "/api/v1/repositories/shop%2Fprices"
+#: The first commit of the second repository.
+WEBSITE_FILES = {
+    ".pistage/pages.yaml": """
+name: Pages
+on: {push: [main], pull_request: true}
+image: none
+tasks:
+  build:
+    artifacts: {pages: out}
+    run: |
+      mkdir out; seq 1 2000 >out/index.html
+      echo '## Built 1 page' >>"$PISTAGE_SUMMARY"
+      echo '::warning file=tests/test_links.py,line=1,title=Slow::Check fewer links'
+  test:
+    needs: build
+    files: [build.pages]
+    split: {files: 'tests/test_*.py', jobs: 2}
+    reports: {junit: junit.xml}
+    run: |
+      test -s out/index.html
+      printf '<testsuite><testcase name="works" file="%s" time="2"/></testsuite>' "$(cat "$PISTAGE_SPLIT")" >junit.xml
+  styles: {changed: [styles], run: ls styles}
+""",
+    ".pistage/preview.yaml": """
+name: Preview
+on: {pull_request: true, pull_request_closed: true}
+image: none
+tasks:
+  deploy:
+    when: .git.event == 'pull_request'
+    deploys: review/{{ .git.pull_request.number }}
+    run: echo up
+  remove:
+    when: .git.event == 'pull_request_closed'
+    retires: review/{{ .git.pull_request.number }}
+    run: echo down
+""",
+    "tests/test_links.py": "pass\n",
+    "tests/test_titles.py": "pass\n",
+    "styles/main.css": "p {}\n",
+}
+WEBSITE_ROUTE = "/api/v1/repositories/shop%2Fwebsite"
 
 #: Routes whose responses later versions must reproduce. `{run}` is replaced with the id of every run.
 ROUTES = (
@@ -194,6 +236,15 @@ TEAM_ROUTES = (
     f"{REPOSITORY_ROUTE}/deliveries",
     "/api/v1/schedules/shop%2Fprices%2Fnightly/source",
     "/api/v1/environments",
+)
+#: Additional routes of releases that have previews, summaries and frozen environments.
+PREVIEW_ROUTES = (
+    WEBSITE_ROUTE,
+    "/api/v1/runs/{run}/problems",
+    "/api/v1/runs/{run}/summaries",
+    "/api/v1/schedules/report/runs",
+    "/api/v1/environments/staging",
+    "/api/v1/environments/review%2F2",
 )
 
 
@@ -329,10 +380,16 @@ def do_some_of_everything(cluster: Cluster) -> None:
     cluster.reaches(call("POST", f"/api/v1/runs/{failed['id']}/retry", {"failed": True}), "failed")
     if cluster.key.exists():
         store_files_and_secrets(cluster)
-    if "/api/v1/repositories" in call("GET", "/openapi.json")["paths"]:
+    routes = call("GET", "/openapi.json")["paths"]
+    if "/api/v1/repositories" in routes:
         use_repository(cluster, as_ada=add_team(cluster))
-    if "/api/v1/environments" in call("GET", "/openapi.json")["paths"]:
+    if "/api/v1/environments" in routes:
         store_results(cluster)
+    if "/api/v1/environments/{name}/freeze" in routes:
+        protect_environment(cluster)
+        use_previews(cluster)
+    if cluster.forge is not None:
+        leave_statuses_unposted(cluster, cluster.forge)
     until(lambda: all(run["finished_at"] for run in call("GET", "/api/v1/runs")["items"]))
     cluster.run("waits")
     last = cluster.run("goes on")
@@ -390,10 +447,7 @@ def decide(cluster: Cluster, run: dict[str, Any], decision: dict[str, Any], auth
 
 
 def use_repository(cluster: Cluster, *, as_ada: str) -> None:
-    """Add a repository with runs of every event.
-
-    The Git provider receives all their commit statuses, except the two of the newest commit on `main`.
-    """
+    """Add a repository with runs of every event."""
     call = cluster.json
     forge = cluster.forge = RecordedForge(cluster.directory / "forge")
 
@@ -417,6 +471,41 @@ def use_repository(cluster: Cluster, *, as_ada: str) -> None:
     until(lambda: cluster.runs_of(of_fork))
     decide(cluster, cluster.runs_of(of_fork)[0], {}, as_ada)
     posted(of_fork, "ci")
+
+
+def protect_environment(cluster: Cluster) -> None:
+    """Give an environment approvers, a secret and a freeze, and store a login for image pushes."""
+    cluster.json("PUT", "/api/v1/environments/staging", {"repositories": [REPOSITORY], "approved_by": ["ada"]})
+    cluster.json("PUT", "/api/v1/secrets/staging-key", {"value": PASSWORD, "environments": ["staging"]})
+    cluster.json("PUT", "/api/v1/environments/staging/freeze", {"reason": "stocktaking"})
+    cluster.json("PUT", "/api/v1/secrets/push:registry.example", {"value": f"ada:{PASSWORD}"})
+
+
+def use_previews(cluster: Cluster) -> None:
+    """Add a repository with split tests, summaries, annotations and comments. Deploy two previews, and retire one."""
+    forge = cluster.forge
+    assert forge is not None
+    forge.push(WEBSITE_FILES, path=WEBSITE)
+    cluster.json("PUT", WEBSITE_ROUTE, {"forge": "git", "path": WEBSITE, "comments": True, "reuse_merged": True})
+    forge.push({"styles/print.css": "a {}\n"}, path=WEBSITE)
+    wait_for_website_runs(cluster, 1)
+    for branch in ("logo", "footer"):
+        forge.open_pull_request(branch, path=WEBSITE)
+    wait_for_website_runs(cluster, 5)
+    until(lambda: len(forge.website.comments) == 2)
+    forge.close_pull_request(1, path=WEBSITE)
+    wait_for_website_runs(cluster, 6)
+    until(lambda: cluster.json("GET", WEBSITE_ROUTE)["unposted"] == [])
+
+
+def wait_for_website_runs(cluster: Cluster, count: int) -> None:
+    """Wait until the second repository has exactly `count` runs, which have all succeeded."""
+    route = f"/api/v1/runs?repository={WEBSITE}"
+    until(lambda: [run["state"] for run in cluster.json("GET", route)["items"]] == ["succeeded"] * count)
+
+
+def leave_statuses_unposted(cluster: Cluster, forge: RecordedForge) -> None:
+    """Push a commit whose two statuses the Git provider refuses, and save the provider's state."""
     forge.refuse_statuses()
     unposted = forge.push({"prices.txt": "1\n"})
     until(lambda: [run["state"] for run in cluster.runs_of(unposted)] == ["succeeded"] * 2)
@@ -427,6 +516,7 @@ def answers(cluster: Cluster) -> dict[str, Any]:
     """Return the API responses by path. Logs are represented by the SHA-256 of their bytes."""
     runs = [run["id"] for run in cluster.json("GET", "/api/v1/runs")["items"]]
     routes = (*ROUTES, *(LATER_ROUTES if cluster.key.exists() else ()), *(TEAM_ROUTES if cluster.forge else ()))
+    routes += PREVIEW_ROUTES if cluster.forge and cluster.forge.website.pulls else ()
     paths = [path.replace("{run}", run) for path in routes for run in (runs if "{run}" in path else runs[:1])]
     said = {path: cluster.get(path).decode() for path in paths}
     logs = [f"/api/v1/runs/{run}/logs" for run in runs]

@@ -17,6 +17,7 @@ VERSIONS = {
     "commands-0bcaf88": 3,
     "commands-a0cac2ee": 4,
     "commands-3940e607": 5,
+    "commands-f64ba60a9": 6,
 }
 #: The fields that each version added to commands of earlier versions. Code that proposes such a command must leave them
 #: empty for older masters, or `versions.version_of` must make the command wait until every master is upgraded.

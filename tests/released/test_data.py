@@ -15,7 +15,8 @@ from typing import Any
 
 import pytest
 
-from tests.released.record import REPOSITORY_ROUTE, Cluster, answers, until
+from tests.released.forge import WEBSITE
+from tests.released.record import REPOSITORY_ROUTE, Cluster, answers, until, wait_for_website_runs
 from tests.released.record_group import Group
 
 HERE = Path(__file__).parent
@@ -196,3 +197,14 @@ def test_new_push_runs_without_rerunning_known_refs(cluster: Cluster) -> None:
     cluster.reaches(cluster.json("POST", "/api/v1/schedules/shop%2Fprices%2Fnightly/run"), "succeeded")
     new = ("shop/prices/CI#7", "shop/prices/Lint#3", "shop/prices/Nightly#2")
     assert runs() == before | dict.fromkeys(new, (commit, "succeeded"))
+
+
+def test_recorded_preview_is_retired_when_its_pull_request_is_closed(cluster: Cluster) -> None:
+    if (forge := cluster.forge) is None or not forge.website.pulls:
+        return  # a release without previews
+    cluster.start_agent()
+    forge.deliver_to(cluster.url)
+    forge.close_pull_request(2, path=WEBSITE)
+    wait_for_website_runs(cluster, 7)
+    newest = cluster.json("GET", f"/api/v1/runs?repository={WEBSITE}")["items"][0]
+    assert b"down\n" in cluster.get(f"/api/v1/runs/{newest['id']}/logs", Accept="application/octet-stream")

@@ -113,11 +113,12 @@ async def test_upgrade_with_values_of_an_old_chart_omits_only_the_health_probes(
 
 
 @pytest.mark.parametrize("values", [{"existingSecret": "own"}, EXTRAS])
-async def test_values_of_the_last_release_render_the_same_objects(
-    kubernetes: Cluster, tmp_path: Path, values: dict[str, Any]
+@pytest.mark.parametrize("commit", ["3940e607", "f64ba60a9"])
+async def test_values_of_recent_releases_render_the_same_objects(
+    kubernetes: Cluster, tmp_path: Path, values: dict[str, Any], commit: str
 ) -> None:
     reused = shutil.copytree(CHART, tmp_path / "chart")
-    shutil.copy(ROOT / "tests/released/chart-values-3940e607.yaml", reused / "values.yaml")
+    shutil.copy(ROOT / f"tests/released/chart-values-{commit}.yaml", reused / "values.yaml")
     assert await rendered(kubernetes, reused, **values) == await rendered(kubernetes, **values)
 
 

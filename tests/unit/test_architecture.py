@@ -30,6 +30,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "validation": set(),
     "core": {"errors"},
     "raft": {"errors"},
+    "importers": {"core", "errors"},
     "predefined": {"errors"},
     "wire": {"core", "raft", "errors"},
     "files": {"core", "errors"},
@@ -51,6 +52,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "background",
         "raft",
         "predefined",
+        "importers",
         "files",
     },
     "cli": {
@@ -66,6 +68,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "errors",
         "background",
         "predefined",
+        "importers",
     },
     "__main__": {"cli"},
     "__init__": {"former"},
@@ -140,6 +143,7 @@ LINUX_ONLY_MODULES = (
     "pistage/agent/runtimes/oci/",
     "pistage/agent/runtimes/process/",
 )
+PURE = {"core", "raft", "importers"}
 #: Modules that a pure package must not import: they bring in time, randomness, the OS or concurrency.
 IMPURE = {
     "asyncio",
@@ -342,7 +346,7 @@ def test_no_module_imports_private_names_of_another() -> None:
 
 
 def test_pure_packages_use_no_clock_randomness_socket_or_thread() -> None:
-    assert_none(one for file in FILES if room_of(file) in {"core", "raft"} for one in impurities_of(file))
+    assert_none(one for file in FILES if room_of(file) in PURE for one in impurities_of(file))
 
 
 def impurities_of(file: Path) -> Iterator[str]:
@@ -388,13 +392,13 @@ def _linux_only(node: ast.Attribute | ast.alias | ast.Constant, file: Path) -> s
 
 
 def test_pure_packages_do_not_depend_on_the_platform() -> None:
-    pure = (file for file in FILES if room_of(file) in {"core", "raft"})
+    pure = (file for file in FILES if room_of(file) in PURE)
     assert_none(name_of(file) for file in pure if any(other == "platforms" for other, _ in rooms_imported(file)))
 
 
 def test_sqlite_and_msgpack_imports_are_confined() -> None:
     importing = {file: {name.partition(".")[0] for name, _ in imported(file)} for file in FILES}
-    pure = [name_of(file) for file in FILES if "sqlite3" in importing[file] and room_of(file) in {"core", "raft"}]
+    pure = [name_of(file) for file in FILES if "sqlite3" in importing[file] and room_of(file) in PURE]
     packing = {name_of(file) for file in FILES if "msgpack" in importing[file]}
     assert_none(
         [f"{name} imports sqlite3" for name in pure if not name.startswith("pistage/core/machine")]

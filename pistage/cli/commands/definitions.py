@@ -102,9 +102,10 @@ def _checked(file: str, actions: Actions, *, is_alone: bool) -> Lint:
     checked.
     """
     from pistage.core.definition import Finding, Lint, lint
+    from pistage.importers.diagnostics import check_import
 
     try:
-        return lint(read_text(file), actions=actions, commit=_commit_with(file))
+        return lint(read_text(file), actions=actions, commit=_commit_with(file), check_import=check_import)
     except PistageError as error:
         if is_alone:
             raise
@@ -253,6 +254,7 @@ def _plan_here(body: dict[str, Any], actions: Path | None, commit: Commit | None
     from pistage.core.plans.plan import Plan
     from pistage.core.plans.shared_parameters import plan_for_display
     from pistage.errors import Code
+    from pistage.importers.diagnostics import check_import
 
     look_up = pipeline_files.local_actions(actions)
     text = body.get("definition")
@@ -268,6 +270,7 @@ def _plan_here(body: dict[str, Any], actions: Path | None, commit: Commit | None
         parameters=read_parameters(body.get("with") or {}),
         start_node=body.get("start_node"),
         default_image=DEFAULT_IMAGE,
+        check_import=check_import,
         commit=commit,
         now_ms=time.time_ns() // 1_000_000,
     )

@@ -81,8 +81,8 @@ def import_verb(files: tuple[str, ...], to: Path | None, is_system: bool, fmt: s
 
 
 def _converted(name: str, to: Path | None, schema: EditorSchema, *, is_system: bool) -> list[dict[str, Any]]:
-    from pistage.core.definition.importers.crontab import CronMachine
-    from pistage.core.definition.planner.importing import import_foreign_file
+    from pistage.importers.crontab import CronMachine
+    from pistage.importers.importing import import_foreign_file
 
     file = Path(name)
     top = find_tree_root(file.parent) or find_tree_root(Path()) or Path.cwd()

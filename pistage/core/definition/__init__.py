@@ -4,8 +4,8 @@
 under which it is registered. `declared_inputs`, `check_inputs` and `inputs_schema` describe a pipeline's inputs.
 
 `source` parses the file, `keys` declares the valid keys, and `readers`, `inputs` and `repository` read their values
-with the helpers in `document`. `templates` renders expressions, `planner` builds the plan, and `importers` converts the
-files of other tools. See docs/reference/pipeline-syntax.md.
+with the helpers in `document`. `templates` renders expressions, `planner` builds the plan, and `other_tools` recognizes
+the files of other tools. See docs/reference/pipeline-syntax.md.
 
 Rules of the language that are easy to miss:
 

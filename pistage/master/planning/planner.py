@@ -58,6 +58,7 @@ from pistage.core.values.parameters import loads
 from pistage.core.values.text import NoTextError, decode_text
 from pistage.core.values.yaml.reader import YamlText
 from pistage.errors import Code, PistageError
+from pistage.importers.diagnostics import check_import
 from pistage.master.planning.batches import Batch, parse_batch, plan_batch
 from pistage.master.planning.runner_role import hold_needs_editor, needs_editor, refuse_unless_for_runner
 from pistage.master.planning.stored_warnings import with_warnings
@@ -323,6 +324,7 @@ class Planner:
             scheduled=submission.scheduled,
             now_ms=now_ms(),
             rejects_unknown_keys=is_strict,
+            check_import=check_import,
             secret_suffix=None if self._given is None else self._given.name,
         )
         # `deploys` and fingerprints were introduced in the same version.
@@ -430,6 +432,7 @@ class Planner:
                 default_image=self._default_image,
                 is_stored=batch.action is not None,
                 rejects_unknown_keys=is_strict,
+                check_import=check_import,
                 parse=self._tree_of,
                 may_share=self._may_share(),
                 has_caption=self._knows_captions(),
@@ -458,6 +461,7 @@ class Planner:
                 languages=self._languages,
                 is_stored=submission.has_stored_text,
                 rejects_unknown_keys=is_strict,
+                check_import=check_import,
                 given=submission.parameters,
                 foreign=submission.from_payload,
                 knows_approvals=self._knows_approvals(),

@@ -7,6 +7,8 @@ How strictly the file is checked:
 - `is_stored`: the file was already accepted, so probable mistakes in it are only warnings.
 - `is_unattended`: probable mistakes in the parameters are only warnings too.
 - `rejects_unknown_keys`: ignored keys count as probable mistakes, as in a strict project.
+- `check_import` reports on a file of GitHub Actions or GitLab CI. The converters are not part of `core`, so callers
+  that show diagnostics pass `pistage.importers.diagnostics.check_import`.
 
 Compatibility with older masters:
 
@@ -45,9 +47,9 @@ from pistage.core.definition.document.findings import (
 )
 from pistage.core.definition.document.names import with_plain_spaces
 from pistage.core.definition.document.tasks_key import tasks_key_of
-from pistage.core.definition.importers.documents import OtherTool, tool_of
-from pistage.core.definition.importers.interpolation import check_texts
 from pistage.core.definition.keys.levels import HOMES, OF_PLAN
+from pistage.core.definition.other_tools.documents import ImportCheck, OtherTool, suggest_import, tool_of
+from pistage.core.definition.other_tools.interpolation import check_texts
 from pistage.core.definition.planner.agent_expression_checks import check_agent_expressions
 from pistage.core.definition.planner.approvals import check_approvals, check_deployments, check_start
 from pistage.core.definition.planner.graph import colocation_groups, upstream_of, with_needs_past_skipped
@@ -160,6 +162,7 @@ def make_plan(
     scheduled: ScheduledTime | None = None,
     now_ms: int = 0,
     rejects_unknown_keys: bool = False,
+    check_import: ImportCheck = suggest_import,
 ) -> PlanningResult:
     """Plan a pipeline file. Raise PistageError `invalid`, with all diagnostics in its details, if it has errors.
 
@@ -185,6 +188,7 @@ def make_plan(
     planner.knows_approvals, planner.library.commit = knows_approvals, commit
     planner.foreign, planner.library.parse = frozenset(foreign), parse
     planner.renderer.time, planner.now_ms = scheduled, 0 if scheduled else now_ms
+    planner.check_import = check_import
     if secret_suffix is not None:
         planner.renderer.secrets.suffix_of = secret_suffix
     plan = planner.plan(text, parameters or {}, start_node)
@@ -205,6 +209,7 @@ def lint(
     commit: Commit | None = None,
     foreign: Collection[str] = (),
     rejects_unknown_keys: bool = False,
+    check_import: ImportCheck = suggest_import,
 ) -> Lint:
     """Check a pipeline file before its parameters are known. If `actions` is None, no action is resolved.
 
@@ -221,7 +226,7 @@ def lint(
         planner = _Planner(report, actions, languages, limits.DOCUMENT_BYTES_MAX, is_strict=False)
         planner.knows_approvals, planner.library.commit = knows_approvals, commit and replace(commit, changed=None)
         planner.foreign, planner.renderer.time = frozenset(foreign), time
-        planner.renderer.assumes_text = assumes_text
+        planner.renderer.assumes_text, planner.check_import = assumes_text, check_import
         planner.plan(text, {}, None, given)
         return planner
 
@@ -294,6 +299,7 @@ class _Planner:
         self.names_secrets, self.now_ms = False, 0
         self.foreign: frozenset[str] = frozenset()
         self.knows_approvals = True
+        self.check_import: ImportCheck = suggest_import
         self.is_cut = False
         self.renderer = Renderer(is_strict)
         self.library = Library(actions, lint_report, is_strict, languages=languages)
@@ -356,13 +362,13 @@ class _Planner:
 
     def _list_changes(self, documents: Mapping[MapNode, OtherTool], report: DocumentReport) -> None:
         """Report all the changes needed to port pipelines written for other tools."""
-        from pistage.core.definition.importers.porting import draft_of  # noqa: PLC0415 - pipeline files do not need it
+        from pistage.core.definition.other_tools.porting import draft_of  # noqa: PLC0415 - pipeline files do not need it
 
         self.renderer.is_strict = self.library.is_strict = False
         self.lint_report.findings_max = PORTING_FINDINGS_MAX
         try:
             for root, tool in documents.items():
-                draft = draft_of(root, tool, report)
+                draft = draft_of(root, tool, report, self.check_import)
                 if not draft.entries:
                     continue
                 if tool.is_of_repository:

@@ -10,8 +10,8 @@ from pistage.core.definition.document.findings import DocumentReport, LintReport
 from pistage.core.definition.document.foreign_hints import hint_for_action
 from pistage.core.definition.document.tasks_key import tasks_key_of
 from pistage.core.definition.document.unknown_keys import UNSUPPORTED_KEYS, explain_unknown_key
-from pistage.core.definition.importers.documents import note_resource
 from pistage.core.definition.keys.levels import DEFINITION, HOMES, LEAF
+from pistage.core.definition.other_tools.documents import note_resource
 from pistage.core.definition.readers.builds import looks_like_build
 from pistage.core.definition.repository.files import dep_for, name_by_file, names_a_file, path_of
 from pistage.core.definition.source.loading import TreeReader, read_document

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pistage.core import limits
 from pistage.core.definition.document.findings import PORTING_FINDINGS_MAX, DocumentReport, LintReport
 from pistage.core.definition.document.source_text import SourceText
-from pistage.core.definition.importers.documents import file_of_another_tool, tool_of
+from pistage.core.definition.other_tools.documents import file_of_another_tool, tool_of
 from pistage.core.repositories.commits import UNREADABLE
 from pistage.core.values.documents import read_tree
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, UnreadableError, shortened

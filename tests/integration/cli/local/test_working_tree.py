@@ -15,8 +15,8 @@ from pistage.cli.local import tree_paths
 from pistage.cli.root import execute
 from pistage.core import limits
 from pistage.core.repositories import commits
-from tests.support.core.definition.imports import workflow
 from tests.support.git.server import WorkingTree
+from tests.support.importers.imports import workflow
 from tests.support.paths import ROOT
 
 Captured = pytest.CaptureFixture[str]

@@ -17,6 +17,7 @@ from pistage.core.definition import (
 from pistage.core.definition.templates.values import Number
 from pistage.core.plans.plan import Plan, Step, Task
 from pistage.errors import Code, PistageError
+from pistage.importers.diagnostics import check_import
 from pistage.predefined import examples
 from tests.support.paths import SEEDS
 
@@ -58,7 +59,13 @@ def planned(
     parameters: Mapping[str, object] | None = None,
     start_node: str | None = None,
 ) -> PlanningResult:
-    return make_plan(text, actions=library(actions or {}), parameters=parameters or {}, start_node=start_node)
+    return make_plan(
+        text,
+        actions=library(actions or {}),
+        parameters=parameters or {},
+        start_node=start_node,
+        check_import=check_import,
+    )
 
 
 def plan_of(

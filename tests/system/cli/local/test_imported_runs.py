@@ -14,7 +14,7 @@ import pytest
 
 from pistage.cli.root import execute
 from tests.support.core.definition.foreign_files import CRONTAB, GITHUB, GITLAB
-from tests.support.core.definition.imports import workflow
+from tests.support.importers.imports import workflow
 
 Call = Callable[..., tuple[int, str]]
 HOST = ("--plain", "--runtime", "host")

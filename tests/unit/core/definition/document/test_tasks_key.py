@@ -8,7 +8,7 @@ import re
 import pytest
 
 from pistage.core.definition import lint, make_plan
-from pistage.core.definition.importers.documents import OtherTool, tool_of
+from pistage.core.definition.other_tools.documents import OtherTool, tool_of
 from pistage.core.values.documents import read_tree
 from pistage.core.values.nodes import MapNode
 from tests.support.core.definition.documents import library, plan_of, refused

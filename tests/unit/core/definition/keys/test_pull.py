@@ -11,7 +11,7 @@ from pistage.core.model import Feature
 from pistage.core.plans.untrusted import confined
 from tests.support.core.definition.commits import a_commit, plan_at
 from tests.support.core.definition.documents import only_task, plan_of, refused
-from tests.support.core.definition.imports import converted, said
+from tests.support.importers.imports import converted, said
 
 NESTED = """
 name: a

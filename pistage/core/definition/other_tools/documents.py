@@ -1,0 +1,206 @@
+"""Detection of files that were written for other tools.
+
+These are either not pipelines at all (such as a Dockerfile), or pipelines of another CI system that can be ported.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from enum import StrEnum
+from typing import Final
+
+from pistage.core.definition.document.declaration import NOTE
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.keys.levels import DEFINITION, LEAF
+from pistage.core.values.nodes import ListNode, MapNode, ScalarNode, shortened
+
+# --- files that are not YAML, or not a mapping ---------------------------------------------------------------
+
+_CRON_LINE: Final = (
+    r"(?:[\d*][\d*/,-]*[ \t]+){3}(?:[\w*][\w*/,-]*[ \t]+){2}[\w/.~]|@(?:reboot|hourly|daily|weekly)[ \t]"
+)
+#: For each file type: its description, a pattern that recognizes it, and a hint on doing its job in Pistage.
+_FILES: Final = (
+    (
+        "a script",
+        re.compile(r"\A#![^\n]*\b(?:(?:ba|da|a)?sh|python[\d.]*|node)\b"),
+        "run it with pistage script FILE, or write its commands as 'run' of a pipeline file",
+    ),
+    ("a script", re.compile(r"\A#!"), "run it in a step, whose 'image' has its interpreter"),
+    (
+        "Python code",
+        re.compile(r"(?m)^(?:from [\w.]+ import |import [\w., ]+$|def \w+\()"),
+        "run it with pistage script FILE; an Airflow task is a task here, too: {needs: extract, run: …}",
+    ),
+    (
+        "a crontab",
+        re.compile(rf"(?m)^(?:{_CRON_LINE})"),
+        "convert it with pistage import FILE",
+    ),
+    (
+        "a Dockerfile",
+        re.compile(r"\A(?:#.*\n|[ \t]*\n|ARG .*\n)*FROM \S+"),
+        "build it in a step: build: true",
+    ),
+    (
+        "a Jenkinsfile",
+        re.compile(r"(?m)^(?:pipeline|node)\s*+(?:\([^)\n]*\)\s*+)?\{"),
+        "write each stage as a task: tasks: {test: {needs: build, run: make test}}",
+    ),
+    (
+        "an Ansible playbook",
+        re.compile(r"\A(?:---\n|#.*\n|[ \t]*\n)*-\s+(?:name:.*\n\s+)?hosts:"),
+        "run it in a step: dep: Run Ansible",
+    ),
+    ("a Makefile", re.compile(r"(?m)^[\w./%$(){} -]+:(?!//)[^\n]*\n\t\S"), "run it in a step: run: make test"),
+)
+#: Matches the top-level keys of a pipeline file.
+_OF_DEFINITION: Final = re.compile(rf"(?m)^[\"']?(?:{'|'.join(sorted(DEFINITION.keys | LEAF.keys))})[\"']?[ \t]*:")
+
+
+def file_of_another_tool(text: str) -> tuple[str, str] | None:
+    """Guess the type of a file that is not a pipeline file.
+
+    Return its description and a hint, or None if it is unknown.
+    """
+    start = text[:20_000]
+    if _OF_DEFINITION.search(start):
+        return None
+    return next(((what, hint) for what, look, hint in _FILES if look.search(start)), None)
+
+
+# --- YAML of other tools -------------------------------------------------------------------------------------
+
+
+class OtherTool(StrEnum):
+    """Another CI tool, for whose files `lint` lists all the changes needed to port them."""
+
+    GITHUB = "GitHub Actions"
+    GITLAB = "GitLab"
+    WOODPECKER = "Woodpecker"  # also covers Drone
+    DAGU = "Dagu"
+    UNKNOWN = "another tool"
+
+    @property
+    def is_of_repository(self) -> bool:
+        """Return whether the tool's pipelines are stored in a Git repository and triggered by its events."""
+        return self in {OtherTool.GITHUB, OtherTool.GITLAB, OtherTool.WOODPECKER}
+
+
+#: Top-level keys of a GitLab CI file that are not jobs.
+GITLAB_SETTINGS: Final = frozenset(
+    {
+        "default",
+        "include",
+        "stages",
+        "types",
+        "variables",
+        "workflow",
+        "spec",
+        "image",
+        "services",
+        "cache",
+        "before_script",
+        "after_script",
+    }
+)
+_OF_GITLAB_JOB: Final = ("script", "trigger", "extends")
+#: Keys under which other tools list their jobs or steps.
+WORK_KEYS: Final = ("jobs", "steps", "pipeline", "tasks", "pipelines", "workflows")
+
+
+#: Reports the diagnostics of a file that `pistage import` converts. `pistage.importers.diagnostics` has the full check.
+ImportCheck = Callable[[MapNode, OtherTool, DocumentReport], None]
+
+
+def suggest_import(root: MapNode, tool: OtherTool, report: DocumentReport) -> None:
+    """Reject a file of GitHub Actions or GitLab CI, and point to `pistage import`."""
+    what = "a GitHub Actions workflow" if tool is OtherTool.GITHUB else "a GitLab CI pipeline"
+    report.error(root, "no-dialect", f"this is {what}", "convert it with pistage import FILE")
+
+
+def tool_of(root: MapNode) -> OtherTool | None:
+    """Return the tool that a YAML file was written for, or None if it is a Pistage pipeline file or has no jobs to
+    port.
+    """
+    runs = (root.get(key) for key in ("run", "script", "command", "entrypoint", "dep"))
+    is_step = any(one is not None and not isinstance(one, MapNode) for one in runs) or root.get("settings") is not None
+    if is_step or root.entries.keys() & {"uses", "pipelineTasks"} or isinstance(root.get("pipeline"), ListNode):
+        return None
+    if _has_tasks_of_here(root):
+        return None
+    if jobs_at_the_top(root) is not None:
+        return OtherTool.GITLAB
+    key = work_key_of(root)
+    return None if key is None else _tool_with(key, root)
+
+
+def _has_tasks_of_here(root: MapNode) -> bool:
+    """Return whether the top-level key `tasks` has its Pistage meaning: a mapping of tasks by name.
+
+    In other tools' files it is a list, or a GitLab job that happens to be named `tasks`.
+    """
+    tasks = root.get("tasks")
+    if not isinstance(tasks, MapNode):
+        return False
+    marks = (tasks.get(key) for key in _OF_GITLAB_JOB)
+    values = (one for mark in marks for one in (mark.items if isinstance(mark, ListNode) else (mark,)))
+    return not any(isinstance(one, ScalarNode) for one in values)
+
+
+def _tool_with(key: str, root: MapNode) -> OtherTool | None:
+    work = root.entries[key]
+    items = work.items if isinstance(work, ListNode) else work.entries.values() if isinstance(work, MapNode) else ()
+    inner = {name for item in items if isinstance(item, MapNode) for name in item.entries}
+    if key == "jobs" and ("on" in root.entries or "runs-on" in inner):
+        return OtherTool.GITHUB
+    if key in {"steps", "pipeline"} and inner & {"commands", "image"} and not inner & {"run", "dep"}:
+        return OtherTool.WOODPECKER
+    if key == "steps" and inner & {"command", "depends", "executor"}:
+        return OtherTool.DAGU
+    return OtherTool.UNKNOWN if items and (key != "pipeline" or inner) else None
+
+
+def work_key_of(root: MapNode) -> str | None:
+    """Return the key under which another tool's file lists its jobs or steps, or None."""
+    return next((key for key in WORK_KEYS if isinstance(root.get(key), ListNode | MapNode)), None)
+
+
+def jobs_at_the_top(root: MapNode) -> MapNode | None:
+    """Return the jobs of a GitLab CI file, which are top-level keys alongside the settings, or None if there are none.
+
+    The result includes job templates, whose names start with a dot.
+    """
+    jobs = {
+        key: node
+        for key, node in root.entries.items()
+        if isinstance(node, MapNode) and key not in GITLAB_SETTINGS and not re.match(NOTE, key)
+    }
+    marks = (node.get(key) for node in jobs.values() for key in _OF_GITLAB_JOB)
+    is_marked = root.entries.keys() & {"include", "stages"} and work_key_of(root) is None
+    # In a pipeline file, a group or a step may also be named `script`.
+    if all(isinstance(mark, MapNode | None) for mark in marks) and not (jobs and is_marked):
+        return None
+    return MapNode(entries={**jobs}, keys={key: root.keys[key] for key in jobs}, line=root.line)
+
+
+_OF_COMPOSE: Final = frozenset({"services", "volumes", "networks", "version", "name", "configs", "secrets"})
+
+
+def note_resource(root: MapNode, report: DocumentReport) -> bool:
+    """Report an error if the file is a Docker Compose file or a Kubernetes resource instead of a pipeline.
+
+    Return whether the error was reported. An Argo workflow, for example, is a Kubernetes resource.
+    """
+    services = root.get("services")
+    if isinstance(services, MapNode) and root.entries.keys() <= _OF_COMPOSE:
+        hint = "services only run while a task's steps do: add 'run: …' with the commands to run"
+        report.error(root.keys["services"], "no-dialect", "this is a Compose file, not a pipeline file", hint)
+        return True
+    if not {"apiVersion", "kind"} <= root.entries.keys():
+        return False
+    kind = shortened(getattr(root.entries["kind"], "text", ""), 40)
+    hint = "write tasks: {test: {image: …, needs: …, run: …}}, with a task for each template or task"
+    report.error(root.keys["kind"], "no-dialect", f"this is a Kubernetes resource ({kind}), not a pipeline file", hint)
+    return True

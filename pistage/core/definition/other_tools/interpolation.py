@@ -1,0 +1,275 @@
+"""Lint checks for interpolation syntax that differs between tools.
+
+They find syntax that another CI tool would expand but Pistage does not, and the reverse.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from enum import Enum, auto
+from itertools import islice
+from typing import Final
+
+from pistage.core.definition.document.declaration import NOTE
+from pistage.core.definition.document.findings import PORTING_FINDINGS_MAX, DocumentReport
+from pistage.core.definition.document.foreign_expressions import EXPRESSION, translated
+from pistage.core.definition.other_tools.documents import OtherTool
+from pistage.core.definition.other_tools.variables import hint_for_variable, variable_for
+from pistage.core.definition.templates.template import is_template
+from pistage.core.plans.compat import is_set_by
+from pistage.core.plans.env_vars import matrix_variable_of, variable_of
+from pistage.core.plans.plan import Compat
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, shortened, walk_nodes
+from pistage.value import Frozen, replace
+
+
+class _Use(Enum):
+    """What a string in a pipeline file is for: a script, a name, literal text, and so on.
+
+    This determines whether a variable in the string is expanded. For example, a shell expands `$HOME` in a script, but
+    nothing expands `$HOME` in literal text.
+    """
+
+    OTHER = auto()
+    SCRIPT = auto()  # a shell or an interpreter reads it
+    LITERAL = auto()  # passed on without expansion
+    NAME = auto()
+    UNREAD = auto()  # a note, or a condition, which has its own checks
+
+
+_USES: Final = {
+    key: use
+    for use, keys in (
+        (
+            _Use.SCRIPT,
+            "run script commands before_script after_script command entrypoint entryPoint args reentry failed health",
+        ),
+        (
+            _Use.LITERAL,
+            "env environment variables settings cache artifacts reports workdir working-directory dir"
+            " directory image user volumes params stdout stderr",
+        ),
+        (_Use.NAME, "name run-name"),
+        (_Use.UNREAD, "description when if rules only except workflow inputs stdin"),
+        (_Use.OTHER, "with matrix outputs secrets notify schedule"),
+    )
+    for key in keys.split()
+}
+#: Keys whose value is a mapping with user-chosen names as keys.
+_OF_NAMES: Final = frozenset({"tasks", "uses", "jobs", "steps", "pipeline", "services"})
+_SETTING: Final = ("env", "environment", "variables", "secrets", "id_tokens")
+_VARIABLE: Final = re.compile(
+    r"(?:\$\{?|\benviron(?:\.get)?[\[(][\"']|\bgetenv\([\"']|\bprocess\.env\.)([A-Z][A-Z0-9_]*)\b"
+)
+_ASSIGNED: Final = re.compile(r"\b(?:for|read) +([A-Z][A-Z0-9_]*)\b|\b([A-Z][A-Z0-9_]*)=")
+_REFERENCE: Final = re.compile(r"(?<!\$)\$(?:\{([A-Za-z_]\w*)[^{}]{0,100}\}|([A-Z][A-Z0-9_]*)\b)")
+_RAW: Final = re.compile(r"\{%-?\s*raw\s*-?%\}.*?(?:\{%-?\s*endraw\s*-?%\}|\Z)", re.DOTALL)
+#: Syntax that one specific tool expands in any string: a pattern, its description, and a hint.
+_SIGNS: Final = (
+    (r"\$\[\[ *inputs\.[^\]]{1,100}\]\]", "a GitLab input", "write {{ .name }}, and declare it in 'inputs'"),
+    (r"<< ?(?:pipeline|parameters)\.[\w.-]{1,100} ?>>", "a CircleCI parameter", "make it a parameter: {{ .name }}"),
+    (
+        r"\$\((?:Build|System|Agent|params|context)\.[\w.-]{1,100}\)",
+        "an Azure or Tekton variable",
+        "make it a parameter: {{ .name }}",
+    ),
+    (
+        r"::(?:set-output|set-env|add-path)\b",
+        "a GitHub Actions workflow command",
+        "a value for another task is one of its 'outputs', and one for a later step a file in $PISTAGE_ENV",
+    ),
+)
+_ESCAPED: Final = re.compile(r"\$\$(?:\{\w+\}|[A-Z][A-Z0-9_]+\b|\()")
+_OF_BASH: Final = re.compile(
+    r"\[\[ |(?:^|[;&] *)source |\bpipefail\b|<<<|&>|\w=\(|\$\{\w+(?::\d|/|,,|\^\^|\[)", re.MULTILINE
+)
+_HAS_CODE: Final = re.compile(r"(?:^|\s)-[a-z]{0,5}[ce][a-z]{0,5}\s|\b(?:awk|jq|envsubst)\b")  # such as `sh -c`
+_MAY_HAVE_ANY: Final = re.compile(r"[$`]|<<|::|\{[{%]|env|source |pipefail|\[\[|&>|=\(")
+
+
+class _Place(Frozen):
+    """Where a string occurs in a pipeline file, which determines whether syntax such as `$NAME` in it is a mistake.
+
+    It holds the string's role (such as script or name), its enclosing keys, and the variables that are set there.
+    """
+
+    tool: OtherTool | None  # None in a Pistage pipeline file
+    has_templates: bool  # false in pipeline JSON
+    matrix: frozenset[str]  # the names of matrix dimensions, which other tools expose as variables
+    use: _Use | None = None  # None at the structural levels: pipelines, groups and steps
+    section: str = ""
+    key: str = ""
+    variables: frozenset[str] = frozenset()
+    is_plugin: bool = False
+    compat: str = ""
+
+
+def check_texts(root: MapNode, report: DocumentReport, tool: OtherTool | None = None) -> None:
+    """Report strings in a file that rely on another CI tool's variable expansion, such as `${NAME}`.
+
+    If the file was written for the CI tool `tool`, definite problems are errors and guesses are warnings. If `tool` is
+    None, the file is a Pistage pipeline file, and all problems are warnings.
+    """
+    place = _Place(tool=tool, has_templates=not root.entries.keys() & {"pipelineTasks", "pipeline"}, matrix=frozenset())
+    if tool is not None:
+        place = replace(place, variables=_all_variables_in(root), matrix=_matrix_names_in(root))
+    for node, is_sure, (message, hint) in islice(_findings(root, place), PORTING_FINDINGS_MAX):
+        (report.error if tool is not None and is_sure else report.warn)(node, "foreign-name", message, hint)
+
+
+def _findings(root: MapNode, top: _Place) -> Iterator[tuple[ScalarNode, bool, tuple[str, str]]]:
+    for node, place in _texts_in(root, top):
+        text = node.text if top.tool is not None else _RAW.sub("", node.text)
+        for check in (_expressions, _variables, _references, _signs, _guesses):
+            yield from ((node, check is not _guesses, found) for found in check(text, place))
+
+
+def _texts_in(node: Node, place: _Place, *, has_names: bool = False) -> Iterator[tuple[ScalarNode, _Place]]:
+    if isinstance(node, ScalarNode):
+        if _MAY_HAVE_ANY.search(node.text):
+            yield node, place
+    elif isinstance(node, ListNode):
+        yield from (found for item in node.items for found in _texts_in(item, place))
+    elif place.use is not None:
+        yield from (found for key, item in node.entries.items() for found in _texts_in(item, replace(place, key=key)))
+    else:
+        yield from _texts_of_work(node, place, has_names=has_names)
+
+
+def _texts_of_work(node: MapNode, place: _Place, *, has_names: bool) -> Iterator[tuple[ScalarNode, _Place]]:
+    own = {name for key in _SETTING if isinstance(one := node.get(key), MapNode) for name in one.entries}
+    variables = place.variables if place.tool is not None else place.variables | own
+    is_plugin = "settings" in node.entries
+    place = replace(place, compat=getattr(node.get("compat"), "text", place.compat))
+    for key, item in node.entries.items():
+        use = None if has_names else _use_of(key, node, place.tool)
+        if use is not _Use.UNREAD and (has_names or not re.match(NOTE, key)):
+            inner = replace(place, use=use, section=key, key=key, variables=variables, is_plugin=is_plugin)
+            yield from _texts_in(item, inner, has_names=key in _OF_NAMES and not has_names)
+
+
+def _use_of(key: str, owner: MapNode, tool: OtherTool | None) -> _Use | None:
+    if key == "variables" and tool is OtherTool.WOODPECKER:
+        return _Use.UNREAD  # YAML anchors, which are checked where they are used
+    if key == "command" and tool is None and not owner.entries.keys() & {"entrypoint", "entryPoint"}:
+        words = " ".join(one.text for one in walk_nodes(owner.entries[key]) if isinstance(one, ScalarNode))
+        return _Use.SCRIPT if _HAS_CODE.search(words) else _Use.LITERAL
+    return _USES.get(key)
+
+
+def _all_variables_in(root: MapNode) -> frozenset[str]:
+    """Return every name that may be set as a variable anywhere in another tool's file.
+
+    Scopes are ignored, because each tool has its own scoping rules.
+    """
+    keys = {key for node in walk_nodes(root) if isinstance(node, MapNode) for key in node.entries}
+    return frozenset(
+        keys.union(*(_assigned_in(node.text) for node in walk_nodes(root) if isinstance(node, ScalarNode)))
+    )
+
+
+def _matrix_names_in(root: MapNode) -> frozenset[str]:
+    matrices = (node.entries["matrix"] for node in walk_nodes(root) if isinstance(node, MapNode) and node.get("matrix"))
+    return frozenset(
+        key for one in matrices for node in walk_nodes(one) if isinstance(node, MapNode) for key in node.entries
+    )
+
+
+def _assigned_in(text: str) -> set[str]:
+    return {first or second for first, second in _ASSIGNED.findall(text)}
+
+
+def _expressions(text: str, place: _Place) -> Iterator[tuple[str, str]]:
+    for written, source in {found[0]: found[1].strip() for found in EXPRESSION.finditer(text)}.items():
+        here = translated(source)
+        message = f"'{shortened(written)}' is how GitHub Actions writes a value: here the '$' stays in the string"
+        secret = re.fullmatch(r"secrets\.([\w-]+)", source) if written == text else None
+        if place.use is _Use.NAME:
+            yield message, "write a plain name: names cannot be templates, and a matrix job's name includes its values"
+        elif secret and place.section in {"env", "settings"}:
+            yield message, _for_secret(place, secret[1])
+        elif here.text is not None:
+            yield message, "; ".join((_how_to_write(here.text, place), *here.notes))
+        elif here.notes or place.tool is not None:
+            yield message, "; ".join(here.notes) or "rewrite it as a template, {{ … }}, or compute it in the script"
+        elif place.section != "script":  # in `script`, braces belong to the script's own language
+            yield message, "remove the '$'; if it is intended, write {{ '$' }} for it"
+        elif re.fullmatch(r"\.?\w+", source):
+            yield message, f"'script' has no templates: read the variable {variable_of(source.lstrip('.'))}"
+
+
+def _for_secret(place: _Place, name: str) -> str:
+    kept = name.lower().replace("_", "-")
+    how = f"{{from_secret: {kept}}}" if place.section == "settings" else f"secrets: {{{place.key}: {kept}}}"
+    return f"write {how} instead, and store it with pistage secret set {kept}"
+
+
+def _how_to_write(expression: str, place: _Place) -> str:
+    if re.fullmatch(r"'[^']*'", expression):
+        return f"write {expression[1:-1]}"
+    if place.use is not _Use.SCRIPT:
+        return f"write {{{{ {expression} }}}}"
+    if variable := variable_for(expression):
+        return f'read "${variable}", outside of single quotes'
+    if name := re.fullmatch(r"\.(matrix\.)?(\w+)", expression):
+        return f'read "${(matrix_variable_of if name[1] else variable_of)(name[2])}", outside of single quotes'
+    return f'write env: {{VALUE: "{{{{ {expression} }}}}"}}, and read "$VALUE"'
+
+
+def _variables(text: str, place: _Place) -> Iterator[tuple[str, str]]:
+    """Yield a message and a hint for each use of a variable that only other tools set."""
+    is_literal = place.use is _Use.LITERAL
+    assigned = _assigned_in(text)
+    for name in dict.fromkeys(_VARIABLE.findall(text)):
+        is_of_plugin = place.tool is None and place.is_plugin and name.startswith(("CI", "DRONE"))
+        is_of_compat = place.compat in set(Compat) and is_set_by(Compat(place.compat), name)
+        is_set = not is_literal and (name in place.variables or name in assigned or is_of_plugin or is_of_compat)
+        if not is_set and (hint := hint_for_variable(name, is_literal=is_literal)):
+            effect = "stays in the string" if is_literal else "is not set"
+            yield f"${name} is a variable of other tools, and {effect} here", hint
+
+
+def _references(text: str, place: _Place) -> Iterator[tuple[str, str]]:
+    """Yield a message and a hint for each `$NAME` in `text` that no shell will ever expand.
+
+    Such a reference stays in the string literally. The predefined variables of other CI tools are skipped, because
+    `_variables` reports them. In a Woodpecker CI file only `${NAME}` is reported, since Woodpecker does not expand
+    `$NAME` either.
+    """
+    if place.use is not _Use.LITERAL:
+        return
+    if place.tool is None and (not place.has_templates or place.section == "image"):  # images have their own check
+        return
+    if place.tool is None and place.section == "settings" and _USES.get(place.key) is _Use.SCRIPT:
+        return  # the plugin passes this setting to a shell
+    for written, in_braces, bare in dict.fromkeys((one[0], one[1], one[2]) for one in _REFERENCE.finditer(text)):
+        name = in_braces or bare
+        if hint_for_variable(name) is None and (in_braces or place.tool is not OtherTool.WOODPECKER):
+            hint = f"write the value literally, or make it a parameter: {{{{ .{name} }}}}; or build it in the script"
+            hint = f"write {{{{ .matrix.{name} }}}}" if name in place.matrix else hint
+            meant = ". If that is intended, write {{ '$' }} for its '$'" if place.tool is None else ""
+            yield f"'{shortened(written, 40)}' stays in the string: no shell reads '{place.section}'", hint + meant
+
+
+def _signs(text: str, place: _Place) -> Iterator[tuple[str, str]]:
+    for look, what, hint in _SIGNS:
+        if found := re.search(look, text):
+            yield f"'{shortened(found[0])}' is {what}, and is not supported here", hint
+    if place.tool is OtherTool.WOODPECKER and (found := _ESCAPED.search(text)):
+        yield f"'{found[0]}' keeps both '$' here", "write '$' instead of '$$'"
+    if place.tool is OtherTool.DAGU and place.use is _Use.LITERAL and "`" in text:
+        yield f"no command is run for a value of '{place.section}'", "run it in the script: NAME=$(…)"
+    if place.tool is not None and place.use is not _Use.NAME and is_template(EXPRESSION.sub("", text)):
+        yield "'{{' and '{%' start a template here", "write {% raw %}…{% endraw %} around the braces"
+
+
+def _guesses(text: str, place: _Place) -> Iterator[tuple[str, str]]:
+    """Yield a message and a hint if a script from another CI tool appears to use bash syntax, since Pistage runs
+    scripts with /bin/sh.
+    """
+    if place.tool is None or place.use is not _Use.SCRIPT:
+        return
+    if found := _OF_BASH.search(EXPRESSION.sub("", text)):
+        hint = "write shell: bash"
+        yield f"'{found[0].strip(';& ') or found[0]}' needs bash, and 'run' is a script for /bin/sh", hint

@@ -1,0 +1,100 @@
+"""Lists all the changes that are needed to port another tool's pipeline to Pistage, for `lint`.
+
+Each tool's rules report its keys and build a draft: the pipeline that would result from following the hints. The draft
+is then checked like any pipeline file, so that the first `lint` already reports what a second one would find.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.document.foreign_expressions import EXPRESSION, translated
+from pistage.core.definition.document.unknown_keys import explain_unknown_key
+from pistage.core.definition.keys.levels import DEFINITION, HOMES
+from pistage.core.definition.other_tools import dagu, woodpecker
+from pistage.core.definition.other_tools.documents import ImportCheck, OtherTool, suggest_import, work_key_of
+from pistage.core.definition.other_tools.interpolation import check_texts
+from pistage.core.definition.other_tools.rules import Entries, ForeignKey, map_node, ported, text_node, with_entries
+from pistage.core.definition.templates.template import is_template
+from pistage.core.values.nodes import ListNode, MapNode, Node
+from pistage.value import replace
+
+#: Keys that must have a value for the rest of their step to be checked.
+_NEEDED: Final = frozenset({"run", "script", "command", "entrypoint", "image", "name", "description"})
+_LISTED_TASKS: Final = "write tasks: {build: {run: make}}; in pipeline JSON the list is called 'pipelineTasks'"
+
+
+def draft_of(
+    root: MapNode, tool: OtherTool, report: DocumentReport, check_import: ImportCheck = suggest_import
+) -> MapNode:
+    """Report what must change to port another CI tool's file to Pistage, and return the file with those changes
+    applied.
+
+    For GitHub Actions and GitLab, which `pistage import` converts, `check_import` reports instead, and the returned
+    mapping is empty.
+    """
+    if tool in {OtherTool.GITHUB, OtherTool.GITLAB}:
+        check_import(root, tool, report)
+        return MapNode(entries={}, keys={})
+    # Only Dagu needs this warning: other tools' files get an `on`, which turns off the default retry.
+    if tool is OtherTool.DAGU and root.get("retry") is None:
+        at = root.keys[work_key_of(root) or next(iter(root.entries))]
+        report.warn(at, "no-retry", "Pistage retries a failed task once by default", "write retry: 0 in the pipeline")
+    check_texts(root, report, tool)
+    draft = _with_texts_of_here(_PORTS.get(tool, _ported_work)(root, report))
+    assert isinstance(draft, MapNode), "a mapping stays one"
+    if draft.get("name") is None:
+        report.error(root, "no-name", "there is no 'name'", "start with 'name: …'")
+        return with_entries(draft, {"name": text_node(root, "draft")})
+    return draft
+
+
+def as_template(text: str) -> str | None:
+    """Replace the GitHub expressions in `text` with Pistage templates. Return None if any has no equivalent."""
+    parts = EXPRESSION.split(text)
+    here = [translated(source).text for source in parts[1::2]]
+    parts[1::2] = [f"{{{{ {expression} }}}}" for expression in here]
+    return None if None in here else "".join(parts)
+
+
+def _ported_work(root: MapNode, report: DocumentReport) -> Node:
+    """Port a file from a CI tool for which Pistage has no specific porting rules.
+
+    The only change is to move its jobs or steps under the key that holds Pistage's tasks.
+    """
+
+    def work(key: ForeignKey) -> Entries:
+        said = explain_unknown_key(key.at.text, DEFINITION, homes=HOMES)
+        message = "'tasks' must be a mapping of tasks by name, not a list" if key.at.text == "tasks" else said.message
+        report.error(key.at, "no-dialect", message, _LISTED_TASKS if key.at.text == "tasks" else said.hint)
+        return {"uses": map_node(key.value, {"main": key.value}) if isinstance(key.value, ListNode) else key.value}
+
+    return ported(root, {work_key_of(root) or "": work}, report)
+
+
+def _with_texts_of_here(node: Node, key: str = "") -> Node:
+    """Replace the GitHub `${{ }}` expressions in a ported file with Pistage templates, so that the file can be linted.
+
+    Strings that cannot be translated become placeholders. `check_texts` has already reported them, and they must not be
+    reported twice.
+    """
+    if isinstance(node, MapNode):
+        return replace(node, entries={name: _with_texts_of_here(item, name) for name, item in node.entries.items()})
+    if isinstance(node, ListNode):
+        return replace(node, items=tuple(_with_texts_of_here(item, key) for item in node.items))
+    if key == "when" or ("$" not in node.text and not is_template(node.text)):
+        return node
+    rest = EXPRESSION.sub("", node.text)
+    text = None if "$" in rest or is_template(rest) else as_template(node.text)
+    if key in _NEEDED and (key != "image" or text is None):
+        return replace(node, text="x" if key == "image" else re.sub(r"\{(?=[{%])", "", EXPRESSION.sub("x", node.text)))
+    return replace(node, text="<…>", is_unknown=True) if text is None else replace(node, text=text)
+
+
+_PORTS: Final[Mapping[OtherTool, Callable[[MapNode, DocumentReport], Node]]] = {
+    OtherTool.WOODPECKER: woodpecker.ported_workflow,
+    OtherTool.DAGU: dagu.ported_dag,
+}

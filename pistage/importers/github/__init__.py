@@ -1,0 +1,6 @@
+"""Converts GitHub Actions workflows.
+
+`workflow` handles the top-level keys, and passes the rest to `events`, `jobs` and `steps`. `calls` and `inlining`
+expand local workflows and composite actions, and `actions` converts the well-known ones. `syntax` parses expressions,
+which `expressions` evaluates with `contexts`. `images` and `toolchains` replace the hosted runners.
+"""

@@ -1,0 +1,486 @@
+"""Converts well-known GitHub actions (`uses:`) to task keys, an image or a few commands.
+
+The actions themselves are never run.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Mapping
+from functools import partial
+from typing import Final
+
+from pistage.core.plans.compat import output_variable_of
+from pistage.core.values.nodes import MapNode, shortened
+from pistage.importers.conversion import Draft, NotConvertedError, as_text
+from pistage.importers.github.artifacts import ARTIFACT_ACTIONS
+from pistage.importers.github.caches import CACHE_ACTIONS, cache_downloads
+from pistage.importers.github.commands import COMMAND_ACTIONS, filled
+from pistage.importers.github.docker import DOCKER_ACTIONS
+from pistage.importers.github.drafts import ActionConverter, ActionStep
+from pistage.importers.github.expressions import KnownTerm, VariesError, running_variable
+from pistage.importers.github.images import image_of, version_in
+from pistage.importers.github.publishing import PUBLISHING_ACTIONS
+from pistage.importers.github.toolchains import php_extensions
+
+_REASONS: Final = {
+    "it only uploads coverage; 'reports' shows coverage here": (
+        "codecov/codecov-action coverallsapp/github-action codacy/codacy-coverage-reporter-action"
+        " qltysh/qlty-action/coverage shogo82148/actions-goveralls"
+    ),
+    "it only uploads results; 'reports' shows them here": "codecov/test-results-action",
+    "it only reports findings to GitHub": " ".join(
+        f"github/codeql-action/{one}" for one in ("init", "autobuild", "analyze", "upload-sarif")
+    ),
+    "it only checks GitHub's workflow files": "zizmorcore/zizmor-action raven-actions/actionlint",
+    "it only writes a comment at GitHub": (
+        "marocchino/sticky-pull-request-comment thollander/actions-comment-pull-request"
+        " peter-evans/create-or-update-comment peter-evans/find-comment"
+    ),
+    "it only saves time": "actions/cache/save shivammathur/cache-extensions styfle/cancel-workflow-action",
+    "it only frees disk space on the runner": "jlumbroso/free-disk-space easimon/maximize-build-space",
+    "it only configures GitHub's runner; restrict the network of agents instead": "step-security/harden-runner",
+    "only GitHub's runners can sign its attestations, so none is published": (
+        "actions/attest actions/attest-build-provenance actions/attest-sbom"
+    ),
+}
+#: Actions that cannot affect whether a run succeeds, with the reason for dropping each.
+DROPPED: Final = {name: reason for reason, names in _REASONS.items() for name in names.split()}
+_OWN_REF: Final = (
+    r"github\.(?:ref|ref_name|sha|head_ref|event\.pull_request\.head\.(?:sha|ref)|event\.release\.tag_name)"
+)
+_OWN_REPOSITORY: Final = r"github\.(?:repository|event\.pull_request\.head\.repo\.full_name)"
+#: Composer packages of the `tools` of setup-php.
+_PHP_TOOLS: Final = {
+    "cs2pr": "staabm/annotate-pull-request-from-checkstyle",
+    "parallel-lint": "php-parallel-lint/php-parallel-lint",
+    "php-cs-fixer": "friendsofphp/php-cs-fixer",
+    "phpcs": "squizlabs/php_codesniffer",
+    "psalm": "vimeo/psalm",
+} | {name: f"{name}/{name}" for name in ("phpmd", "phpstan", "phpunit")}
+#: Language versions that have no official image. Each entry has a pattern for such versions, a script that installs one
+#: in the newest image, and a description of the script.
+_INSTALLED: Final = {
+    "go": (
+        "oldstable",
+        'minor=$(go env GOVERSION | cut -d. -f2)\necho "GOTOOLCHAIN=go1.$((minor - 1)).0" >>"$GITHUB_ENV"\n',
+        "Go downloads the first release of the version before the newest",
+    ),
+    "python": (
+        r"3\.[0-9]+t",
+        'pip install uv\nuv venv --seed --python {} /tmp/python\necho /tmp/python/bin >>"$GITHUB_PATH"\n',
+        "uv downloads it",
+    ),
+}
+
+
+def inputs_of(with_: MapNode) -> dict[str, str]:
+    return {name.lower(): as_text(value) for name, value in with_.entries.items()}
+
+
+def script_for(step: ActionStep) -> str:
+    """Convert a step that uses a GitHub action, and return the shell script that replaces it, or "" if it needs none.
+
+    The script may still contain `${{ }}` expressions.
+    """
+    script = ACTIONS[step.name](step) or ""
+    if step.given:
+        raise NotConvertedError(f"its input '{shortened(next(iter(step.given)))}' is not converted")
+    return script
+
+
+def _checkout(step: ActionStep) -> str:
+    step.ignore("persist-credentials clean show-progress set-safe-directory filter")
+    if not _is_own(step.given.get("repository", ""), _OWN_REPOSITORY):
+        return _clone(step)
+    ref = "" if _is_own(ref := step.source("ref"), _OWN_REF) else ref
+    if step.source("path") not in {"", ".", "./"} or (ref and step.given.keys() & {"submodules", "lfs"}):
+        raise NotConvertedError(
+            "a task starts with the run's commit in /workspace: for another checkout, write dep: Clone Repository"
+        )
+    step.source("repository")
+    step.ignore("sparse-checkout sparse-checkout-cone-mode", "all files are checked out")
+    step.ignore("token ssh-key", "the agent checks out with the repository's credentials, which steps do not get")
+    if step.job.contexts.has_own_script or not step.is_unconditional:
+        step.say("the files are checked out before the first step, whatever the condition")
+    depth = "0" if step.text("fetch-tags") == "true" and "fetch-depth" not in step.given else step.text("fetch-depth")
+    asked: Draft = (
+        {"depth": int(depth) if re.fullmatch("[0-9]{1,6}", depth) else depth} if depth not in {"", "1"} else {}
+    )
+    asked |= {key: True for key in ("submodules", "lfs") if step.text(key) not in {"", "false"}}
+    step.job.has_checkout, step.job.task["checkout"] = True, step.job.task.get("checkout", {}) | asked
+    if not ref:
+        return ""
+    step.say("'ref' became git fetch, which has no credentials: for a private repository, write dep: Clone Repository")
+    return f'ref="{step.word(ref)}"\n[ "$ref" ] || exit 0\n{_fetch(depth, "$ref")}'
+
+
+def _fetch(depth: str, ref: str) -> str:
+    """Return the commands that check out `ref`, which is shell text."""
+    limit = "" if depth == "0" else f" --depth {depth or 1}"
+    return f'git fetch{limit} -- origin "{ref}"\ngit checkout -q FETCH_HEAD\n'
+
+
+def _is_own(source: str, names: str) -> bool:
+    """Return whether an input is empty, or an expression that only chooses between `names`."""
+    choice = rf"(?:github\.event_name == '\w+' && )?{names}"
+    return re.fullmatch(rf"\s*(?:\$\{{\{{\s*{choice}(?:\s*\|\|\s*{choice})*\s*\}}\}}\s*)?", source) is not None
+
+
+def _clone(step: ActionStep) -> str:
+    repository, ref, path = (step.word(step.source(key)) for key in ("repository", "ref", "path"))
+    if (path := path or ".") == "." and step.job.has_checkout:
+        raise NotConvertedError("another repository needs its own directory: write dep: Clone Repository")
+    fetch = _fetch(step.text("fetch-depth"), ref or "HEAD")
+    return f'git init -q "{path}"; cd "{path}"\ngit remote add origin "https://github.com/{repository}"\n{fetch}'
+
+
+def _take_image(step: ActionStep, toolchain: str, images: Mapping[int, str]) -> None:
+    taken = step.job.toolchains.setdefault(toolchain, {})
+    if any(taken.get(job, one) != one for job, one in images.items()):
+        raise NotConvertedError(f"this job already has another version of {toolchain}: write a task for each version")
+    taken.update(images)
+    always = "" if step.is_certain and step.state != "failure" else ", whatever the condition"
+    step.say(f"{toolchain} comes from the image {', '.join(dict.fromkeys(images.values()))}{always}")
+
+
+def _take_program(step: ActionStep, name: str, key: str, image: str, *, only_exact: bool = False) -> None:
+    """Copy a program from `image`, in which `{}` stands for the version in the input `key`.
+
+    `only_exact` is for an image without tags for major and minor versions, whose newest major version is 2.
+    """
+    images = {}
+    for job, text in step.scope.texts(step.source(key)).items():
+        version = re.sub(r"^[~> ]*v?|\.x$", "", text.strip())
+        version = "" if version in {"latest", "stable", "current", "2" * only_exact} else version
+        if not re.fullmatch(r"|\d+\.\d+\.\d+" if only_exact else r"[\d.]*", version):
+            raise NotConvertedError(f"no image is known for {name} '{shortened(text)}': write a step that installs it")
+        images[job] = image.format(version) if version else re.sub(r"v?\{\}", "latest", image)
+    _take_image(step, name, images)
+
+
+def _set_up(step: ActionStep, language: str, *files: str) -> str:
+    """Convert a GitHub action such as `setup-python` by choosing a container image for `language`.
+
+    If no image exists for the requested version, return a script that installs the version. Otherwise return "".
+
+    `files` lists version files, such as `.nvmrc`. The first that exists supplies the version if the step specifies
+    neither a version nor a version file.
+    """
+    step.ignore("check-latest allow-prereleases token package-manager-cache")
+    versions, file = step.scope.texts(step.source(f"{language}-version")), step.text(f"{language}-version-file")
+    read = step.job.conversion.read
+    if (named := versions[step.scope.jobs[0]]) in {*files, "default"}:  # setup-ruby takes a file name as the version
+        versions, file = dict.fromkeys(versions, ""), named.removeprefix("default")
+    if not any(versions.values()) and (file := file or next(filter(read, files), "")):
+        versions = dict.fromkeys(versions, version_in(file, read(file), language))
+        step.say(f"the version was copied from {shortened(file)}")
+    if step.text("architecture") not in {"", "x64"}:
+        raise NotConvertedError("another architecture needs an 'agent' that has it")
+    pattern, script, how = _INSTALLED.get(language, ("", "", ""))
+    installed = {job: one if re.fullmatch(pattern, one) else "" for job, one in versions.items()}
+    if len(set(installed.values())) > 1:
+        raise VariesError(installed)
+    version = installed[step.scope.jobs[0]]
+    _take_image(
+        step, language, {job: image_of(language, "" if version else one.strip()) for job, one in versions.items()}
+    )
+    asked = step.text("cache")
+    cache_downloads(step, "go" if language == "go" and asked != "false" else asked, "cache-dependency-path")
+    if version:
+        step.say(f"'{version}' has no image, so {how}")
+    return version and script.format(version)
+
+
+def _python(step: ActionStep) -> str:
+    script = _set_up(step, "python", ".python-version")
+    if script or not step.id:
+        return script
+    variable = output_variable_of(step.id, "python-version")
+    step.provide({"python-version": running_variable(variable)})
+    return f'python -V | cut -d" " -f2 >"$PISTAGE_ENV/{variable}"\n'
+
+
+def _go(step: ActionStep) -> str:
+    script = _set_up(step, "go")
+    # Like the image, version 6 of the action keeps Go from downloading the newer toolchain that a module asks for.
+    if re.match(r"v[1-5]\b", step.version) and not script and "gotoolchain" not in step.job.contexts.env:
+        step.job.task.setdefault("env", {})["GOTOOLCHAIN"] = "auto"
+    return script
+
+
+def _node(step: ActionStep) -> str:
+    step.ignore("always-auth")
+    _set_up(step, "node")
+    if not (registry := step.text("registry-url").rstrip("/")):
+        return ""
+    if not re.fullmatch(r"https?://[\w./:-]+", registry):
+        raise NotConvertedError("write 'registry-url' to ~/.npmrc in a script")
+    token = f"'{registry.partition(':')[2]}/:_authToken=${{NODE_AUTH_TOKEN}}'"
+    # The variable must be set for npm to read the file. A step's own NODE_AUTH_TOKEN replaces this one.
+    default = '[ "$NODE_AUTH_TOKEN" ] || echo NODE_AUTH_TOKEN=unset >>"$GITHUB_ENV"'
+    return f"printf '%s\\n' registry={registry}/ {token} >>~/.npmrc\n{default}\n"
+
+
+def _java(step: ActionStep) -> None:
+    if (distribution := step.text("distribution")) not in {"temurin", "adopt"}:
+        step.say(f"the JDK is Temurin instead of '{shortened(distribution)}'")
+    if step.given.get("java-package") == "jdk":
+        step.source("java-package")
+    _set_up(step, "java")
+
+
+def _ruby(step: ActionStep) -> str:
+    step.ignore("cache-version")
+    directory = step.text("working-directory")
+    _set_up(step, "ruby", *(posixpath.join(directory, one) for one in (".ruby-version", ".tool-versions")))
+    if step.given.get("bundler") in {"default", "Gemfile.lock"}:  # Bundler switches to the locked version itself
+        step.source("bundler")
+    if step.text("bundler-cache") != "true":
+        return ""
+    cache_downloads(step, "bundler")
+    script = directory and f'cd "{step.word(directory)}"\n'
+    # The action fails if the lock file is out of date.
+    return script + '[ ! -f "${BUNDLE_GEMFILE:-Gemfile}.lock" ] || export BUNDLE_FROZEN=true\nbundle install\n'
+
+
+def _php(step: ActionStep) -> str:
+    _set_up(step, "php", ".php-version")
+    names = re.findall(r"[^\s,]+", f"{step.text('extensions')} {step.text('coverage').replace('none', '')}")
+    tools = [one.partition(":") for one in re.findall(r"[^\s,]+", step.text("tools"))]
+    tools = [
+        one for one in tools if one[0] not in {"composer", "pecl", "phpize", "php-config", "none"} or one[2] == "v1"
+    ]
+    if off := [one for one in names if one == "none" or one.startswith(":")]:
+        step.say(f"'{' '.join(off)}' disables no extension of the image")
+    strange = [one for one in names if not re.fullmatch(r":?[\w.-]+", one)]
+    strange += [name for name, _, version in tools if name not in _PHP_TOOLS or not re.fullmatch(r"[\w.]*", version)]
+    if strange:
+        raise NotConvertedError(f"write the command that installs {shortened(strange[0])}")
+    extensions = php_extensions([one for one in names if one not in off])
+    lines = [f"install-php-extensions {extensions}"] if extensions else []
+    if (preset := step.text("ini-file")) in {"development", "production"}:
+        lines.append(f'cp "$PHP_INI_DIR/php.ini-{preset}" "$PHP_INI_DIR/php.ini"')
+    settings = [*step.lines("ini-values", ",\n"), *(["xdebug.mode=coverage"] if "xdebug" in names else [])]
+    lines += [f'echo "{step.word(one)}" >>"$PHP_INI_DIR/conf.d/runner.ini"' for one in settings]
+    if packages := [_PHP_TOOLS[name] + (version and f":^{version.lstrip('v')}") for name, _, version in tools]:
+        lines += [
+            f"composer global require {' '.join(packages)}",
+            'composer global config bin-dir --absolute >>"$GITHUB_PATH"',
+        ]
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _beam(step: ActionStep) -> str:
+    step.ignore("version-type github-token")
+    elixir, otp = (step.scope.texts(step.source(f"{name}-version")) for name in ("elixir", "otp"))
+    if file := step.text("version-file"):
+        text = step.job.conversion.read(file)
+        elixir, otp = (dict.fromkeys(otp, version_in(file, text, name)) for name in ("elixir", "erlang"))
+    if not all(re.match(r"\d\d\b", one) for one in otp.values()):
+        raise NotConvertedError("no official image is known for this version of OTP: set 'image'")
+    images = {job: image_of("elixir", one.partition("-otp")[0]) for job, one in elixir.items()}
+    _take_image(step, "elixir", {job: f"{images[job]}-otp-{one.partition('.')[0]}" for job, one in otp.items()})
+    return "mix local.hex --force\nmix local.rebar --force\n"
+
+
+def _rust(step: ActionStep, default: str = "") -> str:
+    toolchain = step.source("toolchain") or default or step.version
+    term = step.scope.term(toolchain)
+    names = term.texts.values() if isinstance(term, KnownTerm) else []  # rustup rejects any other unknown name
+    step.provide({"name": term} if step.is_unconditional else {})
+    if not all(re.fullmatch(r"stable|beta|nightly[\d-]*|1\.[\d.]+", one) for one in names):
+        raise NotConvertedError("this toolchain is not converted: install it with rustup in the image rust:1")
+    _take_image(step, "rust", dict.fromkeys(step.scope.jobs, "rust:1"))
+    options = {"--component": step.text("components"), "--target": f"{step.text('targets')},{step.text('target')}"}
+    more = "".join(f" {flag} {one}" for flag, text in options.items() for one in re.findall(r"[\w.-]+", text))
+    install = f"rustup toolchain install {toolchain} --profile minimal --no-self-update{more}\n"
+    usual = "rustup component add --toolchain stable clippy rustfmt\n"  # preinstalled on GitHub's runners
+    usual = f'[ "{toolchain}" != stable ] || {usual}' if len(set(names)) > 1 else usual
+    return f"{install}{usual if 'stable' in names else ''}rustup default {toolchain}\n"
+
+
+def _rust_of_actions_rs(step: ActionStep) -> str:
+    step.ignore("profile")
+    if "true" not in [step.text("override"), step.text("default")] and step.given.get("toolchain") != "stable":
+        raise NotConvertedError("without 'override' it only installs a toolchain: write rustup toolchain install")
+    return _rust(step, "stable")
+
+
+def _rust_with_flags(step: ActionStep) -> str:
+    step.ignore("matcher cache-on-failure cache-key cache-shared-key")
+    if step.text("cache") != "false":
+        cache_downloads(step, "cargo")
+    flags = step.word(step.given.pop("rustflags", "-D warnings"))
+    override = 'rustup override set "$(rustup default | cut -d" " -f1)"\n' if "toolchain" in step.given else ""
+    return _rust(step, "stable") + override + (flags and f'echo "RUSTFLAGS=${{RUSTFLAGS-{flags}}}" >>"$GITHUB_ENV"\n')
+
+
+def _install_crates(step: ActionStep) -> str:
+    crates = [
+        re.sub("^nextest", "cargo-nextest", one) for one in re.findall(r"[^\s,]+", step.text("tool") or step.version)
+    ]
+    for crate in crates:
+        if not re.fullmatch(r"(?:cargo-[\w-]+|cross|grcov|just|mdbook|trunk|wasm-pack)(?:@\d+\.\d+\.\d+)?", crate):
+            raise NotConvertedError(f"write the command that installs {shortened(crate)}")
+    step.say("the programs are compiled with cargo install")
+    return f"cargo install --locked {' '.join(crates)}\n"
+
+
+def _uv(step: ActionStep) -> str:
+    step.ignore("prune-cache cache-suffix github-token cache-python")
+    cache_downloads(step, "" if step.source("enable-cache") == "false" else "uv", "cache-dependency-glob")
+    python = step.source("python-version")
+    script = f"pip install {_requirement('uv', '==', step.text('version'))}\n"
+    script += f'export UV_PYTHON="{python}"; echo "UV_PYTHON=$UV_PYTHON" >>"$GITHUB_ENV"\n' if python else ""
+    if step.text("activate-environment") == "true":
+        script += 'uv venv\necho "$PWD/.venv/bin" >>"$GITHUB_PATH"; echo "VIRTUAL_ENV=$PWD/.venv" >>"$GITHUB_ENV"\n'
+    return script
+
+
+def _pnpm(step: ActionStep) -> str:
+    package = step.job.conversion.read(step.text("package_json_file").removeprefix("./") or "package.json")
+    declared = re.search(r'"packageManager"\s*:\s*"pnpm@([\d.]+)', package or "")
+    if not (version := step.text("version") or (declared[1] if declared else "")):
+        raise NotConvertedError("neither the step nor package.json names a version: write npm install --global pnpm@N")
+    if (install := step.text("run_install")) not in {"", "true", "false"}:
+        raise NotConvertedError("write the commands of 'run_install' as 'run'")
+    step.ignore("standalone dest")
+    cache_downloads(step, "pnpm" if step.text("cache") == "true" else "", "cache_dependency_path")
+    # By default the store would be in the workspace, because that is another file system than the home directory.
+    script = f"npm install --global {_requirement('pnpm', '@', version)}\npnpm config set store-dir ~/.pnpm-store\n"
+    return script + ("pnpm recursive install\n" if install == "true" else "")
+
+
+def _requirement(package: str, sign: str, version: str) -> str:
+    version = re.sub(r"\.x$", ".*" if sign == "==" else "", version)
+    if not re.fullmatch(r"|latest|\d[\d.*]*", version):
+        raise NotConvertedError(f"write the command that installs {package} {shortened(version)}")
+    return package if version in {"", "latest"} else f"{package}{sign}{version}"
+
+
+def _golangci_lint(step: ActionStep) -> str:
+    step.ignore("skip-cache skip-pkg-cache skip-build-cache install-mode github-token skip-save-cache")
+    step.ignore("only-new-issues", "all issues are reported; for new ones only, pass --new-from-rev")
+    step.ignore("verify", "the configuration is not checked against its schema")
+    if not re.fullmatch(r"latest|v[12]\.[\d.]+", version := step.text("version") or "latest"):
+        raise NotConvertedError("write the commands that install and run this version")
+    if any(
+        re.match(r"golang:1\.(?:1?\d|20)\b", step.job.toolchains.get("go", step.job.images).get(job, ""))
+        for job in step.scope.jobs
+    ):
+        raise NotConvertedError("building it needs Go 1.21 or newer: run it in the image golangci/golangci-lint")
+    is_first = version.startswith("v1") or (version == "latest" and re.match(r"v[1-6]\b", step.version))
+    package = f"github.com/golangci/golangci-lint{'' if is_first else '/v2'}/cmd/golangci-lint@{version}"
+    run = '<working-directory?cd >\n"$(go env GOPATH)/bin/golangci-lint" run <args:>'
+    return filled(step, f"GOTOOLCHAIN=auto go install {package}\n{run}")
+
+
+def _govulncheck(step: ActionStep) -> str:
+    step.given["go-version"] = step.source("go-version-input")
+    if step.text("repo-checkout") != "false":
+        step.job.has_checkout, step.job.task["checkout"] = True, step.job.task.get("checkout", {})
+    install = "GOTOOLCHAIN=auto go install golang.org/x/vuln/cmd/govulncheck@latest"
+    return _set_up(step, "go") + filled(step, f"{install}\ngovulncheck -C <work-dir:.> <go-package:./...>")
+
+
+def _trivy(step: ActionStep) -> str:
+    step.ignore("cache cache-dir hide-progress")
+    _take_program(step, "trivy", "version", "aquasec/trivy:{}")
+    names = {one: one for one in ("format", "output", "exit-code", "ignore-unfixed", "severity", "scanners", "timeout")}
+    names |= {"vuln-type": "pkg-types", "skip-dirs": "skip-dirs", "trivy-config": "config"}
+    options = "".join(f"<{key}? --{option}=>" for key, option in names.items())
+    if (kind := step.text("scan-type") or "image") == "image":
+        step.job.scripts.append("docker version")  # it looks for the image in the engine first
+    return filled(step, f"trivy {kind}{options} {'<image-ref>' if kind == 'image' else '<scan-ref:.>'}")
+
+
+def _goreleaser(step: ActionStep) -> str:
+    if step.text("distribution") not in {"", "goreleaser"}:
+        raise NotConvertedError("only the free distribution is converted: write the commands that install this one")
+    if re.fullmatch(r"~> ?v?1", step.given.get("version", "")):
+        step.given["version"] = "1.26.2"  # the last release of version 1
+    _take_program(step, "goreleaser", "version", "goreleaser/goreleaser:v{}", only_exact=True)
+    config = "".join(step.job.conversion.read(f".goreleaser.{ending}") or "" for ending in ("yml", "yaml"))
+    step.job.has_docker_setup |= re.search(r"(?m)^dockers(?:_v2)?:", config) is not None
+    step.job.scripts.append("go version")  # it runs the runner's Go
+    return "" if step.text("install-only") == "true" else filled(step, "<workdir?cd >\ngoreleaser <args>")
+
+
+def _hadolint(step: ActionStep) -> str:
+    _take_program(step, "hadolint", "version", "hadolint/hadolint:v{}-debian")
+    ignored = "".join(f" --ignore {one}" for one in re.findall(r"\w+", step.text("ignore")))
+    options = f"--failure-threshold <failure-threshold:info><config? --config >{ignored}"
+    return filled(step, f"hadolint {options} <dockerfile:Dockerfile>")
+
+
+def _gradle(step: ActionStep) -> str:
+    step.ignore("cache-read-only cache-cleanup gradle-home-cache-cleanup cache-encryption-key add-job-summary")
+    step.say("the checksum of the Gradle wrapper is not validated")
+    cache_downloads(step, "" if step.text("cache-disabled") == "true" else "gradle")
+    if has_own := step.given.get("gradle-version", "wrapper") != "wrapper":
+        _take_program(step, "gradle", "gradle-version", "gradle:{}")
+    step.source("gradle-version")
+    return filled(step, f"{'gradle' if has_own else './gradlew'} <arguments>") if "arguments" in step.given else ""
+
+
+def _composer(step: ActionStep) -> str:
+    step.ignore("ignore-cache custom-cache-key custom-cache-suffix")
+    commands = {"locked": "install", "highest": "update", "lowest": "update --prefer-lowest --prefer-stable"}
+    command = commands.get(step.text("dependency-versions"), "install")
+    return filled(step, f"<working-directory?cd >\ncomposer {command} --no-interaction <composer-options:>")
+
+
+def _never_skip(step: ActionStep) -> None:
+    step.ignore("concurrent_skipping skip_after_successful_duplicate do_not_skip cancel_others paths_ignore")
+    step.provide({"should_skip": step.scope.constant("false")})
+    step.say("no run is skipped as a duplicate")
+
+
+def _junit(step: ActionStep, key: str, default: str = "") -> None:
+    step.ignore("check_name token github_token comment_mode", "the results appear in the run")
+    paths = [step.scope.template(one) for one in step.lines(key)] or [default]
+    step.job.task.setdefault("reports", {"junit": []})["junit"] += paths
+    step.say("it became 'reports', so only a failed step fails the task")
+
+
+ACTIONS: Final[Mapping[str, ActionConverter]] = {
+    "actions/checkout": _checkout,
+    "actions/setup-python": _python,
+    "actions/setup-node": _node,
+    "actions/setup-dotnet": partial(_set_up, language="dotnet"),
+    "actions/setup-go": _go,
+    "actions/setup-java": _java,
+    "ruby/setup-ruby": _ruby,
+    "shivammathur/setup-php": _php,
+    "erlef/setup-beam": _beam,
+    "oven-sh/setup-bun": lambda step: _take_program(step, "bun", "bun-version", "oven/bun:{}"),
+    "denoland/setup-deno": lambda step: _take_program(
+        step, "deno", "deno-version", "denoland/deno:{}", only_exact=True
+    ),
+    "azure/setup-helm": lambda step: _take_program(step, "helm", "version", "alpine/helm:{}"),
+    "dtolnay/rust-toolchain": _rust,
+    "actions-rs/toolchain": _rust_of_actions_rs,
+    "actions-rust-lang/setup-rust-toolchain": _rust_with_flags,
+    "taiki-e/install-action": _install_crates,
+    "astral-sh/setup-uv": _uv,
+    "pnpm/action-setup": _pnpm,
+    "ramsey/composer-install": _composer,
+    "fkirc/skip-duplicate-actions": _never_skip,
+    "golangci/golangci-lint-action": _golangci_lint,
+    "goreleaser/goreleaser-action": _goreleaser,
+    "golang/govulncheck-action": _govulncheck,
+    "aquasecurity/trivy-action": _trivy,
+    "hadolint/hadolint-action": _hadolint,
+    "gradle/actions/setup-gradle": _gradle,
+    "gradle/gradle-build-action": _gradle,
+    "mikepenz/action-junit-report": partial(_junit, key="report_paths", default="**/junit-reports/TEST-*.xml"),
+    "test-summary/action": partial(_junit, key="paths"),
+    "enricomi/publish-unit-test-result-action": partial(_junit, key="files"),
+    **ARTIFACT_ACTIONS,
+    **CACHE_ACTIONS,
+    **COMMAND_ACTIONS,
+    **DOCKER_ACTIONS,
+    **PUBLISHING_ACTIONS,
+}

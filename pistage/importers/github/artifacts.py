@@ -1,0 +1,262 @@
+"""Converts the GitHub actions that upload and download artifacts, and those that publish a release.
+
+Pistage uploads after a task's last step and downloads before its first, within the workspace. Where that would change
+the result, a step copies the files at the place of the action.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Mapping
+from fnmatch import fnmatchcase
+from typing import Final
+
+from pistage.importers.conversion import Draft, NotConvertedError
+from pistage.importers.github.drafts import EMBEDDED, ActionConverter, ActionStep, UploadedArtifact
+from pistage.importers.github.expressions import KnownTerm, RunningTerm, VariesError
+from pistage.value import replace
+
+#: The directories of the workspace through which copied artifacts pass.
+_UPLOADS, DOWNLOADS = "_uploads", "_downloads"
+_WILDCARD: Final = re.compile(r"(?<!\\)[*?\[]")
+_COPY: Final = """\
+mkdir -p {uploads}; echo '*' >{uploads}/.gitignore; copy="{uploads}/{directory}"
+for file in {globs}; do
+  [ -e "$file" ] || continue
+  {target}
+  mkdir -p "${{to%/*}}"; cp -RLT "$file" "$to"
+done
+"""
+
+
+def _upload(step: ActionStep) -> str:
+    step.ignore("compression-level overwrite")
+    job, source, lines = step.job, step.source("name") or "artifact", step.lines("path")
+    written, is_of_matrix = _pattern_of(step, source), len(job.scope.jobs) > 1
+    is_required, days = step.text("if-no-files-found") == "error", step.text("retention-days")
+    paths = _workspace_paths(step, lines)
+    is_inexact = is_of_matrix or not step.is_unconditional or "*" in written or bool(job.later_scripts())
+    is_copy = paths is None or (is_inexact and job.is_needed) or (is_required and not step.is_unconditional)
+    script = _copy_script(step, lines) if is_copy else ""
+    kept = job.task.setdefault("artifacts", {})
+    name = re.sub(r"[\W_]+", "-", written, flags=re.ASCII).strip("-")[:100] or "artifact"
+    name = f"{name}-{len(kept) + 1}" if name in kept else name
+    hidden = [] if step.text("include-hidden-files") == "true" else ["**/.*"]  # hidden files often hold credentials
+    if hidden and any(re.search(r"^(?!!)(?:.*/)?\.\w", re.sub(EMBEDDED, "x", one)) for one in lines):
+        hidden = []
+        step.say(f"'{name}' names a hidden file or folder, so all hidden files in its paths are uploaded")
+    if is_copy:
+        script = script.replace("\0", f"{name}/{step.word(source)}")
+        script += '[ -e "$copy" ] || { echo "no files to upload" >&2; exit 1; }\n' if is_required else ""
+    elif not step.is_unconditional:
+        step.say(f"'{name}' is uploaded whenever its files exist, whatever the condition")
+    paths = [f"{_UPLOADS}/{name}/"] if is_copy or paths is None else paths
+    options = {
+        "paths": [one for one in paths if not one.startswith("!")],
+        "exclude": [one[1:] for one in paths if one.startswith("!")] + hidden,
+        "when": "always" if is_copy else step.state.removesuffix("success"),
+        "keep": days not in {"", "0"} and f"{days}d",
+        "missing": (is_copy or not is_required) and "ignore",
+    }
+    kept[name] = {key: value for key, value in options.items() if value}
+    upload = UploadedArtifact(job=job.name, name=name, written=written, at=step.at, options=kept[name])
+    upload.is_copy, upload.is_of_matrix = is_copy, is_of_matrix
+    upload.problem = "it comes from a matrix or has a condition" if is_inexact and not is_copy else ""
+    job.uploads.append(upload)
+    return script
+
+
+def _upload_pages(step: ActionStep) -> str:
+    step.given.update({"name": "github-pages", "path": "_site", "if-no-files-found": "error"} | step.given)
+    step.say("the artifact has the site's files instead of one archive")
+    return _upload(step)
+
+
+def _pattern_of(step: ActionStep, source: str) -> str:
+    """Return a name with `*` for each expression whose value is not a constant."""
+    terms = step.scope.terms(source)
+    return "".join(
+        one.texts[step.scope.jobs[0]] if isinstance(one, KnownTerm) and step.scope.is_constant(one) else "*"
+        for one in terms
+    )
+
+
+def _workspace_paths(step: ActionStep, lines: list[str]) -> list[str] | None:
+    """Convert paths to templates. Return None if one is outside the workspace, or only a script can build it."""
+    if any(isinstance(step.scope.term(one), RunningTerm) for one in lines):
+        return None
+    paths = [re.sub(r"^(!?)(?:/workspace/|\./)", r"\1", step.scope.template(one)) for one in lines]
+    return None if any(re.match(r"!?(?:[/~]|\.\.)", one) for one in paths) else paths
+
+
+def _glob(step: ActionStep, source: str) -> str:
+    """Convert a glob with expressions to one shell word."""
+    parts = []
+    for term in step.scope.terms(source):
+        texts = term.texts if isinstance(term, KnownTerm) else {}
+        if len(set(texts.values())) == 1:
+            parts.append(re.sub(r"[^\w/.*?\[\]~@+,=-]", r"\\\g<0>", texts[step.scope.jobs[0]]))
+        elif any(map(_WILDCARD.search, texts.values())):
+            raise VariesError(texts)
+        else:
+            parts.append(f'"{step.scope.word(term)}"')
+    return "".join(parts)
+
+
+def _copy_script(step: ActionStep, lines: list[str]) -> str:
+    """Return a script that copies the files of an upload, without the directory that all paths have in common.
+
+    A NUL character stands for the target directory.
+    """
+    words = [re.sub(r"^(\\!|)(?:/workspace/|\./)", r"\1", _glob(step, one)).rstrip("/") or "." for one in lines]
+    globs = [one for one in words if not one.startswith("\\!")]
+    if len({one[0] if one[0] in "/~" else "" for one in globs}) != 1:
+        raise NotConvertedError("its paths must all be in the workspace, or all outside: write a step that copies them")
+    fixed = [posixpath.dirname(one[: found.start()]) if (found := _WILDCARD.search(one)) else one for one in globs]
+    root = posixpath.commonpath(fixed).rstrip("/")
+    target = f'to="$copy/${{file#{root}/}}"' if root or globs[0][0] == "/" else 'to="$copy/$file"'
+    if globs == fixed and len(globs) == 1:
+        target = '[ -d "$file" ] && to=$copy || to="$copy/${file##*/}"'
+    if "." in globs or (len(globs) > 1 and root in globs):
+        raise NotConvertedError("one of its paths contains the others or the copy: write 'artifacts'")
+    script = _COPY.format(uploads=_UPLOADS, directory="\0", globs=" ".join(globs), target=target)
+    for word in (one[2:] for one in words if one not in globs):
+        if root and not word.startswith((f"{root}/", "**")):
+            raise NotConvertedError("an excluded path is not below the other paths: write 'artifacts'")
+        script += f'rm -rf "$copy"/{word.removeprefix(f"{root}/")}\n'
+    return f"shopt -s globstar\n{script}" if "**" in script else script
+
+
+def _download(step: ActionStep) -> str:
+    job, name, path = step.job, step.source("name"), step.source("path")
+    wanted = name or step.source("pattern") or "*"
+    pattern = _pattern_of(step, wanted)
+    found = [one for one in job.uploads if one.job in job.earlier and _may_match(one.written, pattern)]
+    if not found or any(one.problem for one in found) or re.search("[{!]", pattern):
+        why = next(
+            (one.problem for one in found if one.problem), "it must name artifacts of jobs in this job's 'needs'"
+        )
+        raise NotConvertedError(f"{why}: write 'files'")
+    # Since version 5 of the action, a single matching artifact does not get its own directory.
+    is_single = len(found) == 1 and not found[0].is_of_matrix and not re.match(r"v[1-4]\b", step.version)
+    is_merged = step.text("merge-multiple") == "true" or bool(name) or is_single
+    job.task["needs"] = list(dict.fromkeys([*job.task["needs"], *(one.job for one in found)]))
+    files, base = job.task.setdefault("files", {}), _pattern_of(step, path).removeprefix("/workspace/")
+    direct = {posixpath.normpath(posixpath.join(base, "" if is_merged else one.written)): one for one in found}
+    is_plain = "${{" not in wanted and step.is_unconditional and not job.contexts.has_own_script
+    is_free = len(direct) == len(found) and not any(one in files or re.search(r"^[/~]|\.\.|\*", one) for one in direct)
+    if not is_plain or not is_free or any(one.is_copy for one in found):
+        return _move_script(step, found, wanted, path or ".", is_merged=is_merged, is_required=bool(name))
+    for directory, one in direct.items():
+        files[directory] = f"{one.job}.{one.name}"
+        if name:  # GitHub fails the download if nothing was uploaded
+            one.options.pop("missing", None)
+    return ""
+
+
+def _may_match(name: str, pattern: str) -> bool:
+    """Return whether some artifact name fits both strings, in which `*` stands for any text."""
+    if "*" not in name or not _WILDCARD.search(pattern):
+        return fnmatchcase(name, pattern) or fnmatchcase(pattern, name)
+    one, other = name.split("*"), re.split(r"[*?\[\]]", pattern)
+    starts, ends = sorted((one[0], other[0]), key=len), sorted((one[-1], other[-1]), key=len)
+    return starts[1].startswith(starts[0]) and ends[1].endswith(ends[0])
+
+
+def _move_script(
+    step: ActionStep, found: list[UploadedArtifact], wanted: str, path: str, *, is_merged: bool, is_required: bool
+) -> str:
+    """Return a script that copies the downloaded artifacts whose names match `wanted` to `path`."""
+    globs = []
+    for one in found:
+        directory = f"{DOWNLOADS}/{one.job}.{one.name}"
+        step.job.task["files"][directory if one.is_copy else f"{directory}/{one.written}"] = f"{one.job}.{one.name}"
+        globs.append(f'"$RUNNER_TEMP"/{directory}/{"*/" * one.is_of_matrix}{_glob(step, wanted)}')
+    target = re.sub("^~", "$HOME", step.word(path)) + ("" if is_merged else "/${artifact##*/}")
+    return (
+        f'to=\nfor artifact in {" ".join(globs)}; do\n  [ -d "$artifact" ] || continue\n'
+        f'  to="{target}"; mkdir -p "$to"; cp -R "$artifact/." "$to"\ndone\n'
+        + ('[ "$to" ] || { echo "the artifact was not uploaded" >&2; exit 1; }\n' if is_required else "")
+    )
+
+
+#: The inputs of Publish Release, with the names that the release actions have for each.
+_OF_RELEASE: Final = {
+    "tag": "tag tag_name",
+    "name": "name release_name",
+    "notes": "body",
+    "notes_file": "body_path bodyfile",
+    "files": "files artifacts file",
+    "draft": "draft",
+    "prerelease": "prerelease",
+    "generate_notes": "generate_release_notes generatereleasenotes",
+}
+_OF_IDENTITY: Final = ("tag", "tag_name", "draft")  # a later upload to the same release repeats these inputs
+
+
+def _release(step: ActionStep) -> None:
+    step.ignore("token repo_token", "Publish Release requests its own token")
+    step.ignore("fail_on_unmatched_files artifacterrorsfailbuild file_glob allowupdates replacesartifacts overwrite")
+    step.say(
+        "it became Publish Release, which updates an existing release, publishes an existing draft unless 'draft' is"
+        " set, and fails if a pattern matches no file"
+    )
+    step.ignore("make_latest=true makelatest=true", "GitHub marks a new release as the latest by default")
+    for key in ("commit", "commitish", "target_commitish"):
+        if re.fullmatch(r"\$\{\{\s*github\.sha\s*\}\}", step.given.get(key, "")):
+            step.source(key)
+    given: Draft = {}
+    step.job.releases[step.id.lower()] = {key: one for key, one in step.given.items() if key in _OF_IDENTITY}
+    for name, keys in _OF_RELEASE.items():
+        key = next(filter(step.given.__contains__, keys.split()), "")
+        source = "\n".join(step.lines(key, ",\n")) if name == "files" else step.source(key)
+        source = re.sub(r"^\$\{\{\s*github\.ref\s*\}\}$", "", source) if name == "tag" else source
+        term = step.scope.term(source)
+        # `with` accepts no free text from the user who starts the run.
+        needs_script = isinstance(term, RunningTerm) or ("inputs." in source and not isinstance(term, KnownTerm))
+        if name in {"tag", "name", "notes", "files"} and needs_script:
+            step.export(source, f"PUBLISH_RELEASE_{name.upper()}")
+        elif name == "files":
+            given[name] = [step.scope.template(one) for one in source.splitlines()]
+        else:
+            value = step.scope.template(source)
+            given[name] = {"true": True, "false": False}.get(value, value)
+    step.scope.step.update({"dep": "Publish Release", "with": {key: value for key, value in given.items() if value}})
+
+
+def _create_release(step: ActionStep) -> None:
+    for key in step.given.keys() & {"tag_name", "release_name"}:  # the action removes `refs/tags/` from both
+        step.given[key] = re.sub(r"\bgithub\.ref\b", "github.ref_name", step.given[key])
+    _release(step)
+
+
+def _release_asset(step: ActionStep) -> None:
+    """Convert an upload to the release that started the run, or to one that an earlier step of the job created."""
+    url = r"\$\{\{\s*(?:github\.event\.release|steps\.([\w-]+)\.outputs)\.upload_url\s*\}\}"
+    found = re.fullmatch(url, step.source("upload_url").lower())
+    if not found or (found[1] and found[1] not in step.job.releases):
+        raise NotConvertedError("its release is not from this job: write dep: Publish Release, with the release's tag")
+    step.ignore("github_token asset_content_type")
+    path, name = step.source("asset_path"), step.source("asset_name")
+    if name and name != posixpath.basename(path):
+        own = replace(step, scope=replace(step.scope, step=step.preparation))
+        step.prepare(f"mkdir -p {_UPLOADS}; echo '*' >{_UPLOADS}/.gitignore")
+        step.prepare(f'cp "{own.word(path)}" "{_UPLOADS}/{own.word(name)}"')
+        path = f"{_UPLOADS}/{name}"
+    step.given.update({"files": path, **(step.job.releases[found[1]] if found[1] else {})})
+    _release(step)
+
+
+ARTIFACT_ACTIONS: Final[Mapping[str, ActionConverter]] = {
+    "actions/upload-artifact": _upload,
+    "actions/upload-pages-artifact": _upload_pages,
+    "actions/configure-pages": lambda step: step.say("it only reads the site's settings at GitHub, so no step runs"),
+    "actions/download-artifact": _download,
+    "actions/create-release": _create_release,
+    "actions/upload-release-asset": _release_asset,
+    "shogo82148/actions-upload-release-asset": _release_asset,
+    **dict.fromkeys(
+        ("softprops/action-gh-release", "ncipollo/release-action", "svenstaro/upload-release-action"), _release
+    ),
+}

@@ -1,0 +1,155 @@
+"""GitHub actions that only run or install a program, with the commands that replace each."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from pistage.core.values.nodes import shortened
+from pistage.importers.conversion import NotConvertedError
+from pistage.importers.github.drafts import ActionConverter, ActionStep
+
+#: A placeholder for an input: `<name>`, `<name:default>`, `<name?text>` for text that precedes a given value, or
+#: `<name!text>` for text that is written if the input is true.
+_INPUT: Final = re.compile(r"<([a-z_-]+)(?:([:?!])([^>]*))?>")
+#: For each action: its script, and the inputs that do not change the result.
+_COMMANDS: Final = {
+    "pre-commit/action": ("pip install pre-commit\npre-commit run --show-diff-on-failure <extra_args:--all-files>", ""),
+    "j178/prek-action": ("pip install prek<prek-version?==>\nprek run <extra-args:--all-files>", "token cache"),
+    "astral-sh/ruff-action chartboost/ruff-action": (
+        "pip install ruff<version?==>\nruff <args:check> <src:.>",
+        "github-token",
+    ),
+    "psf/black": ("pip install black<version?==>\nblack <options:--check --diff> <src:.>", ""),
+    "crate-ci/typos": ("pip install typos\ntypos<config? --config > <files:.>", ""),
+    "codespell-project/actions-codespell": (
+        "pip install codespell\ncodespell<skip? --skip ><ignore_words_file? -I ><ignore_words_list? -L > <path:.>",
+        "",
+    ),
+    "snok/install-poetry": (
+        "pipx install poetry<version?==>\npoetry config virtualenvs.create <virtualenvs-create:true>\n"
+        "poetry config virtualenvs.in-project <virtualenvs-in-project:false>",
+        "installer-parallel",
+    ),
+    "abatilo/actions-poetry": ("pipx install poetry<poetry-version?==>", ""),
+    "ibiqlik/action-yamllint": (
+        "shopt -s globstar\nyamllint<config_file? -c ><strict! --strict><no_warnings! --no-warnings> <file_or_dir:.>",
+        "format",
+    ),
+    "dominikh/staticcheck-action": (
+        "GOTOOLCHAIN=auto go install honnef.co/go/tools/cmd/staticcheck@<version:latest>\n<working-directory?cd >\n"
+        '"$(go env GOPATH)/bin/staticcheck" -tags "<build-tags:>" -checks "<checks:inherit>"'
+        " -go <min-go-version:module> ./...",
+        "install-go=false use-cache cache-key",
+    ),
+    "lycheeverse/lychee-action": (
+        "mkdir -p /tmp/lychee lychee; file=lychee-$(uname -m)-unknown-linux-gnu.tar.gz\n"
+        'curl -fsSLo /tmp/lychee.tgz "https://github.com/lycheeverse/lychee/releases/latest/download/$file"\n'
+        "tar -xf /tmp/lychee.tgz -C /tmp/lychee\n"
+        '"$(find /tmp/lychee -type f -name lychee)" --format markdown --output lychee/out.md \\\n'
+        "  <args:--verbose --no-progress './**/*.md' './**/*.html' './**/*.rst'> || status=$?\n"
+        "cat lychee/out.md\n! grep -E 'Total +[|] +0' lychee/out.md || exit 1\nexit \"${status:-0}\"",
+        "fail=true failifempty=true format=markdown jobsummary debug",
+    ),
+    "thedoctor0/zip-release": (
+        '<directory?cd >\nzip -r "<filename:release.zip>" <path:.><exclusions? -x ><custom? >',
+        "type=zip",
+    ),
+    "superfly/flyctl-actions/setup-flyctl": (
+        "curl -fsSL https://fly.io/install.sh -o /tmp/fly.sh\nFLYCTL_INSTALL=/usr/local sh /tmp/fly.sh<version? >",
+        "",
+    ),
+    "rustsec/audit-check actions-rs/audit-check": ("cargo install --locked cargo-audit\ncargo audit", "token"),
+    "anchore/sbom-action/download-syft": (
+        "curl -fsSL https://get.anchore.io/syft -o /tmp/syft.sh\nsh /tmp/syft.sh -b /usr/local/bin<syft-version? v>",
+        "",
+    ),
+    "sigstore/cosign-installer": (
+        "curl -fsSLo /usr/local/bin/cosign \\\n"
+        '  "https://github.com/sigstore/cosign/releases/latest/download/cosign-linux-$(dpkg --print-architecture)"\n'
+        "chmod +x /usr/local/bin/cosign",
+        "",
+    ),
+    "actions-rs/clippy-check": ("cargo<toolchain? +> clippy <args:>", "token name use-cross=false"),
+    "embarkstudios/cargo-deny-action": (
+        "cargo install --locked cargo-deny\ncargo deny <arguments:--all-features> <command:check>",
+        "log-level",
+    ),
+    "browser-actions/setup-chrome": ("google-chrome --version", "install-dependencies"),
+    "helm/kind-action": (
+        "kind create cluster --name <cluster_name:chart-testing> --wait <wait:60s><config? --config >"
+        "<node_image? --image >",
+        "verbosity",
+    ),
+    "gradle/actions/wrapper-validation gradle/wrapper-validation-action": (
+        "curl -fsSL https://services.gradle.org/versions/all -o /tmp/gradle-versions\n"
+        "find . -name gradle-wrapper.jar -exec sha256sum {} + >/tmp/gradle-wrappers; [ -s /tmp/gradle-wrappers ]\n"
+        'while read -r sum file; do\n  grep -q "$sum" /tmp/gradle-versions || { echo "unknown: $file"; exit 1; }\n'
+        "done </tmp/gradle-wrappers",
+        "",
+    ),
+    "ludeeus/action-shellcheck": (
+        "{ find <scandir:.> -type f -regex '.*\\.\\(ba\\|k\\|\\)sh'\n"
+        "  find <scandir:.> -type f ! -name '*.*' -perm /111 -exec grep -lE '^#!.*[/ ][abk]*sh\\b' {} + || true\n"
+        "} | grep -vE '/\\.git/|/mvnw$' | xargs -rd '\\n' shellcheck<severity? --severity >",
+        "format",
+    ),
+    "awalsh128/cache-apt-pkgs-action": ("sudo apt-get install -y <packages>", "version execute_install_scripts"),
+    "federicocarboni/setup-ffmpeg animmouse/setup-ffmpeg": ("sudo apt-get install -y ffmpeg", "github-token token"),
+    "arduino/setup-task go-task/setup-task": (
+        "curl -fsSL https://taskfile.dev/install.sh -o /tmp/task.sh\nsh /tmp/task.sh -b /usr/local/bin<version? v>",
+        "repo-token",
+    ),
+    "extractions/setup-just": (
+        "curl -fsSL https://just.systems/install.sh -o /tmp/just.sh\n"
+        "bash /tmp/just.sh --to /usr/local/bin<just-version? --tag >",
+        "github-token",
+    ),
+}
+
+
+def filled(step: ActionStep, script: str) -> str:
+    """Replace the placeholders in `script` with the action's inputs."""
+
+    def value(found: re.Match[str]) -> str:
+        name, sign, text = found.groups()
+        if sign == "!":
+            return text if step.text(name) == "true" else ""
+        given = " ".join(step.lines(name))
+        if name.endswith("version") and sign == "?":
+            given = re.sub(r"^(?:latest|stable|\d+\.x)$|^v", "", step.scope.text(given))
+            if not re.fullmatch(r"[\d.]*", given):
+                raise NotConvertedError(f"write the command that installs version {shortened(given)}")
+        if not given and not sign:
+            raise NotConvertedError(f"it is converted only with '{name}'")
+        return given and text + given if sign == "?" else given or text
+
+    return "".join(f"{line.rstrip()}\n" for line in _INPUT.sub(value, script).splitlines() if line)
+
+
+def _command(script: str, ignored: str) -> ActionConverter:
+    def convert(step: ActionStep) -> str:
+        step.ignore(ignored)
+        step.say("it became commands, which use the program's newest version unless an input names one")
+        return filled(step, script)
+
+    return convert
+
+
+def _cargo(step: ActionStep) -> str:
+    program = "cargo install --locked cross\ncross" if step.text("use-cross") == "true" else "cargo"
+    return filled(step, f"{program}<toolchain? +> <command> <args:>")
+
+
+def _code_climate(step: ActionStep) -> str:
+    step.ignore("coveragelocations prefix debug")
+    step.say("only 'coverageCommand' runs, and nothing is uploaded; 'reports' shows coverage here")
+    return filled(step, "<workingdirectory?cd >\n<coveragecommand:>")
+
+
+COMMAND_ACTIONS: Final[Mapping[str, ActionConverter]] = {
+    **{name: _command(*entry) for names, entry in _COMMANDS.items() for name in names.split()},
+    "actions-rs/cargo": _cargo,
+    "paambaati/codeclimate-action": _code_climate,
+}

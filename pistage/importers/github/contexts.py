@@ -1,0 +1,309 @@
+"""GitHub Actions contexts (`github.*`, `env.*`, `matrix.*`): their equivalents in Pistage, and how scripts receive
+their values.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from pistage.core.plans.compat import EVENTS, output_variable_of
+from pistage.core.values.nodes import SourcePosition, shortened
+from pistage.importers.conversion import NotConvertedError, among
+from pistage.importers.github.expressions import (
+    ExpressionScope,
+    KnownTerm,
+    PlannedTerm,
+    RunningTerm,
+    Term,
+    VariesError,
+    planned_choice,
+    planned_condition,
+    planned_text,
+    running_variable,
+)
+from pistage.importers.github.syntax import OPERATIONS, Tree, parts_of
+from pistage.value import Mutable, field, replace
+
+_IS_PULL: Final = ".git.event == 'pull_request'"
+REF: Final = f".git.ref ~ ('/merge' if {_IS_PULL} else '')"
+_REF_NAME: Final = f".git.pull_request.number ~ '/merge' if {_IS_PULL} else .git.branch ~ .git.tag"
+#: The condition for each value of `github.event_name`.
+EVENT_NAMES: Final = {
+    name: among(".git.event", [event for event in EVENTS if EVENTS[event][0] == name]) for name, _ in EVENTS.values()
+}
+_IS_CLOSED: Final = ".git.event == 'pull_request_closed'"
+#: The properties that are known both while a pull request is open and when it is closed: names, expression, variable.
+_OF_PULL: Final = (
+    ("event.pull_request.html_url", ".git.pull_request.url", ""),
+    ("event.pull_request.base.repo.full_name", ".git.repository", ""),
+    ("head_ref event.pull_request.head.ref", ".git.pull_request.branch", "GITHUB_HEAD_REF"),
+    ("base_ref event.pull_request.base.ref", ".git.pull_request.base", "GITHUB_BASE_REF"),
+    ("event.number event.pull_request.number", "(.git.pull_request.number | string)", ""),
+    ("event.pull_request.title", ".git.pull_request.title", ""),
+    ("event.pull_request.user.login", ".git.pull_request.author", ""),
+    ("event.pull_request.head.repo.full_name", "('(fork)' if .git.pull_request.is_fork else .git.repository)", ""),
+)
+
+
+def _pull_facts(is_pull: str) -> Iterator[tuple[str, Term]]:
+    """Yield the properties that describe a pull request, for the runs in which the condition `is_pull` holds."""
+    yield from ((names, planned_text(f"{text} if {is_pull} else ''", variable)) for names, text, variable in _OF_PULL)
+    yield "event.pull_request.head.repo.fork", planned_condition(f"{is_pull} and .git.pull_request.is_fork")
+    yield "event.pull_request", PlannedTerm(is_pull, is_pull)
+
+
+#: The properties of the `github` context.
+_NAMED: Final[Sequence[tuple[str, Term]]] = (
+    ("event_name", replace(planned_choice(EVENT_NAMES, "push"), cases=EVENT_NAMES, variable="GITHUB_EVENT_NAME")),
+    ("ref", planned_text(REF, "GITHUB_REF")),
+    ("event.ref", planned_text(f"'' if {_IS_PULL} else .git.ref")),
+    ("ref_name", planned_text(_REF_NAME, "GITHUB_REF_NAME")),
+    ("ref_type", planned_text("'tag' if .git.tag != '' else 'branch'", "GITHUB_REF_TYPE")),
+    ("event.after", planned_text(f".git.commit if {EVENT_NAMES['push']} or {_IS_PULL} else ''")),
+    ("sha", planned_text(".git.commit", "GITHUB_SHA")),
+    ("repository event.repository.full_name", planned_text(".git.repository", "GITHUB_REPOSITORY")),
+    (
+        "repository_owner event.repository.owner.login",
+        planned_text(".git.repository | split('/') | first", "GITHUB_REPOSITORY_OWNER"),
+    ),
+    ("event.repository.name", planned_text(".git.repository | split('/') | last")),
+    ("event.repository.default_branch", planned_text(".git.default_branch", "PISTAGE_GIT_DEFAULT_BRANCH")),
+    ("actor event.sender.login", planned_text(".git.sender", "GITHUB_ACTOR")),
+    ("event.head_commit.message", planned_text(f".git.message if {EVENT_NAMES['push']} else ''")),
+    ("event.head_commit.id", planned_text(f".git.commit if {EVENT_NAMES['push']} else ''")),
+    ("event.repository.html_url", planned_text(".git.url")),
+    ("server_url", planned_text(".git.url | replace('/' ~ .git.repository, '') if .git.url else ''")),
+    ("event.pull_request.head.sha", planned_text(f".git.commit if {_IS_PULL} else ''")),
+    *_pull_facts(_IS_PULL),
+    *(
+        (name, running_variable(f"GITHUB_{name.upper()}"))
+        for name in ("run_id", "run_number", "run_attempt", "job", "triggering_actor")
+    ),
+)
+_FACTS: Final = {name: term for names, term in _NAMED for name in names.split()}
+#: The values that differ in a workflow which only closed pull requests start.
+OF_CLOSED_PULL: Final[Mapping[str, Term]] = {
+    **{f"github.{name}": term for names, term in _pull_facts(_IS_CLOSED) for name in names.split()},
+    "github.event_name": planned_choice({"pull_request": _IS_CLOSED}, "push"),
+    "github.event.action": planned_choice({"closed": _IS_CLOSED}, "none"),
+    "github.event.pull_request.merged": planned_condition(f"{_IS_CLOSED} and .git.pull_request.is_merged"),
+}
+_CONSTANTS: Final[Mapping[str, tuple[Any, str]]] = {
+    "runner.os": ("Linux", ""),
+    "runner.temp": ("/tmp", "RUNNER_TEMP"),
+    "runner.tool_cache": ("/opt/hostedtoolcache", ""),
+    "runner.debug": ("", ""),
+    "github.workspace": ("/workspace", "GITHUB_WORKSPACE"),
+    **{
+        f"github.event.{name}": (False, "") for name in ("pull_request.draft", "pull_request.merged", "repository.fork")
+    },
+}
+#: How values differ from those on GitHub.
+_DIFFERENCES: Final = {
+    f"github.{name}": difference
+    for names, difference in (
+        (
+            "repository repository_owner",
+            "is taken from the repository's name in Pistage, so check comparisons with it;"
+            " in a local run it is empty, and equals any name",
+        ),
+        ("run_number run_id", "is the run's number, which starts again at 1: for a version, add an offset in a script"),
+        ("event.pull_request.draft event.pull_request.merged event.repository.fork", "is always false"),
+    )
+    for name in names.split()
+}
+#: GitHub pastes an expression's value into a script. If the value matches one of these patterns, a shell variable
+#: behaves the same. `_OPTIONS` allows several words.
+_WORD: Final = re.compile(r"[\w./:@+,-]*")
+_OPTIONS: Final = re.compile(r"(?:-[\w./:@+,= -]*)?")
+_OF_SHELL: Final = re.compile(r"""\\[^\0]|<<<|<<-?[ \t]*(['"\\]?)([\w-]+)['"]?|\$?['(]|(?<!\S)#|["`)\n\0]""", re.DOTALL)
+
+
+class WorkflowContexts(Mutable):
+    """The GitHub Actions contexts that are available at one point in a workflow.
+
+    Names are in lowercase, because GitHub ignores their case.
+    """
+
+    at: SourcePosition  # source position for remarks
+    values: Mapping[str, Term] = field(default_factory=dict)  # inputs and other jobs' outputs, by their full names
+    workflow: str = ""
+    legs: Sequence[Mapping[str, Any]] = ({},)
+    positions: Sequence[int] = (0,)  # the index that each of `legs` has on GitHub, where other systems count too
+    env: Mapping[str, tuple[str, str]] = field(default_factory=dict)  # names and values as written in the workflow
+    # For a step, the contexts of its job; `env` then holds only the step's own variables.
+    of_job: WorkflowContexts | None = None
+    steps: dict[str, bool] = field(default_factory=dict)  # for the ID of each earlier step, whether it is a script
+    env_scripts: str = ""  # the earlier scripts that write to $GITHUB_ENV
+    has_own_script: bool = False  # an earlier step is a user script, whose programs may have changed any variable
+    # If not None, the conversion assumes that variables keep their declared values, and records their names here.
+    assumed: dict[str, None] | None = None
+    ports: dict[str, str] = field(default_factory=dict)
+    variables: dict[str, SourcePosition] = field(default_factory=dict)  # the `vars` that the whole workflow reads
+
+    def look_up(self, scope: ExpressionScope, tree: Tree) -> Term:
+        """Resolve a context reference, such as `github.sha`, to its value."""
+        if tree[0] != "name":
+            return self._call(scope, tree)
+        path, name = tree[1:], ".".join(tree[1:])
+        if path[-2:-1] == ("outputs",) and path[0] != "steps":  # the outputs of tasks have no dashes
+            name = ".".join((*path[:-1], path[-1].replace("-", "_")))
+            name = any_name if (any_name := ".".join((*path[:-1], "*"))) in self.values else name
+        if path[0] == "matrix":
+            values: dict[int, Any] = {job: self.legs[job] for job in scope.jobs}
+            for key in path[1:]:
+                values = {job: OPERATIONS["["](value, key) for job, value in values.items()}
+            return KnownTerm(values)
+        if name in self.values:
+            return self.values[name]
+        if name in _DIFFERENCES:
+            scope.conversion.change(self.at, f"'{name}' {_DIFFERENCES[name]}")
+        known = {**_CONSTANTS, "github.workflow": (self.workflow, "")}
+        value, variable = known.get(name, (self.ports.get(name), ""))
+        if value is not None:
+            return replace(scope.constant(value), variable=variable)
+        if name == "github.token":
+            return scope.secret("github_token")
+        found = _FACTS.get(name[7:]) if path[0] == "github" else self._in_job(scope, path)
+        if found is None:
+            raise NotConvertedError(_why_not(name))
+        return found
+
+    def _call(self, scope: ExpressionScope, tree: Tree) -> Term:
+        """Evaluate a function whose value depends on the results of other jobs."""
+        match tree:
+            case (name,) if name in self.values:
+                return self.values[name]
+            case ("tojson()", ("name", "needs")) if "needs.json" in self.values:
+                return self.values["needs.json"]
+            case ("join()", ("name", "needs", "*", "result"), *rest) if len(rest) < 2:
+                separator = scope.planned(scope.evaluate(rest[0] if rest else ("value", ","))).expression
+                results = scope.planned(scope.evaluate(tree[1]))
+                template = f"{{{{ {separator} }}}}".join(f"{{{{ {one.expression} }}}}" for one in results.items or ())
+                return replace(planned_text(f"{results.expression} | join({separator})"), template=template)
+        raise NotConvertedError(f"the function {tree[0]} is not converted here: compute the value in a script")
+
+    def _in_job(self, scope: ExpressionScope, path: Sequence[str]) -> Term | None:  # noqa: PLR0911 - one per context
+        match path:
+            case ("vars", name) if name.isidentifier() and name.isascii():
+                self.variables.setdefault(name.upper(), self.at)
+                return planned_text(f".vars.{name.upper()} | string")
+            case ("runner", "arch"):
+                return running_variable("RUNNER_ARCH")
+            case ("strategy", "job-index"):
+                return KnownTerm({job: float(self.positions[job]) for job in scope.jobs})
+            case ("inputs", _):
+                return scope.constant(None)
+            case ("secrets", name) if re.fullmatch(r"[\w-]+", name, re.ASCII):
+                return scope.secret(name)
+            case ("steps", step, "outputs", name) if self.steps.get(step):
+                return running_variable(output_variable_of(step, name))
+            case ("steps", step, "outputs", "cache-hit") if step in self.steps:
+                scope.conversion.change(
+                    self.at, "'cache-hit' is always empty, so steps that are skipped on a cache hit always run"
+                )
+                return scope.constant("")
+            case ("env", name) if self.of_job is not None and name not in self.env:
+                return self.of_job.look_up(scope, ("name", *path))
+            case ("env", name) if self.of_job is None and (
+                written := re.search(rf"(?i)\b{re.escape(name)}(?==|<<)", self.env_scripts)
+            ):
+                return running_variable(written[0]) if written[0].isidentifier() else None
+            case ("env", name) if name in self.env:
+                return self._declared(scope, *self.env[name])
+        return None
+
+    def _declared(self, scope: ExpressionScope, variable: str, text: str) -> Term:
+        term = replace(scope, look_up=(self.of_job or replace(self, env={})).look_up).term(text)
+        if isinstance(term, RunningTerm):
+            return term if term.secret else running_variable(variable)
+        if self.of_job is None and self.has_own_script and variable.isidentifier():
+            if self.assumed is None:
+                return running_variable(variable)
+            self.assumed[variable] = None
+        return scope.joined([term]) if isinstance(term, KnownTerm) or not term.is_text else term
+
+
+def _why_not(name: str) -> str:
+    hints = {
+        "env": "nothing earlier in this file sets it",
+        "steps": "only outputs of earlier scripts are converted",
+        "needs": "only results, and declared outputs of a Linux job without a matrix, are converted",
+    }
+    return f"{shortened(name)} has no value here: {hints.get(name.partition('.')[0], 'write the step without it')}"
+
+
+def converted_script(text: str, scope: ExpressionScope) -> str:
+    """Replace the GitHub `${{ }}` expressions in a script with shell variables or literal text.
+
+    GitHub pastes each value directly into the script. Reading a shell variable has the same effect, unless the value
+    contains shell syntax. A value with shell syntax is therefore pasted as literal text, but only if the workflow file
+    itself contains the value.
+
+    Raise `VariesError` if a value must be pasted and differs between matrix jobs.
+    """
+    parts = parts_of(text)
+    masked = "".join(part if isinstance(part, str) else "\0" for part in parts)
+    places = zip(_quoting_in(masked), re.finditer("\0", masked), strict=True)
+    made = []
+    for part in parts:
+        if isinstance(part, str):
+            made.append(part)
+            continue
+        quoting, found = next(places)
+        before, after = masked[max(0, found.start() - 200) : found.start()], masked[found.end() : found.end() + 2]
+        made.append(_in_script(scope.evaluate(part), scope, quoting, before, after))
+    return "".join(made)
+
+
+def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, after: str) -> str:
+    is_open = quoting != "closed" and not before.endswith(("$", "\\", "{")) and after[:1] != "="
+    # Before an argument, a variable names a program. Alone, it may hold a whole script.
+    is_alone = not after[:1].strip() and not (isinstance(term, RunningTerm) and re.fullmatch(r" [\w+-]", after))
+    if isinstance(term, KnownTerm):
+        texts = term.texts
+        plain = _OPTIONS if before[-1:].isspace() else _WORD
+        is_plain = quoting == "'" or all(_WORD.fullmatch(one) or plain.fullmatch(one) for one in texts.values())
+        if len(set(texts.values())) == 1 and not (term.variable and is_open):
+            return texts[scope.jobs[0]]
+        if not (is_open and is_plain) or "'" in "".join(texts.values()):
+            raise VariesError(texts)
+    elif not is_open:
+        raise NotConvertedError("the shell does not expand variables at this position: pass its value through 'env'")
+    elif quoting in {"", "("} and is_alone and re.search(r"(?:^|[;&|(]|(?<!\\)\n)[ \t]*\Z", before):
+        raise NotConvertedError("an expression is run as a command: pass it through 'env', and run that with eval")
+    return f"'\"{scope.word(term)}\"'" if quoting == "'" else scope.word(term)
+
+
+def _quoting_in(script: str) -> Iterator[str]:
+    """Yield the kind of shell quoting around each `${{ }}` expression in a GitHub Actions script.
+
+    In `script`, the caller has replaced each expression with a NUL character. The result is `'` inside single quotes.
+    It is `closed` in other places where the shell expands no variables, such as a quoted here-document. Any other
+    result means that variables are expanded.
+    """
+    stack, documents, at = [""], [], 0
+    while found := _OF_SHELL.search(script, at):
+        token, at, top = found[0], found.end(), stack[-1]
+        if token == "\0":
+            yield "closed" if top == "$'" else top
+        elif top in {"'", "$'"}:
+            # No escapes or multi-character tokens inside single quotes.
+            at = found.start() + 1 if top == "'" and len(token) > 1 else at
+            stack = stack[:-1] if token == "'" else stack
+        elif token == top or (token == ")" and top == "("):
+            stack.pop()
+        elif token in {"$(", "`"} or (top != '"' and token in {"(", '"', "'", "$'"}):
+            stack.append(token.replace("$(", "("))
+        elif top == '"':
+            at = found.start() + 1 if token.startswith("<<") else at
+        elif found[2]:
+            documents.append((found[2], "closed" if found[1] else ""))
+        elif token == "#" or (token == "\n" and documents):
+            end, quoting = (None, "") if token == "#" else documents.pop(0)
+            rest = re.compile(rf"(?m)^\t*{end}$|\Z" if end else r"(?=\n)|\Z").search(script, at)
+            assert rest is not None, "a script has an end"
+            yield from [quoting] * script.count("\0", at, rest.end())
+            at = rest.end()

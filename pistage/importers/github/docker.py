@@ -1,0 +1,243 @@
+"""Converts Docker's GitHub actions for logins and builds to `build` steps, and gives an engine to jobs that use one."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+from pistage.core.values.nodes import SourcePosition, shortened
+from pistage.importers.conversion import Draft, NotConvertedError
+from pistage.importers.github.drafts import ActionConverter, ActionStep, JobDraft
+from pistage.importers.github.expressions import KnownTerm, RunningTerm, running_variable
+from pistage.importers.github.image_tags import metadata_script
+from pistage.value import replace
+
+LOGIN: Final = 'printf %s "$REGISTRY_PASSWORD" | docker login --password-stdin'
+_DIGEST: Final = running_variable("BUILD_DIGEST")
+_DESCRIPTION: Final = """\
+hub() {{ curl -fsS -H 'Content-Type: application/json' --data-binary @- "https://hub.docker.com/v2/$@"; }}
+token=$(jq -n '{{identifier: env.HUB_USER, secret: env.HUB_PASSWORD}}' | hub auth/token | jq -r .access_token)
+jq -Rs '{{full_description: .[:25000], description: env.HUB_SUMMARY}} | del(.description | select(length == 0))' "{}" |
+  hub "repositories/{}" -X PATCH -H "Authorization: Bearer $token" -o /dev/null
+"""
+
+
+def add_engine(job: JobDraft, reason: str, at: SourcePosition) -> None:
+    """Give the task a private engine if there is a `reason`, or if the job prepares Docker but has no `build` step.
+
+    Otherwise remove the `docker login` steps, because each build has its own logins.
+    """
+    steps = job.task["steps"]
+    if not reason and job.has_docker_setup and not any("build" in one for one in steps):
+        reason = "it sets up Docker"
+    if reason:
+        job.task["docker"] = True
+        said = f"'{shortened(job.name)}' has docker: true, because {reason}; an agent must allow that (allow_docker)"
+        job.conversion.change(at, said)
+    else:
+        steps[:] = [one for one in steps if LOGIN not in one.get("run", "")]
+
+
+def _setup(step: ActionStep) -> None:
+    step.ignore("version install use cache-binary cache-image cleanup keep-state driver driver-opts image platforms")
+    options = "buildkitd-flags buildkitd-config buildkitd-config-inline config-inline buildx-version qemu-version"
+    step.ignore(options, "agents configure the builder")
+    step.provide({"name": step.scope.constant("default")})
+    step.job.has_docker_setup = True
+    if step.name.endswith(("qemu-action", "docker-buildx")):
+        step.say("a build for another platform needs an agent on whose machine QEMU is installed")
+
+
+def _login(step: ActionStep) -> str:
+    step.ignore("logout")
+    given = {key: step.source(key) for key in ("registry", "username", "password")}
+    if _secret_in(step, given["password"]) == "github_token":
+        given |= {"password": "${{ secrets.GHCR_TOKEN }}"}
+        # The token alone identifies the user, and a scheduled run has no actor.
+        given["username"] = re.sub(r"github\.actor\b", "github.repository_owner", given["username"])
+        step.say("ghcr.io accepts no token of a GitHub App: store a token with write:packages as the secret ghcr-token")
+    if not given["username"] or not given["password"]:
+        raise NotConvertedError("a login needs 'username' and 'password'")
+    export = step.scope.set_variable("REGISTRY_PASSWORD", given["password"])
+    registry = given["registry"] and f' "{step.word(given["registry"])}"'
+    script = f'{export and export + chr(10)}{LOGIN} --username "{step.word(given["username"])}"{registry}\n'
+    step.job.logins.append(replace(step, given=given))
+    step.job.has_docker_setup = True
+    return script
+
+
+def _build(step: ActionStep) -> None:
+    step.ignore("builder load pull github-token project")
+    step.ignore("provenance sbom attests annotations", "the image gets no attestations or annotations")
+    step.disclose("tags")
+    context, dockerfile = _context(step)
+    tags, push = step.lines("tags"), step.source("push")
+    tags, push = _with_output(step, tags, push)
+    pushes = _condition(step, push)
+    build = {
+        "context": "" if context in {".", "./"} else step.value(context, "BUILD_CONTEXT"),
+        "dockerfile": step.value(dockerfile, "BUILD_DOCKERFILE"),
+        "target": step.value(step.source("target"), "BUILD_TARGET"),
+        "args": _pairs(step, "build-args", "BUILD_ARG"),
+        "labels": _pairs(step, "labels", "BUILD_LABEL"),
+        "tags": _values(step, tags, "BUILD_TAG"),
+        "platforms": _values(step, step.lines("platforms", ",\n"), "BUILD_PLATFORM"),
+        "secrets": _secrets(step),
+        "push": pushes,
+        "login": _logins(step) if pushes else None,
+    }
+    if step.job.logins and pushes is not True:
+        step.say("a login is used only for a push: for private base images, run pistage registry login")
+    cache = {"cache": False} if step.text("no-cache") == "true" else {}
+    step.scope.step["build"] = {key: value for key, value in build.items() if value} | cache or True
+    for directory in re.findall(r"\bdest=([\w/.-]+)", step.given.get("cache-to", "")):
+        step.prepare(f"mkdir -p {directory}")  # later scripts usually move it
+    step.ignore("cache-from cache-to", "the agent keeps a layer cache")
+    # Each build replaces the variable, so it no longer holds the digest of an earlier one.
+    contexts = step.job.contexts
+    contexts.values = {name: term for name, term in contexts.values.items() if term != _DIGEST}
+    if step.is_unconditional or not any("build" in one for one in step.job.task["steps"]):
+        step.provide({"digest": _DIGEST})
+
+
+def _context(step: ActionStep) -> tuple[str, str]:
+    """Return the build context and the Dockerfile, both relative to the workspace."""
+    context, dockerfile = step.source("context"), step.source("file").removeprefix("./")
+    if "://" in context:
+        raise NotConvertedError("clone the repository with dep: Clone Repository, and build its directory")
+    if not (of_git := re.fullmatch(r"|\{\{ *defaultContext *\}\}:?(.*)", context)):
+        return context, dockerfile
+    # The action fetches the commit itself.
+    step.job.has_checkout, step.job.task["checkout"] = True, step.job.task.get("checkout", {"submodules": True})
+    if step.job.contexts.has_own_script:
+        step.say("the context is the workspace with the changes of earlier steps, and not the commit")
+    return of_git[1] or "", dockerfile and posixpath.join(of_git[1] or "", dockerfile)
+
+
+def _bake(step: ActionStep) -> str:
+    step.ignore("builder github-token")
+    step.ignore("provenance sbom", "the image gets no attestations")
+    if step.text("source") not in {"", "."}:
+        raise NotConvertedError("clone the 'source' with dep: Clone Repository, and run docker buildx bake")
+    step.job.task.setdefault("checkout", {})
+    step.job.has_checkout = True
+    settings = [one for one in step.lines("set") if not re.search(r"cache-(?:from|to)=type=gha", one)]
+    words = [f'--file "{step.word(one.removeprefix("cwd://"))}"' for one in step.lines("files", ",\n")]
+    words += [f'--set "{step.word(one)}"' for one in settings]
+    words += [f'--{key}="{step.word(step.source(key))}"' for key in ("pull", "load", "push") if step.given.get(key)]
+    words += [f'"{step.word(one)}"' for one in step.lines("targets", ",\n")]
+    return f"docker buildx bake {' '.join(words)}\n"
+
+
+def _description(step: ActionStep) -> str:
+    """Convert the action that copies a README to Docker Hub."""
+    names = {"username": "HUB_USER", "password": "HUB_PASSWORD", "short-description": "HUB_SUMMARY"}
+    if not step.given.get("password"):
+        raise NotConvertedError("it is converted only with 'password'")
+    if "github.event.repository.description" in step.given.get("short-description", ""):
+        step.ignore("short-description", "the repository's description is unknown here, so Docker Hub keeps its own")
+    exports = step.exports(names)
+    readme = step.word(step.source("readme-filepath") or "README.md")
+    repository = step.word(step.source("repository") or "${{ github.repository }}")
+    step.scope.step["shell"] = "bash"
+    return exports + _DESCRIPTION.format(readme, repository)
+
+
+def _with_output(step: ActionStep, tags: list[str], push: str) -> tuple[list[str], str]:
+    """Return the tags and the `push` input, amended by `outputs` if that describes an image."""
+    entries = step.lines("outputs", ",\n")
+    if any(one.startswith("annotation") for one in entries):
+        step.say("the image gets no annotations")
+        entries = [one for one in entries if not one.startswith("annotation")]
+    options = {name: value for name, _, value in (one.strip('"').partition("=") for one in entries)}
+    if not options:
+        return tags, push
+    kind = options.pop("type", "")
+    known = {"name", "push", "push-by-digest", "name-canonical", "oci-mediatypes"}
+    if kind not in {"image", "registry", "docker"} or options.keys() - known or len(entries) > len(options) + 1:
+        raise NotConvertedError("'outputs' is converted only for an image: run docker buildx build with docker: true")
+    tags = tags or ([options["name"]] if "name" in options else [])
+    if options.get("push-by-digest", "false") != "false":
+        step.say("a push needs a tag, so the image also gets the tag 'by-digest'")
+        tags = [f"{one}:by-digest" for one in tags]
+    return tags, "true" if kind == "registry" else options.get("push", push)
+
+
+def _condition(step: ActionStep, source: str) -> bool | str:
+    """Convert a boolean input to `true`, `false` or a condition."""
+    term = step.scope.term(source)
+    if isinstance(term, RunningTerm):
+        raise NotConvertedError("'push' depends on a secret or an earlier step: write it as a condition")
+    if isinstance(term, KnownTerm):
+        truth = step.scope.rows.condition([job for job, text in term.texts.items() if text == "true"], step.scope.jobs)
+    else:
+        truth = term.truth if True in term.cases else f"({term.expression}) | string | lower == 'true'"
+    return {"true": True, "false": False}.get(truth, truth)
+
+
+def _values(step: ActionStep, sources: list[str], variable: str) -> list[Any]:
+    if any(one.count('"') % 2 for one in sources):
+        raise NotConvertedError("a quoted value with several lines is not converted: write it in 'build'")
+    return [step.value(_unquoted(one), f"{variable}_{number}") for number, one in enumerate(sources, 1)]
+
+
+def _unquoted(entry: str) -> str:
+    """Remove the quotes of a CSV field, which is how the actions read an entry of a list."""
+    return entry[1:-1].replace('""', '"') if entry[0] == entry[-1] == '"' else entry
+
+
+def _pairs(step: ActionStep, key: str, variable: str) -> Draft | list[Any]:
+    """Convert NAME=VALUE lines to a mapping, or to a list if an expression supplies a name."""
+    lines = step.lines(key)
+    pairs = [re.fullmatch(r"([\w./-]+)=(.*)", _unquoted(one), re.DOTALL) for one in lines]
+    if not all(pairs) or any(one.count('"') % 2 for one in lines):
+        return _values(step, lines, variable)
+    return {one[1]: step.value(one[2], f"{variable}_{number}") for number, one in enumerate(pairs, 1) if one}
+
+
+def _secrets(step: ActionStep) -> dict[str, str]:
+    pairs = (_unquoted(one).partition("=") for one in step.lines("secrets"))
+    return {name: _secret(step, value) for name, _, value in pairs}
+
+
+def _secret_in(step: ActionStep, source: str) -> str:
+    """Return the name of the secret that an input consists of, or ""."""
+    return term.secret if isinstance(term := step.scope.term(source), RunningTerm) else ""
+
+
+def _secret(step: ActionStep, source: str) -> str:
+    if (name := _secret_in(step, source)) in {"", "github_token"}:
+        raise NotConvertedError(f"{shortened(source)} is not a stored secret: store it, and name it in 'build'")
+    return step.job.conversion.secret(name)
+
+
+def _logins(step: ActionStep) -> list[Draft]:
+    found: list[Draft] = []
+    for number, login in enumerate(step.job.logins, 1):
+        if not login.is_unconditional:
+            login.say("the login is used whenever the build pushes, whatever its condition")
+        own = replace(step, scope=replace(step.scope, look_up=login.scope.look_up))
+        names = {key: own.value(login.given[key], f"BUILD_{key.upper()}_{number}") for key in ("registry", "username")}
+        entry = {key: value for key, value in names.items() if value} | {
+            "password": _secret(own, login.given["password"])
+        }
+        found += [] if entry in found else [entry]
+    return found
+
+
+DOCKER_ACTIONS: Final[Mapping[str, ActionConverter]] = {
+    "docker/setup-buildx-action": _setup,
+    "docker/setup-qemu-action": _setup,
+    "docker/setup-compose-action": _setup,
+    "docker/login-action": _login,
+    "docker/metadata-action": metadata_script,
+    "crazy-max/ghaction-docker-meta": metadata_script,  # the former name
+    "crazy-max/ghaction-docker-buildx": _setup,
+    "docker/build-push-action": _build,
+    "depot/setup-action": _setup,
+    "depot/build-push-action": _build,
+    "docker/bake-action": _bake,
+    "peter-evans/dockerhub-description": _description,
+}

@@ -1,0 +1,169 @@
+"""The working state of the GitHub importer: the job that is being converted, and a step that uses an action."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from pistage.core.values.nodes import MapNode, Node, ScalarNode, SourcePosition, text_values
+from pistage.importers.conversion import SECRET_LIKE, Conversion, Draft, NotConvertedError
+from pistage.importers.github.contexts import WorkflowContexts
+from pistage.importers.github.expressions import ExpressionScope, KnownTerm, RunningTerm, Term
+from pistage.value import Frozen, Mutable, field, replace
+
+#: Matches a `${{ }}` expression.
+EMBEDDED: Final = r"\$\{\{(?s:.{0,2000}?)\}\}"
+
+
+class UploadedArtifact(Mutable):
+    """An artifact that a GitHub job uploads. `problem`, if set, explains why another job cannot use it as input."""
+
+    job: str
+    name: str
+    written: str  # the name in the workflow, with `*` for the parts that differ between matrix jobs
+    at: SourcePosition
+    options: Draft
+    problem: str = ""
+    is_copy: bool = False  # a step copies the files, and the artifact has them in a directory with GitHub's name
+    is_of_matrix: bool = False
+
+
+class JobDraft(Mutable):
+    """The working state while one GitHub Actions job is converted to a task."""
+
+    name: str
+    conversion: Conversion
+    contexts: WorkflowContexts
+    scope: ExpressionScope
+    task: Draft
+    uploads: list[UploadedArtifact]  # shared by the whole workflow
+    earlier: Mapping[str, object]  # the jobs that this job needs, directly or indirectly
+    defaults: dict[str, str]
+    is_needed: bool = True  # another job may need this one
+    language: str = ""  # `container` if the job has one, and `images` then has its image for each matrix job
+    images: dict[int, str] = field(default_factory=dict)
+    toolchains: dict[str, dict[int, str]] = field(default_factory=dict)  # the images that `setup-*` actions chose
+    caches: list[Draft] = field(default_factory=list)  # the caches to restore before the next script
+    scripts: list[str] = field(default_factory=list)  # the scripts converted so far
+    later: tuple[Node, ...] = ()  # the steps after the current one
+    logins: list[ActionStep] = field(default_factory=list)  # the registry logins so far
+    releases: dict[str, dict[str, str]] = field(default_factory=dict)  # `tag` and `draft` for each release step's ID
+    has_checkout: bool = False
+    has_docker_setup: bool = False  # an action has prepared Docker, so some step uses it
+
+    def is_read_later(self, text: str) -> bool:
+        """Return whether any key of a later step contains `text`, in any case."""
+        self.conversion.spend(len(written := repr([text_values(one) for one in self.later])) // 100)
+        return text.lower() in written.lower()
+
+    def later_scripts(self) -> str:
+        """Return the scripts of the steps after the current one, as they are written."""
+        scripts = (one.get("run") for one in self.later if isinstance(one, MapNode))
+        text = "\n".join(one.text for one in scripts if isinstance(one, ScalarNode))
+        self.conversion.spend(len(self.later) + len(text) // 100)
+        return text
+
+
+class ActionStep(Frozen):
+    """A GitHub Actions step with `uses`, during its conversion.
+
+    The action's converter removes the inputs that it handles from `given`. Any input that remains becomes a `todo`.
+    """
+
+    job: JobDraft
+    scope: ExpressionScope
+    at: SourcePosition
+    name: str
+    version: str
+    given: dict[str, str]
+    state: str  # `success`, `failure` or `always`
+    is_certain: bool  # the step has no condition other than `state`, for the matrix jobs in scope
+    id: str = ""
+    # A script step that prepares this one, if the action becomes `build` or `dep`.
+    preparation: Draft = field(default_factory=dict)
+
+    @property
+    def is_unconditional(self) -> bool:
+        """Return whether all matrix jobs run the step, with no condition other than `state`."""
+        return self.is_certain and len(self.scope.jobs) == len(self.job.scope.jobs)
+
+    def source(self, key: str) -> str:
+        """Return the `with` input `key` of a GitHub action as written, without evaluating its expressions.
+
+        The input is removed from `given`, which marks it as handled.
+        """
+        return self.given.pop(key, "").strip()
+
+    def text(self, key: str) -> str:
+        return self.scope.text(self.source(key)).strip()
+
+    def lines(self, key: str, separators: str = "\n") -> list[str]:
+        """Return the entries of a list input as written. A variable or matrix value with several lines is evaluated."""
+        source = self.source(key)
+        term = self.scope.term(source) if re.fullmatch(r"\$\{\{\s*[\w.-]+\s*\}\}", source) else None
+        if isinstance(term, KnownTerm) and any("\n" in one for one in term.texts.values()):
+            source = self.scope.text(source)
+        entries = (one.strip() for one in re.findall(rf"(?:{EMBEDDED}|[^{separators}])+", source))
+        return [one for one in entries if one and not one.startswith("#")]
+
+    def disclose(self, key: str) -> None:
+        """Treat the secrets in the input `key` as `vars`, because an image name is public. Credentials stay secret."""
+        for name in re.findall(r"\bsecrets\.(\w+)", self.given.get(key, "")):
+            if not SECRET_LIKE.search(name):
+                self.given[key] = re.sub(rf"\bsecrets\.{name}\b", f"vars.{name}", self.given[key])
+                self.say(f"an image name cannot contain a secret, so secrets.{name} became vars.{name}")
+
+    def word(self, source: str) -> str:
+        """Convert a string with expressions to shell text for use inside double quotes."""
+        return "".join(map(self.scope.word, self.scope.terms(source)))
+
+    def value(self, source: str, variable: str) -> str | Draft:
+        """Convert a string with expressions to a template, or else to `{from_env: NAME}`.
+
+        If only a script can build the value, `preparation` stores it in `variable`.
+        """
+        if not isinstance(term := self.scope.term(source), RunningTerm):
+            return self.scope.template(source)
+        if found := re.fullmatch(r"\$\{(\w+)-\}", self.scope.word(term)):
+            return {"from_env": found[1]}
+        self.export(source, variable)
+        return {"from_env": variable}
+
+    def export(self, source: str, variable: str) -> None:
+        """Let `preparation` evaluate a string with expressions, and pass it to the step in `variable`."""
+        word = replace(self, scope=replace(self.scope, step=self.preparation)).word(source)
+        if "secrets" in self.preparation:
+            raise NotConvertedError("a secret cannot be a part of a name or an option: write that part literally")
+        self.prepare(f'printf \'%s\\n\' "{word}" >"$PISTAGE_ENV/{variable}"')
+
+    def prepare(self, line: str) -> None:
+        """Add a line to the script that runs before the step."""
+        self.preparation["run"] = f"{self.preparation.get('run', '')}{line}\n"
+
+    def provide(self, outputs: Mapping[str, Term]) -> None:
+        """Make the action's outputs available to the expressions of later steps."""
+        named = {f"steps.{self.id.lower()}.outputs.{name}": term for name, term in outputs.items() if self.id}
+        self.job.contexts.values = {**self.job.contexts.values, **named}
+
+    def ignore(self, keys: str, reason: str = "it does not change the result") -> None:
+        """Drop the inputs in the space-separated `keys`, which affect how the action works but not its result.
+
+        An entry `key=value` drops the input only if it has that value.
+        """
+        for key, _, value in (one.partition("=") for one in keys.split()):
+            if key in self.given and value in {"", self.given[key]}:
+                del self.given[key]
+                self.job.conversion.drop(self.at, f"'{key}' of {self.name}: {reason}")
+
+    def exports(self, variables: Mapping[str, str]) -> str:
+        """Pass inputs to the script in the variables that they map to. Return the commands that must precede it."""
+        assignments = (self.scope.set_variable(name, self.source(key)) for key, name in variables.items())
+        return "".join(f"export {one}\n" for one in assignments if one)
+
+    def say(self, message: str) -> None:
+        self.job.conversion.change(self.at, f"{self.name}: {message}")
+
+
+#: Converts an action. It returns the script that replaces the action, or sets keys of the task or the step.
+ActionConverter = Callable[[ActionStep], str | None]

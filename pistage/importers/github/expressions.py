@@ -1,0 +1,452 @@
+"""Partial evaluation of GitHub Actions expressions. The parts that cannot be evaluated become templates or shell code.
+
+A value is known either during the import, for each matrix job (`KnownTerm`), or when the run is planned
+(`PlannedTerm`), or only while the steps run (`RunningTerm`).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from pistage.core.plans.env_vars import matrix_variable_of
+from pistage.core.values.nodes import shortened
+from pistage.importers.conversion import (
+    Conversion,
+    Draft,
+    NotConvertedError,
+    among,
+    atom,
+    both,
+    either,
+    literal,
+    negated,
+)
+from pistage.importers.github.syntax import OPERATIONS, Tree, is_true, parts_of, text_of
+from pistage.importers.matrix_rows import ByJob, MatrixRows
+from pistage.value import Frozen, field, replace
+
+_CHARS_MAX: Final = 4_000  # size of a converted expression, which may repeat its operands
+#: String comparisons, each as a template expression (on lowercased operands) and as a bash test.
+_TESTS: Final = {
+    "==": ("{} == {}", '[[ "{}" == "{}" ]]'),
+    "contains()": ("{1} in {0}", '[[ "{}" == *"{}"* ]]'),
+    "startswith()": ("{} | starts_with({})", '[[ "{}" == "{}"* ]]'),
+    "endswith()": ("{} | ends_with({})", '[[ "{}" == *"{}" ]]'),
+}
+_STATE_TEST: Final = re.compile(r"(\.needs\S+\.state) (==|in|!=) ('\w+'|\[[\w', ]+\])")
+_FINAL_STATES: Final = ("succeeded", "failed", "lost", "cancelled", "skipped")
+
+
+class KnownTerm(Frozen, kw_only=False):
+    """The value of a GitHub Actions expression that the importer can compute itself, with one value per matrix job.
+
+    `variable`, if set, names an environment variable that also holds the value while the step runs.
+    """
+
+    values: Mapping[int, Any]
+    variable: str = ""
+
+    @property
+    def texts(self) -> ByJob:
+        return {job: text_of(value) for job, value in self.values.items()}
+
+
+class PlannedTerm(Frozen, kw_only=False):
+    """A GitHub Actions value that the importer cannot compute but Pistage can when it plans a run.
+
+    It is represented as a Pistage template expression.
+
+    If there are only a few possible values, `cases` maps each of them to the condition under which it occurs.
+    """
+
+    expression: str
+    truth: str  # the condition under which GitHub treats the value as true
+    is_text: bool = False
+    cases: Mapping[Any, str] = field(default_factory=dict)
+    if_true: str = ""  # a shorter expression that is valid when `truth` holds
+    variable: str = ""
+    items: Sequence[PlannedTerm] | None = None  # for a list, such as `needs.*.result`
+    template: str = ""  # replaces `expression` for a value that is too long for one expression
+
+
+class RunningTerm(Frozen, kw_only=False):
+    """A GitHub Actions value that is known only while a step runs, such as a secret, translated to shell code.
+
+    `word` is shell text, such as a variable reference, that expands to the value when placed inside double quotes.
+    `word` is None if the value is not a string. `test` is a bash command that succeeds if the value is true.
+    """
+
+    word: str | None
+    test: str
+    secret: str = ""  # the name of the secret, if the value is exactly one secret
+    is_boolean: bool = False
+
+
+Term = KnownTerm | PlannedTerm | RunningTerm
+
+
+class VariesError(NotConvertedError):
+    """Raised when a single string is required but the value differs between matrix jobs.
+
+    The converter then writes one copy of the step for each value.
+    """
+
+    def __init__(self, texts: ByJob) -> None:
+        super().__init__("it cannot differ between matrix jobs: write a task for each")
+        self.texts = texts
+
+
+def planned_text(expression: str, variable: str = "") -> PlannedTerm:
+    """Wrap the Pistage template expression `expression` as the translation of a GitHub Actions string.
+
+    In a condition, the result counts as true if the string is not empty.
+    """
+    return PlannedTerm(expression, f"{atom(expression)} != ''", is_text=True, variable=variable)
+
+
+def planned_condition(condition: str) -> PlannedTerm:
+    """Wrap the Pistage template expression `condition` as the translation of a boolean GitHub Actions value."""
+    return PlannedTerm(condition, condition, cases={True: condition, False: negated(condition)})
+
+
+def planned_choice(cases: Mapping[str, str], otherwise: str) -> PlannedTerm:
+    """Represent a string with few possible values. `cases` maps all but one of them to conditions that exclude each
+    other.
+    """
+    cases = {value: when for value, when in cases.items() if when != "false" and value != otherwise}
+    if certain := [value for value in cases if cases[value] == "true"]:
+        cases, otherwise = {}, certain[0]
+    expression = "".join(f"{literal(value)} if {when} else " for value, when in cases.items()) + literal(otherwise)
+    return PlannedTerm(expression, "true", True, {**cases, otherwise: negated(either(cases.values()))})
+
+
+def either_state(conditions: Iterable[str]) -> str:
+    """Combine conditions with `or`. Tests of one task's state are merged, because an expression's length is limited."""
+    condition, states = either(conditions), dict[str, set[str]]()
+    for found in map(_STATE_TEST.fullmatch, condition.split(" or ")):
+        if found is None:
+            return condition
+        named = (one for one in _FINAL_STATES if (f"'{one}'" in found[3]) != (found[2] == "!="))
+        states.setdefault(found[1], set()).update(named)
+    tests = []
+    for name, some in states.items():
+        others = [one for one in _FINAL_STATES if one not in some]
+        tests.append(f"{name} != '{others[0]}'" if len(others) == 1 else among(name, sorted(some)))
+    return either(tests)
+
+
+def running_variable(name: str) -> RunningTerm:
+    """Represent a GitHub Actions value that a converted script reads from the environment variable `name` at run
+    time.
+    """
+    return RunningTerm(f"${{{name}-}}", f'[[ -n "${{{name}-}}" ]]')
+
+
+class ExpressionScope(Frozen):
+    """Evaluates the `${{ }}` expressions of a GitHub Actions workflow that is being imported.
+
+    Each instance serves one position in the workflow, such as a step. It computes a separate value for each matrix job
+    in `jobs`. Some expressions become shell code that reads an environment variable. That variable is added to `step`,
+    the Pistage step being generated.
+    """
+
+    conversion: Conversion
+    look_up: Callable[[ExpressionScope, Tree], Term]
+    rows: MatrixRows = field(default_factory=lambda: MatrixRows([{}]))
+    jobs: Sequence[int] = (0,)
+    step: Draft = field(default_factory=dict)
+    outcome: str = "success"  # the assumed status of the job: `success`, `failure` or `cancelled`; "" asks `look_up`
+
+    def constant(self, value: Any) -> KnownTerm:
+        return KnownTerm(dict.fromkeys(self.jobs, value))
+
+    def terms(self, text: str) -> list[Term]:
+        """Split a GitHub Actions string into literal text and `${{ }}` expressions, and return each part's value."""
+        self.conversion.spend(len(text) * len(self.jobs) // 100)
+        return [self.constant(part) if isinstance(part, str) else self.evaluate(part) for part in parts_of(text)]
+
+    def term(self, text: str) -> Term:
+        """Evaluate a workflow string that may contain `${{ }}` expressions.
+
+        If the whole string is one expression, the result keeps that expression's type. Otherwise it is a string.
+        """
+        terms = self.terms(text)
+        return terms[0] if len(terms) == 1 else self.joined(terms)
+
+    def texts(self, text: str) -> ByJob:
+        """Evaluate the `${{ }}` expressions in `text`, and return the resulting string for each matrix job.
+
+        Raise `NotConvertedError` if the result depends on something that is known only when the pipeline runs.
+        """
+        if not isinstance(term := self.term(text), KnownTerm):
+            raise NotConvertedError(f"{shortened(text)} is not known before the run: write the value literally")
+        return term.texts
+
+    def text(self, text: str) -> str:
+        """Evaluate the `${{ }}` expressions in `text` at import time, and return the resulting string.
+
+        Raise `VariesError` if the result differs between matrix jobs.
+        """
+        if len(set((texts := self.texts(text)).values())) > 1:
+            raise VariesError(texts)
+        return texts[self.jobs[0]]
+
+    def template(self, text: str) -> str:
+        """Convert a string with GitHub expressions to a Pistage template."""
+        term = self.term(text)
+        return self._template(term) if self.is_constant(term) else "".join(map(self._template, self.terms(text)))
+
+    def _template(self, term: Term) -> str:
+        if isinstance(term, KnownTerm):
+            self.conversion.spend(len(self.jobs) * len(self.rows.names) * len(set(term.texts.values())) // 10)
+            return self.rows.template(term.texts)
+        return self.planned(term).template or f"{{{{ {self.planned(term).expression} }}}}"
+
+    def is_constant(self, term: Term) -> bool:
+        """Return whether `term` is known during the import and equal for all matrix jobs."""
+        return isinstance(term, KnownTerm) and len(set(map(repr, term.values.values()))) == 1
+
+    def jobs_with(self, term: KnownTerm) -> list[int]:
+        """Return the indexes of the matrix jobs in which `term`, an evaluated GitHub Actions expression, is true."""
+        return [job for job in self.jobs if is_true(term.values[job])]
+
+    def evaluate(self, tree: Tree) -> Term:
+        """Evaluate a parsed GitHub expression as far as possible."""
+        match tree:  # a label in the JSON output of docker/metadata-action
+            case ("[", ("[", ("fromjson()", ("name", "steps", *path)), ("value", "labels")), ("value", str(label))):
+                tree = ("name", "steps", *path, "labels", label)
+        name, *operands = tree
+        self.conversion.spend(len(self.jobs))
+        if name == "value":
+            return self.constant(operands[0])
+        if name in {"always()", "cancelled()", "success()", "failure()"} and not operands:
+            is_known = self.outcome or name == "always()"
+            return self.constant(name in {"always()", f"{self.outcome}()"}) if is_known else self.look_up(self, tree)
+        if name == "format()" and operands and operands[0][0] == "value":
+            return self._formatted(text_of(operands[0][1]), [self.evaluate(one) for one in operands[1:]])
+        if name not in OPERATIONS or len(operands) != (1 if name in {"!", "fromjson()"} else 2):
+            return self.look_up(self, tree)
+        left = self.evaluate(operands[0])
+        if name in {"&&", "||"} and isinstance(left, KnownTerm) and len(set(map(is_true, left.values.values()))) == 1:
+            is_decided = is_true(left.values[self.jobs[0]]) == (name == "||")
+            return left if is_decided else self.evaluate(operands[1])
+        term = self._operation(name, [left, *map(self.evaluate, operands[1:])])
+        if not isinstance(term, KnownTerm) and len(repr(term)) > 5 * _CHARS_MAX:
+            raise NotConvertedError("the expression is too long")
+        return term
+
+    def _formatted(self, form: str, terms: Sequence[Term]) -> Term:
+        known = {"{{": self.constant("{"), "}}": self.constant("}")} | {f"{{{n}}}": t for n, t in enumerate(terms)}
+        parts = re.split(r"(\{\{|\}\}|\{\d+\})", form)
+        return self.joined([known.get(part) or self.constant(part) for part in parts if part])
+
+    def joined(self, terms: Sequence[Term]) -> Term:
+        """Concatenate the evaluated parts of a workflow string into one value.
+
+        The result is a constant, a template expression or shell code, depending on when its parts are known.
+        """
+        if len(known := [one.texts for one in terms if isinstance(one, KnownTerm)]) == len(terms):
+            self.conversion.spend(sum(len(text) for texts in known for text in texts.values()) // 100)
+            return KnownTerm({job: "".join(texts[job] for texts in known) for job in self.jobs})
+        self.conversion.spend(sum(len(repr(one)) for one in terms) // 100)
+        if len(terms) == 1 and isinstance(terms[0], RunningTerm) and terms[0].word:
+            return terms[0]
+        if any(isinstance(one, RunningTerm) for one in terms):
+            word = "".join(map(self.word, terms))
+            return RunningTerm(word, f'[[ -n "{word}" ]]')
+        if len(terms) == 1 and True in (only := self.planned(terms[0])).cases:
+            return planned_choice({"true": only.truth}, "false")
+        if len(terms) == 1 and only.is_text:
+            return only
+        return planned_text(
+            " ~ ".join([*(atom(self.planned(one).expression) for one in terms), "''"][: max(2, len(terms))])
+        )
+
+    def _operation(self, name: str, terms: Sequence[Term]) -> Term:
+        if len(known := [one.values for one in terms if isinstance(one, KnownTerm)]) == len(terms):
+            return KnownTerm({job: OPERATIONS[name](*(values[job] for values in known)) for job in self.jobs})
+        if name == "!=":
+            return self._operation("!", [self._operation("==", terms)])
+        if any(isinstance(one, RunningTerm) for one in terms):
+            return self._in_shell(name, terms)
+        if name in {"!", "&&", "||"}:
+            return _logic(name, *map(self.planned, terms))
+        return self._tested(name, terms)
+
+    def _tested(self, name: str, terms: Sequence[Term]) -> PlannedTerm:
+        first, last = terms[0], terms[-1]
+        if name == "contains()" and isinstance(first, PlannedTerm) and first.items is not None:
+            return planned_condition(either_state(self._tested("==", [one, last]).truth for one in first.items))
+        if (
+            name == "contains()"
+            and isinstance(first, KnownTerm)
+            and isinstance(items := first.values[self.jobs[0]], list)
+            and self.is_constant(first)
+        ):
+            tests = (self._operation("==", [last, self.constant(item)]) for item in items)
+            return planned_condition(either(self.planned(one).truth for one in tests))
+        few, other = (last, first) if name == "==" and isinstance(first, KnownTerm) else (first, last)
+        if (
+            name in _TESTS
+            and isinstance(few, PlannedTerm)
+            and few.cases
+            and isinstance(other, KnownTerm)
+            and self.is_constant(other)
+        ):
+            holds = [when for value, when in few.cases.items() if OPERATIONS[name](value, other.values[self.jobs[0]])]
+            return planned_condition("true" if len(holds) == len(few.cases) else either(holds))
+        self._check_strings(name, terms)
+        one, two = map(self._lower, terms)
+        if getattr(first, "variable", "") == "GITHUB_REF" and two.startswith(("'refs/heads", "'refs/tags")):
+            one = ".git.ref | lower"  # shorter, and differs only in the suffix of a pull request's ref
+        test = _TESTS[name][0].format(one, two)
+        # Such a test keeps forks from running a job. A local run has no repository, but is the user's own.
+        if getattr(few, "variable", "").startswith("GITHUB_REPOSITORY") and self.is_constant(other):
+            test = either([test, ".git.event == 'local'"])
+        return planned_condition(test)
+
+    def _check_strings(self, name: str, terms: Sequence[Term]) -> None:
+        """Raise `NotConvertedError` unless the GitHub operator or function `name` is a supported comparison and all its
+        operands are strings.
+
+        Other operands are not converted, because GitHub coerces them to numbers.
+        """
+        values = [value for one in terms if isinstance(one, KnownTerm) for value in one.values.values()]
+        are_texts = all(one.is_text for one in terms if isinstance(one, PlannedTerm))
+        if name not in _TESTS or not are_texts or not all(isinstance(value, str | None) for value in values):
+            raise NotConvertedError(f"'{name}' is converted only for constant values, or as a string comparison")
+
+    def _lower(self, term: Term) -> str:
+        if isinstance(term, KnownTerm) and self.is_constant(term):
+            return literal(term.texts[self.jobs[0]].lower())
+        return f"{atom(self.planned(term).expression)} | lower"
+
+    def _in_shell(self, name: str, terms: Sequence[Term]) -> RunningTerm:
+        if name == "!":
+            return RunningTerm(None, f"! {{ {self.test(terms[0])}; }}", is_boolean=True)
+        if name in {"&&", "||"}:
+            word = terms[0].word if isinstance(terms[0], RunningTerm) and name == "||" else None
+            variable = re.fullmatch(r"\$\{(\w+)-\}", word or "")
+            other = variable and (not isinstance(terms[1], RunningTerm) or terms[1].word) and self.word(terms[1])
+            word = (
+                f"${{{variable[1]}:-{other}}}"
+                if variable and other and not re.search(r"['\\]|^[^$]*\}", other)
+                else None
+            )
+            is_boolean = all(
+                one.is_boolean if isinstance(one, RunningTerm) else True in self.planned(one).cases for one in terms
+            )
+            return RunningTerm(
+                word, f"{{ {self.test(terms[0])} {name} {self.test(terms[1])}; }}", is_boolean=is_boolean
+            )
+        self._check_strings(name, terms)
+        return RunningTerm(None, _TESTS[name][1].format(*map(self.word, terms)), is_boolean=True)
+
+    def planned(self, term: Term) -> PlannedTerm:
+        """Convert `term`, an evaluated GitHub Actions expression, to a Pistage expression for a template or a
+        condition.
+
+        Raise `NotConvertedError` if only a running script can know its value.
+        """
+        if isinstance(term, RunningTerm):
+            raise NotConvertedError("secrets and values of earlier steps are known only in scripts: use it in 'run'")
+        if isinstance(term, PlannedTerm):
+            return term
+        self.conversion.spend(len(self.jobs) * len(self.rows.names) * len(set(term.texts.values())) // 10)
+        truth = self.rows.condition(self.jobs_with(term), self.jobs)
+        if all(isinstance(value, bool) for value in term.values.values()):
+            return planned_condition(truth)
+        texts = term.texts
+        last, *others = dict.fromkeys(texts.values())
+        cases = (
+            f"{literal(one)} if {self.rows.condition([j for j in texts if texts[j] == one], texts)} else "
+            for one in others
+        )
+        name = self.rows.name_of(texts) if others else None
+        is_text = all(isinstance(value, str | None) for value in term.values.values())
+        return PlannedTerm(f".matrix.{name}" if name else "".join(cases) + literal(last), truth, is_text)
+
+    def test(self, term: Term) -> str:
+        """Convert `term`, an evaluated GitHub Actions expression, to a bash command that succeeds if the expression is
+        true.
+        """
+        if isinstance(term, RunningTerm):
+            self._bind_secret(term)
+            return term.test
+        return f'[[ "{self.word(planned_condition(self.planned(term).truth))}" == true ]]'
+
+    def word(self, term: Term) -> str:
+        """Convert `term`, an evaluated GitHub Actions expression, to shell text for use inside double quotes, such as
+        `${NAME}`.
+
+        This may add an environment variable to the step.
+        """
+        if isinstance(term, RunningTerm):
+            if term.word is None:
+                raise NotConvertedError(
+                    "a test of values of earlier steps is converted only in 'if': move the test into the script"
+                )
+            self._bind_secret(term)
+            return term.word
+        if isinstance(term, KnownTerm) and not term.variable and self.is_constant(term):
+            return re.sub(r'[\\$`"]', r"\\\g<0>", term.texts[self.jobs[0]])
+        if term.variable:
+            return f"${{{term.variable}}}"
+        if isinstance(term, KnownTerm) and (name := self.rows.name_of(term.texts)):
+            return f"${{{matrix_variable_of(name)}}}"
+        env, template = self.step.setdefault("env", {}), self._template(term)
+        variable = next(
+            (name for name in env if name.startswith("VALUE_") and env[name] == template), f"VALUE_{len(env) + 1}"
+        )
+        env[variable] = template
+        return f"${{{variable}}}"
+
+    def set_variable(self, name: str, text: str) -> str:
+        """Convert one entry of a GitHub `env` block to an environment variable or secret of the step being generated,
+        and return "".
+
+        If the value can be computed only in the shell, return a `NAME="…"` assignment instead, which the caller must
+        export in the script.
+        """
+        if re.search(r"[\s=]", name):
+            raise NotConvertedError(f"'{shortened(name)}' is not a valid variable name: rename it")
+        term = self.term(text)
+        if not isinstance(term, RunningTerm):
+            self.step.setdefault("env", {})[name] = self.template(text)
+        elif term.secret:
+            self.step.setdefault("secrets", {})[name] = self.conversion.secret(term.secret)
+        elif name.isidentifier():
+            return f'{name}="{self.word(term)}"'
+        else:
+            raise NotConvertedError(f"a shell cannot set the variable {shortened(name)}")
+        return ""
+
+    def secret(self, name: str) -> RunningTerm:
+        """Convert the GitHub Actions expression `secrets.NAME` to a read of the environment variable `SECRET_NAME` in
+        the step's shell.
+        """
+        return replace(running_variable(f"SECRET_{name.upper().replace('-', '_')}"), secret=name)
+
+    def _bind_secret(self, term: RunningTerm) -> None:
+        if term.secret:
+            variable = f"SECRET_{term.secret.upper().replace('-', '_')}"
+            self.step.setdefault("secrets", {})[variable] = self.conversion.secret(term.secret)
+
+
+def _logic(name: str, left: PlannedTerm, right: PlannedTerm | None = None) -> PlannedTerm:
+    """Convert `!`, `&&` or `||`.
+
+    On GitHub, `&&` and `||` return an operand, so `a && 'x' || 'y'` is a conditional value.
+    """
+    if right is None:
+        return planned_condition(negated(left.truth))
+    truth = (both if name == "&&" else either_state)([left.truth, right.truth])
+    if True in left.cases and True in right.cases:
+        return planned_condition(truth)
+    if name == "&&":
+        expression = f"{atom(right.expression)} if {left.truth} else {atom(left.expression)}"
+        return PlannedTerm(expression, truth, left.is_text and right.is_text, if_true=right.if_true or right.expression)
+    expression = f"{atom(left.if_true or left.expression)} if {left.truth} else {atom(right.expression)}"
+    return PlannedTerm(expression, truth, left.is_text and right.is_text)

@@ -1,0 +1,80 @@
+"""Converts the GitHub actions that only decide which jobs run or pass, such as `dorny/paths-filter`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Any, Final
+
+from pistage.core.values.nodes import MapNode, shortened, text_values
+from pistage.importers.conversion import Conversion, Draft, NotConvertedError, as_mapping, as_text, read_foreign
+from pistage.importers.github.inlining import InlinedStep, node_of, output_of
+
+_ON_OTHER_BRANCH: Final = ".git.event == 'push' and .git.branch != .git.default_branch"
+_SELECTING: Final = frozenset({"paths", "paths_filter"})  # with these inputs, skipping is more than an optimization
+_DEFAULT_BRANCH: Final = r"|main|master|\$\{\{ *github\.event\.repository\.default_branch *\}\}"
+
+
+def gate_steps(
+    conversion: Conversion, needs: Sequence[str], filters: dict[str, Draft], step: MapNode, name: str
+) -> InlinedStep | None:
+    """Replace `step` if it uses one of these actions.
+
+    The `changed` key of each path filter is added to `filters`. The caller must give the reference `filters.NAME` a
+    value.
+    """
+    action = as_text(step.get("uses")).partition("@")[0].lower()
+    if action == "re-actors/alls-green":
+        return [_all_green(step, needs)], {}
+    if action == "fkirc/skip-duplicate-actions" and not as_mapping(step.get("with")).entries.keys() & _SELECTING:
+        conversion.change(step, f"{action}: no run is skipped or cancelled; see 'paths' and 'concurrency'")
+        return [], {"should_skip": "false"}
+    if action != "dorny/paths-filter":
+        return None
+    given = as_mapping(step.get("with"), "filters", "base", "token", "initial-fetch-depth", "list-files")
+    source, base = as_text(given.get("filters")), as_text(given.get("base"))
+    is_of_push = re.fullmatch(r"\$\{\{ *github\.ref(?:_name)? *\}\}", base)
+    if not is_of_push and not re.fullmatch(_DEFAULT_BRANCH, base):
+        raise NotConvertedError("'changed' has no other 'base' than the previous push and a pull request's base")
+    lists = text_values(read_foreign(source if ":" in source else conversion.read(source.strip()) or "missing"))
+    outputs = {}
+    for key, patterns in lists.items():
+        own = re.sub(
+            r"[^a-z0-9]+", "-", f"{key}-{name}" if key.lower() in filters else key, flags=re.IGNORECASE
+        ).lower()
+        files = list(dict.fromkeys(_files_in(patterns)))
+        filters[own] = {"files": files} | ({} if is_of_push else {"unless": _ON_OTHER_BRANCH})
+        outputs[key] = output_of(step, f"${{{{ filters.{own} }}}}")
+    others = "" if is_of_push else "on other branches than the default, and "
+    conversion.change(step, f"{action}: each filter is a task, and is true {others}in tag, scheduled and manual runs")
+    return [], outputs
+
+
+def _files_in(patterns: Any) -> list[str]:
+    if isinstance(patterns, list):
+        return [one for item in patterns for one in _files_in(item)]
+    # In this action, `!docs/**` adds all other files, and excludes nothing that another pattern matches.
+    if not isinstance(patterns, str) or re.search(r"^!|[(|]|\$\{\{", patterns) or patterns.count("{") > 3:
+        raise NotConvertedError(f"the filter '{shortened(str(patterns))}' is not converted: write 'changed' on a task")
+    if found := re.search(r"\{([^{}]*,[^{}]*)\}", patterns):
+        return _files_in(
+            [patterns[: found.start()] + one + patterns[found.end() :] for one in found[1].split(",")[:20]]
+        )
+    return [patterns]
+
+
+def _all_green(step: MapNode, needs: Sequence[str]) -> MapNode:
+    given = as_mapping(step.get("with"), "jobs", "allowed-failures", "allowed-skips")
+    lists = {key: as_text(given.get(key)) for key in ("jobs", "allowed-failures", "allowed-skips")}
+    names = {
+        key: needs if re.fullmatch(r"(?i)\$\{\{ *tojson\(needs\) *\}\}\s*", text) else re.findall(r"[\w-]+|\$", text)
+        for key, text in lists.items()
+    }
+    if names["jobs"] != needs or any("$" in one for one in names.values()):
+        raise NotConvertedError("it is converted only with jobs: ${{ toJSON(needs) }} and literal lists of jobs")
+    lines = []
+    for need in (one for one in needs if one not in names["allowed-failures"]):
+        result, good = f"${{{{ needs.{need}.result }}}}", "success" + "|skipped" * (need in names["allowed-skips"])
+        lines.append(f'case "{result}" in {good}) ;; *) echo "{need}: {result}"; exit 1 ;; esac\n')
+    keys = {"name": "Check the results", **step.without("uses", "with").entries}
+    return node_of(keys | {"run": "".join(lines) or "true", "working-directory": "."}, step)

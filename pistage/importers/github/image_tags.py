@@ -1,0 +1,208 @@
+"""Converts `docker/metadata-action` to a script that derives image tags and labels from the run's Git context."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from pistage.core.plans.compat import output_variable_of
+from pistage.core.values.nodes import shortened
+from pistage.importers.conversion import NotConvertedError
+from pistage.importers.github.drafts import EMBEDDED, ActionStep
+from pistage.importers.github.expressions import running_variable
+
+_DEFAULT_RULES: Final = ("type=schedule", "type=ref,event=branch", "type=ref,event=tag", "type=ref,event=pr")
+_PRIORITIES: Final = {"schedule": 1000, "semver": 900, "match": 800, "edge": 700, "ref": 600, "raw": 200, "sha": 100}
+#: For each `event` of a `ref` rule: the test, the tag, and whether the tag implies `latest`.
+_REFS: Final = {
+    "branch": ('[ "$PISTAGE_GIT_BRANCH" ]', "${PISTAGE_GIT_BRANCH}", False),
+    "tag": ('[ "$PISTAGE_GIT_TAG" ]', "${PISTAGE_GIT_TAG}", True),
+    "pr": ('[ "$GITHUB_EVENT_NAME" = pull_request ]', "${PISTAGE_GIT_PULL_REQUEST}", False),
+}
+_IS_DEFAULT: Final = '[ "${PISTAGE_GIT_BRANCH:-/}" = "$PISTAGE_GIT_DEFAULT_BRANCH" ]'
+#: The action's own `{{ }}` placeholders.
+_GLOBALS: Final = {
+    "branch": "${PISTAGE_GIT_BRANCH}",
+    "tag": "${PISTAGE_GIT_TAG}",
+    "sha": "${GITHUB_SHA:0:7}",
+    "is_default_branch": f"$({_IS_DEFAULT} && echo true || echo false)",
+    "is_not_default_branch": f"$({_IS_DEFAULT} && echo false || echo true)",
+}
+_OF_VERSION: Final = {name: f"${{{name}}}" for name in ("raw", "version", "major", "minor", "patch")}
+_DATE_FIELDS: Final = {"YYYY": "%Y", "YY": "%y", "MM": "%m", "DD": "%d", "HH": "%H", "mm": "%M", "ss": "%S", "X": "%s"}
+_ADD: Final = r"""add() {  # The first tag is the image's version, and its second argument decides about `latest`.
+  name=$(printf %s "$1" | sed -E 's/[^a-zA-Z0-9._-]+/-/g')
+  [[ -z $name || " ${names[*]} " == *" $name "* ]] || { names+=("$name"); latest=${latest:-$2}; }
+}"""
+_SEMVER: Final = r"""semver() {
+  raw=${1//\//-} number='(0|[1-9][0-9]*)'
+  [[ $raw =~ ^v?($number\.$number\.$number(-[0-9A-Za-z.-]+)?)(\+[0-9A-Za-z.-]+)?$ ]] || return
+  version=${BASH_REMATCH[1]} major=${BASH_REMATCH[2]} minor=${BASH_REMATCH[3]} patch=${BASH_REMATCH[4]}
+  prerelease=${BASH_REMATCH[5]}
+}"""
+_END: Final = r"""for image in "${images[@],,}"; do
+  for name in "${names[@]}"; do [ -z "$image" ] || tags+=("$image:$name"); done
+done
+for label in "title=${GITHUB_REPOSITORY##*/}" {url,source}="$PISTAGE_GIT_URL" "version=$names" \
+  "created=$(date -u +%FT%T.000Z)" "revision=$GITHUB_SHA"; do labels+=("org.opencontainers.image.$label"); done"""
+_OUTPUTS: Final = {"tags": '"${tags[@]}"', "labels": '"${labels[@]}"', "version": '"${names[0]}"'}
+_JSON: Final = r"""printf '%s\n' "${tags[@]}" | jq -Rnc '{tags: [inputs | select(. != "")]}'"""
+_LABELS: Final = ("title", "url", "source", "version", "created", "revision")
+_BAKE: Final = r"""jq -n --arg version "$names" --arg images "${images[*],,}" --arg tags "${tags[*]}" '
+  {target: {"docker-metadata-action": {
+    tags: ($tags | split(" ")),
+    labels: ($ARGS.positional | map(capture("(?<key>[^=]+)=(?<value>.*)")) | from_entries),
+    args: {DOCKER_META_IMAGES: ($images | split(" ") | join(",")), DOCKER_META_VERSION: $version}
+  }}}' --args "${labels[@]}" """
+
+
+def metadata_script(step: ActionStep) -> str:
+    """Return a bash script that sets the action's outputs `tags`, `labels` and `version`."""
+    step.ignore("github-token annotations")
+    flavor = _flavor(step)
+    rules = [_attributes(one) for one in step.lines("tags") or _DEFAULT_RULES]
+    rules.sort(key=_priority, reverse=True)
+    lines = [_ADD, *([_SEMVER] if any(one.get("type") == "semver" for one in rules) else [])]
+    lines.append(f"images=({_images(step)}) names=() tags=() labels=() latest={flavor['latest'].removesuffix('auto')}")
+    lines += [_rule(step, one, flavor) for one in rules]
+    latest = _expanded(step, f"{flavor.get('latest-prefix', '')}latest{flavor.get('latest-suffix', '')}", {})
+    lines += [f'[[ $latest != true || -z $names ]] || add "{latest}"', _END]
+    if labels := [f'"{_expanded(step, one, _GLOBALS)}"' for one in step.lines("labels")]:
+        lines.append(f"labels+=({' '.join(labels)})")
+    variables = {name: output_variable_of(step.id, name) for name in _OUTPUTS if step.id}
+    lines += [f"printf '%s\\n' {_OUTPUTS[name]} >\"$PISTAGE_ENV/{variables[name]}\"" for name in variables]
+    for name in dict.fromkeys(re.findall(r"DOCKER_METADATA_OUTPUT_(\w+)", step.job.later_scripts())):
+        if name != "JSON" and name.lower() not in _OUTPUTS:
+            raise NotConvertedError(f"$DOCKER_METADATA_OUTPUT_{shortened(name)} is not set here")
+        command = _JSON if name == "JSON" else f"printf '%s\\n' {_OUTPUTS[name.lower()]}"
+        lines.append(f'{command} >"$PISTAGE_ENV/DOCKER_METADATA_OUTPUT_{name}"')
+    lines += _further_outputs(step)
+    step.provide({name: running_variable(variable) for name, variable in variables.items()})
+    step.say("it became a script, which sets no labels for the description and the license")
+    step.scope.step["shell"] = "bash"
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _further_outputs(step: ActionStep) -> list[str]:
+    """Return the commands for the outputs that are set only on demand: the Bake file, and the labels in `json`."""
+    lines = []
+    if step.job.is_read_later(f"steps.{step.id}.outputs.bake-file"):
+        variable = output_variable_of(step.id, "bake-file")
+        file = f'"$RUNNER_TEMP/{variable.lower()}.json"'
+        lines += [f"{_BAKE}>{file}", f'echo {file} >"$PISTAGE_ENV/{variable}"']
+        step.provide({"bake-file": running_variable(variable)})
+    for name in _LABELS:
+        label, variable = f"org.opencontainers.image.{name}", output_variable_of(step.id, f"label-{name}")
+        if step.job.is_read_later(f"steps.{step.id}.outputs.json") and step.job.is_read_later(label):
+            value = f"""printf '%s\\n' "${{labels[@]}}" | sed -n 's/^{label}=//p' | tail -n 1"""
+            lines.append(f'{value} >"$PISTAGE_ENV/{variable}"')
+            step.provide({f"json.labels.{label}": running_variable(variable)})
+    return lines
+
+
+def _attributes(line: str) -> dict[str, str]:
+    """Parse `type=raw,value=x`. A field without a name is the value."""
+    fields = re.findall(rf'"([^"]*)"|((?:{EMBEDDED}|[^,])+)', line)
+    pairs = (re.fullmatch(r"(?s)(?:([\w-]+) *=)?(.*)", "".join(one).strip()) for one in fields)
+    return {(one[1] or "value").lower(): one[2].strip() for one in pairs if one}
+
+
+def _priority(rule: Mapping[str, str]) -> int:
+    kind = rule.get("type", "raw")
+    if kind not in _PRIORITIES or not re.fullmatch("[0-9]{0,9}", priority := rule.get("priority", "")):
+        raise NotConvertedError(f"this rule of type '{shortened(kind)}' is not converted: write the tags in 'build'")
+    if "type" not in rule and "${{" in rule.get("value", ""):  # the expression may yield whole rules
+        raise NotConvertedError("a tag rule that comes from an expression is not converted: write the tags in 'build'")
+    return int(priority or _PRIORITIES[kind])
+
+
+def _flavor(step: ActionStep) -> dict[str, str]:
+    flavor = {"latest": "auto", "prefix": "", "suffix": ""}
+    for options in map(_attributes, step.lines("flavor")):
+        if step.scope.text(options.pop("onlatest", "")) == "true":
+            flavor |= {f"latest-{key}": options[key] for key in options.keys() & {"prefix", "suffix"}}
+        if options.keys() - flavor.keys():
+            raise NotConvertedError("'flavor' is converted only with latest, prefix, suffix and onlatest")
+        flavor |= options
+    latest = step.word(flavor["latest"])
+    return flavor | {"latest": latest if latest.isalpha() else f'$(echo "{latest}" | sed s/auto//)'}
+
+
+def _images(step: ActionStep) -> str:
+    step.disclose("images")
+    names = step.lines("images", ",\n")
+    if not names or any(re.match(r"(?!name=)\w+=", one) for one in names):
+        raise NotConvertedError("'images' is converted only as a list of names")
+    words = " ".join(f'"{step.word(one.removeprefix("name="))}"' for one in names)
+    if "secrets" in step.scope.step:
+        raise NotConvertedError("a secret cannot be a part of an image name: write that part literally")
+    return words
+
+
+def _rule(step: ActionStep, rule: dict[str, str], flavor: Mapping[str, str]) -> str:
+    """Convert one tag rule to a line of the script."""
+    kind = rule.pop("type", "raw")
+    prefix = "sha-" if kind == "sha" else "pr-" if rule.get("event") == "pr" else flavor["prefix"]
+    before, after, enable = (
+        _expanded(step, rule.pop(key, default), _GLOBALS)
+        for key, default in (("prefix", prefix), ("suffix", flavor["suffix"]), ("enable", "true"))
+    )
+
+    def add(name: str, is_latest: bool) -> str:
+        return f'add "{before}{name}{after}" {str(is_latest).lower()}'
+
+    if kind == "semver":
+        test, pattern = f'semver "{_value(step, rule)}"', rule.pop("pattern", "")
+        early = add("${raw}" if pattern.replace(" ", "") == "{{raw}}" else "${version}", False)
+        command = f'if [ "$prerelease" ]; then {early}; else {add(_expanded(step, pattern, _OF_VERSION), True)}; fi'
+    else:
+        test, name, is_latest = _parts(step, kind, rule)
+        command = add(name, is_latest)
+    if unknown := rule.keys() - {"priority", "format", "pattern", "event"}:  # the action ignores those of other types
+        raise NotConvertedError(f"'{shortened(min(unknown))}' of a tag rule is not converted")
+    enabled = {"true": "", _GLOBALS["is_default_branch"]: _IS_DEFAULT}.get(enable, f'[ "{enable}" = true ]')
+    return "".join(f"! {one} || " for one in (enabled, test) if one) + command
+
+
+def _value(step: ActionStep, rule: dict[str, str]) -> str:
+    return _expanded(step, rule.pop("value", ""), _GLOBALS) or "$PISTAGE_GIT_TAG"
+
+
+def _parts(step: ActionStep, kind: str, rule: dict[str, str]) -> tuple[str, str, bool]:
+    """Return a rule's test, its tag, and whether the tag implies `latest`. Remove the attributes that were used."""
+    if kind == "ref" and rule.get("event") in _REFS:
+        return _REFS[rule.pop("event")]
+    if kind == "sha":
+        return "", "${GITHUB_SHA}" if step.scope.text(rule.pop("format", "")) == "long" else _GLOBALS["sha"], False
+    if kind == "schedule":
+        return '[ "$GITHUB_EVENT_NAME" = schedule ]', _expanded(step, rule.pop("pattern", "nightly"), {}), False
+    if kind == "edge":
+        branch = step.word(rule.pop("branch", ""))
+        return f'[ "$PISTAGE_GIT_BRANCH" = "{branch}" ]' if branch else _IS_DEFAULT, "edge", False
+    if kind == "raw" and "value" in rule:
+        return "", _expanded(step, rule.pop("value"), _GLOBALS), False
+    # Only the syntax that JavaScript and POSIX share. Without `|`, both find the same match.
+    pattern, group = step.scope.text(rule.pop("pattern", "")).replace(r"\d", "[0-9]"), rule.pop("group", "0")
+    if (
+        kind == "match"
+        and group.isdecimal()
+        and re.fullmatch(r"(?:[\w.()^$-]|\[[\w-]+\]|\\\.|(?<![(*+?])[*+?])+", pattern)
+    ):
+        value = _value(step, rule)  # empty for a branch, which no pattern may match
+        return f'[[ "{value}" && "{value}" =~ {pattern} ]]', f"${{BASH_REMATCH[{group}]}}", True
+    raise NotConvertedError(f"this rule of type '{kind}' is not converted: write the tags in 'build'")
+
+
+def _expanded(step: ActionStep, source: str, known: Mapping[str, str]) -> str:
+    """Convert a string with GitHub's expressions and the action's placeholders to shell text for double quotes."""
+    words = []
+    for expression, placeholder, text in re.findall(rf"({EMBEDDED})|\{{\{{([^{{}}]*)\}}\}}|([^${{]+|.)", source):
+        date = re.fullmatch(rf"date '((?:{'|'.join(_DATE_FIELDS)}|[._T-]){{1,20}})'", name := placeholder.strip())
+        if date:
+            words.append(f"$(date -u +{re.sub('|'.join(_DATE_FIELDS), lambda one: _DATE_FIELDS[one[0]], date[1])})")
+        elif name and name not in known:
+            raise NotConvertedError(f"the placeholder '{shortened(name)}' is not converted")
+        else:
+            words.append(known[name] if name else step.word(expression or text))
+    return "".join(words)

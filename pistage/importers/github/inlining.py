@@ -1,0 +1,216 @@
+"""Inlines local composite actions into the steps of a GitHub Actions job, before their conversion.
+
+Inlining rewrites references in expressions, such as `inputs.version`, to the values that the caller passes.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from pistage.core.plans.compat import output_variable_of
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, shortened, text_values
+from pistage.core.values.scalars import ScalarKind
+from pistage.importers.conversion import Conversion, NotConvertedError, as_items, as_mapping, as_text, read_foreign
+from pistage.importers.github.syntax import EXPRESSIONS, has_status_function
+from pistage.value import replace
+
+#: Returns the text, which may have `${{ }}`, that replaces a lowercase reference such as `inputs.name`; or None.
+ReferenceResolver = Callable[[str], str | None]
+#: The steps that replace a step, and the text for each of its outputs.
+InlinedStep = tuple[list[Node], dict[str, str]]
+#: The only key of the placeholder for a step that cannot be inlined. Its value is the reason.
+PROBLEM: Final = "$problem"
+_DEPTH_MAX: Final = 10  # GitHub's limit
+_REFERENCE: Final = re.compile(r"'[^']*'|(?<![\w.-])([A-Za-z_][\w-]*(?:\.[\w*-]+|\['[\w-]+'\])*)", re.ASCII)
+_IS_STRING: Final = re.compile(r"(?:secrets|env|steps|needs|github(?!\.event\.))\.[\w.-]+")
+
+
+def inlined_job(job: MapNode, inline: Callable[[MapNode, str], InlinedStep | None]) -> MapNode:
+    """Replace each step of a job or an action by the result of `inline`, which gets the step and a name for it.
+
+    Later steps and the `outputs` then refer to the values of the replaced step's outputs.
+    """
+    steps: list[Node] = []
+    outputs: dict[str, str] = {}
+    for number, written in enumerate(as_items(job.get("steps")), 1):
+        step = substituted(written, outputs.get, at=None) if outputs else written
+        try:
+            name = as_text(as_mapping(step).get("id")).lower() or f"step{number}"
+            own, values = inline(as_mapping(step), name) or ([step], {})
+        except NotConvertedError as error:
+            own, values = [node_of({PROBLEM: str(error), "step": step}, step)], {}
+        steps += own
+        outputs |= {f"steps.{name}.outputs.{key.lower()}": value for key, value in values.items()}
+    changed = {"steps": ListNode(items=tuple(steps))} | {
+        key: substituted(node, outputs.get, at=None) for key, node in job.entries.items() if key == "outputs"
+    }
+    return replace(job, entries=job.entries | {key: node for key, node in changed.items() if key in job.entries})
+
+
+def composite_steps(conversion: Conversion, chain: Sequence[str], step: MapNode, name: str) -> InlinedStep | None:
+    """Inline `step` if it uses a local composite action. `chain` holds the actions that are being inlined."""
+    if not (uses := as_text(step.get("uses"))).startswith("./"):
+        return None
+    directory = posixpath.normpath(uses)
+    path, action = read_called(conversion, [f"{directory}/action.yml", f"{directory}/action.yaml"], chain)
+    if as_text((runs := as_mapping(action.get("runs"))).get("using")) != "composite":
+        raise NotConvertedError("only composite actions are converted: write its commands as run")
+    as_mapping(step, "name", "id", "if", "env", "uses", "with", "timeout-minutes", "continue-on-error")
+    body = node_of({"steps": runs.get("steps") or [], "outputs": as_mapping(action.get("outputs"))}, step)
+    body = inlined_job(body, lambda one, own: composite_steps(conversion, [*chain, path], one, own))
+    inputs = {key: as_mapping(one).get("default") for key, one in as_mapping(action.get("inputs")).entries.items()}
+    given = {key.lower(): as_text(one) for key, one in (inputs | as_mapping(step.get("with")).entries).items()}
+    source, passed = repr(text_values(body)), repr(text_values(step.without("env")))
+    for variable in re.findall(r"\benv\.(\w+)", passed):
+        if re.search(rf"\b{variable}(?:=|<<)", source) and "GITHUB_ENV" in source:
+            raise NotConvertedError(f"the action changes {variable}, which this step reads: write its steps here")
+    location = posixpath.normpath(f"${{{{ github.workspace }}}}/{directory}")
+
+    def resolve(reference: str) -> str | None:
+        context, _, rest = reference.partition(".")
+        if context == "inputs" and rest:
+            return _as_string(given.get(rest, ""))
+        return {"github.action_path": location}.get(reference) or (
+            f"${{{{ steps.{name}-{rest} }}}}" if context == "steps" else None
+        )
+
+    body = as_mapping(substituted(body, resolve, at=step))
+    inner = [as_mapping(one) for one in as_items(body.get("steps"))]
+    _check_calling_step(step, inner, conversion)
+    env = {"GITHUB_ACTION_PATH": location} if "GITHUB_ACTION_PATH" in source else {}
+    declared = as_mapping(body.get("outputs")).entries
+    outputs = {key: output_of(step, as_text(as_mapping(one).get("value"))) for key, one in declared.items()}
+    return [_within(step, name, one, env) for one in inner], outputs
+
+
+def _check_calling_step(step: MapNode, inner: Sequence[MapNode], conversion: Conversion) -> None:
+    may_fail = as_text(step.get("continue-on-error")) not in {"", "false"}
+    if len(inner) > 1 and (may_fail or has_status_function(as_text(step.get("if")))):
+        raise NotConvertedError("its steps would continue after one of them has failed: write them as one script")
+    uses = shortened(as_text(step.get("uses")))
+    if any(has_status_function(as_text(one.get("if"))) for one in inner):
+        conversion.change(step, f"{uses}: its steps with always() or failure() also run if an earlier step has failed")
+    if len(inner) > 1 and step.get("timeout-minutes"):
+        conversion.change(step, f"{uses}: 'timeout-minutes' applies to each of its steps")
+
+
+def _within(caller: MapNode, name: str, step: MapNode, env: Mapping[str, str]) -> MapNode:
+    """Give a step of a composite action the keys of the calling step."""
+    if PROBLEM in step.entries:
+        return step
+    keys: dict[str, Any] = {"working-directory": "."} if step.get("run") else {}  # the job's `defaults` do not apply
+    keys |= caller.without("name", "id", "uses", "with").entries | step.entries
+    if own := as_text(step.get("id")):
+        keys["id"] = f"{name}-{own}"
+    if caller.get("if") and step.get("if"):
+        keys["if"] = " && ".join(_condition_of(one) for one in (caller, step))
+    shared = {**as_mapping(caller.get("env")).entries, **(env if step.get("run") else {})}
+    if shared:
+        keys["env"] = shared | as_mapping(step.get("env")).entries
+    return node_of(keys, caller)
+
+
+def output_of(step: MapNode, text: str) -> str:
+    """Return the text for an output of an inlined step. The output is a string, and empty if the step is skipped."""
+    if step.get("if") is None or re.fullmatch(r"\$\{\{ *\(*steps\.[\w.-]+\)* *\}\}", text):
+        return _as_string(text)
+    if has_status_function(as_text(step.get("if"))):
+        raise NotConvertedError("its outputs depend on whether an earlier step has failed: write its steps here")
+    return f"${{{{ {_condition_of(step)} && {expression_for(_as_string(text))} || '' }}}}"
+
+
+def with_outcomes(job: MapNode, shell: str) -> MapNode:
+    """Let each script whose `outcome` or `conclusion` is read record it. `shell` is the job's default shell."""
+    source, steps, values = repr(text_values(job)).lower(), list(as_items(job.get("steps"))), dict[str, str]()
+    for at, step in enumerate(steps):
+        keys = {key: one.text for key, one in getattr(step, "entries", {}).items() if isinstance(one, ScalarNode)}
+        name = keys.get("id", "").lower()
+        names = ("outcome",) if "continue-on-error" in keys else ("outcome", "conclusion")
+        read = [reference for one in names if name and (reference := f"steps.{name}.{one}") in source]
+        # A step that times out may not pass on its variables.
+        if read and keys.get("run") and "timeout-minutes" not in keys and keys.get("shell", shell) != "python":
+            path, script = f'"$PISTAGE_ENV/{output_variable_of(name, "step_outcome")}"', keys["run"].rstrip()
+            run = f"echo failure >{path}\n(\n{script}\n)\n[ $? = 0 ] || exit 1\necho success >{path}\n"
+            steps[at] = node_of({"name": name} | as_mapping(step).entries | {"run": run}, step)
+            values |= dict.fromkeys(read, f"${{{{ steps.{name}.outputs.step_outcome || 'skipped' }}}}")
+    if not values:
+        return job
+    job = replace(job, entries=job.entries | {"steps": ListNode(items=tuple(steps))})
+    return as_mapping(substituted(job, values.get, at=None))
+
+
+def read_called(conversion: Conversion, paths: Sequence[str], chain: Sequence[str]) -> tuple[str, MapNode]:
+    """Read the first of `paths` that exists, and return its path and content. `chain` holds the calling files."""
+    path, text = next(((one, text) for one in paths if (text := conversion.read(one)) is not None), (paths[0], None))
+    if text is None:
+        raise NotConvertedError(f"{shortened(path)} cannot be read: run pistage import in its repository")
+    if path in chain or len(chain) >= _DEPTH_MAX:
+        raise NotConvertedError(f"{shortened(path)} calls itself, or is nested more than {_DEPTH_MAX} deep")
+    conversion.spend(1_000 + len(text))
+    return path, read_foreign(text)
+
+
+def substituted(node: Node, resolve: ReferenceResolver, *, at: SourcePosition | None, key: str = "") -> Node:
+    """Replace the references in all expressions below `node`. With `at`, remarks then point to that position."""
+    node = replace(node, line=at.line) if at else node
+    if isinstance(node, MapNode):
+        entries = {name: substituted(one, resolve, at=at, key=name) for name, one in node.entries.items()}
+        return replace(node, entries=entries, keys={n: replace(k, line=(at or k).line) for n, k in node.keys.items()})
+    if isinstance(node, ListNode):
+        return replace(node, items=tuple(substituted(one, resolve, at=at) for one in node.items))
+
+    def value_of(found: re.Match[str]) -> str | None:
+        return found[1] and resolve(re.sub(r"\['([\w-]+)'\]", r".\1", found[1]).lower())
+
+    def rewritten(source: str) -> str:
+        return _REFERENCE.sub(lambda one: one[0] if (text := value_of(one)) is None else expression_for(text), source)
+
+    def pasted(found: re.Match[str]) -> str:
+        whole = _REFERENCE.fullmatch(found[1].strip()) if key != "if" else None
+        text = value_of(whole) if whole else None
+        return f"${{{{{rewritten(found[1])}}}}}" if text is None else text
+
+    text = rewritten(node.text) if key == "if" and "${{" not in node.text else EXPRESSIONS.sub(pasted, node.text)
+    if len(text) > len(node.text) + 100_000:
+        raise NotConvertedError("a value is too long after its inputs are inserted")
+    return node if text == node.text else replace(node, text=text, kind=ScalarKind.TEXT)
+
+
+def expression_for(text: str) -> str:
+    """Return a GitHub expression with the value of `text`, a string that may contain `${{ }}`."""
+    parts = EXPRESSIONS.split(text)
+    if len(parts) == 3 and not parts[0] + parts[2]:
+        return source if re.fullmatch(r"[\w.*-]+", source := parts[1].strip()) else f"({source})"
+    arguments = parts[1::2]
+    if arguments:
+        parts = [f"{{{at // 2}}}" if at % 2 else re.sub(r"[{}]", r"\g<0>\g<0>", one) for at, one in enumerate(parts)]
+    quoted = "'" + "".join(parts).replace("'", "''") + "'"
+    return f"format({quoted},{','.join(arguments)})" if arguments else quoted
+
+
+def node_of(value: Mapping[str, Any], at: SourcePosition) -> MapNode:
+    """Build a mapping node from strings, lists, mappings and nodes."""
+
+    def built(one: Any) -> Node:
+        if isinstance(one, list):
+            return ListNode(items=tuple(map(built, one)), line=at.line)
+        if isinstance(one, str):
+            return ScalarNode(text=one, line=at.line)
+        return one if isinstance(one, Node) else node_of(one, at)
+
+    keys = {key: ScalarNode(text=key, line=at.line) for key in value}
+    return MapNode(entries={key: built(one) for key, one in value.items()}, keys=keys, line=at.line)
+
+
+def _condition_of(step: MapNode) -> str:
+    source = as_text(step.get("if"))
+    return expression_for(source) if "${{" in source else f"({source.strip()})"
+
+
+def _as_string(text: str) -> str:
+    """Convert a value to a string, as GitHub does for the inputs and outputs of actions."""
+    found = EXPRESSIONS.fullmatch(text)
+    return text if not found or _IS_STRING.fullmatch(found[1].strip()) else f"${{{{ format('{{0}}',{found[1]}) }}}}"

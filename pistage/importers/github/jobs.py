@@ -1,0 +1,486 @@
+"""Converts the jobs of a GitHub Actions workflow to tasks, in dependency order."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from graphlib import CycleError, TopologicalSorter
+from itertools import count, groupby
+from typing import Any, Final
+
+from pistage.core.values.nodes import ListNode, MapNode, Node, shortened, text_values
+from pistage.importers.conversion import (
+    Conversion,
+    Draft,
+    KeyRule,
+    NotConvertedError,
+    as_items,
+    as_mapping,
+    as_text,
+    as_texts,
+    atom,
+    escaped,
+    health_of,
+)
+from pistage.importers.github.calls import called_workflow, outputs_in
+from pistage.importers.github.contexts import EVENT_NAMES, WorkflowContexts
+from pistage.importers.github.drafts import JobDraft, UploadedArtifact
+from pistage.importers.github.expressions import ExpressionScope, RunningTerm, Term, planned_condition, planned_text
+from pistage.importers.github.gates import gate_steps
+from pistage.importers.github.housekeeping import without_housekeeping
+from pistage.importers.github.images import image_of_runner
+from pistage.importers.github.inlining import PROBLEM, composite_steps, inlined_job, with_outcomes
+from pistage.importers.github.matrix import legs_in, row_of
+from pistage.importers.github.results import (
+    ConvertedJob,
+    JobCondition,
+    condition_of,
+    converted_call,
+    converted_task,
+    dropped_job,
+    task_reference,
+)
+from pistage.importers.github.steps import add_steps, minutes_in
+from pistage.importers.github.tokens import request_tokens
+from pistage.importers.github.toolchains import finish_task
+from pistage.importers.matrix_rows import MatrixRows
+from pistage.importers.writer import ORIGINAL
+from pistage.value import Mutable, field, replace
+
+# Its step is skipped, so that it does not count as the work of a local run.
+_GATE: Final = {"image": "alpine:3", "checkout": False, "steps": [{"when": False, "run": "true"}]}
+_CALL_KEYS: Final = ("name", "needs", "if", "uses", "with", "secrets", "strategy", "permissions", "concurrency")
+_OF_SERVICE: Final = {"--user": "user", "--shm-size": "shm_size"}
+
+
+class WorkflowJobs(Mutable):
+    """Converts the jobs of one GitHub Actions workflow, and those of the workflows that it calls.
+
+    `contexts` and `defaults` come from its top level. `workflow` supplies the `env` and `permissions` of each job.
+    """
+
+    conversion: Conversion
+    contexts: WorkflowContexts
+    defaults: dict[str, str]
+    workflow: MapNode = field(default_factory=lambda: as_mapping(None))
+    taken: set[str] = field(default_factory=set)  # the task names that are in use
+    tasks: dict[str, Draft] = field(default_factory=dict)
+    caller: str = ""  # the name of the calling job
+    chain: tuple[str, ...] = ()  # the files that are being called
+    uploads: list[UploadedArtifact] = field(default_factory=list)
+    needed: set[str] = field(default_factory=set)  # the tasks that another task may need
+
+    def tasks_of(self, jobs: MapNode, start: JobCondition | None = None) -> dict[str, Draft]:
+        """Convert `jobs`, which run only if `start` holds, and return all tasks."""
+        self.taken.update(jobs.entries)
+        self._convert_jobs(jobs, start or JobCondition(events=frozenset(EVENT_NAMES)))
+        return self.tasks
+
+    def _convert_jobs(self, jobs: MapNode, start: JobCondition) -> dict[str, ConvertedJob]:
+        needs = {name: as_texts(as_mapping(job).get("needs")) for name, job in jobs.entries.items()}
+        done: dict[str, ConvertedJob] = {}
+        earlier: dict[str, dict[str, None]] = {}
+        for key in _in_order(needs):
+            earlier[key] = {one: None for need in needs[key] for one in (*earlier[need], need)}
+            self.conversion.spend(sum(len(earlier[need]) + 1 for need in needs[key]))
+            name = key if not self.caller else self.caller if len(needs) == 1 else self._unique(f"{self.caller}-{key}")
+            node, task = as_mapping(jobs.entries[key]), dict[str, Any]()
+            contexts = replace(self.contexts, at=node, steps={}, ports={})
+            scope = ExpressionScope(conversion=self.conversion, look_up=contexts.look_up, step=task)
+            direct, before = {one: done[one] for one in needs[key]}, [done[one] for one in earlier[key]]
+            convert = partial(condition_of, scope=scope, contexts=contexts, needs=direct, earlier=before, caller=start)
+            condition = convert("")
+            with self.conversion.attempt(task, node.keys.get("if", node), "if"):
+                condition = convert(as_text(node.get("if")))
+            if self.caller or any(key in some for some in needs.values()):
+                self.needed.add(name)
+            # A task that runs only after a failure would block its dependents when it is skipped.
+            if condition.keyword == "failure" and name in self.needed:
+                condition = replace(condition, keyword="always")
+            contexts.values = {**contexts.values, **condition.values}
+            done[key] = self._add(name, node, scope, contexts, condition)
+        return done
+
+    def add_gate(self, name: str, keys: Draft) -> str:
+        """Add a task that does no work, but decides whether others run. Return its name."""
+        self.tasks[name := self._unique(name)] = _GATE | keys
+        return name
+
+    def _unique(self, name: str) -> str:
+        name = re.sub(r"[^\w-]+", "-", name, flags=re.ASCII)[-55:].strip("-")
+        name = next(
+            one
+            for number in count(1)
+            if (one := f"{name}-{number}".removesuffix("-1" * (number == 1))) not in self.taken
+        )
+        self.taken.add(name)
+        return name
+
+    def _add(
+        self, name: str, node: MapNode, scope: ExpressionScope, contexts: WorkflowContexts, condition: JobCondition
+    ) -> ConvertedJob:
+        task, source = scope.step, shortened(getattr(node.get("if"), "text", ""))
+        if condition.is_impossible and "todo" not in task:
+            why = f"'if: {source}' or the condition of an earlier job" if source else "the condition of an earlier job"
+            self.conversion.drop(node, f"the job '{shortened(name)}' can never run: {why} is false for these events")
+            return dropped_job(condition)
+        if condition.keyword != "success" and "cancelled" in source:
+            self.conversion.change(node, f"'{source}': cancelled() is true only if an earlier task was cancelled")
+        with self.conversion.attempt(task, node, name):
+            if "uses" in node.entries:
+                return self._call(name, node, scope, contexts, condition)
+            node, condition = self._inlined(node, contexts, condition)
+            outputs = self._convert(name, node, scope, contexts, condition)
+            if outputs is not None and "todo" not in task:
+                return dropped_job(condition, outputs)
+        if "todo" in task:
+            task[ORIGINAL] = text_values(node.without("steps") if task.get("steps") else node)
+            task["outputs"] = {_plain(one): {"default": ""} for one in getattr(node.get("outputs"), "entries", ())}
+        self.tasks[name] = _waiting(task, condition)
+        self.conversion.spend(len(repr(task)) * len(condition.earlier) // 10_000)
+        declared = () if task.get("matrix") else task.get("outputs", ())
+        return converted_task(name, condition, may_fail=bool(task.get("may_fail")), outputs=declared)
+
+    def _call(
+        self, name: str, node: MapNode, scope: ExpressionScope, contexts: WorkflowContexts, condition: JobCondition
+    ) -> ConvertedJob:
+        """Convert a job that calls a local workflow, once for each combination of its matrix."""
+        if "todo" in scope.step:
+            raise NotConvertedError("its workflow is converted only if its condition is: change that, and import again")
+        strategy = as_mapping(as_mapping(node, *_CALL_KEYS).get("strategy"), "matrix", "fail-fast")
+        legs, jobs, outputs = legs_in(strategy.get("matrix"), scope), list[ConvertedJob](), dict[str, Term]()
+        if len(legs) > 1:
+            self.conversion.change(
+                node, f"'{shortened(name)}': each matrix job became tasks of its own, without fail-fast"
+            )
+        _drop_concurrency(self.conversion, node, has_environment=False)
+        outer = f"caller{len(self.chain)}."
+        values = {**self.contexts.values, **{outer + key: term for key, term in condition.values.items()}}
+        for leg in legs:
+            path, called = called_workflow(node, leg, outer, self.conversion, self.chain)
+            _drop_concurrency(self.conversion, called, has_environment=False)
+            permissions = called.get("permissions") or node.get("permissions") or self.workflow.get("permissions")
+            inner = replace(
+                self,
+                contexts=replace(self.contexts, values=values),
+                defaults=defaults_in(as_mapping(called.get("defaults"))),
+                workflow=replace(called, entries=called.entries | {"permissions": permissions or as_mapping(None)}),
+                caller=self._unique("-".join([name, *row_of(leg).values()])) if len(legs) > 1 else name,
+                chain=(*self.chain, path),
+            )
+            own = as_mapping(called.get("jobs"))
+            done = inner._convert_jobs(
+                own if name in self.needed else without_housekeeping(own, self.conversion), condition
+            )
+            jobs += done.values()
+            outputs = outputs_in(called, done, scope, inner.contexts) if len(legs) == 1 else {}
+        return converted_call(condition, jobs, outputs)
+
+    def _inlined(
+        self, node: MapNode, contexts: WorkflowContexts, condition: JobCondition
+    ) -> tuple[MapNode, JobCondition]:
+        """Inline the composite actions of a job, and add a task for each of its path filters."""
+        filters: dict[str, Draft] = {}
+        node = inlined_job(node, partial(composite_steps, self.conversion, ()))
+        node = inlined_job(node, partial(gate_steps, self.conversion, as_texts(node.get("needs")), filters))
+        node = with_outcomes(node, (self.defaults | defaults_in(as_mapping(node.get("defaults")))).get("shell", ""))
+        gates = {
+            key: self.add_gate(f"changed-{key}", _waiting({"changed": one}, condition)) for key, one in filters.items()
+        }
+        states = {f"filters.{key}": f"{task_reference(one)}.state == 'succeeded'" for key, one in gates.items()}
+        contexts.values = {**contexts.values, **{key: planned_condition(one) for key, one in states.items()}}
+        names = tuple(gates.values())
+        return node, replace(condition, waits=condition.waits + names, earlier=condition.earlier + names)
+
+    def _convert(
+        self, name: str, node: MapNode, scope: ExpressionScope, contexts: WorkflowContexts, condition: JobCondition
+    ) -> dict[str, Term] | None:
+        """Convert one job into `scope.step`. If the job needs no task, return its outputs instead."""
+        task, strategy = scope.step, as_mapping(node.get("strategy"), "matrix", "fail-fast", "max-parallel")
+        if env := self.workflow.get("env"):
+            set_variables(env, scope, contexts)
+        contexts.legs = legs_in(strategy.get("matrix"), scope)
+        contexts.positions = range(len(contexts.legs))
+        runners = self._runners(name, node, replace(scope, jobs=range(len(contexts.legs))))
+        if not runners:
+            return {}
+        contexts.legs, contexts.positions = [contexts.legs[job] for job in runners], list(runners)
+        scope = replace(scope, rows=MatrixRows([row_of(leg) for leg in contexts.legs]), jobs=range(len(runners)))
+        job = JobDraft(
+            name=name,
+            conversion=self.conversion,
+            contexts=contexts,
+            scope=scope,
+            task=task,
+            uploads=self.uploads,
+            earlier=dict.fromkeys(condition.earlier),
+            defaults=dict(self.defaults),
+            is_needed=name in self.needed,
+        )
+        task["needs"], task["steps"], task["matrix"] = [], [], scope.rows.written()
+        self.conversion.apply(node, _rules_for(job, node, strategy), task, {})
+        if (outputs := _constant_outputs(job, node, condition)) is not None:
+            self.conversion.drop(node, f"the job '{shortened(name)}': none of its steps remains after conversion")
+            return outputs
+        _add_outputs(job, as_mapping(node.get("outputs")))
+        finish_task(job, [image for image, _ in runners.values()], node)
+        if "arm64" in (architectures := [one for _, one in runners.values()]):
+            task["agent"] = f"arch={scope.rows.template(dict(enumerate(architectures)))}"
+        permissions = node.get("permissions") or self.workflow.get("permissions")
+        request_tokens(task, permissions, node, self.conversion)
+        drop_permissions(permissions or as_mapping(None), self.conversion)
+        note_shared_secrets(task, node, self.conversion)
+        task["checkout"] = task["checkout"] if job.has_checkout else False
+        task["steps"] = task["steps"] or [{"run": "ls"}]
+        return None
+
+    def _runners(self, name: str, node: MapNode, scope: ExpressionScope) -> dict[int, tuple[str, str]]:
+        """Choose the container image and the architecture that match the `runs-on` runner of each GitHub matrix job.
+
+        Jobs that do not run on Linux are omitted from the result.
+        """
+        at, images = node.keys.get("runs-on", node), dict.fromkeys(scope.jobs, "buildpack-deps:noble")
+        labels = dict.fromkeys(scope.jobs, "")
+        with self.conversion.attempt(scope.step, at, "runs-on"):
+            written = [scope.texts(one) for one in as_texts(node.get("runs-on"))]
+            labels = {job: ", ".join(one[job] for one in written) for job in scope.jobs}
+            for job, label in labels.items():
+                with self.conversion.attempt(scope.step, at, "runs-on"):
+                    images[job] = image_of_runner(self._standard_runner(label, at)) or ""
+            if others := dict.fromkeys(labels[job] for job in labels if not images[job]):
+                self.conversion.drop(at, f"'{shortened(name)}' with runs-on {', '.join(others)}: agents run on Linux")
+        arm = re.compile(r"(?i)\b(?:arm|arm64)\b")
+        return {job: (image, "arm64" if arm.search(labels[job]) else "amd64") for job, image in images.items() if image}
+
+    def _standard_runner(self, label: str, at: Node) -> str:
+        """Return the standard label for an ARM runner or a larger runner with Ubuntu, and any other label unchanged."""
+        size = r"(?:-(?:arm|arm64|x64|\d+(?:-?cores?)?|[sml]|x?large))*"
+        found = re.fullmatch(
+            rf"(?:(?:blacksmith|buildjet)-\d+vcpu-|depot-)?ubuntu-(latest|\d\d\.?04){size}", label.lower()
+        )
+        standard = f"ubuntu-{re.sub(r'[.]?04$', '.04', found[1])}" if found else label
+        if standard != label.lower() and found:
+            self.conversion.change(at, f"'{label}' became any agent, or for ARM an agent with the label arch=arm64")
+        return standard
+
+
+def _in_order(needs: Mapping[str, list[str]]) -> Iterator[str]:
+    """Yield the jobs in the order of the file, except that each job follows its dependencies."""
+    if strange := [one for names in needs.values() for one in names if one not in needs]:
+        raise NotConvertedError(f"there is no job '{shortened(strange[0])}'")
+    sorter, positions, ready = TopologicalSorter(needs), {name: at for at, name in enumerate(needs)}, list[str]()
+    try:
+        sorter.prepare()
+    except CycleError:
+        raise NotConvertedError("the jobs have a circular dependency") from None
+    while ready := sorted([*ready, *sorter.get_ready()], key=positions.__getitem__):
+        yield (name := ready.pop(0))
+        sorter.done(name)
+
+
+def _waiting(task: Draft, condition: JobCondition) -> Draft:
+    """Set the `when` and `needs` of a task, which must list every task that its templates read."""
+    task["when"], own = condition.when, task.get("needs", ())
+    text = repr(task)
+    read = (one for one in condition.earlier if f".needs.{one}." in text or re.search(rf"needs\[\\?'{one}\\?'", text))
+    task["needs"] = list(dict.fromkeys([*condition.waits, *own, *read]))
+    return task
+
+
+def _drop_concurrency(conversion: Conversion, node: MapNode, *, has_environment: bool) -> None:
+    """Drop the `concurrency` of a job or a called workflow, unless it is the only lock of a deployment."""
+    if (group := node.get("concurrency")) is None:
+        return
+    if not has_environment and as_text(getattr(group, "entries", {}).get("cancel-in-progress")) in {"", "false"}:
+        raise NotConvertedError("a task has no concurrency group: write 'concurrency' for the pipeline, or 'deploys'")
+    conversion.drop(group, "'concurrency' of a job: its tasks can overlap, unless they deploy to one environment")
+
+
+def set_variables(node: Node, scope: ExpressionScope, contexts: WorkflowContexts) -> None:
+    """Convert the `env` of a workflow or a job."""
+    env = {name: as_text(value) for name, value in as_mapping(node).entries.items()}
+    outer, contexts.env = dict(contexts.env), {**contexts.env, **{one[0].lower(): one for one in env.items()}}
+    for name, text in env.items():
+        with scope.conversion.attempt(scope.step, node, f"env.{name}"):
+            for key in scope.step.keys() & {"env", "secrets"}:
+                scope.step[key].pop(name, None)
+            if replace(scope, look_up=replace(contexts, env=outer).look_up).set_variable(name, text):
+                raise NotConvertedError("only a script can build this value: export it there")
+
+
+def note_shared_secrets(draft: Draft, at: Node, conversion: Conversion) -> None:
+    """Remark on the secrets that the `env` of a workflow or a job gives to every step."""
+    for name in draft.get("secrets", ()):
+        said = f"every step gets the secret {shortened(name)}, so a local run skips them all until you set it"
+        conversion.change(at, f"{said}, and forks cannot run them: move it to the steps that need it")
+
+
+def defaults_in(node: Node) -> dict[str, str]:
+    """Return the `shell` and `working-directory` settings in a `defaults` block."""
+    run = as_mapping(as_mapping(node, "run").get("run"), "shell", "working-directory")
+    return {name: as_text(value) for name, value in run.entries.items()}
+
+
+def drop_permissions(node: Node, conversion: Conversion) -> None:
+    """Report the permission that a provider token cannot have: the request for an OIDC token."""
+    if isinstance(node, MapNode) and as_text(node.get("id-token")) == "write":
+        conversion.drop(node, "'id-token': for an OIDC token write 'id_tokens', and let its audience trust Pistage")
+
+
+def _rules_for(job: JobDraft, keys: MapNode, strategy: MapNode) -> Mapping[str, KeyRule]:
+    task, scope = job.task, job.scope
+    return {
+        **dict.fromkeys(("needs", "if", "runs-on", "permissions", "outputs")),
+        "name": partial(_describe, job),
+        "concurrency": lambda _: _drop_concurrency(job.conversion, keys, has_environment="environment" in keys.entries),
+        "strategy": lambda _: _set_limits(job, strategy),
+        "continue-on-error": partial(_allow_failures, job),
+        "timeout-minutes": lambda node: task.update(timeout=minutes_in(node, scope)),
+        "environment": partial(_set_environment, job),
+        "env": lambda node: set_variables(node, scope, job.contexts),
+        "defaults": lambda node: job.defaults.update(defaults_in(node)),
+        "container": partial(_set_container, job),
+        "services": partial(_add_services, job),
+        "steps": partial(_add_steps, job),
+    }
+
+
+def _add_steps(job: JobDraft, node: Node) -> None:
+    """Convert the steps of a job. A step that could not be inlined becomes a `todo`."""
+    for has_problem, steps in groupby(as_items(node), lambda one: PROBLEM in getattr(one, "entries", ())):
+        if not has_problem:
+            add_steps(job, ListNode(items=tuple(steps)))
+            continue
+        for step in steps:
+            keys = text_values(step)
+            todo, label = (
+                {ORIGINAL: keys["step"]},
+                keys["step"].get("uses") if isinstance(keys["step"], dict) else "step",
+            )
+            job.conversion.todo(todo, step, f"'{shortened(str(label).partition('@')[0])}': {keys[PROBLEM]}")
+            job.task["steps"].append(todo)
+
+
+def _describe(job: JobDraft, node: Node) -> None:
+    if "${{" in as_text(node):
+        job.conversion.drop(node, "'name' with an expression: a task is named by its key and its matrix values")
+    elif as_text(node).lower() != job.name.lower():
+        job.task["description"] = as_text(node)
+
+
+def _set_limits(job: JobDraft, strategy: MapNode) -> None:
+    if job.task["matrix"]:
+        most = job.scope.text(as_text(strategy.get("max-parallel")))
+        job.task["fail_fast"] = job.scope.text(as_text(strategy.get("fail-fast"))) != "false" or None
+        job.task["max_parallel"] = int(most) if re.fullmatch("[0-9]{1,3}", most) else most or None
+
+
+def _allow_failures(job: JobDraft, node: Node) -> None:
+    allowed = [number for number, text in job.scope.texts(as_text(node)).items() if text == "true"]
+    if len(allowed) == len(job.scope.jobs):
+        job.task["may_fail"] = True
+    elif len({tuple(row.values()) for row in job.scope.rows.rows}) < len(job.scope.jobs):
+        raise NotConvertedError("it differs between matrix jobs that have the same values")
+    else:
+        job.task["matrix"] = job.scope.rows.written(allowed)
+
+
+def _set_environment(job: JobDraft, node: Node) -> None:
+    name = as_mapping(node, "name", "url").get("name") if isinstance(node, MapNode) else node
+    job.task["deploys"] = job.scope.template(as_text(name))
+    job.conversion.note_environment(node, as_text(name), "GitHub")
+
+
+def _set_container(job: JobDraft, node: Node) -> None:
+    container = as_mapping(node, "image", "env") if isinstance(node, MapNode) else None
+    job.images = dict(job.scope.texts(as_text(container.get("image") if container else node)))
+    if not all(job.images.values()):
+        raise NotConvertedError("some matrix jobs have no container: write a task for them")
+    job.language, job.task["shell"] = "container", "sh"
+    if container and (env := container.get("env")):
+        own = {key: dict(job.task.get(key, {})) for key in ("env", "secrets")}  # the job's variables take precedence
+        set_variables(env, job.scope, replace(job.contexts))
+        for key, values in own.items():
+            job.task.get(key, {}).update(values)
+
+
+def _add_services(job: JobDraft, node: Node) -> None:
+    for name, value in as_mapping(node).entries.items():
+        said = as_mapping(value, "image", "env", "ports", "options")
+        service: Draft = {"image": job.scope.template(as_text(said.get("image")))}
+        set_variables(as_mapping(said.get("env")), replace(job.scope, step=service), replace(job.contexts))
+        for todo in service.pop("todo", ()):
+            job.task.setdefault("todo", []).append(todo)
+        if ports := [job.scope.text(one).removesuffix("/tcp") for one in as_texts(said.get("ports"))]:
+            service["ports"] = ports
+        for port in ports:
+            job.contexts.ports[f"job.services.{name.lower()}.ports.{port.rpartition(':')[2]}"] = port.partition(":")[0]
+        service |= _options(job.scope.text(as_text(said.get("options"))), health_of(service["image"]), job, said)
+        host = name.lower().replace("_", "-")  # a job without a container reaches its services on localhost
+        if host in job.task.get("services", ()) or ("_" in name and job.language == "container"):
+            raise NotConvertedError(f"'{shortened(name)}' is not a host name: rename the service, and import again")
+        job.task.setdefault("services", {})[host] = service
+
+
+def _options(text: str, health: str | None, job: JobDraft, at: Node) -> Draft:
+    """Convert the `docker create` options of a GitHub service to the keys of a Pistage service."""
+    words: list[str] = [text]
+    with suppress(ValueError):
+        words = [
+            part for word in shlex.split(text[:5_000]) for part in (word.split("=", 1) if word[:2] == "--" else [word])
+        ]
+    made: Draft = {"health": health} if health else {}
+    for option, value in zip(words[::2], [*words[1::2], ""], strict=False):
+        if option == "--health-cmd":
+            # Without a host, these clients would reach the temporary server that the image runs while it initializes
+            # its data.
+            command = re.sub(r"^(pg_isready|mysqladmin)\b(?!.*(?: -h| --host))", r"\1 -h 127.0.0.1", value)
+            made["health"] = escaped(command)
+        elif option.startswith("--health-"):
+            job.conversion.drop(at, "health check timings: a service has 120 s to become healthy")
+        elif option in {"--name", "--label"}:
+            job.conversion.drop(at, f"{option} of a service: a service is named by its key")
+        elif option == "--tmpfs":
+            job.conversion.drop(at, "--tmpfs of a service: it only saves time")
+        elif option in _OF_SERVICE:
+            made[_OF_SERVICE[option]] = value
+        elif option:
+            raise NotConvertedError(f"the option {shortened(option)} of a service is not converted")
+    return made
+
+
+def _constant_outputs(job: JobDraft, node: MapNode, condition: JobCondition) -> dict[str, Term] | None:
+    """Return the outputs of a job that has no work left, so that later tasks can use them directly. Otherwise None."""
+    if job.task["steps"] or job.task.keys() & {"todo", "artifacts", "deploys"}:
+        return None
+    texts = {_plain(name).lower(): as_text(one) for name, one in as_mapping(node.get("outputs")).entries.items()}
+    terms = {name: job.scope.joined(job.scope.terms(text)) for name, text in texts.items()}
+    if terms and (job.task["matrix"] or any(isinstance(one, RunningTerm) for one in terms.values())):
+        return None
+    planned = {name: job.scope.planned(one) for name, one in terms.items()}
+    return {
+        name: one if condition.exact == "true" else planned_text(f"{atom(one.expression)} if {condition.exact} else ''")
+        for name, one in planned.items()
+    }
+
+
+def _add_outputs(job: JobDraft, node: MapNode) -> None:
+    scope = replace(job.scope, step={"name": "Set outputs", "when": "always"})
+    words: dict[str, str] = {}
+    for name, value in node.entries.items():
+        with job.conversion.attempt(job.task, value, f"outputs.{name}"):
+            term = scope.term(as_text(value))
+            if isinstance(term, RunningTerm) and term.is_boolean:
+                scope.step["shell"] = "bash"
+                term = replace(term, word=f"$(shopt -s nocasematch; {term.test} && echo true || echo false)")
+            words[_plain(name)] = scope.word(term)
+    lines = (f'printf \'%s\\n\' "{word}" >"$PISTAGE_OUTPUTS/{name}"\n' for name, word in words.items())
+    job.task["steps"] += [scope.step | {"run": escaped("".join(lines))}] if words else []
+    job.task["outputs"] = {name: {"default": ""} for name in words}
+
+
+def _plain(name: str) -> str:
+    return re.sub(r"\W", "_", name, flags=re.ASCII)

@@ -1,0 +1,76 @@
+"""Expands a GitHub Actions `strategy.matrix` into matrix jobs, following GitHub's rules for `include` and `exclude`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from itertools import product
+from math import prod
+from typing import Any, Final
+
+from pistage.core.values.nodes import Node
+from pistage.importers.conversion import NotConvertedError
+from pistage.importers.github.expressions import ExpressionScope, KnownTerm
+from pistage.importers.github.syntax import OPERATIONS, text_of, value_of
+
+Leg = dict[str, Any]
+_JOBS_MAX: Final = 256  # GitHub's limit
+_DYNAMIC: Final = "only a literal matrix is converted; a list in 'matrix' can be an output of another task"
+
+
+def legs_in(node: Node | None, scope: ExpressionScope) -> list[Leg]:
+    """Return the matrix values of each job. Without a matrix, return a single job with no values."""
+    if node is None:
+        return [{}]
+    lists = _evaluated(value_of(node), scope)
+    if not isinstance(lists, dict) or not all(isinstance(one, list) for one in lists.values()):
+        raise NotConvertedError("a matrix is a mapping of lists")
+    include, exclude = lists.pop("include", []), lists.pop("exclude", [])
+    if not all(isinstance(row, dict) for row in (*include, *exclude)):
+        raise NotConvertedError("the items of 'include' and 'exclude' are mappings")
+    scope.conversion.spend(prod(map(len, lists.values())) * (1 + len(lists) + len(repr([include, exclude])) // 10))
+    combinations = (dict(zip(lists, values, strict=True)) for values in product(*lists.values())) if lists else ()
+    original = [leg for leg in combinations if not any(_matches(leg, row) for row in exclude)]
+    added = []
+    for row in include:
+        # An `include` entry extends every combination whose original values it does not change. If there is no such
+        # combination, it becomes a new job.
+        extended = [leg for leg in original if _matches(leg, {name: row[name] for name in row if name in lists})]
+        for leg in extended:
+            leg.update({name: value for name, value in row.items() if name not in lists})
+        added += [] if extended else [row]
+    if not 0 < len(legs := original + added) <= _JOBS_MAX:
+        raise NotConvertedError(f"a matrix has 1 to {_JOBS_MAX} jobs")
+    return legs
+
+
+def row_of(leg: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
+    """Flatten the values of a matrix job to strings, with keys that are valid variable names."""
+    row: dict[str, str] = {}
+    for key, value in leg.items():
+        name = prefix + re.sub(r"\W|^(?=\d)|(?<=^may_fail)$", "_", key, flags=re.ASCII)
+        if isinstance(value, dict):
+            row |= row_of(value, f"{name}_")
+        else:
+            row[name] = ",".join(map(str, value)) if isinstance(value, list) else text_of(value)
+    return row
+
+
+def _evaluated(value: Any, scope: ExpressionScope) -> Any:
+    if isinstance(value, dict):
+        return {name: _evaluated(item, scope) for name, item in value.items()}
+    if isinstance(value, list):
+        return [_evaluated(item, scope) for item in value]
+    if not isinstance(value, str) or "${{" not in value:
+        return value
+    if not isinstance(term := scope.term(value), KnownTerm):
+        raise NotConvertedError(_DYNAMIC)
+    return term.values[0]
+
+
+def _matches(value: Any, wanted: Any) -> bool:
+    if isinstance(wanted, dict):
+        return isinstance(value, dict) and all(
+            name in value and _matches(value[name], one) for name, one in wanted.items()
+        )
+    return bool(value == wanted if isinstance(wanted, list) else OPERATIONS["=="](value, wanted))

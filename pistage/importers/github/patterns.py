@@ -1,0 +1,69 @@
+"""Converts the branch, tag and path patterns of GitHub Actions to globs that match the same names.
+
+On GitHub, `?` and `+` repeat the preceding character, `**` can be a part of a name, and a pattern that matches a
+directory does not match its files.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from itertools import groupby, product
+from typing import Final
+
+from pistage.core.values.nodes import MapNode, shortened
+from pistage.importers.conversion import Conversion, NotConvertedError, as_texts
+
+_DIGITS: Final = "[0-9]+"
+_OPTIONAL: Final = re.compile(r"(\[[^]]*\]|[^*?+])\?")
+_WILDCARDS_MAX: Final = 4  # each `?` or `**` within a name doubles the number of patterns
+
+
+def patterns_in(filters: MapNode, key: str, conversion: Conversion) -> list[str]:
+    """Convert the filters `key` and `key-ignore` of an event to one list of patterns."""
+    written = [*as_texts(filters.get(key)), *(f"!{one}" for one in as_texts(filters.get(f"{key}-ignore")))]
+    patterns: list[str] = []
+    for is_excluded, group in groupby(written, lambda one: one.startswith("!")):
+        sign, opposite = ("!", "") if is_excluded else ("", "!")
+        # An exception also undoes earlier patterns. It is harmless only in the first group, and if shorter names come
+        # before longer ones.
+        found = [(one, _exceptions(one, key)) for text in group for one in _variants(text.removeprefix("!"))]
+        is_first = not patterns
+        for one, exceptions in sorted(found, key=lambda pair: _size(pair[0]) if pair[1] else (999, 0)):
+            glob = one.replace(_DIGITS, "[0-9]*").replace("]**", "]*").replace("\\+", "[+]")
+            patterns += [sign + glob, *(opposite + other for other in exceptions or () if is_first)]
+            is_directory = key == "paths" and re.search(r"(?:^|/)[a-z_-]+/?$", one) and conversion.read(one) is None
+            if exceptions is None or (exceptions and not is_first) or is_directory:
+                said = "also matches the files below a directory" if key == "paths" else f"became '{shortened(glob)}'"
+                conversion.change(filters, f"the pattern '{shortened(one)}' {said}, so it can match more names")
+    return patterns
+
+
+def _variants(pattern: str) -> list[str]:
+    """Expand each `?`, and each `**` that follows a part of a name."""
+    pattern = pattern.replace(f"{_DIGITS}*", "[0-9]*")
+    is_long = pattern.count("?") + len(re.findall(r"[^/]\*\*", pattern)) > _WILDCARDS_MAX
+    if is_long or re.search(r"[?+]", _OPTIONAL.sub("", pattern.replace(_DIGITS, "*").replace("\\+", ""))):
+        raise NotConvertedError(f"the pattern '{shortened(pattern)}' matches different names in Pistage: rewrite it")
+    choices = [["", part] if at % 2 else [part] for at, part in enumerate(_OPTIONAL.split(pattern))]
+    variants = []
+    for text in map("".join, product(*choices)):
+        first, *rest = re.split(r"(?<=[^/])\*\*", text)
+        tails = [(f"*{one}", f"*/**{one}" if one[:1] in {"", "/"} else f"*/**/*{one}") for one in rest]
+        variants += ["".join((first, *tail)) for tail in product(*tails)]
+    return [one for one in variants if ".." not in one] or variants  # no Git ref has two dots in a row
+
+
+def _exceptions(pattern: str, key: str) -> Sequence[str] | None:
+    """Return globs for the names that the converted pattern matches and the original does not, or None if unknown."""
+    if _DIGITS not in pattern:
+        is_shallow = key == "paths" and pattern.endswith("*") and "**" not in pattern
+        return [f"{pattern}/*"] if is_shallow else []
+    if re.search(r"\*|\[[^]]*[a-zA-Z]", pattern):
+        return None
+    parts = pattern.replace("\\+", "[+]").split(_DIGITS)
+    return [f"{'*'.join(parts[:at])}*[!0-9]*{'*'.join(parts[at:])}" for at in range(1, len(parts))]
+
+
+def _size(pattern: str) -> tuple[int, int]:
+    return pattern.count("/"), len(re.sub(r"\[[\d-]*\]\+?|\d", "", pattern))

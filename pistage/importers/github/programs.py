@@ -1,0 +1,129 @@
+"""Finds the programs that a GitHub job takes from its runner, in its scripts and in the files that they run."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Iterator
+from typing import Final
+
+from pistage.importers.conversion import Conversion
+
+#: Commands whose arguments are never programs.
+_PLAIN: Final = re.compile(
+    r"echo|printf|cd|pushd|mkdir|rmdir|ls|cp|mv|rm|ln|cat|chmod|chown|touch|grep|sed|tar|git|test|\[\[?|for|case|export"
+    r"|apt|apt-get|apk|usermod|groupadd"
+)
+#: Commands whose arguments name their own targets, packages or containers.
+_TOOLS: Final = re.compile(r"docker|docker-compose|kubectl|helm|npm|pnpm|yarn|bun|make|just|task|pip3?|go|cargo|gh")
+_PREFIX: Final = re.compile(r"if|then|elif|else|do|while|until|!|\{|sudo|exec|time|env|-\w*|\w+=.*")
+_FILES_MAX: Final = 50
+_RECIPE_FILES: Final = {
+    "make": ("Makefile", "GNUmakefile"),
+    "just": ("justfile", "Justfile"),
+    "task": ("Taskfile.yml", "Taskfile.yaml"),
+}
+#: The dependency files of each language.
+_MANIFESTS: Final = {
+    "java": "pom.xml build.gradle build.gradle.kts gradle/libs.versions.toml settings.gradle settings.gradle.kts",
+    "go": "go.mod",
+    "node": "package.json",
+    "python": "pyproject.toml setup.py setup.cfg tox.ini Pipfile requirements.txt requirements-dev.txt"
+    " requirements-test.txt requirements/dev.txt requirements/test.txt",
+    "rust": "Cargo.toml Cargo.lock",
+    "ruby": "Gemfile",
+    "php": "composer.json",
+    "elixir": "mix.exs",
+    "dotnet": "Directory.Packages.props",
+}
+_MODULE: Final = r"""<module>([\w./-]+)</module>|(?:include[ (]|,)\s*['"]:?([\w:-]+)['"]"""
+
+
+def programs_in(scripts: str) -> set[str]:
+    """Return every word of `scripts` that may name a program. That includes arguments, as in `timeout 60 php a`."""
+    found: set[str] = set()
+    for words in _commands(scripts):
+        if _TOOLS.fullmatch(words[0]):
+            found |= {words[0], *(one for one in words if one == "docker" and words[0] != "pip")}
+        else:
+            found.update(words[:1] if _PLAIN.fullmatch(words[0]) else words)
+    return found
+
+
+def _commands(scripts: str) -> Iterator[list[str]]:
+    text = re.sub(r"(?m)(?:^|[ \t])#.*", "", scripts.replace("\\\n", " "))
+    text = re.sub(r"\$\{\w+:?-", "(", text)  # the default of a variable, as in ${ENGINE:-docker}
+    for command in re.split(r"[;&|()`\n]", text):
+        words = [re.sub(r"^(?:/usr)?(?:/local)?/bin/", "", one.strip("\"'@}")) for one in command.split()]
+        while words and _PREFIX.fullmatch(words[0]):
+            word = words.pop(0)
+            if word.endswith("=docker"):
+                yield ["docker"]
+        if words:
+            yield words
+
+
+def with_called_files(scripts: str, directories: list[str], conversion: Conversion) -> str:
+    """Append the shell scripts, Make recipes and npm scripts of the repository that `scripts` run."""
+    texts = [scripts]
+    for text in texts:
+        conversion.spend(len(text) // 20)
+        for words in _commands(text):
+            for found in (one for directory in directories for one in _called(words, directory, conversion)):
+                if found not in texts and len(texts) < _FILES_MAX:
+                    texts.append(found)
+    return "\n".join(texts)
+
+
+def _called(words: list[str], directory: str, conversion: Conversion) -> Iterator[str]:
+    def read(name: str) -> str:
+        conversion.spend(len(text := conversion.read(posixpath.normpath(posixpath.join(directory, name))) or "") // 500)
+        return text
+
+    if words[0] in _RECIPE_FILES:
+        below = words[words.index("-C") + 1] if "-C" in words[:-1] else ""
+        text = "".join(read(posixpath.join(below, one)) for one in _RECIPE_FILES[words[0]])
+        program = f"{words[0]} -C {below}" if below else words[0]
+        yield from _recipes(program, [one for one in words[1:] if one != below], text)
+    elif words[0] in {"npm", "pnpm", "yarn", "bun"}:
+        if name := next((one for one in words[1:] if one != "run" and not one.startswith("-")), ""):
+            scripts = "".join(re.findall(r'"scripts"\s*:\s*\{((?:[^}"]|"(?:[^"\\]|\\.)*")*)', read("package.json")))
+            yield from re.findall(rf'"(?:pre|post)?{re.escape(name)}"\s*:\s*"((?:[^"\\]|\\.)*)"', scripts)
+    elif not _PLAIN.fullmatch(words[0]):
+        for path in (one for one in words[:2] if re.fullmatch(r"[\w.][\w./-]*(?:/[\w-]+|\.sh)", one)):
+            text = read(path)
+            if not path.endswith(("gradlew", "mvnw")) and (path.endswith(".sh") or re.match(r"#!.*sh\b", text)):
+                yield text
+
+
+def _recipes(program: str, arguments: list[str], text: str) -> Iterator[str]:
+    """Yield the recipes that a command of Make, Just or Task runs, and commands for their prerequisites."""
+    variables = dict(re.findall(r"(?m)^(\w+)[ \t]*[:?]?=[ \t]*(.*)", text)) | {"MAKE": "make"}
+    first = re.findall(r"(?m)^(\w[\w.-]*) *:(?!=)", text)[:1] if program != "task" else ["default"]
+    for target in [one for one in arguments if re.fullmatch(r"\w[\w./:-]*", one)] or first:
+        rule = rf"(?m)^( *){re.escape(target)}(?: [^:=\n]*)?:(?!=)([^#\n]*).*((?:\n\1[ \t].*)*)"
+        for _, needs, recipe in re.findall(rule, text):
+            expanded = re.sub(r"\$[({](\w+)[)}]", lambda one: variables.get(one[1], "")[:200], recipe)
+            yield re.sub(r"\b(?:task|deps): (.*)", lambda one: "task " + re.sub(r"[][,]", " ", one[1]), expanded)
+            yield f"{program} {needs}" if needs.strip() else ""
+
+
+def engine_user(programs: set[str], languages: list[str], directories: list[str], conversion: Conversion) -> str:
+    """Return why a job needs a Docker engine, or "" if nothing indicates that.
+
+    Tests with Testcontainers often skip themselves without an engine, so the dependency files of `languages` count too.
+    """
+    if found := programs & {"docker", "docker-compose", "kind", "k3d", "cross"}:
+        return f"it runs {min(found)}"
+    names = [name for language in languages for name in _MANIFESTS.get(language, "").split()]
+    files = [posixpath.normpath(posixpath.join(directory, name)) for directory in directories for name in names]
+    for file in files:
+        conversion.spend(1 + len(text := conversion.read(file) or "") // 500)
+        if library := re.search(r"(?i)(testcontainers|dockertest|pytest-docker|tox-docker)(?!.*// indirect)", text):
+            return f"{file} names {library[1]}"
+        if file.endswith("pom.xml") or "settings.gradle" in file:
+            own = ["pom.xml"] if file.endswith("pom.xml") else ["build.gradle", "build.gradle.kts"]
+            modules = ("".join(one).replace(":", "/") for one in re.findall(_MODULE, text))
+            more = [posixpath.join(posixpath.dirname(file), module, name) for module in modules for name in own]
+            files += more[: max(0, 10 * _FILES_MAX - len(files))]
+    return ""

@@ -1,0 +1,70 @@
+"""Converts the GitHub actions that send something to PyPI or to a GitHub repository with a token."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from pistage.importers.conversion import NotConvertedError
+from pistage.importers.github.commands import filled
+from pistage.importers.github.drafts import ActionConverter, ActionStep
+
+_DISPATCH: Final = """\
+jq -n '{event_type: env.EVENT_TYPE, client_payload: (env.PAYLOAD | fromjson)}' >/tmp/dispatch.json
+curl -fsS -H "Authorization: Bearer $DISPATCH_TOKEN" --data-binary @/tmp/dispatch.json \\
+  "https://api.github.com/repos/<repository>/dispatches"
+"""
+_PAGES: Final = """\
+site=$(cd "<publish_dir:public>" && pwd); cd "$(mktemp -d)"
+[ "$(ls -A "$site")" ] || { echo "$site is empty" >&2; exit 1; }
+[ "$PAGES_REPOSITORY $PAGES_BRANCH" != "$GITHUB_REPOSITORY $GITHUB_REF_NAME" ] ||
+  { echo "the site would replace its own source branch" >&2; exit 1; }
+git init -q; git remote add origin "${{ github.server_url }}/$PAGES_REPOSITORY"
+git config credential.helper '!f() { echo username=x-access-token; echo "password=$PAGES_TOKEN"; }; f'
+actor=${GITHUB_ACTOR:-ci}; git config user.name "$actor"; git config user.email "$actor@users.noreply.github.com"
+if git fetch -q --depth 1 origin "$PAGES_BRANCH"; then git reset -q --soft FETCH_HEAD; fi
+tar -chf /tmp/site.tar -C "$site" --exclude ./.git --exclude ./.github .; tar -xf /tmp/site.tar --no-same-owner
+touch .nojekyll; [ -z "$PAGES_DOMAIN" ] || [ -e CNAME ] || echo "$PAGES_DOMAIN" >CNAME
+git add --all
+git diff --cached --quiet || git commit -q -m "deploy: $GITHUB_SHA"
+git push origin "HEAD:refs/heads/$PAGES_BRANCH"
+"""
+
+
+def _pypi(step: ActionStep) -> str:
+    step.ignore("verbose print-hash")
+    if not step.given.keys() & {"password", "repository-url"}:
+        step.given["password"] = "${{ secrets.PYPI_TOKEN }}"
+        step.say("PyPI does not accept Pistage as a trusted publisher: store an API token as the secret pypi-token")
+    options = '<repository-url? --repository-url ><skip-existing! --skip-existing> -u <user:__token__> -p "<password>"'
+    return filled(step, f"pip install twine\ntwine upload --non-interactive{options} <packages-dir:dist>/*")
+
+
+def _dispatch(step: ActionStep) -> str:
+    if not re.search(r"(?i)secrets\.(?!github_token)", step.given.get("token", "")):
+        raise NotConvertedError("it is converted only with a stored 'token'; within this repository, write 'after'")
+    step.given.setdefault("client-payload", "{}")
+    exports = step.exports({"token": "DISPATCH_TOKEN", "event-type": "EVENT_TYPE", "client-payload": "PAYLOAD"})
+    return exports + filled(step, _DISPATCH)
+
+
+def _pages(step: ActionStep) -> str:
+    """Convert the action that replaces the files of a branch with a site."""
+    if (token := next(filter(step.given.get, ("github_token", "personal_token")), None)) is None:
+        raise NotConvertedError("it is converted only with 'github_token' or 'personal_token'")
+    step.ignore("user_name user_email commit_message full_commit_message", "the commit names the actor and its source")
+    step.ignore("force_orphan", "the branch keeps its history")
+    step.ignore("keep_files=false enable_jekyll=false")
+    step.say("it became git push, whose token needs the permission contents: write")
+    step.given.setdefault("publish_branch", "gh-pages")
+    step.given.setdefault("external_repository", "${{ github.repository }}")
+    names = {"publish_branch": "PAGES_BRANCH", "external_repository": "PAGES_REPOSITORY", "cname": "PAGES_DOMAIN"}
+    return step.exports({token: "PAGES_TOKEN", **names}) + filled(step, _PAGES)
+
+
+PUBLISHING_ACTIONS: Final[Mapping[str, ActionConverter]] = {
+    "pypa/gh-action-pypi-publish": _pypi,
+    "peter-evans/repository-dispatch": _dispatch,
+    "peaceiris/actions-gh-pages": _pages,
+}

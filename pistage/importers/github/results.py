@@ -1,0 +1,182 @@
+"""Converts the `needs` and `if` of a GitHub Actions job to `needs` and `when`, and models the results of jobs.
+
+GitHub skips a job if any job before it was skipped or has failed, unless its condition has a status function. Pistage
+skips a task only after a failure. A task therefore repeats the conditions of the jobs before it. If the job can run
+after a failure or a cancellation, its condition reads `.needs.TASK.state` instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from pistage.importers.conversion import NotConvertedError, among, both, either, literal, negated
+from pistage.importers.github.contexts import WorkflowContexts
+from pistage.importers.github.expressions import (
+    ExpressionScope,
+    PlannedTerm,
+    Term,
+    planned_choice,
+    planned_condition,
+    planned_text,
+)
+from pistage.importers.github.syntax import Tree, has_status_function, parts_of, tree_of
+from pistage.value import Frozen, field, replace
+
+_STATES: Final = {"success": ["succeeded"], "failure": ["failed", "lost"], "cancelled": ["cancelled"]}
+
+
+class JobCondition(Frozen):
+    """When a job runs. The jobs of a called workflow run only if the condition of their caller holds too."""
+
+    events: frozenset[str]  # the GitHub events in which the job may run
+    keyword: str = "success"
+    if_green: tuple[str, ...] = ()  # all of these must hold, if no job has failed or was cancelled
+    exact: str = "true"  # the condition for any states of the earlier tasks
+    if_failed: str = "false"  # the condition after a failure
+    waits: tuple[str, ...] = ()  # the tasks that `needs` must list, so that any earlier failure is noticed
+    earlier: tuple[str, ...] = ()  # all earlier tasks
+    values: Mapping[str, Term] = field(default_factory=dict)  # the `needs` context
+
+    @property
+    def is_impossible(self) -> bool:
+        return not self.events or self.exact == "false" or self.when is False
+
+    @property
+    def when(self) -> Any:
+        """Return the value of the task's `when` key."""
+        if self.keyword != "success":
+            condition = self.exact if self.keyword == "always" else self.if_failed
+            return self.keyword if condition == "true" else [self.keyword, condition]
+        return {"true": None, "false": False}.get(condition := both(self.if_green), condition)
+
+
+class ConvertedJob(Frozen):
+    """What later jobs need to know about a job, whether it became one task, several or none."""
+
+    condition: JobCondition
+    results: Mapping[str, str]  # the exact condition for each result; without `skipped`, that is the rest
+    outputs: Mapping[str, Term] = field(default_factory=dict)
+
+
+def condition_of(
+    source: str,
+    scope: ExpressionScope,
+    contexts: WorkflowContexts,
+    needs: Mapping[str, ConvertedJob],
+    *,
+    earlier: Sequence[ConvertedJob],
+    caller: JobCondition,
+) -> JobCondition:
+    """Convert `source`, the `if` of a job. `earlier` holds its direct and indirect dependencies."""
+    tree, has_status = _tree_of(source), has_status_function(source)
+    green, exact = _context_of(needs, scope, is_green=True), _context_of(needs, scope, is_green=False)
+
+    def truth(values: Mapping[str, Term], **statuses: str) -> str:
+        known = {f"{name}()": planned_condition(statuses.get(name, "false")) for name in _STATES}
+        own = replace(
+            scope, outcome="", look_up=replace(contexts, values={**contexts.values, **values, **known}).look_up
+        )
+        return own.planned(own.evaluate(tree)).truth
+
+    inherited = [one for job in earlier for one in job.condition.if_green]
+    statuses = {
+        "success": both(job.results["success"] for job in earlier),
+        "failure": either(job.results["failure"] for job in earlier),
+        "cancelled": either(job.results["cancelled"] for job in needs.values()),
+    }
+    events = caller.events.intersection(*(job.condition.events for job in earlier if not has_status))
+    if_green = (*caller.if_green, *(() if has_status else inherited), truth(green, success=both(inherited)))
+    made = JobCondition(
+        events=frozenset(one for one in events if truth(exact | _event_is(one), **statuses) != "false"),
+        if_green=tuple(dict.fromkeys(if_green)),
+        exact=both([caller.exact, "true" if has_status else statuses["success"], truth(exact, **statuses)]),
+        waits=_merged([caller.waits * (not needs), *(job.condition.waits for job in needs.values())]),
+        earlier=_merged([caller.earlier, *(job.condition.earlier for job in needs.values())]),
+        values=exact,
+    )
+    failed, cancelled = (
+        truth(exact, **{one: "true"}) if has_status and earlier else "false" for one in list(_STATES)[1:]
+    )
+    if caller.keyword == "success" and failed == cancelled == "false":
+        return replace(made, values=green)
+    is_handler = caller.exact == "true" and cancelled == both(made.if_green) == "false"
+    return replace(made, keyword="failure" if is_handler else "always", if_failed=failed)
+
+
+def converted_task(name: str, condition: JobCondition, *, may_fail: bool, outputs: Iterable[str]) -> ConvertedJob:
+    """Describe a job that became the task `name`."""
+    states = _STATES | ({"success": _STATES["success"] + _STATES["failure"], "failure": []} if may_fail else {})
+    states["skipped"] = ["skipped"]
+    # The success of a task implies that of the tasks before it, unless it also runs after their failure.
+    waits = (name,) if condition.keyword == "success" else (*condition.waits, name)
+    return ConvertedJob(
+        condition=replace(condition, waits=waits, earlier=(*condition.earlier, name)),
+        results={result: among(f"{task_reference(name)}.state", some) for result, some in states.items()},
+        outputs={one.lower(): planned_text(f"{task_reference(name)}.outputs.{one}") for one in outputs},
+    )
+
+
+def dropped_job(condition: JobCondition, outputs: Mapping[str, Term] | None = None) -> ConvertedJob:
+    """Describe a job without a task. It counts as successful whenever it would have run."""
+    if condition.is_impossible:
+        condition = replace(condition, exact="false", if_green=("false",))
+        outputs = {"*": replace(planned_choice({}, ""), truth="false")}
+    results = dict.fromkeys(_STATES, "false") | {"success": condition.exact}
+    return ConvertedJob(condition=condition, results=results, outputs=outputs or {})
+
+
+def converted_call(caller: JobCondition, jobs: Sequence[ConvertedJob], outputs: Mapping[str, Term]) -> ConvertedJob:
+    """Describe a job that calls a workflow. It is skipped if all of `jobs`, the called jobs, are skipped."""
+    passed, failed, cancelled = (either(job.results[one] for job in jobs) for one in _STATES)
+    rests = (both(one for one in job.condition.if_green if one not in caller.if_green) for job in jobs)
+    condition = replace(
+        caller,
+        if_green=(*caller.if_green, either(rests)),
+        waits=_merged(job.condition.waits for job in jobs),
+        earlier=_merged(job.condition.earlier for job in jobs),
+    )
+    results = {
+        "success": both([passed, negated(failed), negated(cancelled)]),
+        "failure": failed,
+        "cancelled": cancelled,
+    }
+    return ConvertedJob(condition=condition, results=results, outputs=outputs)
+
+
+def task_reference(name: str) -> str:
+    """Return the expression with which a template reads the dependency `name`."""
+    return f".needs.{name}" if name.isidentifier() else f".needs[{literal(name)}]"
+
+
+def _tree_of(source: str) -> Tree:
+    parts = parts_of(source) if "${{" in source else [tree_of(source.strip() or "true")]
+    if len(parts) != 1 or isinstance(parts[0], str):
+        raise NotConvertedError("the condition has text outside of ${{ }}, so it is always true: rewrite it as 'when'")
+    return parts[0]
+
+
+def _context_of(needs: Mapping[str, ConvertedJob], scope: ExpressionScope, *, is_green: bool) -> dict[str, Term]:
+    values: dict[str, Term] = {}
+    results: list[PlannedTerm] = []
+    objects: list[str] = []
+    for name, job in needs.items():
+        cases = {"success": both(job.condition.if_green)} if is_green else job.results
+        choice = planned_choice(cases, "skipped")
+        results.append(replace(choice, cases={**choice.cases, **cases}) if "skipped" in cases else choice)
+        values[f"needs.{name}.result".lower()] = results[-1]
+        values |= {f"needs.{name.lower()}.outputs.{key}": term for key, term in job.outputs.items()}
+        objects.append(f'"{name}": {{"result": "{{{{ {choice.expression} }}}}", "outputs": {{}} }}')
+        scope.conversion.spend(len(values) + len(results[-1].expression) // 10)
+    listed = f"[{', '.join(one.expression for one in results)}]"
+    if not any(job.outputs for job in needs.values()):
+        values["needs.json"] = PlannedTerm("", "true", template=f"{{ {', '.join(objects)} }}")
+    return values | {"needs.*.result": PlannedTerm(listed, "true", items=results)}
+
+
+def _event_is(name: str) -> dict[str, Term]:
+    return {"github.event_name": planned_choice({}, name)}
+
+
+def _merged(lists: Iterable[Iterable[str]]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(name for names in lists for name in names))

@@ -1,0 +1,324 @@
+"""Converts the steps of a GitHub Actions job. A step is duplicated if its matrix jobs need different scripts."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from pistage.core.definition.document.foreign_hints import hint_for_action
+from pistage.core.definition.readers.shells import is_shell
+from pistage.core.plans.compat import is_set_by
+from pistage.core.plans.plan import Compat
+from pistage.core.values.nodes import MapNode, Node, shortened, text_values
+from pistage.importers.conversion import (
+    Draft,
+    NotConvertedError,
+    as_items,
+    as_mapping,
+    as_text,
+    both,
+    escaped,
+    has_command,
+)
+from pistage.importers.github.actions import ACTIONS, DROPPED, inputs_of, script_for
+from pistage.importers.github.caches import with_caches
+from pistage.importers.github.contexts import converted_script
+from pistage.importers.github.drafts import ActionStep, JobDraft
+from pistage.importers.github.expressions import (
+    ExpressionScope,
+    KnownTerm,
+    RunningTerm,
+    Term,
+    VariesError,
+    planned_condition,
+)
+from pistage.importers.github.syntax import parts_of, tree_of
+from pistage.importers.writer import ORIGINAL
+from pistage.value import replace
+
+_KEYS: Final = ("name", "id", "if", "env", "timeout-minutes", "continue-on-error")
+_COPIES_MAX: Final = 20
+_PLAIN: Final = re.compile(r"[\w./:@+,= -]*")  # such a value behaves the same in a variable as when it is pasted
+_MATCHERS: Final = re.compile(r"""(?:echo ["']?::(?:add|remove)-matcher[^\n;&|]*(?:\n|\Z))+""")
+_OF_STATES: Final = re.compile(r"\b(?:always|cancelled|failure|success)\(", re.IGNORECASE)
+
+
+def add_steps(job: JobDraft, steps: Node) -> None:
+    """Convert each GitHub step and add the result to the task: nothing, one or more steps, or a `todo`."""
+    nodes, outer = as_items(steps), job.later
+    for number, node in enumerate(nodes, 1):
+        job.later = (*nodes[number:], *outer)
+        job.conversion.spend(len(job.scripts) + len(job.uploads) + len(job.contexts.env) + len(job.later) // 100)
+        _add_step(job, node)
+
+
+def _add_step(job: JobDraft, node: Node) -> None:
+    todo: Draft = {ORIGINAL: text_values(node)}
+    named = (node.get(key) for key in ("uses", "name", "run")) if isinstance(node, MapNode) else ()
+    label = next((getattr(one, "text", "") for one in named if one), "step")
+    with job.conversion.attempt(todo, node, label.partition("@")[0]):
+        step = as_mapping(node)
+        action = as_text(step.get("uses")).partition("@")[0].lower()
+        if action in DROPPED:
+            job.conversion.drop(node, f"{action}: {DROPPED[action]}")
+            return
+        if _MATCHERS.fullmatch(as_text(step.get("run"))):
+            job.conversion.drop(node, "a problem matcher: it only marks lines of the log")
+            return
+        as_mapping(step, *_KEYS, *(("uses", "with") if action else ("run", "shell", "working-directory")))
+        job.task["steps"] += _steps_for(job, step)
+        if name := as_text(step.get("id")).lower():
+            job.contexts.steps[name] = not action
+        if "GITHUB_ENV" in (script := as_text(step.get("run"))):
+            job.contexts.env_scripts += f"{script}\n"
+    if "todo" in todo:
+        job.task["steps"].append(todo)
+
+
+def _steps_for(job: JobDraft, node: MapNode) -> list[Draft]:
+    """Convert one GitHub Actions step to a list of Pistage steps.
+
+    Where possible, `${{ env.NAME }}` in a script becomes a reference to the environment variable. Otherwise the value
+    that the workflow declares for the variable is pasted into the script. An extra step then checks, during the run,
+    that no earlier step has changed the variable.
+    """
+    pasted = re.findall(r"\benv\.([\w-]+)", as_text(node.get("run")).lower())
+    if node.get("run") and all(_PLAIN.fullmatch(job.contexts.env.get(name, ("", ""))[1]) for name in pasted):
+        with suppress(NotConvertedError):
+            return _copies(job, node, job.scope.jobs, _COPIES_MAX)
+    job.contexts.assumed = assumed = dict[str, None]()
+    try:
+        steps = _copies(job, node, job.scope.jobs, _COPIES_MAX)
+        return [*(_check_of(job, name) for name in list(assumed)), *steps]
+    finally:
+        job.contexts.assumed = None
+
+
+def _check_of(job: JobDraft, name: str) -> Draft:
+    scope = replace(job.scope, step={"name": f"Check that {shortened(name, 70)} has its declared value"})
+    said = f"a script changed {name} through $GITHUB_ENV: check the value that this task uses for env.{name}"
+    declared = scope.word(scope.evaluate(("name", "env", name.lower())))
+    return scope.step | {"run": escaped(f'[ "${{{name}-}}" = "{declared}" ] || {{ echo \'{said}\' >&2; exit 1; }}')}
+
+
+def condition_in(node: Node | None, scope: ExpressionScope) -> tuple[str, Term]:
+    """Convert a GitHub Actions `if` condition to a `when` keyword and a remaining condition.
+
+    The keyword is `success`, `failure` or `always`, and reflects status functions such as `failure()`. Both the keyword
+    and the remaining condition must hold.
+    """
+    source = as_text(node)
+    parts = parts_of(source) if "${{" in source else [tree_of(source.strip() or "true")]
+    if len(parts) != 1 or isinstance(tree := parts[0], str):
+        raise NotConvertedError("the condition has text outside of ${{ }}, so it is always true: rewrite it as 'when'")
+    term = scope.evaluate(tree)
+    if node is None or not _OF_STATES.search(re.sub("'[^']*'", "", source)):
+        return "success", term
+    terms = [term, *(replace(scope, outcome=one).evaluate(tree) for one in ("failure", "cancelled"))]
+    passed, failed, cancelled = (
+        one.test if isinstance(one, RunningTerm) else scope.planned(one).truth for one in terms
+    )
+    state = "success" if failed == "false" else "always" if passed == failed else "failure"
+    if state == "failure" and passed != "false":
+        raise NotConvertedError("the condition differs after a failure: write two steps, one with when: failure")
+    if state == "success" and cancelled != "false":
+        raise NotConvertedError("only when: always runs after a cancellation, and it runs in every case")
+    if cancelled != (passed if state == "always" else "false"):
+        does = "also runs" if state == "always" else "does not run"
+        scope.conversion.change(node, f"'{shortened(source)}' became '{state}', which {does} after a cancellation")
+    return state, terms[state == "failure"]
+
+
+def minutes_in(node: Node | None, scope: ExpressionScope) -> str | None:
+    """Convert `timeout-minutes` to a Pistage duration."""
+    return None if node is None else f"{scope.text(as_text(node))}m"
+
+
+def _copies(job: JobDraft, node: MapNode, jobs: Sequence[int], most: int) -> list[Draft]:
+    try:
+        return _converted(job, node, jobs)
+    except VariesError as error:
+        groups = {text: [job for job in error.texts if error.texts[job] == text] for text in set(error.texts.values())}
+        if len(groups) > most:
+            raise
+        return [step for some in sorted(groups.values()) for step in _copies(job, node, some, most // len(groups))]
+
+
+def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]:
+    env = {name: as_text(value) for name, value in as_mapping(node.get("env")).entries.items()}
+    contexts = replace(job.contexts, at=node, env={one[0].lower(): one for one in env.items()}, of_job=job.contexts)
+    scope = replace(job.scope, jobs=jobs, step={}, look_up=contexts.look_up)
+    state, term = condition_in(node.get("if"), scope)
+    if isinstance(term, KnownTerm):
+        scope = replace(scope, jobs=scope.jobs_with(term))
+        term = planned_condition("true" if scope.jobs else "false")
+    truth = "" if isinstance(term, RunningTerm) else scope.planned(term).truth
+    if truth == "false":
+        if len(jobs) == len(job.scope.jobs):
+            job.conversion.drop(node, f"a step with 'if: {shortened(as_text(node.get('if')))}': it never runs on Linux")
+        return []
+    when = both([scope.rows.condition(scope.jobs, job.scope.jobs), truth or "true"])
+    action = _action_of(job, node, scope, state, is_certain=truth == "true") if node.get("uses") else None
+    if action is None:
+        script, lines = _own_script(job, node, scope, env)
+    elif script := converted_script(script_for(action), scope):
+        lines = []
+    elif scope.step.keys() & {"build", "dep"}:
+        return _without_script(action, node, None if isinstance(term, RunningTerm) else when)
+    else:
+        for key in node.entries.keys() & {"env", "timeout-minutes", "continue-on-error"}:
+            job.conversion.drop(node, f"'{key}' of an action: the action became a task setting, so no step runs")
+        return []
+    step = scope.step
+    first = _exports(env, replace(scope, look_up=job.contexts.look_up))
+    if isinstance(term, RunningTerm):
+        if not (step.get("shell") or job.task.get("shell") or "bash").startswith("bash"):
+            raise NotConvertedError("a condition with values of earlier steps needs bash: test it in the script")
+        first.append(f"(shopt -s nocasematch; {scope.test(term)}) || exit 0")
+    step["run"] = escaped("".join(f"{line}\n" for line in (*first, *lines)) + script)
+    _set_options(node, scope, state, when)
+    _note_script(job, script, is_own=action is None)
+    return with_caches(job, step)
+
+
+def _without_script(action: ActionStep, node: MapNode, when: str | None) -> list[Draft]:
+    """Finish a step that became `build` or `dep`. `when` is None if only a script can evaluate the step's condition."""
+    job, scope = action.job, action.scope
+    if when is None:
+        raise NotConvertedError("only a script can test this condition: write the step with a 'when' of its own")
+    if env := as_mapping(node.get("env")).entries:
+        read = re.findall(r"(?:\$\{|'from_env': ')(\w+)", repr([action.preparation, scope.step]))
+        if unset := [name for name in read if name in env]:
+            raise NotConvertedError(f"write the expression of env.{shortened(unset[0])} in 'with', and import again")
+        job.conversion.drop(node, f"'env' of {action.name}: the step does not read it")
+    _set_options(node, scope, action.state, when)
+    if not (script := action.preparation.get("run")):
+        return [scope.step]
+    _note_script(job, script, is_own=False)
+    options = {"name": "Prepare the next step", "when": scope.step["when"], "run": escaped(script)}
+    return [action.preparation | options, scope.step]
+
+
+def _set_options(node: MapNode, scope: ExpressionScope, state: str, when: str) -> None:
+    step = scope.step
+    parts = [one for one in (state, when) if one not in {"success", "true"}]
+    step["when"] = parts if len(parts) == 2 else "".join(parts) or None
+    step["timeout"] = minutes_in(node.get("timeout-minutes"), scope)
+    step["may_fail"] = scope.text(as_text(node.get("continue-on-error"))) == "true" or None
+    step["name"] = _name_of(node, scope)
+
+
+def _exports(env: dict[str, str], of_job: ExpressionScope) -> list[str]:
+    """Convert the `env` of a GitHub Actions step, and return the `export` lines that the step's script needs.
+
+    Expressions in `env` are evaluated in `of_job`, so they can read the job's variables but not those of the step.
+    """
+    lines = {name: of_job.set_variable(name, text) for name, text in env.items()}
+    exported = " ".join(filter(None, lines.values()))
+    if hidden := [name for name in re.findall(r"\$\{(\w+):?-", exported) if lines.get(name) == ""]:
+        raise NotConvertedError(f"'env' both reads and replaces {shortened(hidden[0])}: let the script do that")
+    return [f"export {exported}"] if exported else []
+
+
+def _name_of(node: MapNode, scope: ExpressionScope) -> str | None:
+    """Choose the name of a step converted from GitHub Actions.
+
+    Expressions are evaluated or replaced with placeholders, because step names cannot contain templates.
+
+    If the conversion prepended lines to an unnamed script, the script's original first line becomes the name.
+    """
+    name = as_text(node.get("name")) or as_text(node.get("uses")).partition("@")[0].rpartition("/")[2]
+    first = as_text(node.get("run")).strip().partition("\n")[0]
+    name = name or ("" if scope.step["run"].strip().startswith(first) else first)
+    with suppress(NotConvertedError):
+        name = replace(scope, step={}).text(name)
+    name = re.sub(r"\$\{\{(?:[^{}]*matrix\.([\w-]+) *|.{0,500}?)\}\}", lambda found: (found[1] or "…").upper(), name)
+    return shortened("".join(char for char in name if char.isprintable()), 100) or None
+
+
+def _action_of(job: JobDraft, node: MapNode, scope: ExpressionScope, state: str, *, is_certain: bool) -> ActionStep:
+    name, _, version = (uses := as_text(node.get("uses"))).partition("@")
+    if name.lower() not in ACTIONS:
+        raise NotConvertedError(f"actions are not run: {hint_for_action(uses) or 'write its commands as run'}")
+    given = inputs_of(as_mapping(node.get("with")))
+    return ActionStep(
+        job=job,
+        scope=scope,
+        at=node,
+        name=name.lower(),
+        version=version,
+        given=given,
+        state=state,
+        is_certain=is_certain,
+        id=as_text(node.get("id")),
+    )
+
+
+def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[str, str]) -> tuple[str, list[str]]:
+    """Convert a GitHub Actions `run` step.
+
+    Return the converted script, and any lines that must be prepended to it, such as a `cd`.
+    """
+    if not (source := as_text(node.get("run"))).strip():
+        raise NotConvertedError("a step needs 'run' or 'uses'")
+    shell = scope.text(as_text(node.get("shell")) or job.defaults.get("shell", ""))
+    if shell == "python":
+        source = f"python - <<'END_OF_PYTHON'\n{source.rstrip()}\nEND_OF_PYTHON\n"
+    elif shell and not is_shell(shell.split()[0] if shell.strip() else ""):
+        raise NotConvertedError(f"write the code for '{shortened(shell)}' as 'script', with 'language'")
+    elif shell:  # a custom shell command with {0} gets no default options
+        scope.step["shell"] = re.sub(r"^(\S+) \{0\}$", r"\1 +e", shell).removesuffix(" {0}")
+    if not re.search("%(?:0A|0D|25)", source):  # only the old command decodes these escapes
+        source = re.sub(r"""\becho (["']?)::set-output name=([\w-]+)::""", r'echo >>"$GITHUB_OUTPUT" \1\2=', source)
+    script = converted_script(source, scope)
+    _check(script, {*env, *job.contexts.env})
+    # In Pistage, a value written to $GITHUB_ENV overrides only the `env` of the step that wrote it, so the job's `env`
+    # would still win.
+    writes = re.findall(r"\b(\w{1,99})(?:=|<<)", source) if "GITHUB_ENV" in source else ()
+    if twice := [name for name in writes if name in env and name.lower() in job.contexts.env]:
+        raise NotConvertedError(f"the job, this step and $GITHUB_ENV all set {twice[0]}: rename the step's variable")
+    if name := as_text(node.get("id")):
+        scope.step.setdefault("env", {})["GITHUB_ACTION"] = name
+    directory = as_text(node.get("working-directory")) or job.defaults.get("working-directory", "")
+    term = scope.term(directory)
+    path = scope.text(directory) if scope.is_constant(term) else None
+    top = posixpath.normpath(path or ".").removeprefix("/workspace/").partition("/")[0]
+    # Pistage creates a `workdir` before the first step, which would break a `mkdir` in an earlier script.
+    if path is None or ".." in path or (top != "." and any(top in one for one in job.scripts)):
+        return script, [f'cd "{scope.word(term)}" || exit']
+    scope.step["workdir"] = None if top == "." else escaped(path)
+    return script, []
+
+
+def _check(script: str, variables: set[str]) -> None:
+    if has_command(script, r"systemctl|snap|service \w+ start"):
+        raise NotConvertedError("containers have no systemd: use 'services'")
+    # A push with GITHUB_TOKEN starts no workflow, whereas one with any other token would start this pipeline again.
+    if has_command(script, "git push"):
+        raise NotConvertedError(
+            "the checkout has no credentials: push with a secret, and keep that from starting a loop"
+        )
+    if found := re.search(r"::(?:set-output|set-env|add-path|save-state)\b", script):
+        raise NotConvertedError(f"{found[0]} has no effect: use $GITHUB_OUTPUT, $GITHUB_ENV or $GITHUB_PATH")
+    known = {name.upper() for name in variables} | set(re.findall(r"\b([A-Z_]+)=", script))
+    for name in re.findall(r"\$\{?((?:GITHUB|RUNNER|ACTIONS)_\w+)", script):
+        if name not in known and not is_set_by(Compat.GITHUB, name):
+            raise NotConvertedError(f"${shortened(name)} is not set here: give it a value in 'env' or 'secrets'")
+
+
+def _note_script(job: JobDraft, script: str, *, is_own: bool) -> None:
+    """Record that a step converted from GitHub Actions runs `script`.
+
+    `is_own` means that the user wrote the script. It could then change the files of the job's earlier uploads, because
+    Pistage uploads artifacts after the last step.
+    """
+    job.scripts.append(script)
+    if not is_own:
+        return
+    job.contexts.has_own_script = True
+    for upload in (one for one in job.uploads if one.job == job.name and not one.is_copy):
+        upload.problem = "later steps of its job could change it"
+        job.conversion.change(upload.at, f"the artifact '{upload.name}' is uploaded after the last step of its task")

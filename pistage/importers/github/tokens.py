@@ -1,0 +1,39 @@
+"""Converts the `GITHUB_TOKEN` and the `permissions` of a GitHub Actions job to `provider_token`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.core.values.nodes import MapNode, Node, shortened
+from pistage.importers.conversion import Conversion, Draft, as_text
+
+#: The secret that `secrets.GITHUB_TOKEN` and `github.token` become at first. GitHub reserves its name.
+TOKEN: Final = "github-token"
+_OF_OTHER_APIS: Final = frozenset({"id-token", "attestations", "artifact-metadata", "models", "repository-projects"})
+
+
+def request_tokens(task: Draft, permissions: Node | None, at: Node, conversion: Conversion) -> None:
+    """Replace the secret `TOKEN` in a converted task and its steps by a provider token with the job's permissions."""
+    written = (
+        {name: as_text(one) for name, one in permissions.entries.items()} if isinstance(permissions, MapNode) else {}
+    )
+    granted = {
+        name.replace("-", "_"): one for name, one in written.items() if one != "none" and name not in _OF_OTHER_APIS
+    }
+    shared: list[str] = []
+    for one in (task, *task["steps"]):
+        names = [name for name, secret in one.get("secrets", {}).items() if secret == TOKEN]
+        if names:
+            one["secrets"] = {name: secret for name, secret in one["secrets"].items() if name not in names}
+            names = list(dict.fromkeys([*shared, *names]))
+            one["provider_token"] = {"variable": names if len(names) > 1 else names[0]}
+            shared = names if one is task else shared
+        if isinstance(token := one.get("provider_token"), dict):
+            token.setdefault("permissions", granted or {"contents": "read"})
+            said = ", ".join(f"{name}: {level}" for name, level in token["permissions"].items())
+            conversion.change(
+                at,
+                f"GITHUB_TOKEN became a 'provider_token' with {shortened(said, 200)}: to write, it needs"
+                " pistage repo add REPOSITORY --token-write PERMISSION; forks cannot run such a step, and a local"
+                " run skips it",
+            )

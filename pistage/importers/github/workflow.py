@@ -1,0 +1,123 @@
+"""Converts a GitHub Actions workflow to a pipeline. This module handles its top-level keys."""
+
+from __future__ import annotations
+
+import re
+
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.values.nodes import MapNode, Node, ScalarNode, shortened, text_values, walk_nodes
+from pistage.core.values.scalars import ScalarKind
+from pistage.importers.conversion import Conversion, Draft, KeyRule, as_mapping, as_text, both, report_conversion
+from pistage.importers.github.contexts import REF, WorkflowContexts
+from pistage.importers.github.events import IS_QUEUED, IS_TAG, events_in, set_events, without_spare_events
+from pistage.importers.github.expressions import ExpressionScope, KnownTerm
+from pistage.importers.github.housekeeping import without_housekeeping
+from pistage.importers.github.jobs import WorkflowJobs, defaults_in, note_shared_secrets, set_variables
+from pistage.importers.github.results import JobCondition, task_reference
+from pistage.importers.github.tokens import TOKEN
+from pistage.value import replace
+
+
+def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
+    """Convert a GitHub Actions workflow to an equivalent draft pipeline.
+
+    If the workflow needs no pipeline, set `conversion.is_dropped` and return an empty draft.
+    """
+    root = without_spare_events(root, conversion)
+    events, jobs = events_in(root.get("on")).keys(), without_housekeeping(as_mapping(root.get("jobs")), conversion)
+    if events == {"workflow_call"}:
+        conversion.drop(root, "the workflow only runs when it is called: its jobs become tasks of each caller")
+    if events == {"workflow_call"} or (as_mapping(root.get("jobs")).entries and not jobs.entries):
+        conversion.is_dropped = True
+        return {}
+    draft: Draft = {"compat": "github", "timeout": "6h"}
+    contexts = WorkflowContexts(at=root, workflow=f".github/workflows/{conversion.origin.rpartition('/')[2]}")
+    scope = ExpressionScope(conversion=conversion, look_up=contexts.look_up, step=draft)
+    # A called workflow does not get its caller's `env`. The token and `vars` are resolved for each task.
+    has_calls = any(isinstance(job, MapNode) and job.get("uses") for job in jobs.entries.values())
+    is_env_by_task = has_calls or re.search(
+        r"(?i)\.(?:github_)?token\b|\bvars\.", repr(text_values(root.get("env") or as_mapping(None)))
+    )
+    shared = root if is_env_by_task else root.without("env")
+    made = WorkflowJobs(conversion=conversion, contexts=contexts, defaults={}, workflow=shared, taken=set(jobs.entries))
+
+    def set_name(node: Node) -> None:
+        draft["name"] = contexts.workflow = shortened(as_text(node), 100)
+
+    def set_tasks(_: Node) -> None:
+        start = _start_of(frozenset(events - {"workflow_call"}), contexts, made)
+        draft["tasks"] = made.tasks_of(jobs, start)
+
+    rules: dict[str, KeyRule] = {
+        "permissions": None,
+        "defaults": lambda node: made.defaults.update(defaults_in(node)),
+        "name": set_name,
+        "run-name": "it only names runs; see 'title'",
+        "on": lambda node: set_events(node, scope, contexts),
+        "env": None if is_env_by_task else lambda node: set_variables(node, scope, contexts),
+        "concurrency": lambda node: _set_concurrency(node, scope),
+        "jobs": set_tasks,
+    }
+    conversion.apply(root, rules, draft, {})
+    _declare_variables(draft, contexts, conversion)
+    note_shared_secrets(draft, root.get("env") or root, conversion)
+    if f": '{TOKEN}'" not in repr(draft):
+        conversion.secrets.pop(TOKEN, None)
+    for one in walk_nodes(root):
+        if isinstance(one, ScalarNode) and one.kind is ScalarKind.FLOAT and one.text.endswith("0"):
+            conversion.change(one, f"{one.text} is kept as written; GitHub reads it as a number and drops the last 0")
+    if not draft.get("on"):
+        draft["retry"] = 0  # no automatic retry, as in a file that has `on`
+    if not (draft.get("on") or draft.keys() & {"schedule", "todo"}):
+        conversion.todo(draft, root, "no event starts this workflow: write 'on'")
+    return draft
+
+
+def ported_workflow(root: MapNode, report: DocumentReport) -> Node:
+    """Report, as `lint` diagnostics, the remarks that `pistage import` would make about a GitHub Actions workflow."""
+    return report_conversion(root, report, converted_workflow, "a GitHub Actions workflow")
+
+
+def _start_of(events: frozenset[str], contexts: WorkflowContexts, jobs: WorkflowJobs) -> JobCondition:
+    """Return the condition of all jobs, for the events that start fewer runs than their equivalents do."""
+    only = (f".git.event != 'pull_request' or {IS_QUEUED}",) * (
+        events & {"merge_group", "pull_request"} == {"merge_group"}
+    )
+    start = JobCondition(events=events or frozenset({"push"}), if_green=only, exact=both(only))
+    if "github.event.release" not in contexts.values:
+        return start
+    approve = {"self": True, "message": "Release {{ .git.tag }}?"}
+    name = jobs.add_gate("approve-release", {"when": IS_TAG, "approve": approve})
+    is_approved = f"{task_reference(name)}.state in ['succeeded', 'skipped']"
+    return replace(start, exact=both([*only, is_approved]), waits=(name,), earlier=(name,))
+
+
+def _declare_variables(draft: Draft, contexts: WorkflowContexts, conversion: Conversion) -> None:
+    """Declare the `vars` of a workflow in `with`, and block each task that reads one until the user has set it."""
+    for name, at in sorted(contexts.variables.items()):
+        draft.setdefault("with", {"vars": {}})["vars"][name] = ""
+        conversion.variables[name] = None
+        conversion.spend(len(repr(draft)) // 100)
+        message = f"'vars.{name}': copy its value from GitHub's settings to 'with' at the top, and delete this todo"
+        for one in (*draft.get("tasks", {}).values(), draft):
+            if re.search(rf"\.vars\.{name}\b", repr(one | {"tasks": None})):
+                conversion.todo(one, at, message)
+
+
+def _set_concurrency(node: Node, scope: ExpressionScope) -> None:
+    said = as_mapping(node, "group", "cancel-in-progress") if isinstance(node, MapNode) else None
+    source = as_text(said.get("group") if said else node)
+    cancels = scope.term(as_text(said.get("cancel-in-progress")) if said else "")
+    # In a group name, these values only serve to distinguish runs and pull requests, so a substitute will do.
+    plain = re.sub(r"\bgithub\.run_(?:id|number)\b", "github.sha", source).replace(".head.label", ".number")
+    if plain != source:
+        scope.conversion.change(node, "'concurrency': the group uses the commit or the pull request's number instead")
+    group = scope.template(plain).replace(REF, ".git.ref")
+    overflow = "cancel-old" if isinstance(cancels, KnownTerm) and cancels.texts[0] == "true" else "queue"
+    if overflow == "queue" or ".git." not in group:
+        scope.conversion.change(
+            node, "'concurrency': runs are queued, never dropped, unless a newer run of their ref cancels them"
+        )
+    if not isinstance(cancels, KnownTerm):
+        overflow = f"{{{{ 'cancel-old' if {scope.planned(cancels).truth} else 'queue' }}}}"
+    scope.step["concurrency"] = {"group": group, "overflow": overflow}

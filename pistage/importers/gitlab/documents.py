@@ -1,0 +1,123 @@
+"""Expands a GitLab CI file in the same order as GitLab: `include`, then `extends`, then `!reference`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, UnreadableError, shortened, walk_nodes
+from pistage.core.values.text import with_newlines
+from pistage.core.values.yaml.reader import read_all_yaml
+from pistage.importers.conversion import Conversion, Draft, NotConvertedError, as_items, as_mapping, as_text, as_texts
+from pistage.value import replace
+
+_LEVELS_MAX: Final = 11  # nesting depth of `extends` and `include`
+_DEPTH_MAX: Final = 100
+
+
+def read_gitlab(text: str, conversion: Conversion, at: Node | None = None) -> MapNode:
+    """Parse a file as GitLab does: a repeated key or a `<<` overrides what stands above it, and `spec` is a header.
+
+    `at` is the place for remarks about an included file.
+    """
+    try:
+        roots, faults = read_all_yaml(with_newlines(text.removeprefix("\ufeff")), merges_in_order=True)
+        for fault in faults:
+            if fault.code == "repeated-key":
+                conversion.change(at or fault.at, f"{fault.message}; the last one counts, as at GitLab")
+            elif fault.code not in {"tag", "several-documents"}:
+                raise fault
+    except UnreadableError as error:
+        raise NotConvertedError(f"line {error.at.line}: {error.message}") from None
+    first, second, *_ = *roots, None, None
+    root = as_mapping(first)
+    return _merged(root, as_mapping(second), conversion) if root.entries.keys() == {"spec"} else root
+
+
+def whole_document(root: MapNode, conversion: Conversion, draft: Draft) -> MapNode:
+    """Return the file with its includes, `extends` and references resolved. Unresolved parts become a `todo`."""
+    root = _with_includes(root, conversion, draft, ())
+    for resolve in (_extended, _referred):
+        entries = {}
+        for name, node in root.entries.items():
+            with conversion.attempt(draft, root.keys[name], name):
+                entries[name] = resolve(node, root, conversion, 0)
+        root = replace(root, entries=entries)
+    return root
+
+
+def _merged(far: MapNode, near: MapNode, conversion: Conversion) -> MapNode:
+    """Merge two YAML mappings as GitLab does, with the entries of `near` overriding those of `far`.
+
+    Nested mappings are merged recursively. Lists are replaced, not concatenated.
+    """
+    conversion.spend(len(far.entries) + len(near.entries))
+    entries = dict(far.entries)
+    for name, node in near.entries.items():
+        other = entries.get(name)
+        are_maps = isinstance(node, MapNode) and isinstance(other, MapNode)
+        entries[name] = _merged(as_mapping(other), as_mapping(node), conversion) if are_maps else node
+    return replace(near, entries=entries, keys=far.keys | near.keys)
+
+
+def _with_includes(root: MapNode, conversion: Conversion, draft: Draft, chain: tuple[str, ...]) -> MapNode:
+    made = as_mapping(None)
+    for item in as_items(root.get("include")):
+        with conversion.attempt(draft, item, "include"):
+            is_local = not isinstance(item, MapNode) or item.entries.keys() == {"local"}
+            path = as_text(item.get("local") if isinstance(item, MapNode) else item).lstrip("/") if is_local else ""
+            if not path or path in chain or len(chain) > _LEVELS_MAX or (text := conversion.read(path)) is None:
+                named = " ".join(one.text for one in walk_nodes(item) if isinstance(one, ScalarNode))
+                raise NotConvertedError(f"only plain local files are read: copy the jobs of {shortened(named)} here")
+            conversion.spend(len(text) // 5 + 1_000)
+            other = _with_includes(
+                as_mapping(_placed(read_gitlab(text, conversion, item), item)), conversion, draft, (*chain, path)
+            )
+            made = _merged(made, other, conversion)
+    return _merged(made, root.without("include"), conversion)
+
+
+def _placed(node: Node, at: Node) -> Node:
+    """Return the YAML tree of an included GitLab file with every line number set to that of `at`, the `include` entry.
+
+    Messages about the included content then point to that entry.
+    """
+    if isinstance(node, MapNode):
+        keys = {name: replace(key, line=at.line) for name, key in node.keys.items()}
+        node = replace(node, keys=keys, entries={name: _placed(item, at) for name, item in node.entries.items()})
+    elif isinstance(node, ListNode):
+        node = replace(node, items=tuple(_placed(item, at) for item in node.items))
+    return replace(node, line=at.line)
+
+
+def _extended(job: Node, root: MapNode, conversion: Conversion, level: int) -> Node:
+    if not isinstance(job, MapNode) or job.get("extends") is None:
+        return job
+    made = as_mapping(None)
+    for name in as_texts(job.get("extends")):
+        if level >= _LEVELS_MAX or not isinstance(base := root.get(name), MapNode):
+            raise NotConvertedError(f"it extends '{shortened(name)}', which does not exist or extends itself")
+        conversion.spend(10)
+        made = _merged(made, as_mapping(_extended(base, root, conversion, level + 1)), conversion)
+    return _merged(made, job.without("extends"), conversion)
+
+
+def _referred(node: Node, root: MapNode, conversion: Conversion, depth: int) -> Node:
+    """Resolve the `!reference` tags in `node`. Nested lists are flattened, as GitLab does for scripts and rules."""
+    conversion.spend(3)
+    if depth > _DEPTH_MAX:
+        raise NotConvertedError("its references are circular")
+    if isinstance(node, MapNode):
+        entries = {name: _referred(item, root, conversion, depth + 1) for name, item in node.entries.items()}
+        return replace(node, entries=entries)
+    if isinstance(node, ListNode):
+        items = (_referred(item, root, conversion, depth + 1) for item in node.items)
+        return replace(node, items=tuple(one for item in items for one in as_items(item)))
+    if not node.is_unknown:
+        conversion.spend(len(node.text) // 100)
+        return node
+    found: Node | None = root if node.rows else None
+    for key in node.rows:
+        found = found.get(key) if isinstance(found, MapNode) else None
+    if found is None:
+        raise NotConvertedError(f"the tag or reference [{shortened(', '.join(node.rows))}] cannot be resolved")
+    return _referred(found, root, conversion, depth + 1)

@@ -1,0 +1,495 @@
+"""Converts a GitLab CI job to a task, whose steps are the job's scripts."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Mapping
+from copy import deepcopy
+from functools import partial
+from itertools import product
+from math import prod
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.definition.document.units import LABEL
+from pistage.core.values.nodes import MapNode, Node, ScalarNode, shortened, walk_nodes
+from pistage.importers.conversion import (
+    Draft,
+    KeyRule,
+    NotConvertedError,
+    as_boolean,
+    as_items,
+    as_mapping,
+    as_text,
+    as_texts,
+    escaped,
+    has_command,
+    has_word,
+    health_of,
+)
+from pistage.importers.gitlab.rules import JobRule, JobVariables, changed_files, refs_rule_of, rules_of, variables_in
+from pistage.importers.gitlab.scripts import (
+    UnsetVariable,
+    dotenv_names,
+    kaniko_build,
+    only_publishes_images,
+    unset_variables,
+)
+from pistage.importers.matrix_rows import MatrixRows
+from pistage.value import Mutable, field, replace
+
+_PULL_POLICIES: Final = {"always": "always", "if-not-present": "missing", "never": "never"}
+_OF_ALL_JOBS: Final = ("image", "services", "cache", "before_script", "after_script")
+_HINTS: Final = {
+    "trigger": "convert that pipeline, and write dep: ./FILE",
+    "release": "write a step that creates the release through the Git provider's API",
+    "secrets": "write secrets: {VARIABLE: name}, and store it with pistage secret set",
+    "id_tokens": "write 'id_tokens', and let its audience trust Pistage",
+    "resource_group": "write 'deploys', or 'concurrency' for the pipeline",
+}
+CANCELS: Final = "a new commit cancels the older runs of its pull request"
+_STATES: Final = {"": "", "on_success": "", "manual": "", "on_failure": "failure", "always": "always"}
+_ANY_RUNNER: Final = re.compile(r"docker|linux|shared|gitlab-org|saas-linux-\w+-amd64")
+_UNITS: Final = {"d": 86_400, "h": 3_600, "m": 60, "s": 1, "w": 604_800, "mo": 2_592_000, "y": 31_536_000}
+#: Variables that connect a job to its `dind` service.
+_OF_DIND: Final = re.compile(r"DOCKER_(?:HOST|TLS_CERTDIR|TLS_VERIFY|CERT_PATH|DRIVER)")
+_DIND_HOSTS: Final = ("docker", "dind", "docker-dind", "thedockerhost", "localhost", "127.0.0.1")
+OF_REGISTRY: Final = {"CI_REGISTRY": ".registry", "CI_REGISTRY_IMAGE": ".registry ~ '/' ~ (.git.repository | lower)"}
+
+
+class GitLabJob(Mutable):
+    """A job, or one of the tasks that it becomes if its rules have several outcomes."""
+
+    origin: str  # the job's name
+    name: str  # the task's name
+    node: MapNode
+    variables: JobVariables
+    task: Draft = field(default_factory=dict)
+    stage: int = 0
+    rule: JobRule | None = None  # None if the job cannot be converted at all
+    exports: dict[str, str] = field(default_factory=dict)  # assignments that need a shell, by variable
+    is_optional: bool = False  # an optional manual job, which later stages do not wait for
+
+
+def jobs_of(name: str, root: MapNode, variables: JobVariables, *, has_merges: bool) -> list[GitLabJob]:
+    """Read a job as far as other jobs depend on it, and return it once for each outcome of its rules.
+
+    Set `has_merges` if merge requests trigger the pipeline but run only the jobs that opt in.
+    """
+    conversion, job = (
+        variables.conversion,
+        GitLabJob(origin=name, name=name, node=as_mapping(None), variables=variables),
+    )
+    rules: list[JobRule] = []
+    with conversion.attempt(job.task, root.keys[name], name):
+        node = job.node = _with_defaults(as_mapping(root.get(name)), root)
+        if re.search("windows|macos", " ".join(as_texts(node.get("tags")))):
+            conversion.drop(root.keys[name], f"the job '{shortened(name)}', by its tags: agents run on Linux")
+            return []
+        _set_stage_and_variables(job, root)
+        rules = [JobRule()]
+        with conversion.attempt(job.task, node, "parallel"):
+            _set_matrix(job)
+        with conversion.attempt(job.task, node.keys.get("rules", node), "rules" if node.get("rules") else "only"):
+            if (said := node.get("rules")) and as_items(said):
+                rules = rules_of(said, job.variables, usual=as_text(node.get("when")) or "on_success")
+            else:
+                rules = [refs_rule_of(node, job.variables, has_workflow=not has_merges)]
+        with conversion.attempt(job.task, node, "dotenv"):
+            _set_outputs(job)
+    jobs = [replace(job, task=deepcopy(job.task), exports={}, rule=rule) for rule in rules]
+    for number, (one, rule) in enumerate(zip(jobs, rules, strict=True)):
+        if number:
+            one.name = f"{name} (manual)" if rule.when == "manual" and len(jobs) == 2 else f"{name} ({number + 1})"
+            one.variables = one.variables.overridden({"CI_JOB_NAME": name})
+        with conversion.attempt(one.task, job.node, "rules" if job.node.get("rules") else "when"):
+            _set_rule(one, rule)
+    return jobs or [job]
+
+
+def convert_job(job: GitLabJob) -> None:
+    """Convert the keys of a GitLab job that only concern the job itself, and store the result in `job.task`."""
+    task, node, conversion = job.task, job.node, job.variables.conversion
+    if job.rule is None:
+        return
+    if job.origin == "pages":
+        conversion.todo(task, node, "'pages': GitLab Pages is not supported: add a step that uploads the site")
+    with conversion.attempt(task, node.keys.get("variables", node), "variables"):
+        _set_variables(job)
+    rules: dict[str, KeyRule] = {
+        **dict.fromkeys(("stage", "variables", "inherit", "parallel", "needs", "dependencies", "before_script")),
+        **dict.fromkeys(("rules", "only", "except", "when", "allow_failure")),
+        "image": partial(_set_image, job),
+        "services": partial(_add_services, job),
+        "script": partial(_add_script, job),
+        "after_script": lambda script: _add_step(
+            job, "after_script", [], as_texts(script), when="always", may_fail=True
+        ),
+        "cache": partial(_set_cache, job),
+        "artifacts": partial(_set_artifacts, job),
+        "environment": partial(_set_environment, job),
+        "timeout": lambda value: task.update(timeout=_duration(as_text(value))),
+        "retry": partial(_set_retry, job),
+        "tags": partial(_set_agent, job),
+        "interruptible": CANCELS,
+        "coverage": "it only shows a number; 'reports' reads coverage here",
+    } | ({"resource_group": "'deploys' lets one task run at a time"} if node.get("environment") else {})
+    conversion.apply(node, rules, task, _HINTS)
+    steps = task.get("steps", ())
+    if task.get("when") in {"always", "failure"} and job.rule.condition != "true":
+        # A task's `when` is either a status or a condition, so the condition moves to its step.
+        if len(steps) != 1 or "deploys" in task:
+            raise NotConvertedError(f"a task has either when: {task['when']} or a condition: test it in the scripts")
+        steps[0]["when"] = job.rule.condition
+    if "todo" not in task and not (steps and (task.get("image") or "build" in steps[0])):
+        raise NotConvertedError("its runner chose the image: set 'image'" if steps else "it has no script")
+
+
+def texts_in(node: Node) -> str:
+    return " ".join(one.text for one in walk_nodes(node) if isinstance(one, ScalarNode))
+
+
+def _with_defaults(job: MapNode, root: MapNode) -> MapNode:
+    default = as_mapping(root.get("default"))
+    entries = {name: root.entries[name] for name in _OF_ALL_JOBS if name in root.entries} | default.entries
+    taken = {name: node for name, node in entries.items() if _inherits(job, "default", name)}
+    return replace(job, entries=taken | job.entries, keys=root.keys | default.keys | job.keys)
+
+
+def _inherits(job: MapNode, kind: str, name: str) -> bool:
+    said = as_mapping(job.get("inherit"), "default", "variables").get(kind)
+    return said is None or not {"true", name}.isdisjoint(as_texts(said))
+
+
+def _set_stage_and_variables(job: GitLabJob, root: MapNode) -> None:
+    node, variables = job.node, job.variables
+    stages = [".pre", *(as_texts(root.get("stages")) or ("build", "test", "deploy")), ".post"]
+    if (stage := as_text(node.get("stage")) or "test") not in stages:
+        raise NotConvertedError(f"there is no stage '{shortened(stage)}'")
+    job.stage = stages.index(stage)
+    variables.conversion.spend(len(variables.written) + len(stages))
+    inherited = {name: text for name, text in variables.written.items() if _inherits(node, "variables", name)}
+    given = {
+        name: one for name, one in variables.given.items() if name in OF_REGISTRY or _inherits(node, "variables", name)
+    }
+    said = node.get("environment")
+    place: Mapping[str, Node | None] = said.entries if isinstance(said, MapNode) else {"name": said}
+    predefined = {f"CI_ENVIRONMENT_{key.upper()}": as_text(place[key]) for key in ("name", "url") if place.get(key)}
+    predefined |= {"CI_JOB_STAGE": stage, "CI_BUILD_REF": "$CI_COMMIT_SHA", "CI_BUILD_REF_NAME": "$CI_COMMIT_REF_NAME"}
+    texts = " ".join((texts_in(node), *inherited.values()))
+    used = {name: text for name, text in predefined.items() if re.search(rf"{name}\b", texts)}
+    job.variables = replace(variables, written=used | inherited, given=given)
+    job.variables = job.variables.overridden(variables_in(node.get("variables")))
+
+
+def _set_rule(job: GitLabJob, rule: JobRule) -> None:
+    conversion = job.variables.conversion
+    job.variables = job.variables.overridden(dict(rule.variables))
+    own = as_text(job.node.get("when"))
+    if (when := rule.when or own) not in _STATES:
+        raise NotConvertedError(f"'when: {shortened(when)}' is not converted")
+    allowed = job.node.get("allow_failure")
+    if isinstance(allowed, MapNode):
+        raise NotConvertedError("'may_fail' does not support exit codes: test them in the script")
+    may_fail = rule.allow_failure == "true" if rule.allow_failure else as_boolean(allowed, default=own == "manual")
+    job.is_optional = when == "manual" and may_fail
+    if job.is_optional:
+        said = f"'{shortened(job.name)}' waits for an approval, and its run ends only when that is decided"
+        conversion.change(job.node, said)
+    if rule.condition == "false":
+        hint = "if a variable or an API call switched it on at GitLab, declare an input and test it in 'when'"
+        conversion.change(
+            job.node, f"'{shortened(job.name)}' can never run, because none of its rules can match: {hint}"
+        )
+    condition = {"true": None, "false": False}.get(rule.condition, rule.condition)
+    job.task["when"] = _STATES[when] if _STATES[when] and condition is not False else condition
+    job.task |= {"approve": {"self": True} if when == "manual" else None, "may_fail": may_fail or None}
+    files = changed_files(rule, conversion)
+    job.task["changed"] = {"files": files, "unless": rule.unless} if files and rule.unless != "false" else files
+
+
+def _set_outputs(job: GitLabJob) -> None:
+    """Declare the variables of the job's dotenv reports as outputs."""
+    lines = [line for key in ("before_script", "script", "after_script") for line in as_texts(job.node.get(key))]
+    for file in as_texts(as_mapping(as_mapping(job.node.get("artifacts")).get("reports")).get("dotenv")):
+        if job.task.get("matrix"):
+            raise NotConvertedError("a matrix has several values for each variable: write them as 'outputs'")
+        job.task.setdefault("outputs", {}).update({name: {"default": ""} for name in dotenv_names(lines, file)})
+
+
+def _set_matrix(job: GitLabJob) -> None:
+    if (node := job.node.get("parallel")) is None:
+        return
+    rows: list[dict[str, str]] = []
+    for item in as_items(as_mapping(node, "matrix").get("matrix")) if isinstance(node, MapNode) else ():
+        lists = {name: as_texts(values) for name, values in as_mapping(item).entries.items()}
+        job.variables.conversion.spend(prod(map(len, lists.values())) * 20)
+        rows += (dict(zip(lists, values, strict=True)) for values in product(*lists.values()))
+    if isinstance(node, ScalarNode) and re.fullmatch("[0-9]{1,3}", node.text):
+        rows = [{"CI_NODE_INDEX": str(number + 1), "CI_NODE_TOTAL": node.text} for number in range(int(node.text))]
+    if not 0 < len(rows) <= limits.LEGS_MAX or any("$" in value for row in rows for value in row.values()):
+        raise NotConvertedError("it must be a number, or a matrix of plain values")
+    written = job.variables.written
+    matrix = MatrixRows(rows)
+    if any(name in written and name not in row for row in rows for name in matrix.names):
+        raise NotConvertedError("a variable is in some items of the matrix only: give it a value in each")
+    job.variables = replace(job.variables.overridden(rows[0]), matrix=frozenset(matrix.names))
+    job.task["matrix"] = matrix.written()
+    job.task["env"] = {name: f"{{{{ .matrix.{name} }}}}" for name in matrix.names}
+
+
+def _set_variables(job: GitLabJob) -> None:
+    checkout: Draft = {}
+    given = {name: one for name, one in job.variables.given.items() if name not in job.variables.matrix}
+    job.task.setdefault("env", {}).update({name: f"{{{{ {one} }}}}" for name, one in given.items()})
+    for name in (name for name in job.variables.written if name not in (*job.variables.matrix, *given)):
+        if _OF_DIND.fullmatch(name) and not _has_remote_engine(job):
+            continue
+        value = job.variables.constant(f"${{{name}}}" if name.isidentifier() else job.variables.written[name])
+        if name == "GIT_DEPTH" and re.fullmatch("[0-9]{1,6}", value or ""):
+            checkout["depth"] = int(value or "")
+        elif name == "GIT_SUBMODULE_STRATEGY":
+            checkout["submodules"] = value != "none"
+        elif name in {"GIT_CHECKOUT", "GIT_CLONE_PATH", "GIT_SUBMODULE_PATHS", "GIT_SUBMODULE_UPDATE_FLAGS"}:
+            raise NotConvertedError(f"{name} has no effect on the checkout here: see 'checkout'")
+        elif value is not None:
+            job.task["env"][name] = escaped(value)
+        else:
+            parts = job.variables.parts(job.variables.written[name], (name,))
+            word = "".join(re.sub(r'[\\$`"]', r"\\\g<0>", plain) + (one and f"${{{one}}}") for plain, one in parts)
+            job.exports[name] = f'export {name}="{word}"'
+    job.task["checkout"] = job.variables.written.get("GIT_STRATEGY") not in {"none", "empty"} and checkout
+
+
+def _add_script(job: GitLabJob, node: Node) -> None:
+    before, lines = as_texts(job.node.get("before_script")), as_texts(node)
+    is_alone = not (job.node.get("after_script") or job.node.get("cache") or job.task.get("outputs"))
+    if is_alone and (build := kaniko_build([*before, *lines], job.variables.template)):
+        job.task |= {"steps": [{"build": build}], "image": None, "pull": None}
+        said = (
+            "kaniko became a 'build' step, without its login: store one with pistage registry login, or write 'login'"
+        )
+        job.variables.conversion.change(node, said)
+    else:
+        _add_step(job, "script", before, lines)
+
+
+def _add_step(job: GitLabJob, name: str, before: list[str], lines: list[str], **keys: object) -> None:
+    """Add a step that runs `before` and `lines` in one shell, and check the variables that they read.
+
+    A variable that the file does not set comes from the GitLab project's settings, or from the image.
+    """
+    if not lines:
+        return
+    conversion, variables = job.variables.conversion, job.variables
+    exports = list(job.exports.values())
+    commands = [line.rstrip("\n") for line in (*exports, *before, *lines)]
+    conversion.spend(sum(len(line) // 10 + 20 * line.count("=") for line in commands))
+    step: Draft = {"name": name, **keys}
+    job.task.setdefault("steps", []).append(step)
+    known = {*(variables.written.keys() - job.exports.keys()), *variables.matrix, *variables.given}
+    known |= {"DOCKER_HOST"} if job.task.get("docker") else set()
+    for variable, kind, at in list(unset_variables(commands, known)):
+        said = f"nothing in this file sets ${shortened(variable)}"
+        if kind is UnsetVariable.SECRET:
+            step.setdefault("secrets", {})[variable] = conversion.secret(variable)
+        elif kind is UnsetVariable.MISSING:
+            conversion.todo(job.task, job.node, f"{said}: give it a value in 'env' or 'secrets'")
+        else:
+            is_guarded = kind is UnsetVariable.DOUBTFUL
+            commands[at] = (f': "${{{variable}:?}}"\n' if is_guarded else "") + commands[at]
+            effect = "the script fails without it" if is_guarded else "the script treats it as optional"
+            conversion.change(job.node, f"{said}, and {effect}: if the project set it, write it in 'env' or 'secrets'")
+            conversion.variables[variable] = None
+    first, last = len(exports), len(exports) + len(before)
+    parts = {"variables": commands[:first], "before_script": commands[first:last], name: commands[last:]}
+    step["run"] = {key: "\n".join(some).strip("\n") for key, some in parts.items() if some}  # see `share_repeated`
+    _check_programs(job, "\n".join(commands))
+
+
+def _check_programs(job: GitLabJob, script: str) -> None:
+    if has_command(script, "systemctl|snap"):
+        raise NotConvertedError("containers have no systemd: use 'services'")
+    if _has_remote_engine(job):
+        return
+    if found := re.search(r"\$\{?(DOCKER_(?:TLS_CERTDIR|TLS_VERIFY|CERT_PATH|DRIVER))\b", script):
+        raise NotConvertedError(
+            f"the engine of docker: true needs no TLS and no options: remove the use of ${found[1]}"
+        )
+    if job.task.get("docker"):
+        return
+    if not has_word(script, "docker|docker-compose"):
+        if job.variables.written.get("DOCKER_HOST"):
+            said = "DOCKER_HOST of jobs without 'dind': if they use the runner's engine, write docker: true"
+            job.variables.conversion.drop(job.node, said)
+        return
+    if not only_publishes_images(script):
+        hint = "write docker: true if no image or container must outlast the task, and otherwise run it over SSH"
+        raise NotConvertedError(f"it uses the Docker engine of the runner's machine: {hint}")
+    job.task["docker"] = True
+    job.variables.conversion.change(job.node, f"'{shortened(job.name)}' gets an empty Docker engine, not the runner's")
+
+
+def _has_remote_engine(job: GitLabJob) -> bool:
+    """Return whether the job's DOCKER_HOST names an engine other than a `dind` service."""
+    if not job.variables.written.get("DOCKER_HOST"):
+        return False
+    address = job.variables.constant("$DOCKER_HOST") or ""
+    services = [texts_in(one) for one in as_items(job.node.get("services"))]
+    words = re.split(r"[\s,:]", " ".join(one for one in services if "dind" in one))
+    hosts = {*_DIND_HOSTS, *(word.replace("/", slash) for word in words for slash in ("-", "__"))}
+    found = re.fullmatch(r"tcp://([\w.-]+)(?::\d+)?/?", address)
+    return not (address.startswith("unix:") or (found and found[1] in hosts))
+
+
+def _set_image(job: GitLabJob, node: Node) -> None:
+    said = as_mapping(node, "name", "entrypoint", "pull_policy") if isinstance(node, MapNode) else None
+    if said and any(as_texts(said.get("entrypoint"))):
+        raise NotConvertedError("scripts do not run through an entrypoint: call it in the script")
+    job.task["image"] = job.variables.template(as_text(said.get("name") if said else node))
+    if pull := _pull_of(node):
+        job.task["pull"] = pull
+
+
+def _pull_of(image: Node | None) -> str:
+    """Convert the `pull_policy` of a GitLab image.
+
+    Return "" if it is absent. Also return "" for `always` followed by a fallback policy, since that is Pistage's
+    default.
+    """
+    policies = as_texts(image.get("pull_policy")) if isinstance(image, MapNode) else []
+    if not _PULL_POLICIES.keys() >= set(policies):
+        raise NotConvertedError("'pull_policy' is always, if-not-present or never")
+    has_fallback = len(set(policies)) > 1 and policies[0] == "always"
+    return _PULL_POLICIES[policies[0]] if policies and not has_fallback else ""
+
+
+def _add_services(job: GitLabJob, node: Node) -> None:
+    for item in as_items(node):
+        known = ("name", "alias", "command", "variables", "pull_policy")
+        if re.search(r"\bdind\b", as_text(item.get("name") if isinstance(item, MapNode) else item)):
+            job.task["docker"] = not _has_remote_engine(job) or None
+            if isinstance(item, MapNode) and (item.get("command") or as_text(item.get("alias")) not in {"", "docker"}):
+                job.variables.conversion.drop(item, "the options of 'dind': the engine's only host name is 'docker'")
+            continue
+        said = as_mapping(item, *known) if isinstance(item, MapNode) else None
+        image = job.variables.template(as_text(said.get("name") if said else item))
+        hosts = as_text(said and said.get("alias")).replace(",", " ").split()
+        hosts = hosts or [re.sub(r"(?::[^/]*|@.*)$", "", image).replace("/", "-")]
+        if len(hosts) > 1 or not hosts[0]:
+            raise NotConvertedError("a service needs an image and a single name: choose one of its aliases")
+        own = {
+            name: job.variables.template(text) for name, text in variables_in(said and said.get("variables")).items()
+        }
+        variables = job.task.get("env", {})
+        withheld = [name for name, text in variables.items() if ".needs" in text or name in job.variables.free]
+        shared = {name: text for name, text in variables.items() if name not in withheld}
+        service: Draft = {"image": image, "env": shared | own, "health": health_of(image)}
+        # In GitLab, a service does not inherit the pull policy of its job's image, and defaults to `always`.
+        service["pull"] = _pull_of(item) or (_pull_of(job.node.get("image")) and "always")
+        service["command"] = [escaped(word) for word in as_texts(said and said.get("command"))]
+        job.task.setdefault("services", {})[hosts[0]] = {key: value for key, value in service.items() if value}
+        if missing := ", ".join(name for name in (*job.exports, *withheld) if name not in own):
+            hint = "if it needs them, set them in its 'env' or 'secrets'"
+            job.variables.conversion.change(item, f"the service '{hosts[0]}' does not get {missing}: {hint}")
+        if not service["health"]:
+            job.variables.conversion.change(
+                item, f"steps do not wait for the port of '{hosts[0]}': add a 'health' check"
+            )
+
+
+def _set_cache(job: GitLabJob, node: Node) -> None:
+    caches = [as_mapping(one, "paths", "key", "policy", "when", "fallback_keys") for one in as_items(node)]
+    paths = [job.variables.template(path) for one in caches for path in as_texts(one.get("paths"))]
+    if not paths or not job.task.get("steps"):
+        return
+    keys = [one.get("key") for one in caches]
+    files = [
+        file
+        for key in keys
+        if isinstance(key, MapNode)
+        for file in as_texts(as_mapping(key, "files", "prefix").get("files"))
+    ]
+    name = "-".join(as_text(key.get("prefix") if isinstance(key, MapNode) else key) for key in keys)
+    # Remove the ref from the key, since Pistage already scopes caches by ref.
+    name = re.sub(
+        r"\$\{?CI_COMMIT_REF_(?:SLUG|NAME)\}?", "", re.sub(r"\$\{?CI_JOB_NAME(?:_SLUG)?\}?", lambda _: job.name, name)
+    )
+    name = name.replace("CI_COMMIT_SHORT_SHA", "CI_COMMIT_SHA")
+    cache = {"paths": paths, "key": job.variables.template(name.strip("-")) or "default"}
+    job.task["steps"][0]["cache"] = cache | ({"files": files} if files else {})
+    said = "it is saved after each success, and an older one is restored if no exact one exists"
+    job.variables.conversion.change(node, f"'cache': {said}")
+
+
+def _set_artifacts(job: GitLabJob, node: Node) -> None:
+    said = as_mapping(node, "paths", "exclude", "when", "expire_in", "reports", "name", "expose_as")
+    keep, when = as_text(said.get("expire_in")), as_text(said.get("when")).removeprefix("on_")
+    files: Draft = {
+        key: [job.variables.template(one) for one in as_texts(said.get(key))] for key in ("paths", "exclude")
+    }
+    files |= {"when": when.removesuffix("success"), "keep": keep and _duration(keep), "missing": "ignore"}
+    job.task["artifacts"] = {"files": {key: value for key, value in files.items() if value}} if files["paths"] else {}
+    for kind, report in as_mapping(said.get("reports")).entries.items():
+        if kind == "dotenv":
+            _add_outputs_step(job, [job.variables.template(file) for file in as_texts(report)])
+        elif kind in {"junit", "coverage_report"}:
+            paths = as_texts(report.get("path") if isinstance(report, MapNode) else report)
+            job.task.setdefault("reports", {})[kind.removesuffix("_report")] = list(map(job.variables.template, paths))
+        else:
+            job.variables.conversion.drop(report, f"the report '{shortened(kind)}': it is only for display")
+    if said.entries.keys() & {"name", "expose_as"}:
+        job.variables.conversion.drop(node, "'name' and 'expose_as' of artifacts: they only name downloads")
+
+
+def _add_outputs_step(job: GitLabJob, files: list[str]) -> None:
+    if names := job.task.get("outputs"):
+        listed = " ".join(map(shlex.quote, files))
+        copy = f'cat {listed} 2>/dev/null | sed -n "s/^$name=//p" | tail -n 1 >"$PISTAGE_OUTPUTS/$name" || true'
+        job.task.setdefault("steps", []).append(
+            {"name": "dotenv", "run": f"for name in {' '.join(names)}; do\n  {copy}\ndone"}
+        )
+
+
+def _set_environment(job: GitLabJob, node: Node) -> None:
+    if isinstance(node, MapNode) and (node.get("on_stop") or as_text(node.get("action")) == "stop"):
+        raise NotConvertedError(
+            "write deploys: review/NAME, and retires: review/NAME in a task for pull_request_closed"
+        )
+    name = as_text(
+        as_mapping(node, "name", "url", "deployment_tier").get("name") if isinstance(node, MapNode) else node
+    )
+    job.task["deploys"] = job.variables.template(name)
+    job.variables.conversion.note_environment(node, name, "GitLab")
+
+
+def _set_retry(job: GitLabJob, node: Node) -> None:
+    said = as_mapping(node, "max", "when") if isinstance(node, MapNode) else None
+    count = as_text(said.get("max") if said else node)
+    if said and (causes := as_texts(said.get("when"))) and {"always", "script_failure"}.isdisjoint(causes):
+        job.variables.conversion.drop(node, "'retry' for failures of the runner: such tasks are retried anyway")
+    else:
+        job.task["retry"] = int(count) if re.fullmatch("[0-9]", count) else count
+
+
+def _set_agent(job: GitLabJob, node: Node) -> None:
+    tags = [job.variables.template(tag) for tag in as_texts(node)]
+    labels = [tag for tag in tags if not _ANY_RUNNER.fullmatch(tag)]
+    if not all(re.fullmatch(LABEL, label) or "{{" in label for label in labels):
+        raise NotConvertedError("they are not valid labels: if the job needs a certain machine, write 'agent'")
+    job.task["agent"] = labels
+    for label in labels:
+        job.variables.conversion.change(
+            node, f"tasks with the tag '{shortened(label)}' wait for an agent with that label"
+        )
+    if not labels:
+        job.variables.conversion.drop(node, "'tags': they match any Linux runner")
+
+
+def _duration(text: str) -> str:
+    parts = re.findall(r"([0-9]{1,9}) *(?:(mo|[dhmswy])[a-z]*)?(?:[ ,]|and)*", text.lower())
+    if text == "never" or not parts or re.search(r"[^\w ,]", text):
+        return "forever" if text == "never" else text
+    seconds = sum(int(number) * _UNITS[unit or "s"] for number, unit in parts)
+    return next(f"{seconds // _UNITS[unit]}{unit}" for unit in "dhms" if seconds % _UNITS[unit] == 0)

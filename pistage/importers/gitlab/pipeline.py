@@ -1,0 +1,212 @@
+"""Converts a GitLab CI pipeline: its variables and `workflow`, and the order of its jobs. Stages become `needs`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.other_tools.documents import GITLAB_SETTINGS
+from pistage.core.definition.templates.untrusted_inputs import chooses_code
+from pistage.core.values.nodes import MapNode, Node, shortened, text_values
+from pistage.importers.conversion import (
+    Conversion,
+    Draft,
+    KeyRule,
+    NotConvertedError,
+    as_items,
+    as_mapping,
+    as_text,
+    as_texts,
+    atom,
+    either,
+    escaped,
+    literal,
+    report_conversion,
+)
+from pistage.importers.gitlab.documents import whole_document
+from pistage.importers.gitlab.jobs import CANCELS, OF_REGISTRY, GitLabJob, convert_job, jobs_of, texts_in
+from pistage.importers.gitlab.rules import JobRule, JobVariables, changed_files, rules_of, variables_in
+from pistage.importers.gitlab.sharing import share_repeated
+from pistage.importers.writer import ORIGINAL
+from pistage.value import replace
+
+#: Only gitlab.com's registry is known. `.invalid` never resolves, so no login can reach a wrong host.
+_REGISTRY: Final = (
+    "{{ 'registry.gitlab.com' if .git.url | starts_with('https://gitlab.com/') else 'registry.invalid' }}"
+)
+
+
+def converted_pipeline(root: MapNode, conversion: Conversion) -> Draft:
+    """Convert a GitLab CI file to an equivalent draft pipeline."""
+    draft: Draft = {"name": "CI", "compat": "gitlab", "on": {"push": True, "tag": True}}
+    has_lfs = "filter=lfs" in (conversion.read(".gitattributes") or "")
+    draft["checkout"] = {"depth": 20} | ({"lfs": True} if has_lfs else {})  # the defaults of GitLab's runner
+    root = whole_document(root, conversion, draft)
+    texts = texts_in(root)
+    draft["on"] |= {"pull_request": True} if "merge_request" in texts.lower() else {}
+    draft["on"] |= {"manual": True} if re.search(r"\bweb\b(?![/.-])|\bpushes\b|!= *.push\b", texts) else {}
+    variables = JobVariables(conversion=conversion, written={})
+    with conversion.attempt(draft, root.keys.get("variables", root), "variables"):
+        variables = _global_variables(root, draft, conversion)
+    workflow = as_mapping(root.get("workflow"))
+    with conversion.attempt(draft, workflow.keys.get("rules", root), "rules"):
+        variables = _set_workflow(draft, variables, workflow.get("rules"))
+    rules: dict[str, KeyRule] = {"rules": None, "name": "it only names pipelines", "auto_cancel": CANCELS}
+    conversion.apply(workflow, rules, draft, {})
+    if "$[[" in texts and "spec" in root.entries:
+        conversion.todo(draft, root.keys["spec"], "'spec': write its 'inputs', and {{ .name }} for $[[ inputs.name ]]")
+    has_merges = "pull_request" in draft["on"] and not workflow.get("rules")
+    names = (name for name in root.entries if name not in GITLAB_SETTINGS and not name.startswith("."))
+    jobs = [job for name in names for job in jobs_of(name, root, variables, has_merges=has_merges)]
+    sources: dict[str, list[GitLabJob]] = {}
+    for job in jobs:
+        with conversion.attempt(job.task, job.node, "needs"):
+            sources[job.name] = _connect(job, jobs)
+        with conversion.attempt(job.task, root.keys[job.origin], job.origin):
+            convert_job(job)
+        job.task[ORIGINAL] = text_values(job.node)
+    for job in jobs:
+        _take_artifacts(job, sources.get(job.name, ()))
+    draft["tasks"] = {job.name: job.task for job in jobs}
+    _note_settings(root, draft, conversion)
+    share_repeated(draft)
+    return draft
+
+
+def ported_pipeline(root: MapNode, report: DocumentReport) -> Node:
+    """Report the remarks of `pistage import` about a GitLab CI file as `lint` diagnostics."""
+    return report_conversion(root, report, converted_pipeline, "a GitLab CI pipeline")
+
+
+def _note_settings(root: MapNode, draft: Draft, conversion: Conversion) -> None:
+    """Report what depends on state that GitLab keeps outside the file."""
+    texts = texts_in(root)
+    if re.search(r"\bschedules?\b", texts):
+        conversion.change(root, "schedules are settings at GitLab, and not in the file: add 'schedule'")
+    for name, task in draft["tasks"].items():
+        if re.search(r"== 'schedule'", f"{draft.get('when')} {task.get('when')}"):
+            conversion.change(root, f"whether '{shortened(name)}' runs depends on a schedule, and the file has none")
+    for number in dict.fromkeys(re.findall(r"\bCI_PIPELINE_I?ID\b", texts)):
+        hint = f"if versions or tags contain it, add the last number, as in $(({number} + 1000))"
+        conversion.change(root, f"${number} is the run's number, which starts again at 1: {hint}")
+
+
+def _global_variables(root: MapNode, draft: Draft, conversion: Conversion) -> JobVariables:
+    """Read the global variables. Those that GitLab shows in the form "Run pipeline" become inputs."""
+    written, given, free = variables_in(root.get("variables")), {}, set()
+    for name, node in as_mapping(root.get("variables")).entries.items():
+        if not isinstance(node, MapNode) or not node.entries.keys() & {"description", "options"}:
+            continue
+        options = as_texts(node.get("options"))
+        if "$" in written[name] or not name.isidentifier() or (not options and chooses_code(name)):
+            hint = "to choose it in a manual run, declare an input with 'options'"
+            conversion.change(node, f"the form's variable {shortened(name)} always has its default: {hint}")
+            continue
+        said = {"options": options, "description": as_text(node.get("description"))}
+        draft.setdefault("inputs", {})[name] = {"default": written[name]} | {
+            key: one for key, one in said.items() if one
+        }
+        draft["on"]["manual"], given[name] = True, f".{name}"
+        free |= set() if options else {name}
+    if names := [name for name in OF_REGISTRY if name not in written and re.search(rf"{name}\b", texts_in(root))]:
+        draft["with"] = {"registry": _REGISTRY}
+        given |= {name: OF_REGISTRY[name] for name in names}
+        conversion.change(root, "$CI_REGISTRY is known only for gitlab.com: elsewhere, set 'registry' in 'with'")
+        conversion.variables["CI_REGISTRY"] = None
+    return JobVariables(conversion=conversion, written=written, given=given, free=frozenset(free))
+
+
+def _set_workflow(draft: Draft, variables: JobVariables, node: Node | None) -> JobVariables:
+    """Convert the `rules` of `workflow`, and return the global variables with those that the rules set."""
+    rules = rules_of(node, variables, usual="always") if node else [JobRule()]
+    if any(rule.paths and (len(rules) > 1 or rule.unless != "false") for rule in rules):
+        raise NotConvertedError("only some of them have 'changes': write 'changed' in 'on' or in the tasks")
+    if files := changed_files(rules[0], variables.conversion):
+        draft["on"]["changed"] = files
+    condition = either(rule.condition for rule in rules)
+    draft["when"] = {"true": None, "false": False}.get(condition, condition)
+    if condition == "false":
+        variables.conversion.change(node or as_mapping(None), "the pipeline can never run: none of its rules can match")
+    given = dict(variables.given)
+    for rule in rules:
+        for name, text in rule.variables:
+            usual = variables.written.get(name, "")
+            if "$" in text + usual or name in variables.given:
+                raise NotConvertedError(f"{shortened(name)} depends on other variables: write it in 'env'")
+            given[name] = f"{literal(text)} if {atom(rule.condition)} else {given.get(name, literal(usual))}"
+    return replace(variables, given=given)
+
+
+def _connect(job: GitLabJob, jobs: Sequence[GitLabJob]) -> list[GitLabJob]:
+    """Convert a GitLab job's stage or `needs` to task dependencies, and give it the dotenv variables of earlier jobs.
+
+    Return the jobs whose artifacts it gets.
+    """
+    job.variables.conversion.spend(len(jobs))
+    if job.node.get("needs") is None:
+        earlier = sorted((one for one in jobs if one.stage < job.stage), key=lambda one: one.stage)
+        last = max((one.stage for one in earlier if _waits_for_stages(one) and not one.is_optional), default=0)
+        needed = [one for one in earlier if one.stage >= last and not one.is_optional]
+        # People start manual jobs in order, so a manual job gets the artifacts of an optional one.
+        sources = [one for one in earlier if not one.is_optional or job.task.get("approve")]
+    else:
+        items = [
+            as_mapping(one, "job", "artifacts", "optional") if isinstance(one, MapNode) else one
+            for one in as_items(job.node.get("needs"))
+        ]
+        named = {as_text(one.get("job") if isinstance(one, MapNode) else one): one for one in items}
+        for name in sorted(named.keys() - {one.origin for one in jobs}):
+            if not _says(named[name], "optional", "true"):
+                job.variables.conversion.todo(job.task, job.node, f"'needs': there is no task '{shortened(name)}'")
+        needed = [one for one in jobs if one.origin in named]
+        sources = [one for one in needed if not _says(named[one.origin], "artifacts", "false")]
+        for one in needed:
+            _check_need(job, one, is_optional=_says(named[one.origin], "optional", "true"))
+            if one.is_optional:
+                one.task["may_fail"] = None  # otherwise this job would run after a rejection
+    if job.task.get("when") == "failure" and not needed:
+        job.variables.conversion.change(job.node, f"'{shortened(job.name)}' can never run: no job before it can fail")
+    if (chosen := job.node.get("dependencies")) is not None:
+        sources = [one for one in sources if one.origin in as_texts(chosen)]
+    job.task["needs"] = list(dict.fromkeys(one.name for one in (*needed, *(s for s in sources if "outputs" in s.task))))
+    given = dict(job.variables.given)
+    for source, name in ((one, name) for one in sources for name in one.task.get("outputs", ())):
+        task = f".{source.name}" if source.name.isidentifier() else f"[{literal(source.name)}]"
+        output, usual = f".needs{task}.outputs.{name}", job.variables.written.get(name, "")
+        if "$" in usual:
+            raise NotConvertedError(f"a dotenv report overrides {shortened(name)}, which has variables: rename one")
+        other = given.get(name, usual and literal(usual))
+        given[name] = f"{output} if {output} != '' else {atom(other)}" if other else output
+    job.variables = replace(job.variables, given=given)
+    return sources
+
+
+def _check_need(job: GitLabJob, needed: GitLabJob, *, is_optional: bool) -> None:
+    """Report where `job` would run although `needed` did not. A skipped task blocks nothing, unlike a GitLab job."""
+    conversion, name, own, other = job.variables.conversion, shortened(needed.origin), job.rule, needed.rule
+    if needed.task.get("when") == "failure" and job.task.get("when") != "always":
+        conversion.todo(job.task, job.node, f"'needs': '{name}' runs only after a failure: make both jobs one task")
+    elif own and other and not is_optional:
+        is_implied = other.condition in {"true", own.condition, ".git.event != 'pull_request'"}
+        if not is_implied or other.paths not in {(), own.paths}:
+            conversion.change(job.node, f"tasks that need '{name}' run even if it is skipped, which GitLab refuses")
+
+
+def _take_artifacts(job: GitLabJob, sources: Sequence[GitLabJob]) -> None:
+    if names := [one.name for one in sources if one.task.get("artifacts")]:
+        job.task["files"] = [escaped(f"{name}.files") for name in names]
+        job.task["needs"] = list(dict.fromkeys([*job.task["needs"], *names]))
+
+
+def _waits_for_stages(job: GitLabJob) -> bool:
+    """Return whether the job runs only after all earlier stages have passed.
+
+    A job that depends on it then need not list the jobs of those stages.
+    """
+    return job.node.get("needs") is None and job.task.get("when") not in {"always", "failure"}
+
+
+def _says(node: Node, key: str, word: str) -> bool:
+    return isinstance(node, MapNode) and as_text(node.get(key)) == word

@@ -1,0 +1,193 @@
+"""Reads the scripts of a GitLab CI job: the variables that they need and write, and how they use Docker or kaniko."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Callable, Collection, Iterator, Sequence
+from enum import Enum, auto
+from typing import Final
+
+from pistage.core.definition.other_tools.variables import is_of_system
+from pistage.core.plans.compat import is_set_by
+from pistage.core.plans.plan import Compat
+from pistage.core.values.nodes import shortened
+from pistage.importers.conversion import SECRET_LIKE, Draft, NotConvertedError, local_commands
+
+_VALUE: Final = r"""(?>(?:\$\([^)]*|`[^`]*`?|"(?:\\.|[^"\\])*"?|'[^']*'?|[^\s;&|][^\s;&|$`"']*)*)"""
+_ASSIGNMENT: Final = re.compile(rf"([A-Za-z_]\w{{0,99}})\+?=({_VALUE})")
+_COMMAND: Final = re.compile(
+    r"(?m)(?:^|[;&|(){`]|(?<![\w./-])(?:(?:if|while|until|then|do|else|let|export|readonly) |(?=for )))[ \t]*+(?=\w)"
+)
+#: How a command sets variables: its assignments, and then the names that it declares. An argument that looks like an
+#: assignment, as in `make NAME=1`, sets nothing.
+_SETTING: Final = re.compile(
+    rf"(?P<assigned>(?:(?:(?:local|declare)(?: -\w+)? )?[A-Za-z_]\w{{0,99}}\+?={_VALUE}[ \t]*)*)"
+    r"(?P<declared>for +\w+ +in\b|(?:read|local|declare|getopts|mapfile|readarray) [^\n;&|<=]{0,200})?"
+)
+_SETTING_CHARS_MAX: Final = 500
+_DEFERS: Final = re.compile(r"\w ?\(\)\s{0,20}\{|\b(?:function|trap) ")  # code that runs later than it is written
+_DOCKER_COMMAND: Final = re.compile(r"\bdocker[ -][^\n;&|]*")
+_PASSED_ON: Final = re.compile(r"( (?:-e|--env|--build-arg)[ =])(?=[A-Z][A-Z0-9_]*(?!\S))")
+_READ: Final = re.compile(r'(?<!\\)(-[nz] "?)?\$(?:\{[#!]?([A-Za-z_]\w*)(:?[-=+?])?|([A-Za-z_]\w*))', re.ASCII)
+#: Text in which `$` has another meaning: comments, literal here-documents, and programs in other languages.
+_NOT_SHELL: Final = re.compile(
+    r"""^[ \t]*#[^\n]*|<<-? *["'\\](\w+).*?(?:^[ \t]*\1$|\Z)"""
+    r"""|\b(?:g?awk|jq|yq|perl|php|sed|envsubst)\b(?:[^'"\n;&|$]{0,200}'[^']*')+""",
+    re.MULTILINE | re.DOTALL,
+)
+_QUOTED: Final = re.compile(r"""(\\.|"(?:\\.|[^"\\])*")|'[^']*'""", re.DOTALL)
+_SOURCES: Final = re.compile(r"(?m)(?:^|[;&])[ \t]{0,200}(?:source|\.|eval|export +\$\(\w+) ")
+#: Names that an image may set as well as a project.
+_DOUBTFUL: Final = re.compile(r".*[a-z].*|\w*PATH|\w+_(?:HOME|VERSION)|USER|TMPDIR|CC|CXX|GOROOT")
+#: Names that say where and as whom to log in. GitLab projects keep them beside the password.
+_OF_ACCESS: Final = re.compile(
+    r"(?:\w+_)?(?:USER|USERNAME|LOGIN|HOSTS?|SERVER|IP|AUTH|CERT|KUBE_?CONFIG|KEY_ID|CLIENT_ID|ACCOUNT_ID|PRIVATE_KEY\w+)"
+)
+_OF_REGISTRY: Final = frozenset({"CI_REGISTRY_USER", "CI_REGISTRY_PASSWORD", "CI_DEPLOY_USER", "CI_DEPLOY_PASSWORD"})
+_ONLY_IMAGES: Final = (
+    "build|buildx|push|pull|login|logout|tag|info|version|--version|images|rmi|manifest|inspect|save|load"
+)
+
+
+class UnsetVariable(Enum):
+    """How to import a variable that a script reads and the file does not set."""
+
+    SECRET = auto()
+    OPTIONAL = auto()  # the script handles its absence
+    DOUBTFUL = auto()  # the image or a sourced file may set it, so it is checked when the script runs
+    MISSING = auto()
+
+
+def unset_variables(lines: Sequence[str], known: Collection[str]) -> Iterator[tuple[str, UnsetVariable, int]]:
+    """Yield each variable that the commands `lines` read before they set it, unless it is `known`.
+
+    The number is the index of the first command that reads it.
+    """
+    lines = [_expansions_of(line) for line in lines]
+    script, start = "\n".join(lines), 0
+    settings = _first_settings(script)
+    deferred_at = found.start() if (found := _DEFERS.search(script)) else len(script)
+    reads: dict[str, list[tuple[int, str]]] = {}
+    for at, line in enumerate(lines):
+        expanded = {one[2] or one[4] for one in _READ.finditer(_QUOTED.sub(r"\1", line))}
+        for read in _READ.finditer(line):
+            name, position = read[2] or read[4], start + read.start()
+            value = settings.get(name)
+            if value is not None and (position >= value.stop or deferred_at < position < value.start):
+                continue
+            is_extended = value is not None and position in value and _extends(name, script[value.start : value.stop])
+            # A name in single quotes may still be expanded, as in `sh -c`. A lowercase one is usually just text.
+            if name.isupper() or name in expanded:
+                reads.setdefault(name, []).append((at, read[1] or read[3] or ("+=" if is_extended else "")))
+        start += len(line) + 1
+    sourced_at = next((at for at, line in enumerate(lines) if _SOURCES.search(line)), len(lines))
+    for name, places in reads.items():
+        if not (name in known or is_of_system(name) or is_set_by(Compat.GITLAB, name)):
+            first, handling = places[0]
+            is_handled = all(how for _, how in places) or handling.endswith("=") or handling[:2] in {"-n", "-z"}
+            is_login = all(" login " in lines[at] for at, _ in places)
+            yield name, _kind_of(name, is_handled=is_handled, is_sourced=sourced_at < first, is_login=is_login), first
+
+
+def _expansions_of(command: str) -> str:
+    """Return a command in which `$NAME` marks each use of a variable, including that of `docker run -e NAME`."""
+    command = _NOT_SHELL.sub("", command).replace("\\\n", " ")
+    return _DOCKER_COMMAND.sub(lambda one: _PASSED_ON.sub(r"\1$", one[0]), command)
+
+
+def _is_for_one_command(setting: re.Match[str]) -> bool:
+    """Return whether assignments apply only to the command that follows them, as in `NAME=1 make`."""
+    script, text = setting.string, setting[0]
+    is_declaration = script.endswith(("export ", "readonly ", "let "), 0, setting.start()) or setting["declared"]
+    is_plain = not text.startswith(("local ", "declare ")) and "(" not in text and text.endswith((" ", "\t"))
+    return is_plain and not is_declaration and re.match(r"[\w./]", script[setting.end() :][:1]) is not None
+
+
+def _first_settings(script: str) -> dict[str, range]:
+    """Return, for each variable that a script sets, where the first value stands."""
+    found: dict[str, range] = {}
+    starts = (one.end() for one in _COMMAND.finditer(script))
+    for command in filter(None, (_SETTING.match(script, at, at + _SETTING_CHARS_MAX) for at in starts)):
+        if _is_for_one_command(command):
+            continue
+        for one in _ASSIGNMENT.finditer(script, *command.span("assigned")):
+            found.setdefault(one[1], range(*one.span(2)))
+        for name in (command["declared"] or "").split():
+            found.setdefault(name, range(command.end(), command.end()))
+    return found
+
+
+def _extends(name: str, value: str) -> bool:
+    """Return whether `value` adds to the list in the variable `name`, as `"$CFLAGS -O2"` does."""
+    items = re.split("[: ]" if name.endswith("PATH") else " ", value.strip('"'))
+    return len(items) > 1 and not re.search(r"\$\(|`", value) and bool({f"${name}", f"${{{name}}}"} & {*items})
+
+
+def _kind_of(name: str, *, is_handled: bool, is_sourced: bool, is_login: bool) -> UnsetVariable:
+    if name in _OF_REGISTRY or (name in {"CI_JOB_TOKEN", "CI_BUILD_TOKEN"} and is_login):
+        return UnsetVariable.SECRET
+    if name.startswith(("CI_", "GITLAB_")) and not (name[0] == "G" and SECRET_LIKE.search(name)):
+        return UnsetVariable.MISSING
+    if SECRET_LIKE.search(name):
+        return UnsetVariable.SECRET
+    if is_handled:
+        return UnsetVariable.OPTIONAL
+    if is_sourced or _DOUBTFUL.fullmatch(name):
+        return UnsetVariable.DOUBTFUL
+    return UnsetVariable.SECRET if _OF_ACCESS.fullmatch(name) else UnsetVariable.MISSING
+
+
+def dotenv_names(lines: Sequence[str], file: str) -> list[str]:
+    """Return the variables that the commands `lines` write to the dotenv report `file`."""
+    base = re.escape(file.rpartition("/")[2])
+    writes = [line for line in "\n".join(lines).splitlines() if re.search(rf"(?:>|\btee\b).{{0,200}}{base}", line)]
+    names = [re.findall(r"""\b(?:echo|printf) +["']?([A-Za-z_]\w*)=""", line) for line in writes]
+    if not names or not all(names) or any(re.search(r"\\n\w", line) for line in writes):
+        raise NotConvertedError(
+            f"the variables in '{shortened(file)}' are unknown: write them as 'outputs' of the task"
+        )
+    return list(dict.fromkeys(name for some in names for name in some))
+
+
+def only_publishes_images(script: str) -> bool:
+    """Return whether a script pushes images, and leaves nothing else in its Docker engine that could matter later."""
+    commands = local_commands(script)
+    others = re.search(rf"(?<![\w./$-])docker(?:-compose\b| +(?! |(?:{_ONLY_IMAGES})\b))", commands)
+    return others is None and re.search(r"docker push |--push\b", commands) is not None
+
+
+def kaniko_build(lines: Sequence[str], template: Callable[[str], str]) -> Draft | None:
+    """Return the `build` key that does the same as a script, or None unless the script only logs in and runs kaniko.
+
+    `template` converts an argument's variables.
+    """
+    rows = "\n".join(lines).replace("\\\n", " ").splitlines()
+    commands = [row for row in rows if row.strip() and not re.match(r"\s*(?:#|(?:mkdir|echo) .*/kaniko/\.docker)", row)]
+    if len(commands) != 1 or re.search(r"[;&|`'\\<>*]|\$\(|\$\{\w+[^\w}]", commands[0]):
+        return None
+    build: Draft = {"push": True}
+    try:
+        program, *words = shlex.split(re.sub(r"(?<!\S)(--[\w-]+)=", r"\1 ", commands[0]))
+        if program != "/kaniko/executor":
+            return None
+        while words:
+            option = words.pop(0)
+            value = template(words.pop(0)) if words and not words[0].startswith("-") else "true"
+            if key := {"--destination": "tags", "--build-arg": "args", "--label": "labels"}.get(option):
+                build.setdefault(key, []).append(value)
+            elif option in {"--context", "--dockerfile", "--target"} and "://" not in value:
+                build[option[2:]] = "." if value in {"/workspace", ""} else value
+            elif option == "--no-push":
+                build["push"] = value != "true"
+            elif option not in {"--cache", "--cache-ttl", "--cleanup", "--verbosity", "--snapshot-mode"}:
+                return None
+    except (ValueError, NotConvertedError):
+        return None
+    # kaniko also looks for a relative Dockerfile in the context, and reads an argument without a value from a variable.
+    is_ambiguous = build.get("context", ".") != "." and "/" not in build.get("dockerfile", "/")
+    return (
+        None
+        if is_ambiguous or "context" not in build or any("=" not in one for one in build.get("args", ()))
+        else build
+    )

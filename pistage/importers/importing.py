@@ -1,0 +1,109 @@
+"""Entry point of `pistage import`: converts another tool's file to pipeline files that pass `lint` or have a `todo`."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.definition.other_tools.documents import OtherTool, tool_of
+from pistage.core.definition.planner.planning import lint
+from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, shortened
+from pistage.errors import Code, PistageError
+from pistage.importers.conversion import (
+    Conversion,
+    ConversionRemark,
+    Draft,
+    FileReader,
+    NotConvertedError,
+    draft_by,
+    read_foreign,
+)
+from pistage.importers.crontab import CronMachine, converted_crontab, is_crontab
+from pistage.importers.github.workflow import converted_workflow
+from pistage.importers.gitlab.documents import read_gitlab
+from pistage.importers.gitlab.pipeline import converted_pipeline
+from pistage.importers.writer import yaml_of
+from pistage.value import Frozen, replace
+
+_CRON_LINES_MAX: Final = 1_000
+_ACTION: Final = re.compile(r"'((?:docker:/|[\w.-]+)/[^'@ ]+)")  # the label of a `todo` about an action
+
+
+class ImportedFile(Frozen):
+    """A pipeline file that `pistage import` generated from another tool's file.
+
+    For a crontab entry, `name` is the pipeline name derived from the entry's command. Otherwise `name` is empty, and
+    the pipeline is named after the original file. `text` is empty if the whole file was dropped.
+
+    The other fields say what the user must provide: `secrets`, values for `variables`, replacements for `actions`, and
+    agents that have the settings `permissions`.
+    """
+
+    name: str
+    text: str
+    remarks: tuple[ConversionRemark, ...]
+    secrets: tuple[str, ...]
+    variables: tuple[str, ...] = ()
+    actions: tuple[str, ...] = ()
+    permissions: tuple[str, ...] = ()
+
+
+def import_foreign_file(text: str, origin: str, *, read: FileReader, machine: CronMachine) -> list[ImportedFile]:
+    """Convert `text`, the content of the file `origin`. Raise PistageError `invalid` if its format is unsupported."""
+    if len(text) > limits.DOCUMENT_BYTES_MAX or (is_crontab(text) and text.count("\n") > _CRON_LINES_MAX):
+        raise PistageError(Code.INVALID, f"{origin} is too large to be converted", hint="split it up")
+    if is_crontab(text):
+        made, names = [], set[str]()
+        for draft, conversion in converted_crontab(text, machine):
+            draft["name"] += f"-{len(names) + 1}" if draft["name"] in names else ""
+            names.add(draft["name"])
+            made.append(_checked(draft["name"], draft, conversion, origin))
+        return made
+    conversion = Conversion(read, origin=origin)
+    try:
+        root = read_gitlab(text, conversion)
+        if (tool := tool_of(root)) is OtherTool.GITHUB:  # GitHub refuses repeated keys
+            root = read_foreign(text)
+    except NotConvertedError as error:
+        raise PistageError(Code.INVALID, f"{origin} cannot be read: {error}") from None
+    if tool is not OtherTool.GITHUB and tool is not OtherTool.GITLAB and "include" not in root.entries:
+        message = f"{origin} is not a GitHub Actions workflow, a GitLab CI pipeline or a crontab"
+        raise PistageError(Code.INVALID, message, hint="for other tools, pistage lint FILE lists the changes needed")
+    draft = draft_by(converted_workflow if tool is OtherTool.GITHUB else converted_pipeline, root, conversion)
+    if conversion.is_dropped:
+        remarks = tuple(one for one in conversion.remarks if one.kind == "dropped")
+        return [ImportedFile(name="", text="", remarks=remarks, secrets=())]
+    todos = (one.message for one in conversion.remarks if one.kind == "todo" and tool is OtherTool.GITHUB)
+    actions = sorted({found[1] for message in todos if (found := _ACTION.match(message))})
+    return [replace(_checked("", draft, conversion, origin), actions=tuple(actions))]
+
+
+def _checked(name: str, draft: Draft, conversion: Conversion, origin: str) -> ImportedFile:
+    """Turn the result of an import into a pipeline file, with the conversion remarks as comments at the top.
+
+    The result is linted first, and up to 20 errors are added to its `todo` key for the user to fix.
+    """
+    draft.setdefault("name", shortened(origin.rpartition("/")[2].partition(".")[0]) or "CI")
+    errors = [one for one in lint(yaml_of(draft, []), actions=None).errors if one.code != "todo"]
+    remarks = list({(one.kind, one.message): one for one in reversed(conversion.remarks)}.values())
+    for error in errors[:20]:
+        message = f"{error.path or 'the result'}: {error.message}" + (f" ({error.hint})" if error.hint else "")
+        remarks.append(ConversionRemark(kind="todo", at=NOT_IN_THE_DOCUMENT, message=message))
+        draft.setdefault("todo", []).append(message)
+    remarks.sort(key=lambda one: (one.kind != "todo", one.kind, one.at.line))
+    comments = [f"Converted from {origin} by pistage import."]
+    comments += (f"{one.kind.capitalize()}: {one.message}" for one in remarks if one.kind != "todo")
+    tasks = draft.get("tasks", {}).values()
+    needed = {
+        "allow_build": any(step.get("build") for task in tasks for step in task.get("steps", ())),
+        "allow_docker": any(one.get("docker") for one in (draft, *tasks)),
+    }
+    return ImportedFile(
+        name=name,
+        text=yaml_of(draft, comments),
+        remarks=tuple(remarks),
+        secrets=tuple(conversion.secrets),
+        variables=tuple(conversion.variables),
+        permissions=tuple(setting for setting, is_needed in needed.items() if is_needed),
+    )

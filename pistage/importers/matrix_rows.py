@@ -1,0 +1,115 @@
+"""Writes an imported matrix, and the templates and conditions that distinguish its matrix jobs.
+
+A converter knows every matrix job, so it evaluates the other tool's expressions for each job by that tool's rules. This
+module only expresses the results in Pistage syntax.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from math import prod
+from typing import Any
+
+from pistage.importers.conversion import NotConvertedError, among, both, either, escaped, negated
+
+#: Maps matrix job numbers to strings. It may cover only some of the jobs.
+ByJob = Mapping[int, str]
+
+
+class MatrixRows:
+    """The build matrix of a job imported from another CI tool, as a table with one row per matrix job.
+
+    Each column is a matrix variable. Variables that have the same value in all rows are omitted.
+    """
+
+    def __init__(self, rows: Sequence[Mapping[str, str]]) -> None:
+        names = dict.fromkeys(name for row in rows for name in row)
+        if len(names) > 40:
+            raise NotConvertedError("the matrix has too many variables: split it up")
+        self.names = [name for name in names if len({row.get(name, "") for row in rows}) > 1]
+        self.rows = [{name: row.get(name, "") for name in self.names} for row in rows]
+
+    def written(self, may_fail: Collection[int] = ()) -> dict[str, Any]:
+        """Return the imported matrix as the value to write under the `matrix` key of the generated file.
+
+        If the jobs are exactly all combinations of the variables' values, the result has one list per variable.
+        Otherwise it has one `include` entry per job. `may_fail` holds the indexes of the jobs that are allowed to fail.
+        """
+        lists = {name: list(dict.fromkeys(row[name] for row in self.rows)) for name in self.names}
+        rows = [row | ({"may_fail": True} if job in may_fail else {}) for job, row in enumerate(self.rows)]
+        if prod(map(len, lists.values())) == len({tuple(row.values()) for row in self.rows}):
+            return lists | ({"include": [rows[job] for job in may_fail]} if may_fail else {})
+        return {"include": [{name: value for name, value in row.items() if value} or row for row in rows]}
+
+    def name_of(self, texts: ByJob) -> str | None:
+        """Find a matrix variable that already holds the wanted string in every matrix job, and return its name, or
+        None.
+
+        `texts` maps each job to its wanted string.
+        """
+        return next((name for name in self.names if all(self.rows[job][name] == texts[job] for job in texts)), None)
+
+    def condition(self, wanted: Collection[int], jobs: Collection[int]) -> str:
+        """Return a condition on matrix values that is true for the matrix jobs in `wanted`, and false for the rest of
+        `jobs`.
+        """
+        if len(wanted) in {0, len(jobs)}:
+            return "true" if wanted else "false"
+        names = self._deciding({job: str(job in wanted) for job in jobs})
+        if len(names) > 1:
+            return either(both(among(f".matrix.{name}", [self.rows[job][name]]) for name in names) for job in wanted)
+        taken = [self.rows[job][names[0]] for job in wanted]
+        others = [self.rows[job][names[0]] for job in jobs if job not in wanted]
+        expression = f".matrix.{names[0]}"
+        return among(expression, taken) if len(set(taken)) <= len(set(others)) else negated(among(expression, others))
+
+    def template(self, texts: ByJob) -> str:
+        """Build one template that renders to a different string in each matrix job, by reading `.matrix`.
+
+        `texts` maps each job to its wanted string.
+        """
+        if len(set(texts.values())) == 1:
+            return escaped(next(iter(texts.values())))
+        name = self.name_of(texts) or self._deciding(texts)[0]
+        forms = {job: self._forms(text, name, self.rows[job][name]) for job, text in texts.items()}
+        usual = Counter(form for some in forms.values() for form in some).most_common(1)[0][0]
+        others: dict[str, list[int]] = {}
+        for job in (job for job in texts if usual not in forms[job]):
+            others.setdefault(escaped(texts[job]), []).append(job)
+        branches = "el".join(f"if {self.condition(jobs, texts)} %}}{text}{{% " for text, jobs in others.items())
+        return f"{{% {branches}else %}}{usual}{{% endif %}}" if others else usual
+
+    def _forms(self, text: str, name: str, value: str) -> list[str]:
+        """Return candidate templates that render to `text` in a job whose matrix variable `name` is `value`.
+
+        The best candidate comes first. Templates that read the matrix variable are preferred to the literal text,
+        because they still work when a user extends the matrix.
+        """
+        parts = {f".matrix.{name}": value, f".matrix.{name} | replace('.x', '')": value.replace(".x", "")}
+        found = ((expression, text.rpartition(part)) for expression, part in parts.items() if part and part in text)
+        forms = [f"{escaped(before)}{{{{ {expression} }}}}{escaped(after)}" for expression, (before, _, after) in found]
+        return [*forms, *([f"{{{{ .matrix.{name} }}}}"] if text == value == "" else []), escaped(text)]
+
+    def _deciding(self, texts: ByJob) -> list[str]:
+        """Find the fewest matrix variables that a generated condition must test in order to produce the right string in
+        each matrix job.
+
+        `texts` maps each job to its string.
+
+        The result is minimal in that none of its variables can be removed.
+        """
+
+        def decide(names: Sequence[str]) -> bool:
+            seen: dict[tuple[str, ...], str] = {}
+            return all(
+                seen.setdefault(tuple(self.rows[j][n] for n in names), text) == text for j, text in texts.items()
+            )
+
+        if not decide(self.names):
+            raise NotConvertedError("it differs between matrix jobs that have the same values here")
+        names = next(([name] for name in self.names if decide([name])), self.names)
+        for name in names[::-1]:
+            if decide(fewer := [one for one in names if one != name]):
+                names = fewer
+        return names

@@ -1,0 +1,136 @@
+"""Writes an imported pipeline as readable YAML: a fixed key order, short collections inline, and scripts as blocks."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from pistage.core.values.scalars import ScalarKind, kind_of
+from pistage.importers.conversion import Draft
+from pistage.value import Frozen
+
+#: The draft key that holds the original source of a `todo`. It is written as a comment.
+ORIGINAL: Final = "#"
+_ORDER: Final = """name description todo # on schedule inputs dep with concurrency needs when changed paths deploys
+    approve may_fail matrix fail_fast max_parallel agent image pull docker compat shell checkout workspace timeout retry
+    services workdir env secrets provider_token files cache build run steps x- tasks outputs artifacts reports
+    """.split()  # noqa: SIM905 - as a list it would fill a screen
+_WIDTH: Final = 100
+_PLAIN: Final = re.compile(r"(?:[^\W\d]|[./]\w|\./|~/)[^\n]*(?<![\s:])")
+_OF_OLD_YAML: Final = re.compile(r"y|n|yes|no|on|off", re.IGNORECASE)  # editors treat these as booleans
+
+
+class Anchored(Frozen, kw_only=False):
+    """A value that several tasks share. The draft's key `x-NAME` defines the YAML anchor; tasks use an alias."""
+
+    name: str
+    value: Any
+
+
+def yaml_of(draft: Draft, comments: list[str]) -> str:
+    """Render a draft as a pipeline file, with `comments` at the top."""
+    tasks = dict(draft.get("tasks", {}))
+    if "todo" in draft:  # a `todo` blocks only where it replaces a command, so it becomes a task that all others need
+        tasks |= {"main": {"steps": [{"run": draft["run"]}]}} if "run" in draft else {}
+        name = next(name for name in ("todo", *(f"{one}-todo" for one in tasks)) if name not in tasks)
+        tasks = {one: task | {"needs": task.get("needs") or [name]} for one, task in tasks.items()}
+        tasks, draft = {name: {"todo": draft["todo"]}} | tasks, draft | {"todo": None, "run": ""}
+    tasks = {name: _ordered(_with_steps(task)) for name, task in tasks.items()}
+    lines = (*map(_comment, comments), *_block(_ordered(draft | {"tasks": tasks})))
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _with_steps(task: Draft) -> Draft:
+    """Prepare an imported task for writing as YAML.
+
+    If it has a `todo` note about something that was not converted, the note becomes its first step.
+    """
+    todos = [{"todo": task["todo"], ORIGINAL: task.get(ORIGINAL)}] if "todo" in task else []
+    return task | {"todo": None, ORIGINAL: None, "steps": [_ordered(one) for one in (*todos, *task.get("steps", ()))]}
+
+
+def _ordered(draft: Draft) -> Draft:
+    if isinstance(draft.get("run"), str):  # blank lines around a script have no effect, and would require quoting
+        script = draft["run"].strip("\n")
+        draft = draft | {"run": f"{script}\n" if "\n" in script else script}
+    keys = sorted((key for key, value in draft.items() if value not in ({}, [], None, "")), key=_position)
+    return {key: draft[key][0] if key == "todo" and len(draft[key]) == 1 else draft[key] for key in keys}
+
+
+def _position(key: str) -> int:
+    return _ORDER.index("x-" if key.startswith("x-") else key)
+
+
+def _comment(text: str) -> str:
+    return f"# {''.join(char if char.isprintable() else ' ' for char in text)}".rstrip()
+
+
+def _block(value: Any) -> Iterator[str]:
+    """Yield the lines of a mapping or a list in YAML block style."""
+    if isinstance(value, list):
+        for item in value:
+            if isinstance(item, str) and "\n" in item and _fits_block(item):
+                first, *rest = "|" if item[-1] == "\n" else "|-", *item.splitlines()
+            else:
+                first, *rest = _block(item) if _is_long(item) else [_flow(item, is_inside=False)]
+            yield from (f"- {first}", *_indented(rest))
+        return
+    for key, item in value.items():
+        name = "on" if key == "on" else _scalar(key, is_inside=True)
+        name = f"{name}:"
+        if isinstance(item, Anchored) and key == f"x-{item.name}":
+            name, item = f"{name} &{item.name}", item.value  # noqa: PLW2901 - the definition is written like any value
+        if key == ORIGINAL:
+            yield from map(_comment, _block(item) if isinstance(item, dict) else [_flow(item)])
+        elif isinstance(item, str) and _fits_block(item):
+            yield from (f"{name} |{'' if item[-1] == chr(10) else '-'}", *_indented(item.splitlines()))
+        elif _is_long(item) or (key in {"tasks", "steps", "run"} and item and isinstance(item, Mapping | list)):
+            yield from (name, *_indented(_block(item)))
+        else:
+            yield f"{name} {_flow(item, is_inside=False)}"
+
+
+def _indented(lines: Iterator[str] | list[str]) -> Iterator[str]:
+    return (line and f"  {line}" for line in lines)
+
+
+def _is_long(value: Any) -> bool:
+    if isinstance(value, Mapping) and value.keys() & {"steps", "run", "build", "dep", "todo"}:
+        return True
+    return isinstance(value, Mapping | list) and len(_flow(value)) > _WIDTH - 20
+
+
+def _fits_block(text: str) -> bool:
+    is_clean = text.replace("\n", "").replace("\t", "").isprintable() and not re.search(r"\n[ \t]+\n?\Z", text)
+    is_worth_it = "\n" in text.strip() or (len(text) > 40 and "'" in text and '"' in text)
+    return is_clean and is_worth_it and not text[0].isspace() and not text.endswith("\n\n")
+
+
+def _flow(value: Any, *, is_inside: bool = True) -> str:
+    if isinstance(value, Anchored):
+        return f"*{value.name}"
+    if isinstance(value, Mapping):
+        return f"{{{', '.join(f'{_flow(key)}: {_flow(item)}' for key, item in value.items())}}}"
+    if isinstance(value, list):
+        return f"[{', '.join(map(_flow, value))}]"
+    return _scalar(value, is_inside=is_inside) if isinstance(value, str) else json.dumps(value)
+
+
+def _scalar(text: str, *, is_inside: bool) -> str:
+    if not text.isprintable():
+        return (
+            '"'
+            + "".join(
+                json.dumps(c, ensure_ascii=False)[1:-1] if c.isprintable() or c < " " else f"\\U{ord(c):08x}"
+                for c in text
+            )
+            + '"'
+        )
+    has_signs = re.search(r"[][{},:?#]" if is_inside else r": | #", text) or _OF_OLD_YAML.fullmatch(text)
+    is_word = _PLAIN.fullmatch(text) or re.fullmatch(r"\d+[a-df-np-wyz]", text)
+    if is_word and kind_of(text) is ScalarKind.TEXT and not has_signs:
+        return text
+    is_double = "'" in text and not re.search(r'["\\]', text)
+    return f'"{text}"' if is_double else "'" + text.replace("'", "''") + "'"

@@ -12,12 +12,14 @@ from pistage.agent import step_defaults
 from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.journal.entries import Journal, JournalEntry
 from pistage.agent.logs.masking import Masks
-from pistage.agent.runtimes.common.contract import CA_BUNDLE, ExecutionError
+from pistage.agent.runtimes.common.contract import AGENT_PASSWORD, CA_BUNDLE, ExecutionError
 from pistage.agent.step_defaults import AgentDefaults
 from pistage.config.services import AgentConfig
 from pistage.core.attempt_events import Accepted
-from pistage.core.plans.plan import Service
+from pistage.core.plans.builds import ENGINE_HOST
+from pistage.core.plans.plan import Attachment, Context, Service, StepSecret
 from pistage.errors import PistageError
+from pistage.value import replace
 from tests.support.agent.fake_master import an_assign, script, task
 
 PROXY = "http://proxy.test:3128"
@@ -185,3 +187,53 @@ async def test_restarted_agent_refuses_an_attempt_whose_password_it_cannot_mask(
     AttemptDefaults(agent, entry).check_passwords()
     with pytest.raises(ExecutionError, match="cannot be masked"):
         AttemptDefaults(loaded({"HTTPS_PROXY": proxy}), entry).check_passwords()
+
+
+def test_every_service_alias_and_private_engine_bypasses_the_proxy(tmp_path: Path) -> None:
+    front, back = Attachment(network="front", aliases=("web", "www")), Attachment(network="back", aliases=("api",))
+    contexts = (
+        Context(id="c1", image="busybox", networks=(front, back)),
+        Context(id="c2", image="busybox", networks=(replace(back, aliases=("api", "worker")),)),
+    )
+    services = tuple(Service(name=name, image=name) for name in ("db", "queue"))
+    work = task(script("true"), contexts=contexts, services=services, has_docker=True)
+    entry = JournalEntry(Journal(tmp_path), an_assign(work), boot="")
+    env = AttemptDefaults(loaded({"HTTPS_PROXY": PROXY}), entry).under({}, {})
+    assert env["NO_PROXY"] == f"localhost,127.0.0.1,::1,db,queue,{ENGINE_HOST},web,www,api,worker"
+    assert AttemptDefaults(loaded({"HTTPS_PROXY": PROXY, "NO_PROXY": "a,*"}), entry).under({}, {})["NO_PROXY"] == "*"
+
+
+def test_agent_without_defaults_adds_nothing(tmp_path: Path) -> None:
+    defaults = AttemptDefaults(AgentDefaults(), an_entry(tmp_path))
+    defaults.check_passwords()
+    assert defaults.under({"HTTP_PROXY": PROXY}, {}) == {"HTTP_PROXY": PROXY}
+
+
+@pytest.mark.parametrize(("proxy", "is_trusted"), [(WITH_LOGIN, True), (PROXY, False)])
+def test_run_from_which_nothing_is_withheld_gets_only_the_agents_notes(
+    proxy: str, is_trusted: bool, tmp_path: Path
+) -> None:
+    agent = replace(loaded({"HTTPS_PROXY": proxy}), notes=("one", "two"))
+    assert AttemptDefaults(agent, an_entry(tmp_path, is_trusted=is_trusted)).notes == ("one", "two")
+
+
+@pytest.mark.parametrize(("is_trusted", "added"), [(True, (AGENT_PASSWORD,)), (False, ())])
+def test_password_joins_the_secrets_of_steps_and_services(
+    is_trusted: bool, added: tuple[StepSecret, ...], tmp_path: Path
+) -> None:
+    own = (StepSecret(variable="KEY", name="key"),)
+    work = task(replace(script("true"), secrets=own), services=(Service(name="db", image="db", secrets=own),))
+    entry = JournalEntry(Journal(tmp_path), an_assign(work, is_trusted=is_trusted), boot="")
+    given = AttemptDefaults(loaded({"HTTPS_PROXY": WITH_LOGIN}), entry).for_runtime().task
+    assert [one.secrets for one in (*given.steps(), *given.services)] == [own + added] * 2
+
+
+@pytest.mark.parametrize("agent", [AgentDefaults(ca_bundle=b"pem"), AgentDefaults(env={"https_proxy": WITH_LOGIN})])
+async def test_bundle_and_password_each_survive_a_restart_alone(agent: AgentDefaults, tmp_path: Path) -> None:
+    journal = Journal(tmp_path / "journal")
+    journal.load()
+    entry = await journal.begin(an_entry(tmp_path).assign)
+    (before := AttemptDefaults(agent, entry)).record()
+    entry.add_event(Accepted(at=1, attempt_id=entry.attempt_id, fence=1, runtime="docker"))
+    journal.close()
+    assert AttemptDefaults(agent, entry).under({}, {}) == before.under({}, {})

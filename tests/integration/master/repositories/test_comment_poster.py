@@ -16,6 +16,7 @@ from pistage.core import commands as c
 from pistage.core.attempt_events import WrittenSummary
 from pistage.core.model import Feature, Result, State
 from pistage.core.plans.plan import FailureClass
+from pistage.errors import Code, PistageError
 from pistage.master.repositories import comment_poster, watch
 from tests.support import nightly, program
 from tests.support.chaos.cluster import until
@@ -270,3 +271,33 @@ async def test_limited_or_hanging_comments_do_not_delay_statuses(tmp_path: Path)
         assert await scene.unposted() == []
         status, said = await scene.api.call("PUT", route_of("other"), json={"url": forge.url, "comments": True})
         assert (status, said["detail"]) == (422, "comments: only a Git provider has pull requests")
+
+
+async def test_a_leader_that_is_deposed_while_it_reads_comments_changes_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def find_no_quorum() -> None:
+        raise PistageError(Code.UNAVAILABLE, "deposed")
+
+    async def depose(request: web.Request) -> None:
+        if request.method == "GET" and request.path.endswith("/comments"):
+            partition.setattr(scene.api.master.context.replica, "confirm_leadership", find_no_quorum)
+
+    async def has_tried() -> bool:
+        return scene.comments != before or bool(await scene.rows("SELECT 1 FROM pull_comment WHERE problem != ''"))
+
+    async with a_scene(tmp_path) as scene:
+        _, old = await scene.forge.open_pull_request(PATH, "topic")
+        await scene.finish({})
+        own, _ = await scene.says(old, "passed")
+        await scene.settled()
+        scene.comments[next(scene.forge.ids)] = dict(scene.comments[own])
+        before = {id_: dict(one) for id_, one in scene.comments.items()}
+        with monkeypatch.context() as partition:
+            scene.forge.interfere = depose
+            new = await scene.forge.update_pull_request(PATH, 1, {"fix": "1"})
+            await until(has_tried, 60)
+            assert scene.comments == before
+            scene.forge.interfere = None
+        await scene.says(new, "is in progress")
+        await until(lambda: list(scene.comments) == [own], 60)

@@ -88,3 +88,10 @@ def test_an_overlong_annotation_is_cut_but_stays_whole_in_the_output() -> None:
     data = b"::error::" + b"x" * 3 * limits.COMMAND_LINE_BYTES_MAX + b"\n"
     output, [(_, text)] = scanned(*cut(data, 5, 70_000, 140_000))
     assert (output, len(text)) == (data, limits.COMMAND_LINE_BYTES_MAX + 1)
+
+
+@pytest.mark.parametrize(("stop", "resume"), [(b"ABC", b"ABC"), (b"ABC", b"abc"), (b"abc", b"ABC")])
+def test_only_the_first_stop_token_resumes_commands_in_any_case(stop: bytes, resume: bytes) -> None:
+    ignored = b"::stop-commands::OTHER\n::OTHER::\n::error::a\n"
+    _, commands = scanned(b"::stop-commands::%b\n%b::%b::\n::error::b\n" % (stop, ignored, resume))
+    assert commands == [("error", "::error::b")]

@@ -1,6 +1,7 @@
 """Tests of how an agent assigns its layer caches to attempts, and when it discards them."""
 
 import asyncio
+import os
 from pathlib import Path
 
 import pytest
@@ -99,3 +100,31 @@ async def test_number_of_caches_is_bounded(tmp_path: Path) -> None:
     for number in range(limits.LAYER_CACHES_MAX + 4):
         await shelf.use(f"owner{number}")
     assert len(shelf.removed) == 3
+
+
+async def test_least_recently_used_caches_are_evicted_first(tmp_path: Path) -> None:
+    shelf = Shelf(root := tmp_path / "agent" / "layers")
+    builds = [a_build(f"owner{number}") for number in range(limits.LAYER_CACHES_MAX + 2)]
+    names = [await shelf.caches.acquire(build, Notes()) for build in builds]
+    for build in builds:
+        shelf.caches.release(build.attempt_id)
+    for used_s, name in enumerate([*names[1:], names[0]]):
+        os.utime(root / name, (used_s, used_s))
+    await shelf.use()
+    assert sorted(shelf.removed) == names[1:3]
+
+
+async def test_cache_whose_removal_failed_is_not_used_again(tmp_path: Path) -> None:
+    shelf = Shelf(tmp_path)
+    shelf.mounted = {name := await shelf.use()}
+    [item] = await shelf.caches.list_unused()
+    assert not await item.evict()
+    assert await shelf.use() != name
+
+
+async def test_restarted_agent_reserves_nothing_for_an_attempt_that_released_its_cache(tmp_path: Path) -> None:
+    name = await Shelf(tmp_path).use(notes=(notes := Notes()))
+    shelf, assign = Shelf(tmp_path), a_build()
+    shelf.caches.resume(assign, notes)
+    assert len(await shelf.caches.list_unused()) == 1
+    assert await shelf.caches.acquire(assign, notes) == name

@@ -1,4 +1,4 @@
-# The checks of Pistage that need no engine: `pistage run` runs them on the working tree.
+# The jobs `lint` and `rootless` of scripts/test. `pistage run` runs them on the working tree.
 name: CI
 on: {push: [main], pull_request: true}
 image: python:3.13
@@ -17,22 +17,21 @@ tasks:
       - name: lint
         cache: {paths: [.mypy_cache, .ruff_cache], key: lint, files: [requirements-dev.txt]}
         # A task with `reuse` has no .git, and scripts/lint has Git list the files that are not ignored.
-        run: git init -q && scripts/lint
-  unit:
-    reuse:
-      paths:
-        - pistage
-        - tests
-        - conf
-        - scripts
-        - pyproject.toml
-        - requirements-dev.txt
-        - launcher/inputs.sha256
-        - README.md
-        - CONTRIBUTING.md
-        - docs
+        run: git init -q && scripts/test lint
+  rootless:
+    reuse: true
+    split:
+      files:
+        - tests/unit/**/test_*.py
+        - tests/released/test_*.py
+        - tests/integration/**/test_*.py
+        # The files with the job's end-to-end journeys.
+        - tests/system/cli/local/test_embedded.py
+        - tests/system/e2e/test_artifact_replication.py
+        - tests/system/e2e/test_placement.py
+      jobs: 4
     reports: {junit: junit.xml}
     steps:
       - *install
-      - name: unit tests
-        run: .venv/bin/python -m pytest -q --junitxml=junit.xml
+      - name: tests
+        run: xargs scripts/test rootless --junitxml=junit.xml <"$PISTAGE_SPLIT"

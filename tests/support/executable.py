@@ -1,6 +1,5 @@
 """Helpers for testing the standalone executable, including a root directory that contains only glibc."""
 
-import os
 import re
 import shutil
 import subprocess
@@ -9,20 +8,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
+from tests.support.suite.needs import require
 
 #: The libraries that the manual requires. Since glibc 2.34, all but libc and libm are empty.
 _GLIBC = ("libc.so.6", "libm.so.6", "libdl.so.2", "libpthread.so.0", "librt.so.1", "libutil.so.1")
 
 
 def require_executable() -> Path:
-    """Return the executable that `scripts/binary` built. If there is none, skip the test (fail in CI)."""
-    if named := os.environ.get("PISTAGE_TEST_EXECUTABLE"):
-        return Path(named)
-    missing = "no executable: export PISTAGE_TEST_EXECUTABLE=$(scripts/binary)"
-    if os.environ.get("CI") == "true":
-        pytest.fail(missing)
-    pytest.skip(missing)
+    """Return the executable that `scripts/binary` built."""
+    return Path(require("executable"))
 
 
 @contextmanager

@@ -5,13 +5,12 @@ Its mounts are shared, as under systemd, so an unmount in a copied namespace pro
 
 from __future__ import annotations
 
-import os
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
+from tests.support.suite.needs import require
 
 #: The address of a test server that represents an external host, from the documentation range (RFC 5737).
 OUTSIDE = "198.51.100.1"
@@ -30,8 +29,7 @@ exec "$@"
 
 def on_own_machine(directory: Path) -> list[str]:
     """Return a command prefix that runs on a new isolated machine. Skips the test unless it runs as root."""
-    if os.geteuid() != 0:
-        pytest.skip("only root can make a machine")
+    require("root")
     settings = directory / "resolv.conf"
     settings.write_text(f"nameserver {RESOLVER}\nsearch example.test\n")
     settings.chmod(0o644)

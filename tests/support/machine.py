@@ -1,22 +1,15 @@
 """The separate Debian 13 machine of `scripts/services/machine`, which has cgroup v2, systemd and current engines."""
 
-import os
 import subprocess
 from pathlib import Path
 
-import pytest
-
 from tests.support.paths import ROOT
+from tests.support.suite.needs import require
 
 
 def require_machine() -> Path:
-    """Return the directory of the running machine. If there is none, skip the test (fail in CI)."""
-    if named := os.environ.get("PISTAGE_TEST_MACHINE"):
-        return Path(named)
-    missing = "no machine: PISTAGE_TEST_MACHINE names a directory of `scripts/services/machine start`"
-    if os.environ.get("CI") == "true":
-        pytest.fail(missing)
-    pytest.skip(missing)
+    """Return the directory of the running machine."""
+    return Path(require("machine"))
 
 
 def in_machine(script: str, stdin: bytes = b"") -> str:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
 import re
-import shutil
 import subprocess
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -13,12 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
-import pytest
 import yaml
 
 from tests.support.paths import ROOT
 from tests.support.ports import free_port
-from tests.support.real_programs import installed
+from tests.support.suite.needs import require
 
 SCRAPE_S = 2
 _UNITS_S = {"m": 60, "h": 3600}
@@ -26,12 +23,8 @@ _SHORTEST_S, _LONGEST_S = 10, 20
 
 
 def promtool(*words: object, given: str = "") -> None:
-    """Assert that `promtool` succeeds. If it is not installed, skip the test (fail in CI)."""
-    path = shutil.which(os.environ.get("PISTAGE_TEST_PROMTOOL") or "promtool")
-    if path is None:
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(
-            "no promtool: scripts/services/promtool install DIR"
-        )
+    """Assert that `promtool` succeeds."""
+    path = require("promtool")
     done = subprocess.run([path, *map(str, words)], input=given.encode(), capture_output=True, timeout=120, check=False)
     assert done.returncode == 0, (done.stdout + done.stderr).decode()
 
@@ -91,7 +84,7 @@ async def a_prometheus(
     directory: Path, token: str, jobs: Mapping[str, Sequence[str]]
 ) -> AsyncIterator[PrometheusServer]:
     """Start Prometheus with faster copies of the shipped alerts. `jobs` maps job names to the addresses to scrape."""
-    path = installed("prometheus")
+    path = require("prometheus")
     rules = {"groups": [{"name": "pistage", "rules": list(map(faster, shipped_alerts()))}]}
     settings = {
         "global": {"scrape_interval": f"{SCRAPE_S}s", "evaluation_interval": "1s"},

@@ -1,22 +1,11 @@
-"""Finds and runs the real programs that `scripts/services` installs."""
+"""Runs the real programs that `scripts/services` installs."""
 
 import os
-import shutil
 import signal
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-
-import pytest
-
-
-def installed(name: str, program: str = "") -> str:
-    """Return the path of the program that `scripts/services/NAME` installs, or skip the test (fail in CI)."""
-    variable = f"PISTAGE_TEST_{name.upper().replace('-', '_')}"
-    path = shutil.which(os.environ.get(variable) or program or name)
-    leave_out = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
-    return path or leave_out(f"no {name}: export {variable}=$(scripts/services/{name} install DIR)")
 
 
 @contextmanager

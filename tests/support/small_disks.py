@@ -7,14 +7,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
+from tests.support.suite.needs import require
 
 
 @contextmanager
 def a_small_disk(path: Path, size: str, *options: str) -> Iterator[Path]:
     path.mkdir()
-    if os.geteuid() != 0:
-        pytest.skip("making a small file system needs root")
+    require("root")
     subprocess.run(["mount", "-t", "tmpfs", "-o", ",".join([f"size={size}", *options]), "tmpfs", path], check=True)
     try:
         yield path

@@ -18,13 +18,13 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-import pytest
 import trustme
 
 from tests.support.e2e.processes import until
 from tests.support.fake_proxy import copy_stream
 from tests.support.isolated_machine import OUTSIDE, a_machine_with
 from tests.support.ports import free_port
+from tests.support.suite.needs import require
 
 PASSWORD = "c0rporate/p@ssword"
 _PORT = 3128
@@ -77,13 +77,6 @@ class CompanyNetwork:
     access_log: Path
 
 
-def squid_path() -> Path:
-    """Return the Squid executable from PISTAGE_TEST_SQUID. Without one, skip the test (fail in CI)."""
-    if not (path := os.environ.get("PISTAGE_TEST_SQUID")):
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("no Squid: scripts/services/squid install DIR")
-    return Path(path)
-
-
 @asynccontextmanager
 async def a_company_network(directory: Path, servers: Mapping[str, int]) -> AsyncIterator[CompanyNetwork]:
     """Start the network. `servers` maps the host names that Squid serves to the ports of local HTTP servers."""
@@ -127,7 +120,7 @@ def _listener(prefix: list[str]) -> socket.socket:
 
 @asynccontextmanager
 async def _squid(directory: Path, port: int, authority: trustme.CA, servers: Mapping[str, int]) -> AsyncIterator[None]:
-    program = squid_path()
+    program = Path(require("squid"))
     root = program.parents[2]
     authority.cert_pem.write_to_path(directory / "ca.pem")
     (directory / "authority.pem").write_bytes(authority.cert_pem.bytes() + authority.private_key_pem.bytes())

@@ -9,9 +9,8 @@ import stat
 import sys
 from pathlib import Path
 
-import pytest
-
 from tests.support.paths import ROOT
+from tests.support.suite.needs import require
 
 USER = pwd.getpwnam("nobody")
 FIRST_SUBORDINATE_ID = 300_000
@@ -22,8 +21,7 @@ def as_ordinary_user(home: Path, *, has_subordinate_ids: bool = True, has_tun: b
 
     No intermediate process remains, so signals reach the command. Skips the test unless it runs as root.
     """
-    if os.geteuid() != 0:
-        pytest.skip("only root can become another user")
+    require("root")
     home.mkdir(parents=True, exist_ok=True)
     os.chown(home, USER.pw_uid, USER.pw_gid)
     ranges = f"{USER.pw_name}:{FIRST_SUBORDINATE_ID}:65536" if has_subordinate_ids else ""

@@ -1,7 +1,6 @@
 """Runs Pistage as on Windows: in a simulation that removes what Windows lacks, or with Windows CPython under Wine."""
 
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -9,10 +8,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-import pytest
-
 from tests.support import program
 from tests.support.paths import ROOT
+from tests.support.suite.needs import require
 
 SIMULATION = """
 import asyncio, os, select, shutil, signal, socket, subprocess, sys, tempfile, time
@@ -69,8 +67,7 @@ def a_windows(kind: str, directory: Path) -> Iterator[Windows]:
     if kind == "simulated":
         yield Windows(sys.executable, SIMULATION, directory, environ)
         return
-    if (python := shutil.which(os.environ.get("PISTAGE_TEST_WINE", ""))) is None:
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("no Wine: scripts/services/wine install DIR")
+    python = require("wine")
     # Wine runs as long as one of its programs does. Otherwise every command would start it again.
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
     with subprocess.Popen([python, "-uc", "import sys; print(); sys.stdin.read()"], env=environ, **pipes) as idle:

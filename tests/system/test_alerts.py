@@ -196,6 +196,7 @@ def test_every_shipped_alert_has_a_fault_and_scaled_durations() -> None:
 
 
 @pytest.mark.nightly("tests/system/test_deploy.py")
+@pytest.mark.prometheus
 async def test_no_alert_fires_in_a_soak_and_each_fires_for_its_fault(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -153,11 +153,13 @@ async def test_metrics_have_help_text_and_conventional_suffixes(tmp_path: Path) 
     assert kinds == {name: "counter" if name.endswith("_total") else "gauge" for name in names}
 
 
+@pytest.mark.promtool
 def test_alerts_fire_only_for_faults() -> None:
     promtool("check", "rules", DEPLOY / "alerts.yaml")
     promtool("test", "rules", Path(__file__).with_name("alerts_test.yaml"))
 
 
+@pytest.mark.promtool
 def test_disk_trend_alert_fires_days_ahead_and_ignores_churn(tmp_path: Path) -> None:
     free_gb = {  # by hour
         "filling": lambda hour: 100 - 10 * hour / 24,
@@ -195,6 +197,7 @@ def test_disk_trend_alert_fires_days_ahead_and_ignores_churn(tmp_path: Path) -> 
     promtool("test", "rules", tmp_path / "trend.yaml")
 
 
+@pytest.mark.promtool
 def test_dashboard_queries_are_valid_promql(tmp_path: Path) -> None:
     board = json.loads((DEPLOY / "grafana.json").read_text(encoding="utf-8"))
     rules = [{"record": f"panel:{n}", "expr": query} for n, query in enumerate(expressions(board))]

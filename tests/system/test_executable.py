@@ -26,6 +26,8 @@ from tests.support.engine import require_engine
 from tests.support.executable import copy_glibc, directory_for_programs, require_executable
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.executable
+
 ADVICE = r"; set PISTAGE_UNPACK_DIR to a directory that only you can write to, with \d+ MB free and without noexec\n"
 NOBODY = 65534
 as_root = pytest.mark.root
@@ -55,8 +57,6 @@ def pistage(*words: str | Path, after: str = "", **variables: str | Path) -> sub
 
 
 def run_after(script: str, *command: str | Path) -> subprocess.CompletedProcess[str]:
-    if script and os.geteuid() != 0:
-        pytest.skip("only root can mount")
     before = ["unshare", "--mount", "/bin/sh", "-ec", f'{script}\nexec "$@"', "sh"] if script else []
     return subprocess.run([*before, *command], capture_output=True, text=True, check=False)
 

@@ -66,10 +66,10 @@ def test_each_dependency_has_a_lower_bound_covered_by_tests() -> None:
         assert name in (ROOT / file).read_text(encoding="utf-8"), test
 
 
-@pytest.mark.skipif(os.environ.get("CI") != "true", reason="installs packages; CI does")
-@pytest.mark.skipif(
-    sys.version_info >= (3, 12), reason="of the lowest versions, not all have wheels for a newer Python"
-)
+@pytest.mark.package_index
+@pytest.mark.oldest_python  # not all of the lowest versions have wheels for a newer one
+@pytest.mark.engine
+@pytest.mark.root
 def test_selected_tests_pass_with_the_lowest_versions(tmp_path: Path) -> None:
     install = [ROOT / "scripts/services/packages", sys.executable, "--target", tmp_path / "lowest"]
     subprocess.run([*install, *lowest().values()], check=True)

@@ -22,7 +22,7 @@ def test_package_description_has_no_relative_links_or_unknown_commands() -> None
     assert named <= COMMAND_TABLE.keys()
 
 
-@pytest.mark.skipif(os.environ.get("CI") != "true", reason="installs packages; CI does")
+@pytest.mark.package_index
 def test_the_wheel_runs_a_first_pipeline_in_an_empty_directory(tmp_path: Path) -> None:
     """Only Python is available: there is no checkout, container engine or configuration."""
     environ = {name: value for name, value in os.environ.items() if name.startswith(("PIP_", "SSL_", "LANG"))}

@@ -134,6 +134,7 @@ def check_in_an_editor() -> None:
 
 @pytest.mark.nightly("tests/integration/cli/test_editor_schema.py")
 @pytest.mark.parametrize("has_server", [False, True])
+@pytest.mark.yaml_language_server
 async def test_the_real_language_server_loads_the_schema(
     has_server: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -12,6 +12,7 @@ from pistage.agent.service import AgentService
 from pistage.config.services import AgentConfig
 from tests.support.agent.fake_master import TOKEN, FakeMaster, fake_master
 from tests.support.engine import leftovers, require_engine
+from tests.support.suite.needs import require
 
 StartAgent = Callable[..., Awaitable[AgentService]]
 StopAgent = Callable[[AgentService], Awaitable[None]]
@@ -33,11 +34,7 @@ def engine() -> str:
 
 @pytest.fixture
 def podman_engine() -> str:
-    if not (address := os.environ.get("PISTAGE_TEST_PODMAN")):
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(
-            "no Podman: export PISTAGE_TEST_PODMAN=$(scripts/services/podman start DIR)"
-        )
-    return address
+    return require("podman")
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.support.real_programs import installed
+from tests.support.suite.needs import require
 
 #: Without these settings, the server downloads catalogs of schemas.
 _SETTINGS = {"validate": True, "hover": True, "schemaStore": {"enable": False}, "kubernetesCRDStore": {"enable": False}}
@@ -61,7 +61,7 @@ class Editor:
 
 @contextmanager
 def an_editor() -> Iterator[Editor]:
-    words = [installed("yaml-language-server"), "--stdio"]
+    words = [require("yaml_language_server"), "--stdio"]
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         try:
             yield Editor(process)

@@ -11,7 +11,8 @@ import aiohttp
 
 from tests.support.e2e.processes import until
 from tests.support.ports import free_port
-from tests.support.real_programs import installed, serving
+from tests.support.real_programs import serving
+from tests.support.suite.needs import require
 
 
 class FirefoxTab:
@@ -76,7 +77,7 @@ async def a_firefox(directory: Path) -> AsyncIterator[FirefoxTab]:
     (profile / "user.js").write_text(
         "".join(f'user_pref("{key}", {json.dumps(to)});\n' for key, to in settings.items())
     )
-    words = [installed("firefox", "firefox-esr"), "--headless", "--profile", profile, f"--remote-debugging-port={port}"]
+    words = [require("firefox"), "--headless", "--profile", profile, f"--remote-debugging-port={port}"]
     buses = dict.fromkeys(("DBUS_SYSTEM_BUS_ADDRESS", "DBUS_SESSION_BUS_ADDRESS"), f"unix:path={profile}/no-bus")
     with serving(words, directory / "firefox.log", HOME=str(profile), MOZ_CRASHREPORTER_DISABLE="1", **buses):
         async with aiohttp.ClientSession() as http:

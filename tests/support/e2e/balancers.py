@@ -13,7 +13,8 @@ from tests.support.e2e.processes import TOKEN, until
 from tests.support.e2e.tls_masters import SecureMasters
 from tests.support.master.tls.company import CompanyCertificates
 from tests.support.paths import ROOT
-from tests.support.real_programs import installed, serving
+from tests.support.real_programs import serving
+from tests.support.suite.needs import require
 
 BALANCERS = ("nginx", "haproxy")
 
@@ -59,14 +60,14 @@ class BalancedMasters(SecureMasters):
             own |= {"bind :443": f"bind 127.0.0.1:{self.port}", "user haproxy": ""}
             own["/etc/pistage/tls/cert-and-key.pem"] = str(self.company.chain_and_key)
             file.write_text(_shipped("haproxy.cfg", own))
-            return [installed(name), "-db", "-f", file]
+            return [require(name), "-db", "-f", file]
         own |= {"listen 443": f"listen 127.0.0.1:{self.port}", "/etc/pistage/tls/key.pem": str(self.company.key)}
         own["/etc/pistage/tls/cert.pem"] = str(self.company.chain)
         kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
         places = "".join(f"{kind}_temp_path {self.directory}/{kind};" for kind in kinds)
         main = f"daemon off; master_process off; pid {self.directory}/nginx.pid; events {{}}"
         file.write_text(f"{main} http {{ access_log off; {places}\n{_shipped('nginx-balancer.conf', own)} }}")
-        return [installed(name), "-e", "stderr", "-c", file]
+        return [require(name), "-e", "stderr", "-c", file]
 
 
 @asynccontextmanager

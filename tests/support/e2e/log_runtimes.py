@@ -11,8 +11,6 @@ from typing import Any, BinaryIO, Final
 
 import pytest
 
-from pistage.agent.runtimes.process.sandbox import find_wrapper
-from pistage.errors import PistageError
 from tests.support.chaos.cluster import Group, Shape, a_group
 from tests.support.e2e.log_checks import wrong_as_reported, wrong_in_files, wrong_when_read
 from tests.support.e2e.output_programs import WITNESS, Program
@@ -32,6 +30,8 @@ _ENGINE: Final = {"own", "shared"}
 
 def marks_of(where: str) -> tuple[pytest.MarkDecorator, ...]:
     """Return the pytest marks that an environment needs."""
+    if where == "sandbox":
+        return (pytest.mark.sandbox,)
     return (pytest.mark.engine,) if where in _ENGINE else ()
 
 
@@ -41,7 +41,8 @@ WHERE: Final = [pytest.param(where, marks=marks_of(where)) for where in RUNTIMES
 @asynccontextmanager
 async def a_place(directory: Path, where: str, *master_flags: str) -> AsyncIterator[tuple[Group, Api]]:
     """Start a master, and an agent with the runtime of this environment."""
-    await _require(directory, where)
+    if where in _ENGINE:
+        require_engine()
     shape = Shape(
         masters=1,
         agents=1,
@@ -57,16 +58,6 @@ async def a_place(directory: Path, where: str, *master_flags: str) -> AsyncItera
             for name in ("m1", "a1"):
                 print(f"--- {name}\n{group.log_path(name).read_text(errors='replace')[-4000:]}")
             raise
-
-
-async def _require(directory: Path, where: str) -> None:
-    if where in _ENGINE:
-        require_engine()
-    elif where == "sandbox" and os.environ.get("CI") != "true":
-        try:
-            await find_wrapper(directory)
-        except PistageError as complaint:
-            pytest.skip(str(complaint))
 
 
 def definition_of(program: Program, where: str, **more: Any) -> dict[str, Any]:

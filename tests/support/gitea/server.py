@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import os
 import pwd
-import shutil
 import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -18,6 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from tests.support.ports import free_port
+from tests.support.suite.needs import require
 
 PASSWORD = "a-password-of-tests"  # the same for every user
 ADMINISTRATOR = "keeper"
@@ -44,6 +44,8 @@ SQLITE_TIMEOUT = 60000
 
 [security]
 INSTALL_LOCK = true
+; Every API call checks the password, by default with 50,000 iterations.
+PASSWORD_HASH_ALGO = pbkdf2$10$50
 
 [oauth2]
 JWT_SIGNING_PRIVATE_KEY_FILE = {directory}/signing-key.pem
@@ -110,19 +112,10 @@ class Gitea:
         return made["client_id"], made["client_secret"]
 
 
-def gitea_path() -> Path:
-    """Return the Gitea executable from PISTAGE_TEST_GITEA or the PATH. Without one, skip the test (fail in CI)."""
-    if path := shutil.which(os.environ.get("PISTAGE_TEST_GITEA") or "gitea"):
-        return Path(path)
-    if os.environ.get("CI") == "true":
-        pytest.fail("there is no Gitea: scripts/services/gitea install DIR")
-    pytest.skip("there is no Gitea: scripts/services/gitea install DIR")
-
-
 @contextlib.asynccontextmanager
 async def a_gitea(directory: Path, *, public_url: str = "") -> AsyncIterator[Gitea]:
     """Start a new Gitea with its files in `directory` and only an administrator account."""
-    program, port = gitea_path(), free_port()
+    program, port = Path(require("gitea")), free_port()
     url = f"http://127.0.0.1:{port}"
     _prepare(directory, port, public_url or url)
     async with _started(program, directory, "web") as server:

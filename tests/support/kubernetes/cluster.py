@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import fcntl
 import json
-import os
 import secrets
 import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -17,11 +16,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-import pytest
 import yaml
 
 from pistage.agent.runtimes.kubernetes.checks import RIGHTS
 from tests.support.paths import ROOT
+from tests.support.suite.needs import require
 
 AGENT_RIGHTS: Final = RIGHTS
 #: A registry that needs a login and has the same images as the others.
@@ -33,13 +32,7 @@ WAIT_S: Final = 400
 
 
 def require_cluster() -> Cluster:
-    """Return the cluster, or skip the test if there is none. In CI, `scripts/test` does not start without one."""
-    directory = os.environ.get("PISTAGE_TEST_KUBERNETES", "")
-    if not directory:
-        pytest.skip(
-            'no Kubernetes: eval "$(scripts/services/kubernetes start DIR)" && scripts/services/kubernetes images DIR'
-        )
-    return Cluster(Path(directory))
+    return Cluster(Path(require("kubernetes")))
 
 
 class Cluster:

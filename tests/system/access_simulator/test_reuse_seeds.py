@@ -10,8 +10,6 @@ from tests.support import nightly
 from tests.support.access_simulator import runs
 from tests.support.access_simulator.reuse.world import ReuseWorld
 
-pytestmark = pytest.mark.usefixtures("in_background")
-
 #: In the nightly run, each rival goes first three times. A merge goes first in seed 48, and a pull request in 56.
 SEEDS = range(40, 121) if nightly.IS_NIGHTLY else (48, 56)
 #: The minimum average count of each situation per seed, about half of the actual count. A miss counts only if the named

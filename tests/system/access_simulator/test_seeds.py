@@ -1,23 +1,15 @@
 """Simulation tests of access control: random sequences of events are checked against the threat model.
 
-The simulator uses a few random seeds by default and many nightly. It must also detect ("kill") each mutant, which is a
-deliberate bug patched into the source.
+The simulator uses a few random seeds by default and many nightly.
 """
-
-import subprocess
-import sys
 
 import pytest
 
 from tests.support import nightly
-from tests.support.access_simulator import mutants, runs
+from tests.support.access_simulator import runs
 from tests.support.access_simulator.engine_world import EngineWorld
 from tests.support.access_simulator.environment_world import EnvironmentWorld
 from tests.support.access_simulator.token_world import TokenWorld
-from tests.support.paths import ROOT
-from tests.support.raft_simulator import import_hook
-
-pytestmark = pytest.mark.usefixtures("in_background")
 
 SEEDS = nightly.seeds(2, 200)
 #: The minimum count of each situation in 200 seeds, about half of the actual count. Seeds in which nothing happens
@@ -110,21 +102,3 @@ def test_provider_tokens_follow_the_threat_model() -> None:
 def test_same_seed_produces_the_same_history() -> None:
     events = nightly.seeds(30, runs.EVENTS)
     assert runs.run([5], events=events) == runs.run([5], events=events)
-
-
-@pytest.mark.parametrize("mutant", mutants.MUTANTS, ids=lambda mutant: mutant.name)
-def test_mutant_still_applies_to_the_source(mutant: mutants.Mutant) -> None:
-    for module, old, new in mutant.edits:
-        compile(
-            import_hook.mutated(import_hook.source_of(module).read_text(encoding="utf-8"), [(old, new)]), module, "exec"
-        )
-
-
-@pytest.mark.parametrize(
-    "name",
-    mutants.BY_NAME if nightly.IS_NIGHTLY else (*mutants.OF_RELEASE_0_3, *mutants.OF_RELEASE_0_4, mutants.OF_REUSE[0]),
-)
-def test_every_mutant_is_killed(name: str) -> None:
-    command = [sys.executable, "-m", "tests.support.access_simulator", "--mutant", name]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=1_700, check=False)
-    assert (done.returncode, "\nseed " in done.stdout) == (1, True), done.stdout + done.stderr

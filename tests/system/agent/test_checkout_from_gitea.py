@@ -2,7 +2,6 @@
 
 import asyncio
 import hashlib
-import shutil
 from pathlib import Path
 
 import aiohttp
@@ -13,10 +12,7 @@ from tests.support.agent.checkouts import CheckingOut
 from tests.support.git.server import WorkingTree
 from tests.support.gitea.server import ADMINISTRATOR, PASSWORD, a_gitea
 
-pytestmark = [
-    pytest.mark.gitea,
-    pytest.mark.skipif(shutil.which("git-lfs") is None, reason="no git-lfs: scripts/engine install"),
-]
+pytestmark = [pytest.mark.git_lfs, pytest.mark.gitea]
 PICTURE = b"a large picture"
 
 

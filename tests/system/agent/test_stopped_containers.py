@@ -97,7 +97,9 @@ async def scene(master: FakeMaster, tmp_path: Path, request: pytest.FixtureReque
         await nothing_left(engine, master.hellos[-1].info.id)
 
 
-on_each_engine = pytest.mark.parametrize("scene", ["engine", "podman_engine"], indirect=True)
+on_each_engine = pytest.mark.parametrize(
+    "scene", ["engine", pytest.param("podman_engine", marks=pytest.mark.podman)], indirect=True
+)
 
 
 @on_each_engine

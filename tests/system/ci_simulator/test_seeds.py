@@ -1,7 +1,7 @@
 """Simulation tests of commit statuses, deployments and cached task results (`reuse`) under random CI events.
 
 The simulator uses a few seeds by default and 100,000 events nightly, and compares runs with an independent reference
-interpreter. It must also detect ("kill") each mutant, which is a deliberate bug patched into the source.
+interpreter.
 """
 
 import subprocess
@@ -13,13 +13,10 @@ import pytest
 
 from pistage.core.repositories.settings import ForgeKind
 from tests.support import nightly
-from tests.support.ci_simulator import builds, mutants, runs
+from tests.support.ci_simulator import builds, runs
 from tests.support.ci_simulator.forge import SimForge
 from tests.support.git.server import ENVIRONMENT
 from tests.support.paths import ROOT
-from tests.support.raft_simulator import import_hook
-
-pytestmark = pytest.mark.usefixtures("in_background")
 
 SEEDS = nightly.seeds(9, 400)
 #: The minimum count of each situation in 400 seeds, about half of the actual count. Seeds in which nothing happens
@@ -153,14 +150,6 @@ SPLIT_BY_40 = {
 }
 #: The minimum counts for 4 seeds with generated pipelines that deploy previews.
 PREVIEWED_BY_4 = {"closed": 4, "fork closed": 3, "merged": 4, "shown as retired": 2, "task retires": 5}
-#: Bugs of release 0.4.0 that appear only when two pipeline keys are combined, with the invariant that each violates.
-WHERE_KEYS_MEET = {
-    "a-supplier-never-changes": "skip",
-    "reuse-hides-the-date": "inputs",
-    "a-failure-ends-one-key": "failure",
-}
-#: The three ways in which release 0.3.0 let broken commits be merged.
-OF_THE_RELEASE = ("a-skip-is-a-pass", "the-newest-ref-wins", "a-shell-passes")
 
 
 @pytest.mark.timeout(nightly.seeds(900, 14_400))
@@ -231,21 +220,3 @@ def test_simulated_file_listing_matches_git(tmp_path: Path) -> None:
 @pytest.mark.parametrize("mode", ["", *nightly.only("deploys", "reuse", "pipelines", "releases", "splits", "previews")])
 def test_same_seed_produces_the_same_history(mode: str) -> None:
     assert runs.run([1], events=100, mode=mode) == runs.run([1], events=100, mode=mode)
-
-
-@pytest.mark.parametrize("mutant", mutants.MUTANTS, ids=lambda mutant: mutant.name)
-def test_mutant_still_applies_to_the_source(mutant: mutants.Mutant) -> None:
-    for module, old, new in mutant.edits:
-        source = import_hook.source_of(module).read_text(encoding="utf-8")
-        compile(import_hook.mutated(source, [(old, new)]), module, "exec")
-
-
-@pytest.mark.parametrize(
-    "name", mutants.BY_NAME if nightly.IS_NIGHTLY else (*OF_THE_RELEASE, *WHERE_KEYS_MEET, "names-are-not-keyed")
-)
-def test_every_mutant_is_killed(name: str) -> None:
-    command = [sys.executable, "-m", "tests.support.ci_simulator", "--mutant", name]
-    command += ["--invariant", "green"] if name in OF_THE_RELEASE else []
-    command += ["--invariant", WHERE_KEYS_MEET[name]] if name in WHERE_KEYS_MEET else []
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=1_700, check=False)
-    assert (done.returncode, "\nseed " in done.stdout) == (1, True), done.stdout + done.stderr

@@ -23,7 +23,7 @@ from tests.support.ports import free_port
 from tests.support.windows import MAIN, Windows, a_windows
 
 AT_NIGHT = pytest.mark.nightly("tests/system/cli/test_windows.py")
-WINE = pytest.param("wine", marks=AT_NIGHT)
+WINE = pytest.param("wine", marks=[AT_NIGHT, pytest.mark.wine])
 on_both = pytest.mark.parametrize("windows", ["simulated", WINE], indirect=True)
 under_wine = pytest.mark.parametrize("windows", [WINE], indirect=True)
 

@@ -7,7 +7,6 @@ so the tests and their fixtures share that loop too.
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -21,6 +20,7 @@ from pistage.client import Client
 from tests.support.console.pages import PATIENCE_MS, Served, a_page
 from tests.support.e2e.processes import until
 from tests.support.paths import ROOT
+from tests.support.suite.needs import require
 
 #: Browsers treat loopback addresses as secure. A *.test name reaches the master without that special treatment.
 NAMES = "--host-resolver-rules=MAP *.test 127.0.0.1"
@@ -52,20 +52,9 @@ async def _has_agent(client: Client) -> bool:
     return any(agent["is_connected"] for agent in (await client.fetch_agents())["items"])
 
 
-def browser_path() -> str:
-    """Return the path of the installed browser. If there is none, skip the test, or fail it in CI."""
-    named = os.environ.get("PISTAGE_TEST_BROWSER")
-    for name in [named] if named else ["chromium-headless-shell", "chromium"]:
-        if path := shutil.which(name):
-            return path
-    if os.environ.get("CI") == "true":
-        pytest.fail("there is no browser: scripts/services/browser install")
-    pytest.skip("there is no browser: scripts/services/browser install")
-
-
 @pytest_asyncio.fixture(loop_scope="session", scope="session")
 async def browser() -> AsyncIterator[Browser]:
-    path = browser_path()
+    path = require("browser")
     async with async_playwright() as playwright:
         # Chromium's sandbox does not work as root. The browser opens only the pages of these tests.
         chromium = await playwright.chromium.launch(

@@ -16,9 +16,15 @@ from tests.support.gitea.server import ADMINISTRATOR, Gitea, a_gitea
 from tests.support.gitea.server import PASSWORD as GIT_PASSWORD
 from tests.support.manual_examples import Reader, examples_of
 from tests.support.master.fake_receiver import Answer, a_receiver
-from tests.support.squid import PASSWORD, CompanyNetwork, a_company_network, squid_path
+from tests.support.squid import PASSWORD, CompanyNetwork, a_company_network
 
-pytestmark = [pytest.mark.engine, pytest.mark.nightly("tests/system/agent/runtimes/common/test_step_defaults.py")]
+pytestmark = [
+    pytest.mark.squid,
+    pytest.mark.gitea,
+    pytest.mark.root,
+    pytest.mark.engine,
+    pytest.mark.nightly("tests/system/agent/runtimes/common/test_step_defaults.py"),
+]
 
 IMAGES = ("alpine", "python:3.12-slim", "node:22-slim")
 CHAT = "pistage notification add slack https://hooks.slack.com/services/T0/B0/X --on succeeded"
@@ -85,7 +91,6 @@ def follow_tutorial(reader: Reader) -> None:
 
 
 async def test_tutorial_ends_with_a_green_check_and_a_chat_message(tmp_path: Path) -> None:
-    squid_path()
     async with (
         a_gitea(tmp_path / "gitea", public_url="https://git.example.org") as gitea,
         a_receiver(answer=index_of(tmp_path / "packages")) as pypi,

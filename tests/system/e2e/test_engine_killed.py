@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -27,8 +26,6 @@ async def own_engine(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[OwnEngine]:
     require_engine()  # if Docker is not available, no private engine can be started
-    if os.geteuid() != 0 and os.environ.get("CI") != "true":
-        pytest.skip("only root can start an engine")
     engine = OwnEngine(tmp_path_factory.mktemp("e"), *request.param)
     try:
         await engine.start()

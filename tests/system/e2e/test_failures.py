@@ -124,8 +124,6 @@ async def test_step_continues_when_the_full_disk_has_space_again(tmp_path: Path,
 @pytest.fixture
 def own_engine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """Yield the directory of a private Docker engine that a test may kill."""
-    if os.geteuid() != 0:
-        pytest.skip("starting an engine needs root")
     directory = Path(tempfile.mkdtemp(prefix="pistage-e-"))  # short: a socket's path has at most 108 characters
     try:
         run_script("start", directory)

@@ -26,6 +26,7 @@ async def until_answers(address: str, path: str, status: int, line: str) -> None
     await until(does_answer)
 
 
+@pytest.mark.promtool
 async def test_health_port_and_logs_track_an_agent_from_start_to_stop(tmp_path: Path) -> None:
     address, over = f"127.0.0.1:{free_port()}", tmp_path / "over"
     async with processes(tmp_path) as (owned, api):

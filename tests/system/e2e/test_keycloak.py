@@ -10,9 +10,16 @@ from tests.support.console.firefox import FirefoxTab, a_firefox
 from tests.support.e2e.balancers import BALANCERS, behind
 from tests.support.e2e.processes import until
 from tests.support.ports import free_port
-from tests.support.real_programs import installed, serving
+from tests.support.real_programs import serving
+from tests.support.suite.needs import require
 
-pytestmark = pytest.mark.nightly("tests/integration/master/sso/test_logout.py")
+pytestmark = [
+    pytest.mark.keycloak,
+    pytest.mark.firefox,
+    pytest.mark.nginx,
+    pytest.mark.haproxy,
+    pytest.mark.nightly("tests/integration/master/sso/test_logout.py"),
+]
 
 SECRET = "the-secret-of-the-client"
 GROUPS = {"claim.name": "groups", "full.path": "true", "id.token.claim": "true"}
@@ -38,7 +45,7 @@ PIPELINE = "name: Live\nretry: 0\nrun: echo line $((40+1)); until test -e GATE; 
 def keycloak(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """Start Keycloak with an in-memory database, and yield its URL. Its host is not the console's site."""
     directory, port = tmp_path_factory.mktemp("keycloak"), free_port()
-    words = [installed("keycloak", "kc.sh"), "start", "--optimized", "--cache=local", "--http-enabled=true"]
+    words = [require("keycloak"), "start", "--optimized", "--cache=local", "--http-enabled=true"]
     words += ["--http-host=127.0.0.1", f"--http-port={port}", f"--hostname=http://127.0.0.1:{port}"]
     words += ["--db-url=jdbc:h2:mem:keycloak;DB_CLOSE_DELAY=-1;NON_KEYWORDS=VALUE"]
     with serving(words, directory / "log", KC_BOOTSTRAP_ADMIN_USERNAME="admin", KC_BOOTSTRAP_ADMIN_PASSWORD=SECRET):

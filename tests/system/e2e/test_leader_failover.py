@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -55,7 +54,7 @@ async def test_rolling_restart_of_masters_fails_no_submission(tmp_path: Path) ->
 
 @pytest.fixture
 def space() -> Iterator[Namespaces]:
-    if not network.is_possible() and os.environ.get("CI") != "true":
+    if not network.is_possible():
         pytest.skip("network namespaces need root, `ip` and `iptables`")
     with namespaces(["m1", "m2", "m3"]) as made:
         yield made

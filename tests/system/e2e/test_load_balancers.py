@@ -13,7 +13,11 @@ from pistage.core import limits
 from tests.support.e2e.balancers import BALANCERS, BalancedMasters, behind
 from tests.support.e2e.processes import TOKEN, until
 
-pytestmark = pytest.mark.nightly("tests/integration/master/api/test_socket_relay.py")
+pytestmark = [
+    pytest.mark.nginx,
+    pytest.mark.haproxy,
+    pytest.mark.nightly("tests/integration/master/api/test_socket_relay.py"),
+]
 
 PIPELINE = """
 name: Balanced

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -42,7 +41,7 @@ BY_DAY = (log_faults.AGENT_KILLED, log_faults.LEADER_KILLED, log_faults.LEADER_F
 async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
     """Yield three masters, the last with a small disk, and a `docker` and a `host` agent. All can be partitioned."""
     require_engine()
-    if not network.is_possible() and os.environ.get("CI") != "true":
+    if not network.is_possible():
         pytest.skip("network namespaces need root, `ip` and `iptables`")
     with (
         disks.small_disk(tmp_path / "m3", log_faults.SMALL_DISK_MB),

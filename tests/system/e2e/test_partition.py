@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -20,6 +19,8 @@ from tests.support.chaos.faults import Scene
 from tests.support.chaos.monitor import Timeline, Watch
 from tests.support.chaos.network import namespaces
 
+pytestmark = [pytest.mark.root, pytest.mark.iptables]
+
 SEED = 1
 #: Live agents can renew this lease even on a slow machine.
 SHAPE = replace(agent_partitions.SHAPE, master_flags=("--lease", "6s", "--heartbeat", "500ms"))
@@ -28,7 +29,7 @@ SHAPE = replace(agent_partitions.SHAPE, master_flags=("--lease", "6s", "--heartb
 @pytest.fixture
 async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
     """Yield three masters and two agents, all of which can be partitioned."""
-    if not network.is_possible() and os.environ.get("CI") != "true":
+    if not network.is_possible():
         pytest.skip("network namespaces need root, `ip` and `iptables`")
     with namespaces(["m1", "m2", "m3", "a1", "a2"]) as space:
         async with a_group(tmp_path, SHAPE, space) as group:
@@ -39,7 +40,6 @@ def client_of(scene: Scene) -> Client:
     return Client(list(scene.group.urls.values()), TOKEN, first_patience_s=30.0, patience_s=30.0)
 
 
-@pytest.mark.root
 async def test_partitioned_agent_stops_its_task_before_another_starts_it(scene: Scene) -> None:
     both_ways, _, hears_nothing, *_ = agent_partitions.CUTS
     async with client_of(scene) as client:
@@ -49,7 +49,6 @@ async def test_partitioned_agent_stops_its_task_before_another_starts_it(scene: 
     assert scene.problems == []
 
 
-@pytest.mark.root
 @pytest.mark.nightly("tests/system/scheduler_simulator/test_seeds.py")
 async def test_task_that_continues_in_a_partition_may_run_twice_but_counts_once(scene: Scene) -> None:
     async with client_of(scene) as client:

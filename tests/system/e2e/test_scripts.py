@@ -6,7 +6,6 @@ They check its input, output, requirements and exit codes, on the `sandbox` and 
 import asyncio
 import json
 import os
-import shutil
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -86,9 +85,8 @@ async def test_python_script_gets_arguments_stdin_and_requirements(cluster: Clus
     assert (code, err) == (7, b"variable red {{ .x }}\n")
 
 
+@pytest.mark.node
 async def test_node_script_gets_arguments_stdin_and_requirements(cluster: Cluster) -> None:
-    if shutil.which("node") is None:
-        pytest.skip("no node here")
     asked = ("--require", "greeting@1.0.0", "-e", "COLOUR=red", "--", "one", "--two", "three four")
     code, out, err = await script(cluster, "hello.js", NODE, *asked, stdin=b"\0\xff\n")
     assert out.decode() == 'arguments ["one","--two","three four"]\nread 00ff0a\nhello you from 1.0.0\n', err
@@ -105,9 +103,8 @@ async def test_a_crash_shows_its_traceback_on_stderr(cluster: Cluster) -> None:
     assert any(line.endswith("line 2, in f") for line in lines)
 
 
+@pytest.mark.node
 async def test_node_module_is_detected_by_its_extension(cluster: Cluster) -> None:
-    if shutil.which("node") is None:
-        pytest.skip("no node here")
     text = 'import fs from "node:fs"\nconsole.log(typeof fs.readFileSync)\nthrow new Error("no more")\n'
     code, out, err = await script(cluster, "crash.mjs", text)
     assert (code, out) == (1, b"function\n")

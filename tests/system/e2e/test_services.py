@@ -95,6 +95,7 @@ def _real(text: str) -> str:
 
 
 @pytest.mark.nightly("tests/system/e2e/test_services.py")
+@pytest.mark.real_images
 def test_the_examples_work_with_postgresql_and_seed_data(here: Here, runtime: str) -> None:
     guide = (ROOT / "docs/guides/services.md").read_text(encoding="utf-8")
     examples = re.findall(r"```yaml\n(.*?)```", guide, re.DOTALL)[:2]
@@ -112,6 +113,7 @@ def test_the_examples_work_with_postgresql_and_seed_data(here: Here, runtime: st
 
 @pytest.mark.nightly("tests/system/e2e/test_services.py")
 @pytest.mark.parametrize("runtime", ["docker"], indirect=True)
+@pytest.mark.real_images
 def test_mounting_files_over_the_postgresql_volume_is_rejected(here: Here, runtime: str) -> None:
     service = "{image: 'postgres:16-alpine', volumes: ['./seed:/var/lib/postgresql/data']}"
     text = _real(f"name: CI\nimage: busybox\nservices: {{db: {service}}}\nrun: ls")

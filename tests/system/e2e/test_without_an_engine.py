@@ -26,7 +26,7 @@ from tests.support.live_files import files_in
 from tests.support.program import PISTAGE
 from tests.support.unprivileged_user import as_ordinary_user
 
-pytestmark = [pytest.mark.engine]
+pytestmark = [pytest.mark.root, pytest.mark.registry, pytest.mark.runc, pytest.mark.engine]
 
 PIPELINE = """
 name: Shop

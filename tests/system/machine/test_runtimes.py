@@ -16,6 +16,7 @@ from tests.support.oci_images import SMALL_IMAGES
 from tests.support.paths import ROOT
 
 pytestmark = [
+    pytest.mark.machine,
     pytest.mark.engine,
     pytest.mark.nightly("tests/system/agent/runtimes/common/test_contract.py"),
     pytest.mark.timeout(7200),
@@ -57,7 +58,7 @@ def check_contract(engine: str, tmp_path: Path, *left_out: str) -> None:
         chosen,
         *CONTRACT,
     ]
-    subprocess.run(command, cwd=ROOT, env=os.environ | variables | {"PISTAGE_TEST_ENGINE": "required"}, check=True)
+    subprocess.run(command, cwd=ROOT, env=os.environ | variables | {"CI": "true"}, check=True)
 
 
 @pytest.fixture
@@ -97,7 +98,7 @@ def test_contract_holds_on_crun_with_cgroup_v2() -> None:
     script = f"""
         mount --bind /dev/null $(command -v runc)
         cd /src
-        DOCKER_HOST=unix:///run/docker.sock PISTAGE_TEST_ENGINE=required {tests}
+        DOCKER_HOST=unix:///run/docker.sock CI=true {tests}
     """
     output = in_machine(f"unshare --mount sh -ec {shlex.quote(script)}")
     print(output)

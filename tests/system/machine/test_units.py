@@ -7,7 +7,12 @@ import pytest
 from tests.support.executable import require_executable
 from tests.support.machine import in_machine
 
-pytestmark = [pytest.mark.nightly("tests/system/test_deploy.py"), pytest.mark.timeout(3600)]
+pytestmark = [
+    pytest.mark.machine,
+    pytest.mark.executable,
+    pytest.mark.nightly("tests/system/test_deploy.py"),
+    pytest.mark.timeout(3600),
+]
 
 CLIENT = "--config /etc/pistage/client.yaml"
 PIPELINE = b"""

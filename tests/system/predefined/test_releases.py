@@ -31,6 +31,7 @@ def changes(site: Site) -> list[tuple[str, object]]:
 
 
 @pytest.mark.nightly("tests/system/predefined/test_releases.py")
+@pytest.mark.gitea
 async def test_release_at_gitea_is_created_and_then_updated(machine: Machine, tmp_path: Path) -> None:
     async with a_gitea(tmp_path / "gitea") as gitea:
         site = await GiteaSite.at(gitea)

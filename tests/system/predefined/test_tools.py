@@ -13,6 +13,8 @@ from pistage.predefined import predefined_actions
 from tests.support.core.definition.documents import plan_of
 from tests.support.predefined.machine import Machine
 
+pytestmark = [pytest.mark.action_tools, pytest.mark.ssh]
+
 
 @pytest.fixture
 def ansible(machine: Machine) -> Machine:

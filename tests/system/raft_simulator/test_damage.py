@@ -22,10 +22,10 @@ def three_or_more() -> list[int]:
     return [seed for seed in range(2_000, 2_040) if len(World(seed, mix=Mix()).hosts) >= 3][:6]
 
 
-@pytest.mark.parametrize("seed", three_or_more())
+@pytest.mark.parametrize("large_seed", three_or_more())
 @pytest.mark.parametrize("is_leader", [True, False])
-def test_corrupt_state_is_detected_within_two_election_timeouts(seed: int, is_leader: bool) -> None:
-    world = calm(seed)
+def test_corrupt_state_is_detected_within_two_election_timeouts(large_seed: int, is_leader: bool) -> None:
+    world = calm(large_seed)
     (leader,) = world.leaders()
     victim = next(host for host in world.hosts.values() if (host is leader) == is_leader)
     victim.machine.rot()

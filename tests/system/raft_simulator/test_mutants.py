@@ -9,11 +9,8 @@ import sys
 
 import pytest
 
-from tests.support import nightly
 from tests.support.paths import ROOT
 from tests.support.raft_simulator import import_hook, mutants
-
-pytestmark = pytest.mark.usefixtures("in_background")
 
 
 def sim(*arguments: str) -> str:
@@ -69,7 +66,8 @@ def test_failing_seed_can_be_shrunk() -> None:
     assert "least:" in shrunk
 
 
-@pytest.mark.parametrize("name", nightly.sample(mutants.BY_NAME, every=6))
+@pytest.mark.nightly(__file__)
+@pytest.mark.parametrize("name", mutants.BY_NAME)
 def test_every_mutant_is_killed_within_500_seeds(name: str) -> None:
     found = sim("run", "0:500", "--events", "5000", "--mutant", name)
     print(found)

@@ -8,14 +8,10 @@ import os
 import subprocess
 import sys
 
-import pytest
-
 from tests.support import nightly
 from tests.support.paths import ROOT
 from tests.support.raft_simulator import runs
 from tests.support.raft_simulator.world import World
-
-pytestmark = pytest.mark.usefixtures("in_background")
 
 FEW, FEW_EVENTS = range(1_000, 1_012), 2_000
 MANY, MANY_EVENTS = nightly.seeds(40, 2_000), 5_000

@@ -8,12 +8,9 @@ import sys
 
 import pytest
 
-from tests.support import nightly
 from tests.support.paths import ROOT
 from tests.support.raft_simulator import import_hook
 from tests.support.scheduler_simulator import mutants
-
-pytestmark = pytest.mark.usefixtures("in_background")
 
 
 def fleet(*arguments: str) -> str:
@@ -42,7 +39,8 @@ def test_there_are_enough_mutants_with_unique_names() -> None:
     assert len(mutants.BY_NAME) == len(mutants.MUTANTS)
 
 
-@pytest.mark.parametrize("name", nightly.sample(mutants.BY_NAME, every=10))
+@pytest.mark.nightly(__file__)
+@pytest.mark.parametrize("name", mutants.BY_NAME)
 def test_every_mutant_is_killed(name: str) -> None:
     found = fleet("--mutant", name)
     print(found)

@@ -17,8 +17,6 @@ from tests.support.core.plans import a_plan, a_task
 from tests.support.scheduler_simulator import fairness, runs
 from tests.support.scheduler_simulator.world import World
 
-pytestmark = pytest.mark.usefixtures("in_background")
-
 FEW = (1, 4, 10)
 MANY = nightly.seeds(4, 60)
 #: The minimum count of each situation in 60 seeds, less than half of the actual count. Seeds in which nothing happens

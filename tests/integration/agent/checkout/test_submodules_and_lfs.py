@@ -17,8 +17,6 @@ from tests.support.agent.fake_master import script, task
 from tests.support.git.server import ENVIRONMENT, WorkingTree
 from tests.support.master.repositories import a_pull_request
 
-needs_lfs = pytest.mark.skipif(shutil.which("git-lfs") is None, reason="no git-lfs: scripts/engine install")
-
 
 def with_submodule(tree: WorkingTree, path: str, url: str, commit: str) -> str:
     (tree.directory / path).mkdir(parents=True, exist_ok=True)
@@ -84,7 +82,7 @@ async def test_untrusted_run_gets_no_submodule_from_the_trusted_mirror(
             await check_out(commit, has_submodules=True)
 
 
-@needs_lfs
+@pytest.mark.git_lfs
 async def test_lfs_objects_are_fetched_once_from_the_repository_server(
     tmp_path: Path, server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut
 ) -> None:
@@ -110,7 +108,7 @@ async def test_lfs_objects_are_fetched_once_from_the_repository_server(
     assert made.git("-c", "filter.lfs.clean=git-lfs clean -- %f", "status", "--porcelain", "art") == ""
 
 
-@needs_lfs
+@pytest.mark.git_lfs
 async def test_a_missing_lfs_object_fails_the_checkout(
     server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut
 ) -> None:
@@ -164,7 +162,7 @@ async def test_private_submodule_error_suggests_repo_add(
             await check_out(with_submodule(prices, "lib", f"{other.url}/lib.git", "a" * 40), has_submodules=True)
 
 
-@needs_lfs
+@pytest.mark.git_lfs
 async def test_lfs_download_with_its_own_auth_header_gets_no_second_one(
     server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut
 ) -> None:
@@ -175,7 +173,7 @@ async def test_lfs_download_with_its_own_auth_header_gets_no_second_one(
         assert file.is_dir() or LOGIN[1].encode() not in file.read_bytes(), file
 
 
-@needs_lfs
+@pytest.mark.git_lfs
 @pytest.mark.parametrize("programs", [(), ("git-lfs",)])
 async def test_lfs_files_are_unchanged_until_a_step_changes_them(
     tmp_path: Path, server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut, programs: tuple[str, ...]
@@ -205,7 +203,7 @@ async def test_lfs_files_are_unchanged_until_a_step_changes_them(
 
 
 @pytest.mark.parametrize("depth", [0, 1])
-@pytest.mark.parametrize("has_lfs", [False, pytest.param(True, marks=needs_lfs)])
+@pytest.mark.parametrize("has_lfs", [False, pytest.param(True, marks=pytest.mark.git_lfs)])
 async def test_checkouts_with_and_without_reuse_share_a_mirror(
     server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut, depth: int, has_lfs: bool
 ) -> None:

@@ -147,7 +147,7 @@ async def test_origin_url_is_copied_without_credentials(tmp_path: Path, written:
     assert not seen or made.git("rev-parse", "--abbrev-ref", "@{upstream}") == "origin/main"
 
 
-@pytest.mark.skipif(shutil.which("git-lfs") is None, reason="no git-lfs: scripts/engine install")
+@pytest.mark.git_lfs
 async def test_a_reset_keeps_the_contents_of_lfs_files(tmp_path: Path) -> None:
     tree = WorkingTree(tmp_path / "tree")
     tree.git("lfs", "install", "--local", "--skip-repo")

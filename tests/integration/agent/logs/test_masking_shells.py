@@ -7,13 +7,10 @@ import pytest
 from tests.support.agent.masking import SECRET, masked
 
 
-@pytest.mark.parametrize("shell", ["sh -xc", "bash -xc", "busybox sh -xc"])
+@pytest.mark.parametrize("shell", ["sh -xc", "bash -xc", pytest.param("busybox sh -xc", marks=pytest.mark.busybox)])
 def test_a_secret_is_masked_in_the_trace_of_a_shell(shell: str) -> None:
     plain = SECRET.replace("ö", "o") + ",x"  # some shells print non-ASCII letters as numeric escapes
-    try:
-        done = subprocess.run([*shell.split(), ': "$1"', "-", plain], capture_output=True, check=True)
-    except FileNotFoundError:
-        pytest.skip(f"no {shell} here")
+    done = subprocess.run([*shell.split(), ': "$1"', "-", plain], capture_output=True, check=True)
     assert masked([plain], [done.stderr]).strip().strip(b"+ :'") == b"***"
 
 

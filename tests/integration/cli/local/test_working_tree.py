@@ -189,12 +189,11 @@ def test_the_pipeline_of_this_repository_runs_its_checks(tree: WorkingTree, caps
     shutil.copytree(ROOT / ".pistage", ".pistage", dirs_exist_ok=True)
     assert execute(["lint", "-o", "json"]) == 0
     assert [one["findings"] for one in json.loads(capsys.readouterr().out)] == [[]]
-    lint, unit = plans(capsys)[".pistage/ci.yaml"]["tasks"]
-    (install, check), (_, tests) = lint["body"]["children"], unit["body"]["children"]
-    assert all(task["checkout"] and task["reuse"] for task in (lint, unit)) and "pytest" in tests["script"]
-    named = [install["script"].split()[0], check["script"].split()[-1], *install["cache"]["files"]]
-    assert check["script"].endswith("scripts/lint") and all((ROOT / file).is_file() for file in named)
-    assert all((ROOT / path).exists() for path in unit["reuse"]["paths"])
+    lint, rootless = plans(capsys)[".pistage/ci.yaml"]["tasks"]
+    for name, task in {"lint": lint, "rootless": rootless}.items():
+        install, job = task["body"]["children"]
+        assert task["checkout"] and task["reuse"] and f"scripts/test {name}" in job["script"]
+        assert all((ROOT / file).is_file() for file in [install["script"].split()[0], *install["cache"]["files"]])
 
 
 @pytest.mark.usefixtures("tree")

@@ -80,7 +80,7 @@ def test_label_in_the_json_output_of_the_metadata_action_is_its_last_value(tmp_p
     assert (tmp_path / "workspace/found").read_text() == "own\n"
 
 
-@pytest.mark.skipif(not shutil.which("jq"), reason="jq is not installed")
+@pytest.mark.jq
 def test_bake_file_has_the_tags_and_labels(tmp_path: Path) -> None:
     meta = "{id: m, uses: docker/metadata-action@v5, with: {images: 'A,b', labels: c=d=e}}"
     use = "{run: 'cp ${{ steps.m.outputs.bake-file }} found'}"

@@ -1,6 +1,6 @@
 """Reading secrets from HashiCorp Vault, and the errors when that fails.
 
-Runs against a fake Vault and, if one is installed, a real one.
+Runs against a fake Vault and, at night, a real one.
 """
 
 from __future__ import annotations
@@ -25,22 +25,21 @@ from tests.support.master.secrets.vaults import (
     InstalledVault,
     StandInVault,
     certified,
-    installed_program,
     running_vault,
 )
+from tests.support.suite.needs import require
 from tests.support.waiting import until
 
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InstalledVault]:
-    program = installed_program()
-    if program is None:
-        pytest.skip("no `vault` is installed: the stand-in alone is asked (scripts/services/vault)")
-    with running_vault(program, tmp_path_factory.mktemp("vault")) as vault:
+    with running_vault(require("vault"), tmp_path_factory.mktemp("vault")) as vault:
         yield vault
 
 
-@pytest.fixture(params=["stand-in", "installed"])
+@pytest.fixture(
+    params=["stand-in", pytest.param("installed", marks=[pytest.mark.vault, pytest.mark.nightly(__file__)])]
+)
 async def vault(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[AnyVault]:
     if request.param == "installed":
         yield request.getfixturevalue("installed")

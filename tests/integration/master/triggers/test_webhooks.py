@@ -9,7 +9,6 @@ import hashlib
 import hmac
 import io
 import json
-import shutil
 import subprocess
 import time
 from pathlib import Path
@@ -300,9 +299,9 @@ async def test_a_webhook_accepts_githubs_form_encoding(tmp_path: Path) -> None:
         assert (await send(api, json.dumps(PUSH | {"n": 2}).encode(), **form))[0] == 201  # as `curl -d` sends it
 
 
+@pytest.mark.curl
+@pytest.mark.openssl
 async def test_example_delivery_from_the_manual_starts_a_run(tmp_path: Path) -> None:
-    if shutil.which("curl") is None or shutil.which("openssl") is None:
-        pytest.skip("no curl or no openssl here")
     blocks = [text.partition("\n```")[0] for text in manual.TEXT.split("```sh\n")]
     [block] = [block for block in blocks if "openssl dgst" in block]
     block = block.partition("\npistage ")[0]  # the commands after the request would contact another master

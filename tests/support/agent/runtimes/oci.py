@@ -2,7 +2,6 @@
 behind.
 """
 
-import os
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -18,6 +17,7 @@ from tests.support.agent.agent_process import AgentProcess, agent_process, flags
 from tests.support.agent.fake_master import FakeMaster
 from tests.support.agent.fixtures import StartAgent, nothing_left
 from tests.support.oci_images import engine_images
+from tests.support.suite.needs import require
 from tests.support.unprivileged_user import as_ordinary_user
 from tests.support.waiting import until
 
@@ -27,9 +27,8 @@ ON_OCI_BY_NIGHT = nightly.only(ON_OCI)
 
 
 def oci_settings(*images: str) -> dict[str, Any]:
-    """Return the settings of an `oci` agent without outbound network. Without runc, skip the test (fail in CI)."""
-    if not find_programs():
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("runc is not installed")
+    """Return the settings of an `oci` agent without outbound network."""
+    require("runc")
     return {"runtime": "oci", "oci_outbound": False, **engine_images(*images)}
 
 

@@ -2,7 +2,6 @@
 
 import base64
 import json
-import shutil
 import socket
 import ssl
 import subprocess
@@ -13,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 import jwt
-import pytest
 import trustme
 from aiohttp import web
 
 from tests.support.ports import free_port
+from tests.support.suite.needs import require
 
 USER, PASSWORD = "tester", "tester-password"
 HTPASSWD = "tester:$2b$05$ulwA5p7riCe.VZ0i2RQB3.oaJYIu0izPZG/cY0pEjODVZfoUoyMIO"
@@ -27,9 +26,7 @@ BASIC = f"Basic {base64.b64encode(f'{USER}:{PASSWORD}'.encode()).decode()}"
 @contextmanager
 def a_registry(home: Path, *, auth: dict[str, Any] | None = None, tls: Path | None = None) -> Iterator[str]:
     """Start a registry and yield its address. Registries with the same `home` share their images."""
-    program = shutil.which("docker-registry")
-    if program is None:
-        pytest.skip("no docker-registry; scripts/engine install")
+    program = require("registry")
     port = free_port()
     config = {
         "version": 0.1,

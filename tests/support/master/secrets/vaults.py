@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import os
 import secrets
-import shutil
 import ssl
 import subprocess
 import time
@@ -235,11 +234,6 @@ class InstalledVault(AnyVault):
                     reason = error.read() if isinstance(error, urllib.error.HTTPError) else error
                     raise AssertionError(f"{method} {path}: {reason!r}") from None
             time.sleep(0.05)
-
-
-def installed_program() -> str | None:
-    """Return the Vault executable from PISTAGE_TEST_VAULT or the PATH."""
-    return shutil.which(os.environ.get("PISTAGE_TEST_VAULT") or "vault")
 
 
 @contextmanager

@@ -35,8 +35,6 @@ pytestmark = [pytest.mark.engine, pytest.mark.root]
 
 @pytest.fixture
 def own_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    if os.geteuid() != 0:
-        pytest.skip("only root can start an engine")
     directory = tmp_path_factory.mktemp("e")
     run_script("start", directory)
     try:
@@ -170,8 +168,6 @@ def live_engines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[OwnE
 
 @pytest.fixture
 async def live_engine(live_engines: list[OwnEngine], tmp_path_factory: pytest.TempPathFactory) -> OwnEngine:
-    if os.geteuid() != 0:
-        pytest.skip("only root can start an engine")
     if not live_engines:
         live_engines.append(OwnEngine(tmp_path_factory.mktemp("e"), "--live-restore"))
         await live_engines[0].start()

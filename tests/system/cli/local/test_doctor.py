@@ -6,15 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from pistage.agent.runtimes.oci.tools import find_programs
 from pistage.cli.local import probes
 from pistage.cli.root import execute
 from tests.support import program
 from tests.support.engine import require_engine
 from tests.support.oci_images import FakeRegistry, Layer, entry
 from tests.support.ports import no_registry
-
-needs_oci = pytest.mark.skipif(os.geteuid() != 0 or not find_programs(), reason="needs root and runc")
 
 
 @pytest.fixture(scope="module")
@@ -27,7 +24,8 @@ def files_in(top: Path) -> dict[Path, bytes | None]:
     return {path: path.read_bytes() if path.is_file() else None for path in top.rglob("*")}
 
 
-@needs_oci
+@pytest.mark.root
+@pytest.mark.runc
 async def test_oci_image_check_leaves_all_directories_unchanged(tmp_path: Path) -> None:
     places = {name: tmp_path / name for name in ("HOME", "TMPDIR", "PISTAGE_DATA_DIR")}
     for place in places.values():
@@ -43,7 +41,8 @@ async def test_oci_image_check_leaves_all_directories_unchanged(tmp_path: Path) 
     assert files_in(tmp_path) == before
 
 
-@needs_oci
+@pytest.mark.root
+@pytest.mark.runc
 def test_no_container_is_started_if_it_would_move_cgroup_processes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

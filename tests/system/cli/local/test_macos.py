@@ -12,7 +12,7 @@ from tests.support.engine import require_engine
 from tests.support.machine import require_machine
 from tests.support.macos.laptop import Laptop, a_laptop_apart
 
-pytestmark = [pytest.mark.root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = pytest.mark.root
 
 REPOSITORY = """
 git init -q -b main shop && cd shop && mkdir .pistage && echo committed >note
@@ -48,7 +48,7 @@ def engine() -> str:
 @pytest.fixture(
     params=[
         pytest.param("namespace", marks=pytest.mark.engine),
-        pytest.param("machine", marks=pytest.mark.nightly(__file__)),
+        pytest.param("machine", marks=[pytest.mark.engine, pytest.mark.machine, pytest.mark.nightly(__file__)]),
     ]
 )
 def laptop(request: pytest.FixtureRequest, engine: str, mac_path: Path) -> Iterator[Laptop]:

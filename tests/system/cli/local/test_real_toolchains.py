@@ -19,7 +19,11 @@ from tests.support.cli.toolchains import TOOLCHAINS
 from tests.support.engine import REAL, REAL_TOOLS, require_engine
 from tests.support.git.server import WorkingTree
 
-pytestmark = [pytest.mark.engine, pytest.mark.nightly("tests/integration/cli/local/test_init_templates.py")]
+pytestmark = [
+    pytest.mark.real_images,
+    pytest.mark.engine,
+    pytest.mark.nightly("tests/integration/cli/local/test_init_templates.py"),
+]
 
 ENGINE = os.environ.get("DOCKER_HOST", "")  # read at import, because a fixture clears it for each test
 Call = Callable[..., tuple[int, str]]

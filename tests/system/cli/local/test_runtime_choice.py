@@ -14,8 +14,6 @@ from pathlib import Path
 
 import pytest
 
-from pistage.agent.runtimes.oci.tools import find_programs
-from pistage.cli.local import probes
 from pistage.cli.local.embedded import RuntimeChoice, choose_runtime
 from pistage.cli.local.home import LocalDataDir
 from tests.support.oci_images import FakeRegistry, Layer, engine_images, entry
@@ -23,13 +21,11 @@ from tests.support.ports import no_registry
 from tests.support.program import PISTAGE
 from tests.support.unprivileged_user import as_ordinary_user
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0 or not find_programs(), reason="needs root and runc")
+pytestmark = [pytest.mark.root, pytest.mark.runc, pytest.mark.sandbox]
 
 
 @pytest.fixture(autouse=True)
 async def no_engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    if not (await probes.probe_sandbox()).is_usable:
-        pytest.skip("no sandbox here")
     for name, value in {"DOCKER_HOST": f"unix://{tmp_path}/none.sock", **no_registry()}.items():
         monkeypatch.setenv(name, value)
 

@@ -7,6 +7,8 @@ import random
 import time
 from zoneinfo import ZoneInfo
 
+import pytest
+
 from pistage.core.cron import Cron, CronError, next_after, parse_cron, zone_named
 from pistage.core.cron.local_times import days_in
 from tests.support import nightly
@@ -85,9 +87,10 @@ def test_two_thousand_broken_expressions_parse_or_raise_a_cron_error() -> None:
     assert refused > 400
 
 
-def test_many_broken_expressions_parse_or_raise_a_cron_error() -> None:
+@pytest.mark.parametrize("seed", [2])
+def test_many_broken_expressions_parse_or_raise_a_cron_error(seed: int) -> None:
     rounds = nightly.seeds(8_000, 100_000)
-    taken, refused = survives(random.Random(2), rounds)
+    taken, refused = survives(random.Random(seed), rounds)
     assert taken > rounds / 5
     assert refused > rounds / 5
 

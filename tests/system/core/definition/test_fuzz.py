@@ -188,9 +188,9 @@ def survives(text: str | bytes) -> bool:
     return is_planned
 
 
-@pytest.mark.parametrize("start", range(0, nightly.seeds(1_000, 10_000), 1000))
-def test_a_thousand_random_pipeline_files_are_planned_or_rejected(start: int) -> None:
-    planned = sum(survives(document_of(number)) for number in range(start, start + 1000))
+@pytest.mark.parametrize("seed", range(nightly.seeds(1, 10)))
+def test_a_thousand_random_pipeline_files_are_planned_or_rejected(seed: int) -> None:
+    planned = sum(survives(document_of(number)) for number in range(1000 * seed, 1000 * seed + 1000))
     assert planned > 20, "the mutations break everything: nothing beyond reading is tested"
 
 

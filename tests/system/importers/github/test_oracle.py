@@ -17,9 +17,9 @@ from tests.support.core.definition.commits import a_commit, plan_at
 from tests.support.core.machine.cluster import Cluster
 from tests.support.importers import github_runs
 from tests.support.importers.imports import converted
-from tests.support.real_programs import installed
+from tests.support.suite.needs import require
 
-pytestmark = pytest.mark.nightly("tests/unit/importers/github/test_flow.py")
+pytestmark = [pytest.mark.expressions, pytest.mark.nightly("tests/unit/importers/github/test_flow.py")]
 NAMES = ["-".join(path) for depth in (1, 2, 3) for path in product("abcdef", repeat=depth)]
 
 
@@ -48,7 +48,7 @@ def differences(seeds: range, seen: Counter[str]) -> Iterator[str]:
                     {"files": files, "github": context, "inputs": inputs, "failing": failing, "outputs": outputs}
                 )
                 results.append((seed, github_runs.run_plan(cluster, plan, failing, outputs)))
-    words = [installed("expressions"), Path(github_runs.__file__).with_name("github_oracle.mjs")]
+    words = [require("expressions"), Path(github_runs.__file__).with_name("github_oracle.mjs")]
     answers = subprocess.run(words, input=json.dumps(scenarios), stdout=subprocess.PIPE, text=True, check=True).stdout
     for scenario, (seed, ran), expected in zip(scenarios, results, json.loads(answers), strict=True):
         seen.update(scenarios=1, jobs=len(ran))

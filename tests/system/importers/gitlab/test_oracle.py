@@ -9,9 +9,9 @@ import pytest
 
 from pistage.importers.gitlab import jobs, rules
 from tests.support.importers import gitlab_oracle as oracle
-from tests.support.real_programs import installed
+from tests.support.suite.needs import require
 
-pytestmark = pytest.mark.nightly("tests/unit/importers/gitlab/test_pipeline.py")
+pytestmark = [pytest.mark.gitlab_ci_local, pytest.mark.nightly("tests/unit/importers/gitlab/test_pipeline.py")]
 JOBS = 60
 MUTANTS = {
     "a later rule ignores an earlier one": (rules, "negated", lambda _: "true"),
@@ -22,7 +22,7 @@ MUTANTS = {
 
 def ask_oracle(seed: int, top: Path) -> Callable[[], list[Any]]:
     """Return a function that imports the seed's file, and lists the jobs on which Pistage and the oracle disagree."""
-    program, random = installed("gitlab-ci-local"), Random(seed)
+    program, random = require("gitlab_ci_local"), Random(seed)
     file, events = oracle.generated_file(random, JOBS), oracle.generated_events(random)
     answers = [oracle.verdicts_of_oracle(program, file, event, top / str(at)) for at, event in enumerate(events)]
     assert sum(map(len, answers)) > JOBS / 2

@@ -20,8 +20,6 @@ from pistage.config.local_mounts import close_paths, open_paths, opened_paths
 from pistage.core.plans.plan import FailureClass
 from pistage.wire import new_id
 
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount")
-
 
 @pytest.fixture
 def allowed(tmp_path: Path) -> Path:
@@ -90,7 +88,7 @@ def test_binds_are_rejected_for_a_remote_engine(tmp_path: Path, allowed: Path) -
     assert "another machine" in refusal(BindPolicy([str(allowed)], tmp_path, None), str(allowed))
 
 
-@needs_root
+@pytest.mark.root
 def test_checked_directory_stays_mounted_if_its_path_is_swapped_later(policy: BindPolicy, allowed: Path) -> None:
     attempt = new_id()
     pinned = Path(policy.pin(attempt, str(allowed / "inner")))
@@ -102,7 +100,7 @@ def test_checked_directory_stays_mounted_if_its_path_is_swapped_later(policy: Bi
     assert (allowed / "moved" / "file").read_text() == "inside", "what was pinned is untouched"
 
 
-@needs_root
+@pytest.mark.root
 def test_a_single_file_can_be_mounted(policy: BindPolicy, allowed: Path) -> None:
     assert Path(policy.pin(new_id(), str(allowed / "inner" / "file"))).read_text() == "inside"
 
@@ -119,7 +117,7 @@ def disk(allowed: Path) -> Iterator[Path]:
     subprocess.run(["umount", disk], check=True)
 
 
-@needs_root
+@pytest.mark.root
 @pytest.mark.parametrize("name", ["inner", "."])
 def test_submounts_are_visible_and_inherit_read_only(policy: BindPolicy, allowed: Path, disk: Path, name: str) -> None:
     attempt = new_id()
@@ -146,7 +144,7 @@ sys.stdin.read()
 """
 
 
-@needs_root
+@pytest.mark.root
 def test_checked_directory_is_mounted_in_the_mount_namespace_of_the_engine(tmp_path: Path, allowed: Path) -> None:
     socket_path = str(tmp_path / "engine.sock")
     words = ["unshare", "--mount", "--propagation", "private", "/bin/sh", "-c", ENGINE, "sh", allowed, sys.executable]
@@ -161,7 +159,7 @@ def test_checked_directory_is_mounted_in_the_mount_namespace_of_the_engine(tmp_p
         engine.communicate()
 
 
-@needs_root
+@pytest.mark.root
 def test_symlink_race_cannot_escape_the_allowed_directory(policy: BindPolicy, allowed: Path) -> None:
     """One thread swaps a directory for a link and back as fast as it can; no pin ever shows the link's target."""
     outside = allowed.parent / "outside"

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
@@ -29,7 +28,6 @@ from tests.support.agent.runtimes.registries import PASSWORD, USER
 from tests.support.oci_images import FakeRegistry, Layer, blobs_of, entry, tar_of, write_archive
 
 BASE, TOP = (Layer.of(entry(name, name.encode())) for name in ("base", "top"))
-as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 
 @dataclass
@@ -105,7 +103,7 @@ async def test_an_image_is_served_unchanged_and_downloaded_once(pullers: Pullers
     assert registry.asked.count(("GET", BASE.digest)) == 1
 
 
-@as_root
+@pytest.mark.root
 async def test_a_step_and_an_engine_share_a_download(pullers: Pullers, registry: FakeRegistry) -> None:
     puller, first, second = await pullers(), registry.push("first", [BASE]), registry.push("second", [TOP])
     await puller.store.ensure("attempt", first, None)
@@ -283,7 +281,7 @@ async def test_an_image_for_other_platforms_is_not_kept(pullers: Pullers) -> Non
     assert not await keep(f"pistage-build:{digest_of(index)[7:]}", (), lambda write: write(archive))
 
 
-@as_root
+@pytest.mark.root
 async def test_a_built_image_gets_no_private_layer_by_naming_it(
     pullers: Pullers, registry: FakeRegistry, tmp_path: Path
 ) -> None:

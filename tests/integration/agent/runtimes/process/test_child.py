@@ -107,7 +107,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.parametrize("kind", ["host", "bubblewrap", "unshare"])
+@pytest.mark.parametrize("kind", ["host", *(pytest.param(kind, marks=pytest.mark.sandbox) for kind in WRAPPERS)])
 async def test_no_descendant_process_outlives_a_killed_agent(tmp_path: Path, kind: str) -> None:
     room = tmp_path / "room"
     for name in ("workspace", "tmp"):

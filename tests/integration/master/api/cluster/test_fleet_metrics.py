@@ -119,6 +119,7 @@ async def test_busy_one_task_agent_offers_no_further_slots(tmp_path: Path) -> No
             await until_shown(api, "pistage_agents_up", {'{status="spent"}': 1})
 
 
+@pytest.mark.promtool
 async def test_promtool_accepts_metrics_with_hostile_agent_labels(tmp_path: Path) -> None:
     hostile = ['a"} 1\npistage_leading 7', "a\\", "a\\n", "a\n", "a\0\r\u2028", "é💥", "", "(other)", "x" * 1000]
     async with a_master(tmp_path / "m", lease=LEASE_S) as api, AsyncExitStack() as stack:

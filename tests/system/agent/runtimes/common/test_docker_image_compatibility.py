@@ -9,7 +9,6 @@ import bz2
 import gzip
 import json
 import lzma
-import os
 import random
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -29,12 +28,11 @@ from tests.support import nightly
 from tests.support.image_archives import CONFIG, LAYER, MANIFEST
 from tests.support.oci_images import FakeRegistry, entry, tar_of
 
-pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = [pytest.mark.root, pytest.mark.engine]
 
 INDEX = "application/vnd.oci.image.index.v1+json"
 HERE = architecture()
 TAR = tar_of(entry("note", b"inserted\n"))
-on_amd64 = pytest.mark.skipif(HERE != "amd64", reason="names the relatives of amd64")
 
 
 class Judges:
@@ -167,7 +165,7 @@ async def test_image_user_is_normalized(judges: Judges, written: str, user: str)
     assert (await judges.store.ensure("test", f"{judges.registry.address}/case", None)).configuration.user == user
 
 
-@on_amd64
+@pytest.mark.amd64
 async def test_oldest_cpu_variant_is_chosen_if_the_image_has_only_newer_ones(judges: Judges) -> None:
     platforms = {one: {"architecture": "amd64", "variant": f"v{one}"} for one in "423"}
     entries = [judges.image(f'"config": {{"User": "{at}"}}') | {"platform": one} for at, one in platforms.items()]
@@ -193,7 +191,7 @@ async def test_an_image_is_pulled_through_proxies_and_object_stores(judges: Judg
         assert await judges.agreed(f"127.0.0.1:{server.port}/case")
 
 
-@on_amd64
+@pytest.mark.amd64
 @pytest.mark.parametrize(
     ("platforms", "user"),
     [

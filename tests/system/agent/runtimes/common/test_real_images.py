@@ -12,7 +12,11 @@ from tests.support.agent.fixtures import StartAgent
 from tests.support.agent.runtimes.oci import an_agent_on
 from tests.support.engine import REAL, require_engine
 
-pytestmark = [pytest.mark.engine, pytest.mark.nightly("tests/system/agent/runtimes/common/test_containers.py")]
+pytestmark = [
+    pytest.mark.real_images,
+    pytest.mark.engine,
+    pytest.mark.nightly("tests/system/agent/runtimes/common/test_containers.py"),
+]
 
 ANSWERS = {
     "python": "python -m venv v; v/bin/pip -V >&2; v/bin/python -c 'import ssl, sqlite3; print(6 * 7)'",

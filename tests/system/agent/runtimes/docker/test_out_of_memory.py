@@ -76,13 +76,11 @@ async def test_killed_wrapper_is_not_blamed_on_the_kill_in_an_earlier_step(maste
     assert (end.result.failure, end.result.exit_code) == (FailureClass.FAILURE, 137), end.result.reason
 
 
-@pytest.mark.parametrize("victim", ["$PPID", "1"], ids=["wrapper", "init"])
+@pytest.mark.parametrize("victim", ["$PPID", pytest.param("1", marks=pytest.mark.cgroup_v1)], ids=["wrapper", "init"])
 async def test_kill_of_the_supervisor_is_named_if_it_frees_no_memory(
-    master: FakeMaster, start: Start, engine: str, victim: str
+    master: FakeMaster, start: Start, victim: str
 ) -> None:
-    async with client_of(engine) as client:
-        if victim == "1" and (await client.info()).get("CgroupVersion") != "1":
-            pytest.skip("only the engine can report a kill of PID 1, and on cgroup v2 it misses some")
+    """Only the engine can report a kill of PID 1, and on cgroup v2 it misses some."""
     await start("2")
     end = await master.run(limited(script(f"echo 1000 >/proc/{victim}/oom_score_adj; cat /dev/zero >/dev/shm/full")))
     assert end.result.failure is FailureClass.OOM, end.result.reason

@@ -15,6 +15,8 @@ from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, StopAgent, nothing_left
 from tests.support.agent.runtimes.contexts import client_of
 
+pytestmark = pytest.mark.podman
+
 OUTPUTS = (Output(name="value", declared="{}"),)
 
 

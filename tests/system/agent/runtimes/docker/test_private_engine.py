@@ -24,7 +24,7 @@ from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, StopAgent, nothing_left
 from tests.support.agent.runtimes.contexts import client_of, with_contexts
 from tests.support.engine import leftovers, remove_packages, require_engine
-from tests.support.real_programs import installed
+from tests.support.suite.needs import require
 from tests.support.waiting import until
 
 nightly = pytest.mark.nightly(__file__)
@@ -104,8 +104,9 @@ async def test_services_are_reachable_from_steps_and_their_containers(master: Fa
 
 
 @nightly
+@pytest.mark.testcontainers
 async def test_testcontainers_starts_postgresql(master: FakeMaster, agent: AgentService, tmp_path: Path) -> None:
-    bound = shutil.copytree(Path(installed("testcontainers")).parent, tmp_path / "bound", dirs_exist_ok=True)
+    bound = shutil.copytree(Path(require("testcontainers")).parent, tmp_path / "bound", dirs_exist_ok=True)
     _pack_postgres(bound / "postgres.tar")
     (bound / "check.py").write_text("""
 import pg8000.native

@@ -28,7 +28,7 @@ def writing(*users: str, first: str = "true") -> Task:
     return task(script(f"{WRITE}; {first}", user=users[0]), *later, outputs=outputs, names_env=True)
 
 
-@pytest.fixture(params=["engine", "podman_engine"], autouse=True)
+@pytest.fixture(params=["engine", pytest.param("podman_engine", marks=pytest.mark.podman)], autouse=True)
 async def agent(request: pytest.FixtureRequest, start_agent: StartAgent) -> AsyncIterator[None]:
     engine = request.getfixturevalue(request.param)
     agent = await start_agent("docker", engine=engine, pull="missing")

@@ -13,15 +13,12 @@ from pathlib import Path
 import pytest
 
 from pistage.agent.runtimes.oci.namespace_holders import NamespaceHolder
-from pistage.agent.runtimes.oci.tools import find_tool
 from tests.support.isolated_machine import on_own_machine
 from tests.support.live_files import files_in
 from tests.support.paths import ROOT
 from tests.support.unprivileged_user import as_ordinary_user
 
-pytestmark = pytest.mark.skipif(
-    not all(map(find_tool, ("slirp4netns", "newuidmap", "busybox"))), reason="needs `scripts/engine install`"
-)
+pytestmark = [pytest.mark.root, pytest.mark.runc, pytest.mark.busybox]
 
 
 @pytest.fixture

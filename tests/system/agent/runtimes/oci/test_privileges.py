@@ -21,6 +21,8 @@ from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.tools import ToolError
 from tests.support.unprivileged_user import FIRST_SUBORDINATE_ID, USER, as_ordinary_user
 
+pytestmark = [pytest.mark.root, pytest.mark.runc]
+
 AGENT = """
 import asyncio, json, sys
 from pathlib import Path
@@ -70,7 +72,6 @@ def test_missing_subordinate_ids_allow_only_root_and_give_a_hint(home: Path) -> 
     assert "usermod --add-subuids" in found["no"]
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 async def test_root_needs_no_namespace_holder(home: Path) -> None:
     root = await Privileges.open(home)
     assert (root.prefix, root.lacks, root.seen(home), home.exists()) == ((), (), home, False)

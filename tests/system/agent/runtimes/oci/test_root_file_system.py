@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from pistage.agent.runtimes.oci.tools import find_programs, find_tool
+from pistage.agent.runtimes.oci.tools import find_tool
 from pistage.core.model import State
 from pistage.core.plans.plan import HealthCheck, Mount, Service, Volume
 from tests.support.agent.fake_master import FakeMaster, script, task
@@ -19,10 +19,7 @@ from tests.support.agent.runtimes.contexts import with_contexts
 from tests.support.agent.runtimes.oci import leaving_nothing
 from tests.support.oci_images import Entry, Layer, entry, write_archive
 
-pytestmark = [
-    pytest.mark.root,
-    pytest.mark.skipif(not (find_programs() and find_tool("busybox")), reason="needs `scripts/engine install`"),
-]
+pytestmark = [pytest.mark.root, pytest.mark.runc, pytest.mark.busybox]
 
 
 def link(name: str, target: str) -> Entry:

@@ -24,6 +24,8 @@ from tests.support.agent.runtimes.contexts import with_contexts
 from tests.support.cases import each
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.sandbox
+
 
 @pytest.fixture(params=[bubblewrapped, unshared], ids=["bubblewrap", "unshare"])
 async def wrapper(request: pytest.FixtureRequest, tmp_path: Path) -> Wrapper:

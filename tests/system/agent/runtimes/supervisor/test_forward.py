@@ -18,6 +18,7 @@ import pytest
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.supervisor.ports import forward_argv
 from pistage.core.plans.plan import ServicePort
+from tests.support.suite.needs import require
 
 EMULATED = {"386": "i386", "amd64": "x86_64", "arm64": "aarch64"}
 
@@ -27,8 +28,8 @@ def program(request: pytest.FixtureRequest, tmp_path: Path) -> list[str]:
     """Return the command that runs a copy of the supervisor. The copy's path identifies its processes."""
     file = supervisor.of_this_machine().with_name(request.param)
     emulator = f"qemu-{EMULATED.get(request.param, request.param)}-static"
-    if file != supervisor.of_this_machine() and shutil.which(emulator) is None:
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(f"no {emulator}: scripts/engine install")
+    if file != supervisor.of_this_machine():
+        require("qemu")
     copy = str(shutil.copy(file, tmp_path / "forwarder"))
     return [copy] if file == supervisor.of_this_machine() else [emulator, copy]
 

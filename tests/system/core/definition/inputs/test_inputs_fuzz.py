@@ -113,10 +113,10 @@ def random_inputs(rng: random.Random) -> Inputs | None:
         return None
 
 
-@pytest.mark.parametrize("start", [0, 1000, 2000, 3000])
-def test_checking_random_values_never_raises(start: int) -> None:
+@pytest.mark.parametrize("seed", range(nightly.seeds(1, 4)))
+def test_checking_random_values_never_raises(seed: int) -> None:
     sound = accepted = 0
-    for number in range(start, start + 1000):
+    for number in range(1000 * seed, 1000 * seed + 1000):
         rng = random.Random(number)
         inputs = random_inputs(rng)
         if inputs is None:

@@ -32,7 +32,7 @@ from tests.support.agent.runtimes.registries import PASSWORD, USER
 from tests.support.oci_images import FakeRegistry, Layer, entry, tar_of, write_archive
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = pytest.mark.root
 
 LOGIN = RegistryAuth(username=USER, password=PASSWORD)
 BASE, TOP, OTHER = (Layer.of(entry(name, name.encode())) for name in ("base", "top", "other"))

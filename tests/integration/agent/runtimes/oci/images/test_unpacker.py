@@ -17,7 +17,7 @@ from pistage.agent.runtimes.common.registry.documents import digest_of
 from pistage.agent.runtimes.oci.images.unpacker import UnpackOrder, UnpackOutcome, unpack
 from tests.support.oci_images import Entry, entry, tar_of
 
-pytestmark = [pytest.mark.root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = pytest.mark.root
 
 OPAQUE = "trusted.overlay.opaque"
 NET_RAW = struct.pack("<5I", 0x02000001, 1 << 13, 0, 0, 0)

@@ -32,6 +32,7 @@ from pistage.agent.runtimes.docker.engine.process_end import _is_of, _kills_of, 
 from pistage.agent.runtimes.docker.main_process import MainProcess
 from tests.support import nightly
 from tests.support.agent.fake_notes import Notes
+from tests.support.suite.needs import require
 from tests.support.waiting import until
 
 # Docker's log driver is slow per line. With short lines, it loses output on a busy machine, whatever the agent does.
@@ -67,8 +68,7 @@ class SlowSink:
 
 @pytest.fixture
 async def engine() -> AsyncIterator[Engine]:
-    if "DOCKER_HOST" not in os.environ:
-        pytest.skip("DOCKER_HOST is not set: eval $(scripts/engine start)")
+    require("engine")
     engine = Engine("")
     await engine.connect()
     try:

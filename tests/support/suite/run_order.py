@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from tests.support.timing_report import part_of
+from tests.support.suite.timing_report import part_of
 
 #: The span of the run, in fractions, in which each kind of test file starts. All other kinds count as long.
 _SPANS: Final = {"tests/integration/": (0.0, 1.0), "tests/unit/": (1.0, 1.1)}
@@ -24,7 +24,7 @@ def places_of(sizes: Mapping[str, int]) -> dict[str, float]:
     folders = defaultdict(list)
     for file in sorted(sizes, key=lambda file: (-sizes[file], file)):
         folders[part_of(file)].append(file)
-    places = {}
+    places: dict[str, float] = {}
     for files in folders.values():
         first, last = next((span for kind, span in _SPANS.items() if files[0].startswith(kind)), _SPAN_OF_LONG_ONES)
         places |= {file: first + (last - first) * (n + 0.5) / len(files) for n, file in enumerate(files)}

@@ -1,0 +1,221 @@
+"""Runs jobs one after the other, while the needs of later jobs are prepared in the background."""
+
+import asyncio
+import json
+import math
+import os
+import random
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.support.paths import ROOT
+from tests.support.suite.commands import REPORT, SetUpError, announce, read_output, run_command
+from tests.support.suite.jobs import JOBS, Job
+from tests.support.suite.needs import NEEDS, is_ci, is_declined, variable_of
+from tests.support.suite.providers import Providers
+from tests.support.suite.seeds import FAILING_SEEDS
+
+_PYTEST: Final = (sys.executable, "-m", "pytest")
+_COVERAGE: Final = (sys.executable, "-m", "coverage")
+_MEMORY_BYTES_MIN: Final = 6 << 30
+#: Each test has its own timeout, so only a hang outside the tests takes this long.
+_JOB_TIMEOUT_S: Final = 4 * 3_600
+
+
+@dataclass(frozen=True, kw_only=True)
+class Request:
+    """What the caller of `scripts/test` asked for."""
+
+    jobs: Sequence[Job]
+    #: If the caller named no job, tests that are named run in whichever job they belong to.
+    names_jobs: bool
+    #: The only test files to consider, or None for all.
+    files: Sequence[str] | None
+    pytest_arguments: Sequence[str]
+    is_nightly: bool
+    measures_coverage: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class Work:
+    """The selected part of a job."""
+
+    job: Job
+    files: Sequence[str] = ()
+    needs: Sequence[str] = ()
+    commands: Sequence[str] = ()
+
+
+class Runner:
+    """One call of `scripts/test`."""
+
+    def __init__(self, request: Request, cleanup: AsyncExitStack) -> None:
+        self._request = request
+        self._scratch = _temporary_directory(cleanup)
+        # Masters wait for their disks, and no test cuts the power, so tests write to memory if there is enough.
+        has_memory = os.access("/dev/shm", os.W_OK) and shutil.disk_usage("/dev/shm").free > _MEMORY_BYTES_MIN
+        self._test_files = (_temporary_directory(cleanup, "/dev/shm") if has_memory else self._scratch) / "t"
+        self._providers = Providers(self._scratch, cleanup)
+        self.verdicts: list[str] = []
+        (self._scratch / "home").mkdir()
+
+    async def run(self) -> bool:
+        """Run the jobs and return whether all passed. Only a failure of `lint` or of collection stops the others."""
+        async with asyncio.TaskGroup() as group:
+            planning = group.create_task(self._plan())
+            lint = JOBS["lint"]
+            if lint in self._request.jobs and not await self._run_job(Work(job=lint, commands=lint.commands)):
+                planning.cancel()
+                return False
+            plan = await planning
+            await self._providers.install_packages({name for work in plan for name in work.job.provides})
+            preparing = group.create_task(self._prepare(plan))
+            results = [await self._run_job(work) for work in plan]
+            preparing.cancel()
+        if self._request.measures_coverage:
+            results += [await run_command([*_COVERAGE, step], self._environ()) == 0 for step in ("combine", "report")]
+        return all(results)
+
+    async def explore(self, minutes: float) -> bool:
+        """Run the tests that take a seed with new seeds, until one fails or the time is over."""
+        _, jobs = await self._collect(["tests"], "--first-seed=0")
+        files = sorted({file for tests in jobs.values() for file in tests["files"]})
+        if not files:
+            raise SetUpError("no selected test has the parameter `seed` and is free of needs")
+        recorded, has_passed = (ROOT / FAILING_SEEDS).read_text(encoding="utf-8"), True
+        with suppress(TimeoutError):
+            async with asyncio.timeout(minutes * 60):
+                while has_passed:
+                    option = f"--first-seed={random.randrange(1 << 20, 1 << 31)}"
+                    announce(f"exploring with {option}")
+                    has_passed = await self._run_pytest(files, 1, {}, option, "--dist=worksteal")
+        found = (ROOT / FAILING_SEEDS).read_text(encoding="utf-8").removeprefix(recorded).splitlines()
+        self.verdicts += [f"FAILED, and added to {FAILING_SEEDS}: {line}" for line in found] or ["no seed failed"]
+        return has_passed and not found
+
+    async def _plan(self) -> list[Work]:
+        """Return the work of each job except `lint`. A job's commands run unless tests were named."""
+        request = self._request
+        paths = request.files
+        if paths is None:
+            # Collecting everything also finds a test that is outside the paths of all jobs.
+            has_all = all(job in request.jobs for job in JOBS.values() if not job.is_nightly)
+            paths = ["tests"] if has_all else sorted({p.partition("::")[0] for job in request.jobs for p in job.paths})
+        if not paths:
+            return []
+        names_tests, collected = await self._collect(paths)
+        is_partial = names_tests or request.files is not None
+        plan = [
+            Work(job=job, **collected[job.name], commands=() if is_partial else job.commands)
+            for job in (JOBS.values() if is_partial and not request.names_jobs else request.jobs)
+            if job.name in collected
+        ]
+        if not plan and request.files is None:
+            elsewhere = f"; there are some in {', '.join(collected)}" if collected else ""
+            raise SetUpError(f"no test of these jobs is selected{elsewhere}")
+        return plan
+
+    async def _collect(self, paths: Iterable[str], *options: str) -> tuple[bool, dict[str, dict[str, list[str]]]]:
+        """Return whether pytest's arguments name tests, and the files and needs of each job's selected tests."""
+        file = self._scratch / "jobs.json"
+        words = [*_PYTEST, *_default_paths(paths), *self._request.pytest_arguments, *options]
+        with tempfile.TemporaryFile() as output:
+            words += ["--collect-only", "-qq", f"--write-jobs={file}"]
+            code = await run_command(words, self._environ(), output, output)
+            if code not in {pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED} or not file.exists():
+                raise SetUpError(f"the tests cannot be collected:\n{read_output(output)[-8_000:]}")
+        written = json.loads(file.read_text())
+        return written["names_tests"], written["jobs"]
+
+    async def _prepare(self, plan: Iterable[Work]) -> None:
+        for work in plan:
+            for name in work.needs:
+                if not NEEDS[name].is_property and not is_declined(name):
+                    with suppress(SetUpError):  # the job reports it
+                        await self._providers.prepare(name)
+
+    async def _run_job(self, work: Work) -> bool:
+        name, began = work.job.name, time.monotonic()
+        announce(f"job {name}: {work.job.summary}")
+        results, missing = [], []
+        try:
+            async with AsyncExitStack() as cleanup, asyncio.timeout(_JOB_TIMEOUT_S):
+                variables = await self._provide(work.needs, cleanup)
+                missing += [need for need in work.needs if variables.get(variable_of(need)) == "none"]
+                results += [await run_command(command.split()) == 0 for command in work.commands]
+                if work.files:
+                    options = (f"--job={name}", "--dist=loadfile", "--no-loadscope-reorder")
+                    results.append(await self._run_pytest(work.files, work.job.workers_per_cpu, variables, *options))
+        except (SetUpError, TimeoutError) as error:
+            announce(str(error) or f"the job did not end in {_JOB_TIMEOUT_S} s")
+            results.append(False)
+        verdict = "passed" if all(results) else f"FAILED; repeat it with `{self._command_for(work.job)}`"
+        left_out = f", but LEFT OUT the tests that need {', '.join(missing)}" if missing else ""
+        self.verdicts.append(f"{name:<10} {time.monotonic() - began:5.0f} s  {verdict}{left_out}")
+        return all(results)
+
+    def _command_for(self, job: Job) -> str:
+        return f"{'.ci/run' if is_ci() else 'scripts/test'} {job.name}{' --nightly' * self._request.is_nightly}"
+
+    async def _provide(self, needs: Iterable[str], cleanup: AsyncExitStack) -> dict[str, str]:
+        """Return the variables that locate the needs. A missing one is an error in CI, and 'none' elsewhere."""
+        variables = {}
+        for name in (name for name in needs if not NEEDS[name].is_property):
+            try:
+                location = "none" if is_declined(name) else await self._providers.provide(name, cleanup)
+            except SetUpError as error:
+                if is_ci():
+                    advice = f"To leave out its tests, set {variable_of(name)}=none."
+                    raise SetUpError(f"CI needs {name}: {error}\n{advice}") from None
+                announce(f"the tests that need {name} are LEFT OUT: {error}")
+                location = "none"
+            variables[variable_of(name)] = location
+            if name == "engine" and location != "none":
+                variables["DOCKER_HOST"] = location
+        return variables
+
+    async def _run_pytest(
+        self, files: Sequence[str], workers_per_cpu: float, variables: Mapping[str, str], *options: str
+    ) -> bool:
+        cpus = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
+        workers = min(math.ceil(workers_per_cpu * cpus), len(files))
+        words = [
+            *((*_COVERAGE, "run", "-m", "pytest") if self._request.measures_coverage else _PYTEST),
+            *("-p", "tests.support.suite.timing_report", f"--parts={REPORT}", "-p", "tests.support.suite.run_order"),
+            *("--no-header", f"--numprocesses={workers if workers > 1 else 0}", *_default_paths(files), *options),
+            *(f"--basetemp={self._test_files}", "-o", "tmp_path_retention_policy=failed"),
+            *self._request.pytest_arguments,
+        ]
+        return await run_command(words, {**self._environ(), **variables}) == 0
+
+    def _environ(self) -> dict[str, str]:
+        """Return an environment without anything of the caller's shell, home, configuration or Docker engine."""
+        return {
+            "PATH": os.environ.get("PATH", "/usr/local/bin:/usr/bin:/bin"),
+            "HOME": str(self._scratch / "home"),
+            "TMPDIR": tempfile.gettempdir(),
+            "LANG": "C.UTF-8",
+            "CI": str(is_ci()).lower(),
+            "DOCKER_HOST": f"unix://{self._scratch}/no-engine.sock",
+            "PISTAGE_TEST_NIGHTLY": "1" * self._request.is_nightly,
+            "COVERAGE_RCFILE": str(ROOT / "tests/coverage.toml") * self._request.measures_coverage,
+        }
+
+
+def _default_paths(paths: Iterable[str]) -> tuple[str, ...]:
+    """Return the option that makes pytest collect these paths, unless its arguments name tests."""
+    return ("-o", f"testpaths={' '.join(paths)}")
+
+
+def _temporary_directory(cleanup: AsyncExitStack, parent: str | None = None) -> Path:
+    directory = tempfile.TemporaryDirectory(prefix="pistage-test.", dir=parent, ignore_cleanup_errors=True)
+    return Path(cleanup.enter_context(directory))

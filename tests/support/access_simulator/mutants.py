@@ -297,7 +297,11 @@ _ENVIRONMENT_MUTANTS = (
     _mutant(
         "any-attempt-is-a-deployment",
         "a task that started no step becomes the current deployment, and supersedes others",
-        ("core.machine.deployments", "_HAS_STARTED if environment_scopes.is_scoped(db) else _HAS_RUN", "_HAS_RUN"),
+        (
+            "core.machine.deployments.results",
+            "_HAS_STARTED if environment_scopes.is_scoped(db) else _HAS_RUN",
+            "_HAS_RUN",
+        ),
     ),
     _mutant(
         "the-file-decides-on-approval",

@@ -161,10 +161,16 @@ _OF_DEPLOYMENTS = (
     _mutant("time-alone-orders", "a newer run deploys an ancestor", _ORDER, "git = ancestry if", "git = None if"),
     _mutant("ancestry-alone-orders", "a commit replaces its amendment", _ORDER, "if rival.age > own.age:", "if False:"),
     _mutant("only-the-last-counts", "an ancestor follows a force push", _ORDER, "in rivals:", "in rivals[:1]:"),
-    _mutant("a-retry-is-young", "a retry has a new age", _ROWS, 'is_target else row["age"]', "is_target else None"),
+    _mutant(
+        "a-retry-is-young",
+        "a retry has a new age",
+        f"{_ROWS}.creation",
+        'is_target else row["age"]',
+        "is_target else None",
+    ),
     _mutant("the-history-is-whole", "an ancestor follows a lost deployment", _ORDER, "doubt = _UNKNOWN", "pass"),
     _mutant("no-fence", "a late verdict counts", _LOCKS, "verdict.fence != (fence[0] if fence else 0)", "False"),
-    _mutant("a-restore-is-forgotten", "no admin is asked", _ROWS, "SET is_known = 0", "SET is_known = 1"),
+    _mutant("a-restore-is-forgotten", "no admin is asked", f"{_ROWS}.waiting", "SET is_known = 0", "SET is_known = 1"),
     _mutant(
         "a-lost-environment-is-new",
         "no admin is asked about an environment that the backup lacks",
@@ -175,7 +181,7 @@ _OF_DEPLOYMENTS = (
     _mutant(
         "an-admin-approves-all",
         "the answer after a restore counts as the task's own approval",
-        _ROWS,
+        f"{_ROWS}.waiting",
         "if row[0] == DeploymentState.CONFIRMING:",
         "if False:",
     ),
@@ -189,7 +195,7 @@ _OF_DEPLOYMENTS = (
     _mutant(
         "an-unrun-holder-counts",
         "a rollback that never ran hides what is deployed",
-        _ROWS,
+        f"{_ROWS}.results",
         "if not has_run and",
         "if False and",
     ),
@@ -485,7 +491,7 @@ _OF_PIPELINES = (
     _mutant(
         "half-a-deployment-succeeds",
         "a deployment is listed as succeeded although one of its matrix jobs has failed",
-        _ROWS,
+        f"{_ROWS}.results",
         "if is_judged_by_jobs and",
         "if False and",
     ),
@@ -559,7 +565,7 @@ _OF_RELEASES = (
     _mutant(
         "an-attempt-is-a-start",
         "a deployment without a step is in the history",
-        _ROWS,
+        f"{_ROWS}.results",
         "db.execute(_HAS_STARTED if",
         "db.execute(_HAS_RUN if",
     ),

@@ -1,0 +1,128 @@
+"""Creates the deployment records of new runs, retries and rollbacks."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.core import commands as c
+from pistage.core.machine import deployment_tests, environment_scopes
+from pistage.core.machine.deployments.conditions import IS_REPLACED, WAITING
+from pistage.core.machine.history import details
+from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.model import State
+from pistage.core.plans.plan import Plan
+from pistage.core.repositories.environments import DeploymentState
+from pistage.errors import Code, PistageError
+
+_ADD: Final = """
+INSERT INTO deployment (id, run_id, position, project, environment, state, age, release, is_rollback, is_protected,
+                        is_stale, is_kept, problem, pipeline, number, task, repository_id, repository, ref, commit_id,
+                        started_by, reason, created_at, scope, contents, watched_contents, is_retirement)
+SELECT new.id, run.id, :position, project, :environment, :state, COALESCE(:age, new.id), COALESCE(:release, new.id),
+  :is_rollback, :is_protected, 0, 0, '', name, number, :task, repository_id, repository, git_ref, git_commit,
+  IIF(git_event IS 'pull_request_closed' AND retry_of IS NULL, 'pull request ' || pull_request, owner),
+  '', created_at, :scope, :contents, :watched_contents, :is_retirement
+FROM run, (SELECT COALESCE(MAX(id), 0) + 1 AS id FROM deployment) AS new WHERE run.id = :run_id
+"""
+_PUSHED_BY: Final = """
+UPDATE deployment SET started_by = '@' || ?2
+WHERE run_id = (SELECT id FROM run WHERE id = ?1 AND retry_of IS NULL AND git_event NOT IN ('manual', 'schedule'))
+"""
+_UNKNOWN_CONTENTS: Final = {"contents": "", "watched_contents": ""}
+_FIRST: Final = {"age": None, "release": None, "is_rollback": 0, "is_protected": 0, "scope": "", **_UNKNOWN_CONTENTS}
+_COPIED: Final = ("position", "task", "environment", "state", "is_retirement", *_FIRST)
+_OF_RUN: Final = f"SELECT {', '.join(_COPIED)} FROM deployment WHERE run_id = ? ORDER BY position"
+_OPEN_ROLLBACK: Final = f"""
+SELECT pipeline || '#' || number FROM deployment
+WHERE project = (SELECT project FROM run WHERE id = ?) AND environment = ? AND scope = ? AND is_rollback
+AND (state IN {WAITING} OR state IN ('planned', 'running')) ORDER BY id LIMIT 1
+"""
+# Restores `may_fail` from the plan, because rejecting a deployment clears it.
+_MAY_FAIL_AGAIN: Final = """
+UPDATE task SET may_fail = IIF(json_valid(spec), NULLIF(json_extract(spec, '$.may_fail'), 0), NULL)
+WHERE run_id = ? AND position = ?
+"""
+_IS_TASK_REPLACED: Final = f"""
+SELECT 1 FROM task AS own JOIN task ON task.run_id = own.run_id AND own.position IN (task.position, task.leg_of)
+WHERE own.run_id = ? AND own.name = ? AND {IS_REPLACED}
+"""
+_IS_SKIPPED: Final = "SELECT 1 FROM task WHERE run_id = ? AND position = ? AND is_skip_planned = 1"
+
+
+def note_run(tx: Transaction, run_id: str, plan: Plan) -> None:
+    """Create a deployment record for each task of a new run that deploys to an environment.
+
+    Each environment orders its deployments by age, and the new records become the newest. A task that the plan skips
+    gets no record, unless `paths` skips it because an earlier run has deployed it.
+    """
+    kept = {one.task for one in plan.fingerprints if one.relies_on and environment_scopes.is_scoped(tx.db)}
+    for position, task in enumerate(plan.tasks):
+        if task.deploys is not None and (task.skip_reason is None or task.name in kept):
+            about = {"run_id": run_id, "position": position, "task": task.name, "environment": task.deploys}
+            state = DeploymentState.KEPT if task.name in kept else DeploymentState.PLANNED
+            tx.db.execute(_ADD, _FIRST | about | {"state": state, "is_retirement": task.is_retirement})
+            environment_scopes.assign(tx, (run_id, position))
+            note_pusher(tx, run_id, plan.git.sender if plan.git else "")
+
+
+def note_pusher(tx: Transaction, run_id: str, login: str) -> None:
+    """Attribute a run's deployments to `login`, the Git provider account that pushed the run's commit.
+
+    Nothing changes if a user started or retried the run.
+    """
+    if login:
+        tx.db.execute(_PUSHED_BY, (run_id, login))
+
+
+def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, list[TaskKey]]:
+    """Create the deployment records of a retry, by copying those of the original run.
+
+    Each environment orders its deployments by age. A copy is as old as its original, except that a rollback counts as
+    the newest deployment.
+
+    Return two values. The first is the task that performs a rollback, or None. The second lists the other deploying
+    tasks whose results the retry does not carry over.
+    """
+    rows = [dict(zip(_COPIED, row, strict=True)) for row in tx.db.execute(_OF_RUN, (command.retry_of,)).fetchall()]
+    target = command.rolls_back or next((row["environment"] for row in rows if row["is_rollback"]), "")
+    if command.rolls_back:
+        _refuse_unless_rollback(tx, command, next((row for row in rows if row["environment"] == target), {}))
+    rollback, others = None, []
+    for row in rows:
+        key, is_target = TaskKey(command.run_id, row["position"], row["task"]), row["environment"] == target
+        is_kept = key.name in command.kept or tx.db.execute(_IS_SKIPPED, key.id).fetchone() is not None
+        state = DeploymentState.KEPT if is_kept else DeploymentState.PLANNED
+        age = None if command.rolls_back and is_target else row["age"]
+        new = {"run_id": key.run_id, "state": state, "age": age, "is_rollback": is_target}
+        tx.db.execute(_ADD, row | new | ({} if command.rolls_back else _UNKNOWN_CONTENTS))  # a retry may rebuild them
+        if not is_kept:
+            environment_scopes.assign(tx, key.id)
+        tx.db.execute(_MAY_FAIL_AGAIN, key.id)
+        if is_target:
+            rollback = key
+        elif not is_kept:
+            others.append(key)
+    return rollback, others
+
+
+def tie_tests_to_kept(tx: Transaction, run_id: str, plan: Plan) -> list[TaskKey]:
+    """Tie the tests of a new run to the deployments that it carries over from a retried run, or skips with `paths`.
+
+    Return the unfinished tests whose deployment has already been replaced. The caller must keep them from running.
+    """
+    origins, stale = {one.task: one.relies_on for one in plan.fingerprints}, set[TaskKey]()
+    for key in deployment_tests.record_for_kept(tx, run_id):
+        details.unpack(tx.db, origin := origins.get(key.name) or run_id)
+        if tx.db.execute(_IS_TASK_REPLACED, (origin, key.name)).fetchone():
+            stale.update(deployment_tests.unfinished(tx, key))
+            tx.db.execute("UPDATE deployment SET tests = NULL WHERE run_id = ? AND position = ?", key.id)
+    return sorted(stale, key=lambda one: one.position)
+
+
+def _refuse_unless_rollback(tx: Transaction, command: c.RetryRun, target: dict[str, object]) -> None:
+    if target.get("state") != State.SUCCEEDED or target["is_retirement"]:
+        raise PistageError(Code.CONFLICT, f"that run has not deployed to {command.rolls_back!r}")
+    other = tx.db.execute(_OPEN_ROLLBACK, (command.retry_of, command.rolls_back, target["scope"])).fetchone()
+    if other is not None:
+        message = f"{other[0]} is already rolling back {command.rolls_back!r}"
+        raise PistageError(Code.CONFLICT, message, hint="wait for that run, or cancel it")

@@ -1,0 +1,56 @@
+"""Protects running deployments from automatic cancellation and from the removal of their agent."""
+
+from __future__ import annotations
+
+import json
+from typing import Final
+
+from pistage.core.machine import deployment_tests, environment_scopes
+from pistage.core.machine.deployments.conditions import WAITING
+from pistage.core.machine.outcome import Transaction
+from pistage.errors import Code, PistageError
+
+_DEPLOYING: Final = f"""
+SELECT position, tests FROM deployment WHERE run_id = ?1
+AND ({deployment_tests.IS_BEING_TESTED} OR state = 'running'
+  AND EXISTS (SELECT 1 FROM task WHERE run_id = ?1 AND deployment.position IN (position, leg_of) AND attempts > 0))
+"""
+_UNFINISHED_TASKS: Final = """
+SELECT position, COALESCE(leg_of, position), instr(spec, '"approval":{') FROM task
+WHERE run_id = ? AND finished_at IS NULL ORDER BY position
+"""
+_IS_ROLLING_BACK: Final = f"""
+SELECT 1 FROM deployment WHERE run_id = ? AND is_rollback AND (+state IN {WAITING} OR +state IN ('planned', 'running'))
+"""
+_ON_AGENT: Final = """
+SELECT environment FROM attempt JOIN task USING (run_id, position)
+JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = COALESCE(task.leg_of, task.position)
+WHERE attempt.id IN (SELECT value FROM json_each(?)) ORDER BY deployment.id LIMIT 1
+"""
+
+
+def uninterruptible_tasks(tx: Transaction, run_id: str) -> set[int]:
+    """Return the positions of the tasks that only a person may cancel.
+
+    These are the tasks of a rollback, and the running deployments with their tests, unless a test needs an approval.
+    """
+    if not environment_scopes.is_scoped(tx.db):
+        return set()
+    holders = tx.db.execute(_DEPLOYING, (run_id,)).fetchall()
+    is_rollback = tx.db.execute(_IS_ROLLING_BACK, (run_id,)).fetchone() is not None
+    tasks = tx.db.execute(_UNFINISHED_TASKS, (run_id,)).fetchall() if holders or is_rollback else []
+    tests = {int(one) for _, text in holders for one in (text or "").split(",") if one}
+    tests -= {position for position, _, needs_approval in tasks if needs_approval}
+    spared = tests | {position for position, _ in holders}
+    return {position for position, planned, _ in tasks if is_rollback or planned in spared}
+
+
+def refuse_to_abandon(tx: Transaction, agent: str, attempt_ids: list[str]) -> None:
+    """Reject the removal of an agent, with PistageError `conflict`, if the agent is running a deployment.
+
+    `attempt_ids` lists the agent's running attempts. A removed agent keeps running its tasks until its lease expires,
+    so the deployment could continue.
+    """
+    if (row := tx.db.execute(_ON_AGENT, (json.dumps(attempt_ids),)).fetchone()) is not None:
+        hint = "cancel that task, or stop the agent and wait until it is lost; then remove the agent"
+        raise PistageError(Code.CONFLICT, f"agent {agent} may still be deploying to {row[0]!r}", hint=hint)

@@ -1,0 +1,107 @@
+"""Holds deployments back, and asks the leader for a new verdict whenever their situation changes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from pistage.core.machine import deployment_tests, environment_scopes, meta
+from pistage.core.machine.deployments.conditions import WAITING
+from pistage.core.machine.environment_scopes import HERE, OF_DEPLOYMENT
+from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.repositories.environments import DeploymentState
+
+_STATE: Final = "SELECT state FROM deployment WHERE run_id = ? AND position = ?"
+_MAKE_DUE: Final = "UPDATE deployment SET state = 'due', is_stale = 1 WHERE run_id = ? AND position = ?"
+_CONFIRM: Final = f"""
+UPDATE deployment SET approved_by = (SELECT decided_by FROM approval WHERE run_id = ?1 AND position = ?2),
+  confirmed_fence = IIF(state != 'confirming', confirmed_fence, (
+    SELECT fence FROM environment WHERE {OF_DEPLOYMENT}))
+WHERE run_id = ?1 AND position = ?2
+"""
+# Newer deployments that wait for the lock are excluded, because they are checked when their turn comes.
+_COMPARE_AGAIN: Final = f"""
+UPDATE deployment SET is_stale = 1 WHERE {HERE} AND state IN {WAITING}
+AND (state != 'queued' OR age < ?4 OR is_rollback AND ?5)
+"""
+_OF_ATTEMPT: Final = """
+SELECT project, environment, scope, age FROM attempt JOIN task USING (run_id, position)
+JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = COALESCE(task.leg_of, task.position)
+WHERE attempt.id = ? AND (SELECT COUNT(*) FROM step WHERE attempt_id = attempt.id AND started_at IS NOT NULL) = 1
+"""
+_AFTER_RESTORE: Final = (
+    "UPDATE environment SET is_known = 0",
+    f"""DELETE FROM approval WHERE (run_id, position) IN (
+          SELECT run_id, position FROM deployment WHERE state IN {WAITING})""",
+    f"""UPDATE deployment SET state = 'due', is_stale = 1, approved_by = NULL, confirmed_fence = NULL
+        WHERE state IN {WAITING}""",
+)
+
+
+def hold_back(tx: Transaction, key: TaskKey) -> bool:
+    """Return whether a task that is otherwise ready must wait, because it deploys and does not hold its environment's
+    lock yet.
+
+    The first call asks the leader to decide whether the deployment may proceed.
+    """
+    row = tx.db.execute(_STATE, key.id).fetchone()
+    if row is not None and row[0] == DeploymentState.PLANNED:
+        environment_scopes.assign(tx, key.id, may_adopt=True)
+        _ask_leader(tx, key)
+    deployment_tests.note_progress(tx, key.run_id)
+    return row is not None and row[0] != DeploymentState.RUNNING
+
+
+def note_approval(tx: Transaction, key: TaskKey) -> bool:
+    """Record that a deploying task was approved, and ask the leader to decide again whether it may proceed.
+
+    Return False if the task is not a deployment.
+
+    An admin must confirm a deployment that might be older than what the environment already runs. That confirmation is
+    also stored as an approval, and is deleted here. The confirmation thus gives no access to secrets, and the approval
+    that the pipeline file requires can be requested next.
+    """
+    if (row := tx.db.execute(_STATE, key.id).fetchone()) is None:
+        return False
+    tx.db.execute(_CONFIRM, key.id)
+    if row[0] == DeploymentState.CONFIRMING:
+        tx.db.execute("DELETE FROM approval WHERE run_id = ? AND position = ?", key.id)
+    _ask_leader(tx, key)
+    return True
+
+
+def set_wait_reason(tx: Transaction, key: TaskKey, reason: str) -> None:
+    """Set the reason that is shown for a waiting task."""
+    tx.db.execute("UPDATE task SET reason = ? WHERE run_id = ? AND position = ?", (reason, *key.id))
+    tx.runs[key.run_id] = None
+
+
+def compare_again(tx: Transaction, place: Sequence[str], age: int) -> None:
+    """Ask the leader which waiting deployments the holder of an environment's lock, whose age is `age`, supersedes."""
+    tx.has_due_tasks |= tx.db.execute(_COMPARE_AGAIN, (*place, age, environment_scopes.is_scoped(tx.db))).rowcount > 0
+
+
+def note_step(tx: Transaction, attempt_id: str) -> None:
+    """Record that a step has started. The first step of a deployment supersedes the older deployments."""
+    if (row := tx.db.execute(_OF_ATTEMPT, (attempt_id,)).fetchone()) and environment_scopes.is_scoped(tx.db):
+        compare_again(tx, row[:3], row[3])
+
+
+def mark_history_unknown(tx: Transaction) -> list[str]:
+    """Record after a restore that it is unknown what each environment runs, since deployments may have followed the
+    backup.
+
+    The leader must then decide again whether each waiting deployment may proceed. Return the ids of the runs that hold
+    an environment's lock.
+    """
+    meta.put(tx.db, {meta.WAS_RESTORED: "1", meta.RESTORED_AT: str(tx.at + 1)})
+    for statement in _AFTER_RESTORE:
+        tx.db.execute(statement)
+    rows = tx.db.execute("SELECT DISTINCT run_id FROM deployment WHERE state = 'running' ORDER BY run_id")
+    return [run_id for (run_id,) in rows]
+
+
+def _ask_leader(tx: Transaction, key: TaskKey) -> None:
+    tx.db.execute(_MAKE_DUE, key.id)
+    set_wait_reason(tx, key, "waits for the leader to compare it with the deployments of its environment")
+    tx.has_due_tasks = True

@@ -23,7 +23,8 @@ from pistage.core.commands import AuditEntry, Command, RecordAudit, TurnBack, ve
 from pistage.core.machine import Outcome
 from pistage.core.wording import displayed_error
 from pistage.errors import Code, PistageError
-from pistage.master.consensus.driver import Driver, PeerTransport, RaftTiming
+from pistage.master.consensus.driver import Driver, RaftTiming
+from pistage.master.consensus.interfaces import PeerTransport
 from pistage.master.consensus.pending import PendingRequests, Proposal, outcome_unknown, refusal_of
 from pistage.master.consensus.raft_log import RaftLog
 from pistage.master.state.database import Reader
@@ -281,16 +282,16 @@ class Replica:
     @property
     def catching_up(self) -> str | None:
         """Return the progress of the snapshot that this master is fetching, as text, or None if it fetches none."""
-        return self._driver.fetch_progress.text if self._driver.fetch_progress else None
+        return self._driver.upkeep.fetch_progress.text if self._driver.upkeep.fetch_progress else None
 
     def keep_log_for(self, receiver: str) -> int:
         """Keep the Raft log for a follower until it has installed a snapshot or stops responding.
 
         Return the lowest index of a snapshot that `load_entries` can bring up to date.
         """
-        if self._driver.is_waiting_for_snapshot(receiver):
-            self._driver.kept_log.receivers.add(receiver)
-        return self._driver.kept_log.oldest_index(self.node.log)
+        if self._driver.retention.is_waiting_for_snapshot(receiver):
+            self._driver.retention.kept_log.receivers.add(receiver)
+        return self._driver.retention.kept_log.oldest_index(self.node.log)
 
     async def load_entries(self, after: int) -> Sequence[raft.Entry]:
         """Return a batch of the applied entries after an index.
@@ -300,7 +301,7 @@ class Replica:
         """
         if after > self.applied_index:
             raise PistageError(Code.UNAVAILABLE, f"this master is only at index {self.applied_index}", hint="try again")
-        return await self._driver.load_entries(after)
+        return await self._driver.retention.load_entries(after)
 
     def on_applied(self, listener: Listener) -> None:
         """Register a callback that receives the outcome of each applied Raft command, in log order.
@@ -364,7 +365,7 @@ class Replica:
         # Release the bytes when the proposal completes. It stays queued even if the proposer is cancelled.
         proposal.answer.add_done_callback(lambda _: self._release_bytes(len(payload)))
         if not self._queued:
-            self._driver.call_when_log_idle(self._propose_queued)
+            self._driver.writer.call_when_idle(self._propose_queued)
         self._queued.append(proposal)
         try:
             async with asyncio.timeout(OUTCOME_WAIT_S):
@@ -496,7 +497,7 @@ class Replica:
         """
         while True:
             await asyncio.sleep(_APPLY_WAIT_S / 2)
-            if self.node.leadership is not None and self._driver.apply_s > _APPLY_WAIT_S:
+            if self.node.leadership is not None and self._driver.applier.apply_s > _APPLY_WAIT_S:
                 log.error("state.db makes no progress: handing leadership to another master")
                 await self.hand_over()
 

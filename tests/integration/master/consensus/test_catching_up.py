@@ -12,9 +12,9 @@ import pytest
 
 from pistage.core import commands as c
 from pistage.errors import Code, PistageError
-from pistage.master.consensus.driver import Driver
 from pistage.master.consensus.next_state import NextState
 from pistage.master.consensus.replica import Replica
+from pistage.master.consensus.state_upkeep import StateUpkeep
 from pistage.master.state.database import StateDatabase
 from pistage.master.state.layout import find_states
 from pistage.master.state.page_copy import size_of
@@ -26,8 +26,8 @@ STEPS = [
     (NextState, "open"),
     (NextState, "catch_up"),
     (NextState, "make_durable"),
-    (Driver, "_switch_to"),
-    (Driver, "_delete_former"),
+    (StateUpkeep, "_switch_to"),
+    (StateUpkeep, "_delete_former"),
 ]
 
 
@@ -35,8 +35,8 @@ STEPS = [
 def short_log(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.master.state.database._CHECKPOINT_ENTRIES", 5)
     monkeypatch.setattr("pistage.master.consensus.trimming.AWAITED_ENTRIES_MIN", 0)
-    monkeypatch.setattr("pistage.master.consensus.driver._UPKEEP_EVERY_S", 0.01)
-    monkeypatch.setattr("pistage.master.consensus.driver._FETCH_RETRY_S", 0.01)
+    monkeypatch.setattr("pistage.master.consensus.state_upkeep._UPKEEP_EVERY_S", 0.01)
+    monkeypatch.setattr("pistage.master.consensus.state_upkeep._FETCH_RETRY_S", 0.01)
 
 
 async def submit(group: Group, count: int) -> set[str]:
@@ -195,8 +195,9 @@ async def test_former_state_gets_no_entries_once_the_log_names_the_rebuilt_one(
 ) -> None:
     is_reached, is_closed = asyncio.Event(), []
 
-    async def interrupted(driver: Driver, state: StateDatabase) -> None:
-        monkeypatch.setattr(driver, "_apply_next", lambda: driver._is_paused or is_closed.append(driver.is_closed))
+    async def interrupted(upkeep: StateUpkeep, state: StateDatabase) -> None:
+        driver, applier = upkeep._driver, upkeep._applier
+        monkeypatch.setattr(applier, "apply_next", lambda: applier._is_paused or is_closed.append(driver.is_closed))
         is_reached.set()
         await asyncio.Event().wait()
 
@@ -204,7 +205,7 @@ async def test_former_state_gets_no_entries_once_the_log_names_the_rebuilt_one(
         await submit(group, 1)
         await group.stop(name := (await group.leader()).node_id)
         pad(*find_states(tmp_path / name), is_legacy=True, kept=100)
-        monkeypatch.setattr(Driver, "_switch_to", interrupted)
+        monkeypatch.setattr(StateUpkeep, "_switch_to", interrupted)
         await group.start(name)
         await eventually(is_reached.is_set)
         await group.stop(name)

@@ -1,0 +1,74 @@
+"""Compacts the Raft log, and serves the older entries that receivers of a snapshot still need."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from pistage import raft
+from pistage.core import limits
+from pistage.master.consensus.applier import EntryApplier
+from pistage.master.consensus.interfaces import NodeOwner
+from pistage.master.consensus.kept_log import KeptLog
+from pistage.master.consensus.raft_log import RaftLog
+from pistage.master.consensus.trimming import LogTrimming
+from pistage.master.state import snapshots
+from pistage.master.state.layout import MasterPath
+from pistage.master.state.page_copy import size_of
+from pistage.raft.progress import FeedMode
+
+_KEPT_BYTES_MIN = 256 * limits.MIB
+
+
+class RaftLogRetention:
+    """Removes applied entries from the Raft log, and moves them to `kept_log` while a receiver needs them."""
+
+    def __init__(
+        self,
+        driver: NodeOwner,
+        durable_log: RaftLog,
+        applier: EntryApplier,
+        data_dir: Path,
+        *,
+        entries_kept: int,
+        tick_s: float,
+    ) -> None:
+        self._driver, self._log, self._applier = driver, durable_log, applier
+        self._trimming, self._tick_s = LogTrimming(entries_kept), tick_s
+        self.kept_log = KeptLog(MasterPath.SNAPSHOTS.within(data_dir) / "log")
+
+    def compact(self, applied: Sequence[raft.Entry]) -> None:
+        """Delete old Raft log entries whose effects are safely on disk in the state database.
+
+        The newest entries are retained, because a lagging follower may still need them.
+        """
+        durable = self._applier.state.durable_index
+        self._log.forgotten_to = forgotten = min(self._applier.state.log_forgotten_to, durable)
+        live, kept = self._driver.node.log, self.kept_log
+        through = self._trimming.cut(
+            live, applied, durable=durable, forgotten=forgotten, is_awaited=bool(kept.receivers)
+        )
+        if forgotten > kept.oldest_index(live):  # these entries may hold secrets
+            kept.clear()
+        if through is not None:
+            if forgotten <= live.base.index:
+                kept.keep(live, through, bytes_max=max(size_of(self._applier.state.path), _KEPT_BYTES_MIN))
+            self._driver.step(raft.Compact(index=through))
+
+    def is_waiting_for_snapshot(self, node_id: str) -> bool:
+        """Return whether this master leads, and that follower needs a snapshot and has responded recently."""
+        progress = self._driver.node.leadership.followers.get(node_id) if self._driver.node.leadership else None
+        if progress is None or progress.feed is not FeedMode.SNAPSHOT:
+            return False
+        return (self._driver.node.now - progress.heard_tick) * self._tick_s < snapshots.UNUSED_S
+
+    async def load_entries(self, after: int) -> Sequence[raft.Entry]:
+        """Return a batch of the applied entries after an index. Raise PistageError `not_found` if they are gone."""
+        return await self.kept_log.load(self._driver.node.log, after, lambda: self._applier.state.position.index)
+
+    def drop_idle_receivers(self) -> None:
+        """Forget the receivers that no longer wait for a snapshot, and delete the kept entries if none is left."""
+        kept = self.kept_log
+        kept.receivers = set(filter(self.is_waiting_for_snapshot, kept.receivers))
+        if not kept.receivers:
+            kept.clear()

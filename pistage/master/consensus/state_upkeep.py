@@ -1,0 +1,249 @@
+"""Replaces and shrinks the state database: installs snapshots, vacuums the file, and rebuilds it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shutil
+import sqlite3
+import time
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+from pistage import raft
+from pistage.background import run_in_thread
+from pistage.errors import Code, PistageError
+from pistage.master.consensus.applier import EntryApplier
+from pistage.master.consensus.interfaces import NodeOwner, Observer, PeerTransport
+from pistage.master.consensus.log_retention import RaftLogRetention
+from pistage.master.consensus.log_writer import RaftLogWriter
+from pistage.master.consensus.next_state import NextState, write_rebuilt
+from pistage.master.consensus.raft_log import RaftLog
+from pistage.master.state import snapshots
+from pistage.master.state.checksums import DamagedError
+from pistage.master.state.database import StateDatabase, VacuumResult
+from pistage.master.state.layout import MasterPath, state_path
+from pistage.master.state.progress import ProgressLog
+
+log = logging.getLogger(__name__)
+T = TypeVar("T")
+
+_FETCH_RETRY_S = 1.0
+_UPKEEP_EVERY_S = 1.0
+_VACUUM_PAUSE_S = 0.04  # leaves most of the time for applying entries
+_REBUILD_RETRY_S = 600.0
+
+
+class StateUpkeep:
+    """Prepares the next generation of the state, from a snapshot or by a rebuild, and switches to it."""
+
+    def __init__(
+        self,
+        driver: NodeOwner,
+        durable_log: RaftLog,
+        data_dir: Path,
+        *,
+        writer: RaftLogWriter,
+        applier: EntryApplier,
+        retention: RaftLogRetention,
+        transport: PeerTransport,
+        observer: Observer,
+    ) -> None:
+        self._driver, self._log, self._data_dir = driver, durable_log, data_dir
+        self._writer, self._applier, self._retention = writer, applier, retention
+        self._transport, self._observer = transport, observer
+        self._wanted_snapshot: raft.InstallSnap | None = None
+        self._snapshot_wanted = asyncio.Event()
+        self.fetch_progress: ProgressLog | None = None
+        self._next = NextState(state_path(data_dir, durable_log.generation + 1))
+        self._next_used_s, self._rebuild_after_s = time.monotonic(), 0.0
+        self._needs_upkeep = asyncio.Event()
+
+    def request_snapshot(self, wanted: raft.InstallSnap) -> None:
+        self._wanted_snapshot = wanted
+        self._snapshot_wanted.set()
+
+    def note_change(self) -> None:
+        """Schedule a check for unused disk space, because the state has changed."""
+        self._needs_upkeep.set()
+
+    async def close(self) -> None:
+        await self._next.close()
+
+    async def run(self) -> None:
+        """Fetch a snapshot whenever the Raft node asks for one, and return unused disk space in between.
+
+        A new request interrupts the preparation of the next state, but never the switch to it.
+        """
+        while True:
+            if self._snapshot_wanted.is_set():
+                self._snapshot_wanted.clear()
+                assert self._wanted_snapshot is not None, "set before the event"
+                if state := await _unless_set(self._snapshot_wanted, self._fetch(self._wanted_snapshot)):
+                    await self._install(state)
+                self._next_used_s = time.monotonic()
+            elif state := await _unless_set(self._snapshot_wanted, self._free_space()):
+                await self._use_rebuilt(state)
+
+    def remove_other_generations(self) -> None:
+        """Delete all copies of the state database except the one in use and a download that may be resumed."""
+        kept = {self._applier.state.path.parent, self._next.path.parent if self._next.is_started else None}
+        for directory in MasterPath.STATE.within(self._data_dir).iterdir():
+            if directory not in kept:
+                shutil.rmtree(directory, ignore_errors=True)
+
+    async def _fetch(self, wanted: raft.InstallSnap) -> StateDatabase | None:
+        """Download a snapshot and bring it up to date, or continue to. Return None after a failure.
+
+        The installation is acknowledged to the source as a match of its log. An earlier download may come from another
+        leader, so the source must confirm with `fetch_entries` that it has applied as much.
+        """
+        log.info("fetching a snapshot at index=%d or later from master=%s", wanted.index, wanted.source)
+        progress = self.fetch_progress = ProgressLog("catching up from a snapshot")
+        is_resumed = self._next.path.exists()
+        try:
+            state = await self._next.open(
+                lambda path: self._transport.fetch_snapshot(wanted.source, wanted.index, path, progress), progress
+            )
+            try:
+                await self._next.catch_up(partial(self._transport.fetch_entries, wanted.source), progress)
+            except PistageError as error:
+                if error.code is not Code.NOT_FOUND:
+                    raise
+                if is_resumed or state.position.index < wanted.index:
+                    await self._next.discard()
+                    raise
+            await self._next.make_durable()
+        except (PistageError, OSError, sqlite3.DatabaseError) as error:
+            log.warning("fetching a snapshot from master=%s failed; will retry: %s", wanted.source, error)
+            progress.note(f"will retry: {error}")
+            if not isinstance(error, PistageError) or error.code is Code.STORAGE:
+                await self._next.discard()  # it is damaged, or may have filled the disk
+            await asyncio.sleep(_FETCH_RETRY_S)
+            self._driver.step(raft.SnapFailed())
+            return None
+        return state
+
+    async def _install(self, state: StateDatabase) -> None:
+        """Offer a downloaded snapshot to the Raft node, and replace the state with it if the node accepts it.
+
+        The state is replaced only after the installation is durably recorded in the Raft log.
+        """
+        position, self.fetch_progress = state.position, None
+        config = raft.Membership.decode(position.membership.encode())
+        base = raft.Base(index=position.index, term=position.term, config=config)
+        async with self._applier.paused():
+            before = self._driver.node.writes.last_seq
+            self._driver.step(raft.SnapInstalled(base=base, digest=position.digest))
+            taken = [write.seq for write in self._writer.writes if write.install is not None and write.seq > before]
+            if not taken:
+                if (
+                    self._driver.node.commit >= base.index
+                ):  # otherwise the leader has changed, and the next request resumes
+                    await self._next.discard()
+                return
+            # Drop the queued entries. Each is either in the snapshot, or is queued again once the snapshot is durable.
+            self._applier.queue.clear()
+            self._retention.kept_log.clear()
+            with self._close_if_interrupted():
+                await self._writer.wait_until_durable(taken[0])
+                former = await self._switch_to(state)
+            log.info("installed a snapshot at index=%d", base.index)
+            self._observer.installed(base.index)
+        await self._delete_former(former)
+
+    async def _free_space(self) -> StateDatabase:
+        """Delete unused temporary files and vacuum the state, after each change. Return only with a rebuilt state."""
+        result, kept = VacuumResult.DONE, self._retention.kept_log
+        while True:
+            await asyncio.sleep(_VACUUM_PAUSE_S if result is VacuumResult.UNFINISHED else _UPKEEP_EVERY_S)
+            self._retention.drop_idle_receivers()
+            has_download = self._next.is_started
+            if self._driver.node.leadership is not None or time.monotonic() - self._next_used_s > snapshots.UNUSED_S:
+                self.fetch_progress = None
+                if has_download:
+                    await self._next.discard()
+            self._needs_upkeep.clear()
+            result = await self._applier.vacuum()
+            if result is VacuumResult.NEEDS_REBUILD and not has_download and (state := await self._rebuild()):
+                return state
+            if result is VacuumResult.DONE and not (kept.receivers or has_download or self.fetch_progress):
+                await self._needs_upkeep.wait()
+
+    async def _rebuild(self) -> StateDatabase | None:
+        """Copy the state into a smaller file that supports incremental vacuum. Return None if that fails."""
+        if time.monotonic() < self._rebuild_after_s:
+            return None
+        self._rebuild_after_s = time.monotonic() + _REBUILD_RETRY_S
+        log.info("rebuilding %s to return its free space", self._applier.state.path)
+        progress = ProgressLog("rebuilding the state")
+        self._retention.kept_log.receivers.add(self._driver.node.id)
+        try:
+            state = await self._next.open(lambda path: write_rebuilt(self._applier.state, path, progress), progress)
+            await self._next.catch_up(self._retention.load_entries, progress)
+        except (PistageError, OSError, sqlite3.DatabaseError) as error:
+            await self._next.discard()
+            if isinstance(error, DamagedError):
+                raise
+            log.warning("rebuilding the state failed; will retry: %s", error)
+            return None
+        return state
+
+    async def _use_rebuilt(self, state: StateDatabase) -> None:
+        """Apply the last entries to the rebuilt state, and continue with it."""
+        async with self._applier.paused():
+            with self._close_if_interrupted():
+                former = await self._switch_to(state) if await self._record_rebuilt(state) else None
+        if former is None:
+            await self._next.discard()
+            return
+        await self._delete_former(former)
+        log.info("rebuilt the state in %s", state.path)
+
+    async def _record_rebuilt(self, state: StateDatabase) -> bool:
+        """Complete the rebuilt state and record its generation in the Raft log. Return False if that fails."""
+        try:
+            await self._next.catch_up(self._retention.load_entries, ProgressLog("rebuilding the state"))
+            await self._next.make_durable()
+            if state.position != self._applier.state.position:
+                raise PistageError(Code.STORAGE, "it differs from the state in use")
+            await self._writer.use_next_generation()
+        except PistageError as error:
+            log.warning("rebuilding the state failed; will retry: %s", error)
+            return False
+        return True
+
+    @contextmanager
+    def _close_if_interrupted(self) -> Iterator[None]:
+        """Stop applying entries for good if the block raises, because the Raft log may already name the next state."""
+        try:
+            yield
+        except BaseException:
+            self._driver.is_closed = True
+            raise
+
+    async def _switch_to(self, state: StateDatabase) -> StateDatabase:
+        """Use the state that the Raft log has recorded as its generation, and return the former one."""
+        former = await self._applier.switch_to(state)
+        self._next = NextState(state_path(self._data_dir, self._log.generation + 1))
+        return former
+
+    async def _delete_former(self, former: StateDatabase) -> None:
+        await run_in_thread(former.close)
+        await asyncio.to_thread(shutil.rmtree, former.path.parent, ignore_errors=True)
+
+
+async def _unless_set(event: asyncio.Event, work: Coroutine[Any, Any, T]) -> T | None:
+    """Return the result of `work`, or cancel it and return None as soon as `event` is set."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            working, waiting = group.create_task(work), group.create_task(event.wait())
+            await asyncio.wait((working, waiting), return_when=asyncio.FIRST_COMPLETED)
+            working.cancel()
+            waiting.cancel()
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+    return None if working.cancelled() else working.result()

@@ -1,32 +1,25 @@
-"""Captures one step's stdout and stderr: masks secrets, counts and hashes the bytes, and sends them.
+"""Captures one step's stdout and stderr across its commands, and marks gaps in them.
 
 The runtime reports positions within the raw output of a single command ("engine offsets"). The masters expect positions
-within the masked output of all the step's commands, concatenated ("stream offsets"). This module translates engine
-offsets into stream offsets, and passes the data to the send buffer (the outbox).
+within the masked output of all the step's commands, concatenated ("stream offsets"). This module tracks the engine
+offsets. It passes new output through `log_filters` to `log_streams`, which tracks the stream offsets.
 """
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
 from collections.abc import Callable, Iterable
-from functools import partial
 
 from pistage.agent.attempt.added_masks import AddedMasks
-from pistage.agent.logs.masking import MASK, Masker, Masks
+from pistage.agent.attempt.log_filters import FilterSettings, StreamFilter
+from pistage.agent.attempt.log_streams import SentStream
+from pistage.agent.logs.masking import Masks
 from pistage.agent.logs.outbox import Outbox, StreamKey
-from pistage.agent.logs.output_delay import OutputDelay
-from pistage.agent.logs.workflow_commands import ADD_MASK, CommandLine, CommandScanner
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
-from pistage.core import limits
 from pistage.core.model import StreamEnd
 from pistage.core.plans.plan import FailureClass
 from pistage.value import Frozen
-from pistage.wire import GapReason, now_ms
-
-_TAIL_BYTES = 1_000  # the end of the log that is searched for failure hints
-
-_Piece = bytes | CommandLine
+from pistage.wire import GapReason
 
 
 class StepLogPosition(Frozen):
@@ -53,24 +46,22 @@ class StepOutput:
         self, outbox: Outbox, attempt_id: str, step: str, *, is_new: bool, masks: Masks, added: AddedMasks | None = None
     ) -> None:
         self._outbox = outbox
-        self.masks = masks  # without added values; a change applies from the next command on
+        self.settings = FilterSettings(masks=masks)
         self._added = added  # without it, workflow commands are ordinary output
-        self.on_annotation: Callable[[CommandLine, Masks], None] | None = None
-        self.delay: OutputDelay | None = None  # with one, the caller must run `release_delayed` during a command
-        self.tail_bytes = _TAIL_BYTES
         self.on_output: Callable[[int, bytes], None] | None = None  # receives each stream's chunks, before masking
         self.commands = 0  # commands started or reattached so far
         self.is_cut_off = False  # the end of a command's output may be missing
         self.has_gaps = False  # output is missing from the middle of any command, including earlier ones
-        self._streams = {number: _Stream(StreamKey(attempt_id, step, number)) for number in (STDOUT, STDERR)}
-        for stream in self._streams.values():
-            outbox.open(stream.key, is_new=is_new)
-            if added is not None:
-                added.streams.add(stream)
+        self._streams = {
+            number: _Stream(
+                SentStream(outbox, StreamKey(attempt_id, step, number), is_new=is_new), self.settings, added
+            )
+            for number in (STDOUT, STDERR)
+        }
 
     @property
     def keys(self) -> Iterable[StreamKey]:
-        return [stream.key for stream in self._streams.values()]
+        return [stream.sent.key for stream in self._streams.values()]
 
     def begin_part(self) -> None:
         """Prepare to capture the output of the step's next command, such as a retry or a hook, by resetting the byte
@@ -78,9 +69,7 @@ class StepOutput:
         """
         for stream in self._streams.values():
             stream.taken, stream.gap_at = 0, -1
-            stream.masker = Masker(self.masks) if self.masks else None
-            stream.scanner, stream.added_count, stream.position = CommandScanner(), 0, (self.commands, 0)
-            stream.scanned = 0
+            stream.filter.begin_command(self.commands)
 
     async def end_part(self) -> None:
         """Finish capturing the output of the step's current command.
@@ -89,18 +78,18 @@ class StepOutput:
         """
         for stream in self._streams.values():
             async with stream.lock:
-                await self._accept(stream, stream.scanner.finish(), 0)
+                await stream.filter.flush_scanner()
         await self._flush_delay()
         for stream in self._streams.values():
             async with stream.lock:
-                await self._flush_masker(stream)
+                await stream.filter.flush_masker()
         if self._added is not None:
             await self._added.refresh()
 
     async def release_delayed(self) -> None:
         """Send delayed output once it is due. Cancel this only after `end_part`."""
-        if self.delay is not None:
-            await self.delay.send_when_due()
+        if self.settings.delay is not None:
+            await self.settings.delay.send_when_due()
 
     async def place(self) -> StepLogPosition:
         """Wait until the master has stored the step's log so far, and return the log's end position.
@@ -112,7 +101,7 @@ class StepOutput:
         return StepLogPosition(
             commands=self.commands,
             kept=tuple(self._outbox.kept_of(key) for key in self.keys),
-            last_bytes=tuple(stream.tail[-1:] for stream in self._streams.values()),
+            last_bytes=tuple(stream.sent.tail[-1:] for stream in self._streams.values()),
         )
 
     def skip_to(self, place: StepLogPosition) -> None:
@@ -122,8 +111,7 @@ class StepOutput:
         """
         self.commands = place.commands
         for stream, kept, last in zip(self._streams.values(), place.kept, place.last_bytes, strict=True):
-            self._outbox.open(stream.key, is_new=False, kept=kept)
-            stream.length, stream.tail, stream.is_hashed = kept[0], last, not kept[0]
+            stream.sent.skip_to(kept, last)
 
     async def say(self, line: str) -> None:
         """Insert a line from Pistage itself into the step's stderr log, between two of the step's commands.
@@ -131,9 +119,9 @@ class StepOutput:
         This waits until the master has stored the line, so that readers see it before the next command's output.
         """
         for stream in self._streams.values():
-            if stream.tail[-1:] not in {b"", b"\n"}:
-                await self._send(stream, b"\n")
-        await self._send(self._streams[STDERR], f"{self.masks.in_text(line)}\n".encode())
+            if stream.sent.tail[-1:] not in {b"", b"\n"}:
+                await stream.sent.send(b"\n")
+        await self._streams[STDERR].sent.send(f"{self.settings.masks.in_text(line)}\n".encode())
         await self.kept()
         for key in self.keys:
             self._outbox.reopen(key)
@@ -159,10 +147,7 @@ class StepOutput:
             target.taken += len(fresh)
             if self.on_output is not None:
                 self.on_output(stream, fresh)
-            if self._added is None:
-                await self._send_masked(target, fresh)
-            else:
-                await self._accept(target, target.scanner.feed(fresh), len(fresh))
+            await target.filter.feed(fresh)
 
     async def note_gap(self, stream: int, offset: int) -> None:
         """Mark in the step's log that output may be missing because the container engine was unreachable.
@@ -177,7 +162,7 @@ class StepOutput:
                 await self._flush_delay()
                 # The gap is placed before any bytes that the masker is withholding, so that the stream is identical for
                 # an agent process that sees no gap.
-                self._outbox.note_gap(target.key, target.length, GapReason.ENGINE)
+                self._outbox.note_gap(target.sent.key, target.sent.length, GapReason.ENGINE)
 
     async def complete(self, *, commands: int) -> None:
         """Finish the step's log, and wait until the master has stored it.
@@ -187,7 +172,9 @@ class StepOutput:
         was captured, the marker is added too.
         """
         await self.kept()
-        is_behind = any(self._outbox.kept_of(stream.key)[0] > stream.length for stream in self._streams.values())
+        is_behind = any(
+            self._outbox.kept_of(stream.sent.key)[0] > stream.sent.length for stream in self._streams.values()
+        )
         if self.is_cut_off or is_behind or self.commands < commands:
             await self.note_cut_off()
             await self.kept()
@@ -199,80 +186,13 @@ class StepOutput:
         for key in [key for key, end in ends.items() if end] or list(ends)[:1]:
             self._outbox.note_gap(key, ends[key], GapReason.ENGINE)
 
+    def keep_tail(self, size_bytes: int) -> None:
+        """Set how much of stderr `last_words` returns."""
+        self._streams[STDERR].sent.tail_bytes = size_bytes
+
     def last_words(self) -> str:
         """Return the end of the step's stderr as a string, for diagnosing why the step failed."""
-        return self._streams[STDERR].tail.decode(errors="replace")
-
-    async def _accept(self, target: _Stream, pieces: Iterable[_Piece], size: int) -> None:
-        """Send or delay the `pieces` of a chunk of `size` bytes. An `add-mask` line never waits for delayed output."""
-        scanned = await self._with_masks_added(target, pieces)
-        if self.delay is None:
-            await self._take(target, scanned)
-        elif any(scanned):
-            await self.delay.add(target.key.stream, size, partial(self._take_delayed, target, scanned, now_ms()))
-
-    async def _with_masks_added(self, target: _Stream, pieces: Iterable[_Piece]) -> list[_Piece]:
-        """Add the value of each `add-mask` line to the masks. Return `pieces`, up to a line that exceeds a limit."""
-        scanned: list[_Piece] = []
-        for piece in pieces:
-            if self._added is None or self._added.has_overflowed:
-                break
-            scanned.append(piece)
-            if isinstance(piece, bytes):
-                target.scanned += len(piece)
-            elif piece.name == ADD_MASK:
-                self._added.add(piece, target, target.scanned)
-                target.ends_at_overflow = self._added.has_overflowed
-            else:
-                await asyncio.sleep(0)  # a chunk may have thousands of annotations
-        return scanned
-
-    async def _flush_delay(self) -> None:
-        if self.delay is not None:
-            await self.delay.flush()
-
-    async def _take_delayed(self, target: _Stream, pieces: Iterable[_Piece], at: int) -> None:
-        """Send delayed output, unless it may have overtaken an `add-mask` line whose value could not be masked."""
-        if target.ends_at_overflow or not (self._added and self._added.has_overflowed):
-            target.arrived_at = at
-            await self._take(target, pieces)
-            target.arrived_at = None
-
-    async def _take(self, target: _Stream, pieces: Iterable[_Piece]) -> None:
-        """Send the output among `pieces`, and report the annotations."""
-        for piece in pieces:
-            if isinstance(piece, bytes):
-                await self._send_masked(target, piece)
-            elif piece.name == ADD_MASK:
-                await self._flush_masker(target)
-                await self._send(target, b"::add-mask::" + MASK + piece.end)
-            elif self.on_annotation is not None and self._added is not None:
-                self.on_annotation(piece, await self._added.masks(self.masks))
-
-    async def _send_masked(self, target: _Stream, data: bytes) -> None:
-        """Mask and send `data`. Each added value is masked from the position that was recorded for it."""
-        while data:
-            count, length = self._added.due_at(target) if self._added else (0, None)
-            if self._added and count != target.added_count:
-                masks = await self._added.masks(self.masks, count)
-                target.masker = target.masker or Masker(masks)
-                target.masker.masks, target.added_count = masks, count
-                continue  # more values may have been added in the meantime
-            piece, data = (data, b"") if length is None else (data[:length], data[length:])
-            target.position = (target.position[0], target.position[1] + len(piece))
-            await self._send(target, target.masker.feed(piece) if target.masker is not None else piece)
-
-    async def _flush_masker(self, target: _Stream) -> None:
-        if target.masker is not None:
-            await self._send(target, target.masker.finish())
-
-    async def _send(self, target: _Stream, data: bytes) -> None:
-        target.tail = (target.tail + data[-self.tail_bytes :])[-self.tail_bytes :]
-        for at in range(0, len(data), limits.FRAME_BYTES_MAX):
-            part = data[at : at + limits.FRAME_BYTES_MAX]
-            await self._outbox.put(target.key, target.length, part, at=target.arrived_at)
-            target.length += len(part)
-            target.digest.update(part)
+        return self._streams[STDERR].sent.tail.decode(errors="replace")
 
     async def kept(self) -> None:
         """End the step's stdout and stderr logs, and wait until the master has stored them.
@@ -289,33 +209,17 @@ class StepOutput:
         """Return the totals of the step's stdout and of its stderr: for each, the length, the checksum and the number
         of bytes missing from the log.
         """
-        stdout, stderr = (self._end(self._streams[number]) for number in (STDOUT, STDERR))
+        stdout, stderr = (self._streams[number].sent.end() for number in (STDOUT, STDERR))
         return stdout, stderr
 
-    def _end(self, stream: _Stream) -> StreamEnd:
-        kept_to, missing = self._outbox.kept_of(stream.key)
-        if kept_to > stream.length:
-            # An earlier agent process read more than this one could re-read, so the checksum is unknown.
-            return StreamEnd(length=kept_to, sha256="", missing=missing)
-        missing += stream.length - kept_to
-        sha256 = stream.digest.hexdigest() if stream.is_hashed else ""
-        return StreamEnd(length=stream.length, sha256=sha256, missing=missing)
+    async def _flush_delay(self) -> None:
+        if self.settings.delay is not None:
+            await self.settings.delay.flush()
 
 
 class _Stream:
-    def __init__(self, key: StreamKey) -> None:
-        self.key = key
+    def __init__(self, sent: SentStream, settings: FilterSettings, added: AddedMasks | None) -> None:
+        self.sent, self.filter = sent, StreamFilter(sent, settings, added)
         self.taken = 0  # bytes the current command has printed
         self.gap_at = -1  # offset of the latest gap in the current command's output
-        self.length = 0  # bytes sent for all commands
-        self.digest = hashlib.sha256()
-        self.is_hashed = True  # whether `digest` covers all bytes sent
-        self.tail = b""  # the last bytes sent
-        self.masker: Masker | None = None
-        self.scanner = CommandScanner()
-        self.scanned = 0  # output of the current command that has left the scanner, and may still be delayed
-        self.position = (0, 0)  # the number of the current command, and how much of its output has been masked
-        self.added_count = 0  # how many added values the masker has
-        self.arrived_at: int | None = None  # when the delayed output that is being sent arrived
-        self.ends_at_overflow = False  # its last line is the `add-mask` line that exceeded a limit
         self.lock = asyncio.Lock()

@@ -49,7 +49,7 @@ async def logged(
         added = added_masks(journal.load()[0], files)
         added.base = Masks([SECRET.decode()])
         output = StepOutput(outbox, "attempt", "1", is_new=True, masks=added.base, added=added)
-        output.delay = OutputDelay(delay_s) if delay_s else None
+        output.settings.delay = OutputDelay(delay_s) if delay_s else None
         output.begin_part()
         async with running(output.release_delayed()):
             for write in writes:
@@ -117,7 +117,7 @@ async def test_the_next_write_raises_if_delayed_output_was_refused(tmp_path: Pat
     with closing(Journal(tmp_path)) as journal:
         added, outbox = added_masks(journal.load()[0], None), Outbox(wait_s=5)
         output = StepOutput(outbox, "attempt", "1", is_new=True, masks=added.base, added=added)
-        output.delay = OutputDelay(0.01)
+        output.settings.delay = OutputDelay(0.01)
         await output.write(STDOUT, 0, b"1\n")
         outbox.drop(output.keys)
         await output.release_delayed()
@@ -136,7 +136,7 @@ async def test_delayed_output_keeps_its_order_and_time_and_is_sent_while_the_com
     with closing(Journal(tmp_path)) as journal:
         added = added_masks(journal.load()[0], None)
         output = StepOutput(RecordingOutbox(wait_s=5), "attempt", "1", is_new=True, masks=added.base, added=added)
-        output.delay = OutputDelay(0.01)
+        output.settings.delay = OutputDelay(0.01)
         output.begin_part()
         writes = [(STDERR, 0, b"1\n"), (STDOUT, 0, b"2\n"), (STDERR, 2, b"3\n"), (STDOUT, 2, b"4\n")]
         async with running(output.release_delayed()):

@@ -1,0 +1,82 @@
+"""Decides when the caches of steps are restored and saved, and times both."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from contextlib import suppress
+
+from pistage.agent.attempt import checkout
+from pistage.agent.attempt.caches import StepCaches
+from pistage.agent.attempt.cancellation import NO_CASES, Cases, StopController, StoppedError
+from pistage.agent.attempt.env_files import ExportedVariables
+from pistage.agent.attempt.phases import PhaseTimer
+from pistage.agent.journal.entries import JournalEntry
+from pistage.core.phases import Phase
+from pistage.core.plans.plan import Step
+
+_SAVING = "saving:"  # journal key prefix, plus a step id: whether caches may still have to be saved after the step
+
+
+class CacheSchedule:
+    """Restores a cache before its step. Saves it after that step or, with `save: task`, after its container's last."""
+
+    def __init__(
+        self,
+        entry: JournalEntry,
+        caches: StepCaches,
+        variables: ExportedVariables,
+        stops: StopController,
+        phases: PhaseTimer,
+    ) -> None:
+        self._entry, self._caches, self._variables = entry, caches, variables
+        self._stops, self._phases = stops, phases
+        self._restored_s: dict[str, float] = {}  # how long each step's cache took to restore
+        self._spanning: defaultdict[str, list[Step]] = defaultdict(list)  # by container, the steps with `save: task`
+        for step in entry.assign.task.steps():
+            if step.cache is not None and step.cache.spans_task:
+                self._spanning[step.context].append(step)
+
+    async def restore(self, step: Step, cases: Cases) -> None:
+        began = time.monotonic()
+        # A stop is handled when the command starts.
+        with suppress(StoppedError), self._phases.timed(Phase.CACHE_RESTORE):
+            async with self._stops.scope(cases=cases):
+                await self._caches.put_back(step, self._home_of(step))
+        self._restored_s[step.id] = time.monotonic() - began
+
+    def take_note(self, step: Step) -> str:
+        """Describe how the step's cache was restored, or return "". Call this once, when the step has started."""
+        note = self._caches.note_of(step)
+        return note and f"{note}, {self._restored_s.pop(step.id):.1f} s"
+
+    def begin_saving(self, step: Step) -> None:
+        """Record that caches may be due after `step`, so that a restarted agent still saves them."""
+        if step.cache is not None or self._spanning[step.context]:
+            self._entry.write(_SAVING + step.id, True)
+
+    async def save_after_step(self, step: Step, cases: Cases) -> None:
+        if step.cache is not None and not step.cache.spans_task:
+            await self._store_cache(step, cases)
+
+    async def save_after_container(self, context: str) -> None:
+        for step in self._spanning[context]:
+            await self._store_cache(step, NO_CASES)
+
+    def end_saving(self, step: Step) -> None:
+        if self.is_saving(step):
+            self._entry.write(_SAVING + step.id, False)
+
+    def is_saving(self, step: Step) -> bool:
+        return bool(self._entry.read(_SAVING + step.id))
+
+    async def _store_cache(self, step: Step, cases: Cases) -> None:
+        # Do not store caches after the user's edits were copied into the workspace, because the cache keys may have
+        # been computed before the edits.
+        if not checkout.has_edits(self._entry):
+            with suppress(StoppedError), self._phases.timed(Phase.CACHE_SAVE):  # the next step handles the stop
+                async with self._stops.scope(cases=cases):
+                    await self._caches.store(step, self._home_of(step))
+
+    def _home_of(self, step: Step) -> str:
+        return {**step.env, **self._variables.for_step(step)}.get("HOME", "")

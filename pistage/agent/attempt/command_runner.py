@@ -1,0 +1,214 @@
+"""Runs one command of a step: starts or reattaches to it, reads its output, and terminates it on request."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+
+from pistage.agent.attempt import checkout
+from pistage.agent.attempt.cache_schedule import CacheSchedule
+from pistage.agent.attempt.cancellation import StopConditions, StopController, StoppedError
+from pistage.agent.attempt.step_logs import StepOutput
+from pistage.agent.attempt.step_progress import ActiveStep, StepProgress
+from pistage.agent.journal.entries import JournalEntry
+from pistage.agent.logs.outbox import OutputRefusedError
+from pistage.agent.runtimes.common.contract import ExecutionError, Executor, Exit, RunningCommand, StepCommand
+from pistage.core.attempt_events import AttemptEvent, StepStarted
+from pistage.core.plans.plan import Context, Step
+from pistage.wire import now_ms
+
+_COMMANDS = "commands:"  # journal key prefix, plus a step id: the number of commands started, if above one
+_KILL_AGAIN_S = 10.0
+_LAUNCH_S = 5.0  # time for the engine to confirm the start of a command that must be stopped
+
+
+class CommandRunner:
+    """Runs the commands of an attempt's steps, and reports each step as started with its first command."""
+
+    def __init__(
+        self,
+        entry: JournalEntry,
+        executor: Executor,
+        stops: StopController,
+        progress: StepProgress,
+        caches: CacheSchedule,
+        *,
+        grace_s: float,
+        report: Callable[[AttemptEvent], Awaitable[None]],
+    ) -> None:
+        self._entry, self._assign = entry, entry.assign
+        self._executor, self._stops = executor, stops
+        self._progress, self._caches = progress, caches
+        self._grace_s, self._report = grace_s, report
+
+    def shorten_grace(self, grace_s: float = 0.0) -> None:
+        """Limit the time between SIGTERM and SIGKILL to `grace_s`. Use 0 if another attempt may already be running."""
+        self._grace_s = min(self._grace_s, grace_s)
+
+    async def run(self, active: ActiveStep, command: StepCommand, bounds: StopConditions) -> Exit:
+        """Run one command until it exits, then remove its secret files. An interrupted command is terminated first."""
+        has_files = bool(command.secret_files)
+        try:
+            return await self._run(active, command, bounds)
+        except asyncio.CancelledError:
+            has_files = False  # the command may outlive the agent; otherwise the executor removes its files
+            raise
+        finally:
+            if has_files:
+                with suppress(ExecutionError):  # the files were in the memory of a container that is gone
+                    await self._executor.forget_secrets(self._assign.task.context_of(active.step), command)
+
+    def count_of(self, step: Step) -> int:
+        """Return how many commands this or an earlier agent process has started for the step."""
+        return int(self._entry.read(_COMMANDS + step.id) or step.id in self._progress.started)
+
+    async def _run(self, active: ActiveStep, command: StepCommand, bounds: StopConditions) -> Exit:
+        step, output = active.step, active.output
+        output.begin_part()
+        active.may_have_summary = True
+        # Reattach to a command of an earlier agent process even after a stop, to signal it and read its log.
+        is_running = step.id in self._progress.resumed and output.commands < self.count_of(step)
+        began, loop = asyncio.get_running_loop().time(), asyncio.get_running_loop()
+        scope = nullcontext() if is_running else self._stops.scope(cases=bounds.cases)
+        running = await self._start(step, command, scope)
+        output.commands += 1
+        if output.commands > max(1, self.count_of(step)):
+            self._entry.write(_COMMANDS + step.id, output.commands)
+        if bounds.deadline is not None:  # the timeout excludes the container's startup
+            bounds = StopConditions(bounds.deadline + loop.time() - began, bounds.cases)
+        async with asyncio.TaskGroup() as group:
+            ended = group.create_task(_outcome_of(running, output), name=f"step {step.id}")
+            releasing = group.create_task(output.release_delayed(), name=f"delayed output of step {step.id}")
+            ended.add_done_callback(lambda _: releasing.cancel())
+            if step.id not in self._progress.started:
+                await self._report_started(step, running)
+            outcome: Exit | Exception
+            try:
+                async with self._stops.scope(*bounds):
+                    outcome = await asyncio.shield(ended)
+            except StoppedError as stopped:
+                await self._terminate(running, ended)
+                output.is_cut_off |= isinstance(failure := ended.result(), ExecutionError) and failure.is_cut_off
+                outcome = stopped
+        active.annotations.save()
+        if isinstance(last := ended.result(), Exit) and last.usage is not None:
+            active.usage = last.usage.together_with(active.usage)
+        if isinstance(last, Exit) and not last.may_have_summary:
+            active.may_have_summary = False
+        match outcome:
+            case Exit():
+                return outcome
+            case OutputRefusedError():
+                await self._terminate_discarding_output(running)
+        raise outcome  # raised outside the task group to avoid an ExceptionGroup
+
+    async def _start(
+        self, step: Step, command: StepCommand, scope: AbstractAsyncContextManager[None]
+    ) -> RunningCommand:
+        """Start a step's command, and return the running command.
+
+        Raises StoppedError if the start is interrupted, for example because the attempt is cancelled. However, a
+        container engine can be slow to confirm a start, so the command may already be running. In that case, first wait
+        a while for the confirmation, so that the command can be terminated properly.
+        """
+        context = self._assign.task.context_of(step)
+        stopped: StoppedError | None = None
+        async with asyncio.TaskGroup() as group:
+            starting = group.create_task(_started(self._executor, context, command), name=f"start of step {step.id}")
+            try:
+                async with scope:
+                    await asyncio.shield(starting)
+            except StoppedError as error:
+                if command.launch.has_begun:
+                    await asyncio.wait([starting], timeout=_LAUNCH_S)
+                if not starting.done():
+                    starting.cancel()
+                    stopped = error
+        if stopped is not None:
+            raise stopped  # raised outside the task group to avoid an ExceptionGroup
+        if isinstance(started := starting.result(), Exception):
+            raise started
+        return started
+
+    async def _report_started(self, step: Step, running: RunningCommand) -> None:
+        cache = self._caches.take_note(step)
+        notes = ("" if self._progress.started else checkout.note_of(self._entry), cache)
+        started = StepStarted(
+            at=now_ms(),
+            attempt_id=self._assign.attempt_id,
+            fence=self._assign.fence,
+            step=step.id,
+            container=running.container,
+            note="; ".join(filter(None, (*self._executor.pulls.take_notes(), *notes))),
+        )
+        self._progress.started[step.id] = started
+        await self._report(started)
+
+    async def _terminate(
+        self, running: RunningCommand, ended: asyncio.Task[Exit | ExecutionError | OutputRefusedError]
+    ) -> None:
+        """Send SIGTERM, then SIGKILL after the grace period. The command's log is still read meanwhile."""
+        signals, wait_s = iter(["TERM"]), self._grace_s
+        while not ended.done():
+            await running.signal(next(signals, "KILL"))
+            await asyncio.wait([ended], timeout=wait_s)
+            wait_s = _KILL_AGAIN_S
+
+    async def _terminate_discarding_output(self, running: RunningCommand) -> None:
+        """Stop a command whose log the master rejected, and discard its further output."""
+        discarding = _DiscardingSink()
+        async with asyncio.TaskGroup() as group:
+            ended = group.create_task(_outcome_of(running, discarding))
+            await self._terminate(running, ended)
+
+
+async def _started(executor: Executor, context: Context, command: StepCommand) -> RunningCommand | Exception:
+    """Start a step's command, and return the running command or the error that prevented the start.
+
+    The error is not raised, because that would cancel the caller's asyncio task group.
+    """
+    try:
+        return await executor.start(context, command)
+    except Exception as error:
+        return error
+
+
+async def _outcome_of(
+    running: RunningCommand, output: StepOutput | _DiscardingSink
+) -> Exit | ExecutionError | OutputRefusedError:
+    """Wait for a command to exit, and return its exit status or error.
+
+    Raising the error would cancel the task group that still has to stop the command.
+    """
+    outcome: Exit | ExecutionError
+    try:
+        try:
+            outcome = await running.ended(output)
+        except ExecutionError as error:
+            outcome = error
+        await output.end_part()
+    except OutputRefusedError as refusal:
+        return refusal
+    return outcome
+
+
+class _DiscardingSink:
+    """A log sink that discards everything written to it."""
+
+    is_discarding = True
+
+    def __init__(self) -> None:
+        self._lengths = {1: 0, 2: 0}
+
+    async def write(self, stream: int, offset: int, chunk: bytes) -> None:
+        self._lengths[stream] = max(self._lengths[stream], offset + len(chunk))
+
+    def length_of(self, stream: int) -> int:
+        return self._lengths[stream]
+
+    async def note_gap(self, stream: int, offset: int) -> None:
+        pass
+
+    async def end_part(self) -> None:
+        pass

@@ -1,0 +1,47 @@
+"""Sends one stream of a step's log to the outbox, and keeps its length, checksum and last bytes."""
+
+from __future__ import annotations
+
+import hashlib
+
+from pistage.agent.logs.outbox import Outbox, StreamKey
+from pistage.core import limits
+from pistage.core.model import StreamEnd
+
+_TAIL_BYTES = 1_000  # the end of the log that is searched for failure hints
+
+
+class SentStream:
+    """The masked stdout or stderr of all of a step's commands."""
+
+    def __init__(self, outbox: Outbox, key: StreamKey, *, is_new: bool) -> None:
+        self._outbox, self.key = outbox, key
+        self.length = 0  # bytes sent for all commands
+        self.tail = b""  # the last bytes sent
+        self.tail_bytes = _TAIL_BYTES
+        self._digest = hashlib.sha256()
+        self._is_hashed = True  # whether `_digest` covers all bytes sent
+        outbox.open(key, is_new=is_new)
+
+    def skip_to(self, kept: tuple[int, int], tail: bytes) -> None:
+        """Continue after the output of an earlier agent process. `kept` has its length and its missing bytes."""
+        self._outbox.open(self.key, is_new=False, kept=kept)
+        self.length, self.tail, self._is_hashed = kept[0], tail, not kept[0]
+
+    async def send(self, data: bytes, arrived_at: int | None = None) -> None:
+        """Append masked output. `arrived_at` is the time at which delayed output was read, in Unix milliseconds."""
+        self.tail = (self.tail + data[-self.tail_bytes :])[-self.tail_bytes :]
+        for at in range(0, len(data), limits.FRAME_BYTES_MAX):
+            part = data[at : at + limits.FRAME_BYTES_MAX]
+            await self._outbox.put(self.key, self.length, part, at=arrived_at)
+            self.length += len(part)
+            self._digest.update(part)
+
+    def end(self) -> StreamEnd:
+        kept_to, missing = self._outbox.kept_of(self.key)
+        if kept_to > self.length:
+            # An earlier agent process read more than this one could re-read, so the checksum is unknown.
+            return StreamEnd(length=kept_to, sha256="", missing=missing)
+        missing += self.length - kept_to
+        sha256 = self._digest.hexdigest() if self._is_hashed else ""
+        return StreamEnd(length=self.length, sha256=sha256, missing=missing)

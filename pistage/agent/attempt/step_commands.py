@@ -1,0 +1,93 @@
+"""Builds the commands of steps, hooks and debug shells, with their variables and secrets."""
+
+from __future__ import annotations
+
+from pistage.agent.attempt import checkout, env_vars
+from pistage.agent.attempt.builds import PreparedBuild, prepare_build
+from pistage.agent.attempt.env_files import ExportedVariables
+from pistage.agent.attempt.holds import AttemptHolds
+from pistage.agent.attempt.secrets import AttemptSecrets
+from pistage.agent.attempt.shares import share_variables
+from pistage.agent.attempt.step_defaults import AttemptDefaults
+from pistage.agent.attempt.step_progress import StepProgress
+from pistage.agent.journal.entries import JournalEntry
+from pistage.agent.logs.masking import Masks
+from pistage.agent.runtimes.common.contract import StepCommand
+from pistage.agent.runtimes.common.private_engine import with_client
+from pistage.agent.runtimes.common.step_users import StepUsers
+from pistage.core.nested_secrets import with_inner_secrets
+from pistage.core.plans.compat import script_of
+from pistage.core.plans.plan import Step
+from pistage.value import replace
+from pistage.wire import now_ms
+
+
+class StepCommands:
+    """Describes to the runtime what to start for a step."""
+
+    def __init__(
+        self,
+        entry: JournalEntry,
+        progress: StepProgress,
+        holds: AttemptHolds,
+        *,
+        variables: ExportedVariables,
+        secrets: AttemptSecrets,
+        defaults: AttemptDefaults,
+        agent_name: str,
+    ) -> None:
+        self._entry, self._assign = entry, entry.assign
+        self._progress, self._holds = progress, holds
+        self._variables, self._secrets, self._defaults = variables, secrets, defaults
+        self._agent_name = agent_name
+
+    async def prepare_build(self, step: Step, masks: Masks) -> PreparedBuild:
+        """Resolve the options of a `build` step, and fetch its registry logins."""
+        env, defaults = self._environment_of(step) | self._secrets.files(step), self._defaults.under({}, {})
+        is_open = checkout.users_in(self._entry) is StepUsers.OTHERS
+        return await prepare_build(
+            self._assign, step, env, defaults, fetch_login=self._secrets.login, masks=masks, is_open=is_open
+        )
+
+    def command_of(
+        self, step: Step, key: str, build: PreparedBuild | None = None, *, script: str | None = None
+    ) -> StepCommand:
+        """Return the step's own command, or one that runs `script` in the step's environment."""
+        has_secrets = bool(step.secrets or self._defaults.secrets) or self._variables.has_secrets
+        variables_of = step.id if self._assign.task.hands_on_variables else ""
+        if step.build is not None:  # its container reaches the private engine, so it runs nothing else
+            assert build is not None, "a build is prepared before its first command"
+            command = build.command(key, has_secrets=has_secrets, image_owner=self._assign.image_owner)
+            return replace(command, is_resumed=step.id in self._progress.resumed, variables_of=variables_of)
+        env, files = self._environment_of(step), self._secrets.files(step)
+        command = StepCommand(
+            key=key,
+            script=script if script is not None else script_of(step),
+            program=None if script is not None else step.program,
+            entrypoint=None if script is not None else step.entrypoint,
+            command=None if script is not None else step.command,
+            env=self._defaults.under(env, files),
+            has_secrets=has_secrets,
+            secret_files=files,
+            workdir=step.workdir,
+            user=step.user,
+            # Commands that follow a pause are not reported as started, so they never count as resumed after an agent
+            # restart.
+            is_resumed=step.id in self._progress.resumed and self._holds.last_of(step) is None,
+            variables_of=variables_of,
+            summary_of=step.id,
+        )
+        return with_client(self._assign.task, command)
+
+    def _environment_of(self, step: Step) -> dict[str, str]:
+        env = env_vars.step_environment(
+            self._assign,
+            step,
+            self._agent_name,
+            now_ms=now_ms(),
+            has_failed=bool(self._progress.failures),
+            handed=self._variables.for_step(step),
+            has_several_users=checkout.users_in(self._entry) is not StepUsers.NOBODY,
+        )
+        env = {**env, **share_variables(self._entry, step), **self._secrets.variables(step)}
+        return dict(with_inner_secrets(env, is_plugin=step.is_plugin))

@@ -1,0 +1,84 @@
+"""The progress of an attempt's steps, which a restarted agent restores from the journal."""
+
+from __future__ import annotations
+
+from pistage.agent.attempt import hints, results
+from pistage.agent.attempt.builds import PreparedBuild
+from pistage.agent.attempt.cancellation import NO_CASES, Cases, Stop, StopController, StoppedError
+from pistage.agent.attempt.problems import StepAnnotations
+from pistage.agent.attempt.step_logs import StepOutput
+from pistage.agent.journal.entries import JournalEntry
+from pistage.core import codec
+from pistage.core.attempt_events import StepFinished, StepStarted
+from pistage.core.model import Result
+from pistage.core.plans.plan import FailureClass, Step, Task
+from pistage.core.usage import StepUsage
+from pistage.value import Mutable, replace
+from pistage.wire import now_ms
+
+_STOP = "stop"  # journal key: the request to stop the attempt, once it has affected a step's result
+
+
+class StepProgress:
+    """Records which steps have started and failed, and whether a request to stop has affected any of them."""
+
+    def __init__(self, entry: JournalEntry, stops: StopController) -> None:
+        self._entry, self._stops = entry, stops
+        self.started = {event.step: event for event in entry.events if isinstance(event, StepStarted)}
+        #: The steps that an earlier agent process has started, and those that it has finished.
+        self.resumed = frozenset(self.started)
+        self.finished = {event.step: event for event in entry.events if isinstance(event, StepFinished)}
+        self.failures: list[tuple[Step, Result]] = []
+        self.was_untouched = entry.read(_STOP) is None
+
+    def note_stop(self) -> Stop:
+        """Save and return the request that is ending the attempt early, such as a cancellation.
+
+        Call this when the request has affected a step's result. The first call writes the request to the write-ahead
+        log, so that a restarted agent can restore it.
+        """
+        stop = self._stops.stop
+        assert stop is not None, "a stop must have been requested"
+        if self.was_untouched:
+            self.was_untouched = False
+            self._entry.write(_STOP, [codec.to_jsonable(Stop, stop), now_ms() / 1000 + self._stops.cleanup_left_s])
+        return stop
+
+    def resume_stop(self) -> None:
+        """After an agent restart, restore a cancellation or other request to end the attempt early.
+
+        The previous agent process saved the request in the write-ahead log. Do nothing if no request was saved. The
+        masters also resend their own requests, with the remaining time for cleanup steps.
+        """
+        if (note := self._entry.read(_STOP)) is not None:
+            stop, until = note
+            self._stops.request(codec.from_plain(Stop, stop), cleanup_s=until - now_ms() / 1000)
+
+    def interrupted(self, step: Step, interruption: StoppedError, cases: Cases = NO_CASES) -> Result:
+        """Return the result of a step that a request to stop or its timeout has interrupted."""
+        if interruption.stop is not None:
+            return self.note_stop().result(cases)
+        assert step.timeout_s is not None, "only a step with a timeout has a deadline"
+        return results.failed(FailureClass.TIMEOUT, f"exceeded its timeout of {results.seconds(step.timeout_s)}")
+
+
+class ActiveStep(Mutable):
+    """A step that is running, with what its commands have produced so far."""
+
+    step: Step
+    output: StepOutput
+    annotations: StepAnnotations
+    build: PreparedBuild | None = None
+    usage: StepUsage | None = None
+    may_have_summary: bool = True  # false if the last command is known to have left none
+
+    def with_hint(self, result: Result, task: Task) -> Result:
+        """Add to a failure the probable cause that the end of the step's log suggests."""
+        if result.failure is not FailureClass.FAILURE or not result.exit_code:
+            return result
+        about = (task, self.step, self.output.last_words())
+        if self.build is not None:
+            hint = hints.of_full_disk(about[2]) or self.build.hint(about[2])
+        else:
+            hint = hints.of_full_disk(about[2]) or hints.of_missing_file(*about) or hints.of_reuse(*about)
+        return result if hint in result.reason else replace(result, reason=f"{result.reason}; {hint}")

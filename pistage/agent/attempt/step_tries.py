@@ -1,0 +1,186 @@
+"""The tries of a step: retries, hooks, timeouts and debugging pauses."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from pistage.agent.attempt import checkout, results
+from pistage.agent.attempt.cancellation import Cases, StopConditions, StopController, StoppedError
+from pistage.agent.attempt.command_runner import CommandRunner
+from pistage.agent.attempt.holds import AttemptHolds, StepHold
+from pistage.agent.attempt.private_engine import AttemptEngine
+from pistage.agent.attempt.reuse_inputs import note_failed_try
+from pistage.agent.attempt.step_commands import StepCommands
+from pistage.agent.attempt.step_progress import ActiveStep, StepProgress
+from pistage.agent.journal.entries import JournalEntry
+from pistage.agent.logs.outbox import OutputRefusedError
+from pistage.agent.runtimes.common.contract import ExecutionError, Exit
+from pistage.core.model import HoldOutcome, Result, State
+from pistage.core.plans.plan import FailureClass, Step, When
+from pistage.core.wording import actor_name
+from pistage.value import replace
+from pistage.wire import now_ms
+
+
+class StepTries:
+    """Decides which commands a step runs, in which order and until when."""
+
+    def __init__(
+        self,
+        entry: JournalEntry,
+        stops: StopController,
+        progress: StepProgress,
+        holds: AttemptHolds,
+        *,
+        commands: StepCommands,
+        runner: CommandRunner,
+        files: checkout.AttemptCheckout,
+        engine: AttemptEngine,
+    ) -> None:
+        self._entry, self._assign = entry, entry.assign
+        self._stops, self._progress, self._holds = stops, progress, holds
+        self._commands, self._runner = commands, runner
+        self._checkout, self._engine = files, engine
+
+    async def run(self, active: ActiveStep, cases: Cases) -> Result:
+        """Run the step's command and hooks, and return the last result.
+
+        The command runs again for each retry, and each time a user resumes the step from a debugging pause.
+        """
+        step, output = active.step, active.output
+        if (hold := self._holds.last_of(step)) is not None:  # paused by an earlier agent process
+            output.skip_to(hold.output)
+            result = hold.event.result
+        else:
+            result, tries = await self._own_tries(active, cases)
+            hold = await self._hold(active, result, tries)
+        while hold is not None and (end := await self._holds.wait(hold)).outcome is HoldOutcome.RESUMED:
+            with suppress(StoppedError):  # the stop is handled when the command starts
+                async with self._stops.scope(cases=cases):
+                    await output.say(f"--- pistage: resumed by {actor_name(end.by)}, try {hold.tries + 1} ---")
+            began = now_ms()
+            failure = await self._bring_edits(active, hold, cases)
+            bounds = StopConditions(self._deadline(step, since=end.at + now_ms() - began), cases)
+            result = failure or await self._result_of_try(active, hold.tries, bounds)
+            hold = await self._hold(active, result, hold.tries + 1)
+        if result.state is not State.SUCCEEDED:
+            after = StopConditions(self._deadline_from_now(step), cases | {When.FAILURE})
+            await self._hooks(active, "failed", step.failed, after)
+        return result
+
+    async def _bring_edits(self, active: ActiveStep, hold: StepHold, cases: Cases) -> Result | None:
+        """Copy the user's local file edits into the workspace before a paused step is resumed.
+
+        This applies only to a run of a local working tree. Return a failed step result if the edits cannot be applied,
+        otherwise None.
+        """
+        step, output = active.step, active.output
+
+        async def run(script: str) -> None:
+            command = replace(
+                self._commands.command_of(step, f"{step.id}-edits{hold.tries}", active.build, script=script),
+                workdir="/workspace",
+            )
+            if (await self._runner.run(active, command, StopConditions(None, cases))).code:
+                raise ExecutionError(FailureClass.FAILURE, "the step's user cannot remove a file")
+
+        try:
+            if line := await self._checkout.bring_edits(hold.event.number, run):
+                async with self._stops.scope(cases=cases):
+                    await output.say(f"--- pistage: {line} ---")
+        except ExecutionError as error:
+            if error.failure is FailureClass.LOST:
+                raise
+            return results.failed(FailureClass.FAILURE, f"the edits could not be applied: {error.reason}")
+        return None
+
+    async def _own_tries(self, active: ActiveStep, cases: Cases) -> tuple[Result, int]:
+        """Run the step with up to `retries` retries. Return the last result and the number of tries."""
+        step = active.step
+        bounds = StopConditions(self._deadline(step), cases)
+        result, number = Result(state=State.FAILED), 0
+        for number in range(step.retries + 1):
+            if number == 1:
+                note_failed_try(self._entry)
+            if number and FailureClass.TIMEOUT in step.retried:
+                bounds = StopConditions(self._deadline_from_now(step), cases)
+            result = await self._result_of_try(active, number, bounds)
+            if result.failure not in step.retried or self._stops.is_over(cases):
+                break
+        return result, number + 1
+
+    async def _hold(self, active: ActiveStep, result: Result, tries: int) -> StepHold | None:
+        """Pause a failed step so that a user can debug it, and return the record of the pause.
+
+        Return None if the step did not fail or may not be paused.
+
+        The pause starts only after the master has received the step's complete log.
+        """
+        step, output = active.step, active.output
+        if result.state is not State.FAILED or output.is_cut_off or step.build or not self._holds.may_hold(step):
+            return None
+        try:
+            async with self._stops.scope():
+                place = await output.place()
+        except (StoppedError, OutputRefusedError):
+            return None
+        if not self._holds.may_hold(step):  # may have changed during the wait
+            return None
+        return await self._holds.begin(step, active.with_hint(result, self._assign.task), tries=tries, output=place)
+
+    async def _result_of_try(self, active: ActiveStep, number: int, bounds: StopConditions) -> Result:
+        step = active.step
+        try:
+            ended = await self._try(active, number, bounds)
+        except StoppedError as interruption:
+            if self._stops.is_over(bounds.cases | {When.FAILURE}):
+                raise
+            return self._progress.interrupted(step, interruption)
+        return results.result_of(ended, self._assign.task.context_of(step))
+
+    async def _try(self, active: ActiveStep, number: int, bounds: StopConditions) -> Exit:
+        step, build = active.step, active.build
+        active.annotations.clear()
+        if number:
+            ended = await self._hooks(active, f"reentry{number}", step.reentry, bounds)
+            if ended.code != 0:
+                return ended
+        key = f"{step.id}-retry{number}" if number else step.id
+        try:
+            if self._assign.task.needs_engine:
+                with suppress(StoppedError):  # the stop is handled when the command starts
+                    async with self._stops.scope(bounds.deadline, cases=bounds.cases):
+                        await self._engine.before_step(step, None if build is None else build.options)
+            ended = await self._runner.run(active, self._commands.command_of(step, key, build), bounds)
+        finally:
+            self._engine.after_step(step)
+        if build is not None and ended.code == 0:
+            async with self._stops.scope(bounds.deadline, cases=bounds.cases):
+                await self._engine.after_build(step, build.options)
+        return ended
+
+    async def _hooks(self, active: ActiveStep, kind: str, scripts: tuple[str, ...], bounds: StopConditions) -> Exit:
+        step = active.step
+        for number, script in enumerate(scripts):
+            command = self._commands.command_of(step, f"{step.id}-{kind}-{number}", active.build, script=script)
+            ended = await self._runner.run(active, command, bounds)
+            if ended.code != 0:
+                return ended
+        return Exit(code=0)
+
+    def _deadline(self, step: Step, *, since: int | None = None) -> float | None:
+        """Return when the step times out, in event loop time, or None if it has no timeout.
+
+        The timeout counts from the step's start. For a step that was resumed after a debugging pause, pass the time of
+        the resume as `since`, in Unix milliseconds, to count from then.
+        """
+        if step.timeout_s is None:
+            return None
+        if since is None and step.id in self._progress.started:
+            since = self._progress.started[step.id].at
+        used = 0.0 if since is None else now_ms() / 1000 - since / 1000
+        return asyncio.get_running_loop().time() + step.timeout_s - max(0.0, used)
+
+    def _deadline_from_now(self, step: Step) -> float | None:
+        return None if step.timeout_s is None else asyncio.get_running_loop().time() + step.timeout_s

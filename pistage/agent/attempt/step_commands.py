@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pistage.agent.attempt import checkout, env_vars
 from pistage.agent.attempt.builds import PreparedBuild, prepare_build
+from pistage.agent.attempt.compat import script_of
 from pistage.agent.attempt.env_files import ExportedVariables
 from pistage.agent.attempt.holds import AttemptHolds
 from pistage.agent.attempt.secrets import AttemptSecrets
@@ -16,7 +17,6 @@ from pistage.agent.runtimes.common.contract import StepCommand
 from pistage.agent.runtimes.common.private_engine import with_client
 from pistage.agent.runtimes.common.step_users import StepUsers
 from pistage.core.nested_secrets import with_inner_secrets
-from pistage.core.plans.compat import script_of
 from pistage.core.plans.plan import Step
 from pistage.value import replace
 from pistage.wire import now_ms

@@ -17,6 +17,7 @@ from typing import Final
 
 from pistage.agent.runtimes.common.containers import WORKSPACE
 from pistage.agent.runtimes.common.contract import StepCommand
+from pistage.agent.shell_programs import load_shell_program, with_shell_variables
 from pistage.config.services import AgentConfig
 from pistage.core import limits
 from pistage.core.plans.builds import ENGINE_HOST
@@ -47,99 +48,17 @@ _CONFIGURATION: Final = {
     "builder": {"gc": {"enabled": True, "policy": [_CACHE_BOUND]}},
     "log-level": "warn",
 }
-#: The client finds plugins only in the system's directories and in the user's configuration.
-_CLIENT: Final = f"""#!/bin/sh
-plugins=${{DOCKER_CONFIG:-$HOME/.docker}}/cli-plugins
-if ! mkdir -p "$plugins" 2>/dev/null; then
-  export DOCKER_CONFIG=/tmp/.docker-$(id -u)
-  plugins=$DOCKER_CONFIG/cli-plugins
-  mkdir -p "$plugins"
-fi
-ln -s {SHARED}/bin/docker-* "$plugins" 2>/dev/null
-exec {SHARED}/docker "$@"
-"""
-_SCRIPT: Final = f"""
-trap 'touch {SHARED}/failed' EXIT
-command -v dockerd >/dev/null || {{ echo "the agent's engine_image has no dockerd"; exit 1; }}
-has_docker=$1
-shift
-chmod 755 {SHARED}
-echo '{json.dumps(_CONFIGURATION)}' >/run/engine.json
-if [ "$has_docker" ]; then
-  mkdir {SHARED}/bin
-  cat >{SHARED}/bin/docker <<'END'
-{_CLIENT}END
-  chmod 755 {SHARED}/bin {SHARED}/bin/docker
-  cp "$(command -v docker)" {SHARED}/
-  cp /usr/local/libexec/docker/cli-plugins/docker-* {SHARED}/bin/ || :
-fi &
-copying=$!
-
-for tree in $(awk '$2 ~ "^/sys" && $4 ~ "^ro," {{print $2}}' /proc/mounts); do
-  mount -o remount,bind,rw "$tree" || :  # a rootless engine cannot change some of them
-done
-own=$(sed -n 's/^0:://p' /proc/self/cgroup)
-if [ -e /sys/fs/cgroup/cgroup.controllers ] && cd "/sys/fs/cgroup$own" && mkdir -p init 2>/dev/null; then
-  # A cgroup v2 passes its controllers to children only if it has no processes of its own. The agent's health
-  # check may be entering it.
-  for _ in $(seq 100); do
-    while read -r pid; do echo "$pid" >init/cgroup.procs || :; done <cgroup.procs
-    sed 's/[^ ][^ ]*/+&/g' cgroup.controllers >cgroup.subtree_control && break
-    sleep 0.02
-  done
-  set -- --cgroup-parent "${{own%/}}/docker" "$@"
-fi
-mount --make-rshared / || :
-# If the network has legacy rules, the machine may lack the kernel modules that the nftables backend needs for NAT.
-if grep -qs . /proc/net/ip_tables_names || ! iptables -t nat -nL >/dev/null; then
-  PATH=/usr/local/sbin/.iptables-legacy:$PATH
-fi
-if grep -qx 'nameserver 127.0.0.11' /etc/resolv.conf; then
-  # Containers cannot reach Docker's resolver on loopback, so the engine would give them a public name server.
-  echo 1 >/proc/sys/net/ipv4/conf/default/route_localnet
-  for protocol in udp tcp; do
-    port=$(awk '$2 ~ /^(0B00007F|7F00000B):/ && $3 ~ /:0000$/ {{print substr($2, 10); exit}}' /proc/net/$protocol)
-    for chain in PREROUTING OUTPUT; do
-      iptables -t nat -I $chain -d {_RESOLVER} -p $protocol --dport 53 -j DNAT --to "127.0.0.11:$((0x$port))"
-    done
-  done
-  # Any option replaces the inherited `ndots`, with which the engine would not forward the names of services.
-  set -- --dns {_RESOLVER} --dns-opt attempts:2 "$@"
-fi
-mtu=$(cat /sys/class/net/eth0/mtu || echo 1500)
-set -- --mtu "$mtu" --default-network-opt "bridge=com.docker.network.driver.mtu=$mtu" "$@"
-cd {DATA}
-# By default, BuildKit drops the output of a RUN beyond 2 MiB or 200 KiB/s, even in the middle of a secret.
-export BUILDKIT_STEP_LOG_MAX_SIZE=268435456 BUILDKIT_STEP_LOG_MAX_SPEED=268435456
-
-start() {{
-  rm -rf network plugins swarm volumes {SOCKET}
-  dockerd --config-file /run/engine.json "$@" &
-  until [ -S {SOCKET} ]; do
-    kill -0 $! 2>/dev/null || return
-    sleep 0.02
-  done
-  # The request blocks until the engine is ready. Tags of an earlier attempt would hide newer images.
-  docker -H {DOCKER_HOST} image prune --all --force >/dev/null
-}}
-discard() {{ find . -mindepth 1 -maxdepth 1 -exec rm -rf {{}} +; }}
-
-# The containers of an interrupted attempt could restart.
-[ -z "$(ls containers 2>/dev/null)" ] || discard
-was_used=$(ls)
-if ! start "$@"; then
-  [ "$was_used" ] || exit 1
-  kill $! 2>/dev/null || :
-  wait $! || :
-  discard
-  start "$@"
-fi
-wait "$copying"
-chmod 666 {SOCKET} /var/run/docker.sock
-touch {SHARED}/ready
-wait $!
-exit 1
-"""
+_CLIENT: Final = with_shell_variables(load_shell_program("runtimes/common/docker_client.sh"), shared=SHARED)
+_SCRIPT: Final = with_shell_variables(
+    load_shell_program("runtimes/common/private_engine.sh"),
+    shared=SHARED,
+    data=DATA,
+    socket=SOCKET,
+    address=DOCKER_HOST,
+    resolver=_RESOLVER,
+    configuration=json.dumps(_CONFIGURATION),
+    client=f"#!/bin/sh\n{_CLIENT}",
+)
 _WAIT: Final = f"until [ -e {SHARED}/ready ]; do [ ! -e {SHARED}/failed ] || exit 1; sleep 0.02; done"
 #: Removes what the steps have created, so that only layers remain in the layer cache.
 CLEAR: Final = (

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from pistage.core.plans.compat import compat_variables, script_of
+from pistage.agent.attempt.compat import script_of
+from pistage.core.plans.compat import compat_variables
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.git_variables import git_variables
 from pistage.core.plans.plan import Compat, Step

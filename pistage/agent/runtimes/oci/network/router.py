@@ -22,6 +22,7 @@ from typing import Final
 from pistage.agent.runtimes.oci.namespace_holders import NamespaceHolder, holder_command
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.tools import ToolError, call_tool, find_tool
+from pistage.agent.shell_programs import load_shell_program, with_shell_variables
 from pistage.background import run_in_thread
 
 #: Address offsets in the subnet: the outbound gateway, the DNS forwarder, the router and the first container.
@@ -31,32 +32,7 @@ _WAY_OUT, RESOLVER, _ROUTER, FIRST_NUMBER = 2, 3, 100, 256
 OUTBOUND_TABLE: Final = 1000
 #: The largest MTU that slirp4netns accepts. Its overhead is per packet.
 _MTU: Final = 65_520
-#: A new namespace inherits the machine's sysctls, so every relevant one is set. `rp_filter` drops packets with spoofed
-#: source addresses.
-_SETUP: Final = """
-mount -t tmpfs -o mode=755 pistage /run
-mkdir /run/netns
-(
-  cd /proc/sys/net
-  for name in rp_filter route_localnet accept_local accept_source_route arp_ignore arp_filter proxy_arp; do
-    echo 0 >ipv4/conf/all/$name
-    echo 0 >ipv4/conf/default/$name
-  done
-  echo 1 >ipv4/conf/default/rp_filter
-  echo 1 >ipv4/ip_forward
-  [ ! -d ipv6 ] || echo 1 >ipv6/conf/default/disable_ipv6
-)
-ip -batch - <<END
-link set lo up
-address add {router}/32 dev lo
-rule add priority 200 iif lo lookup main
-rule add priority 200 iif tap0 lookup main
-rule add priority 300 lookup {out}
-rule add priority 400 unreachable
-route add unreachable {subnet} table {out}
-route add unreachable 169.254.0.0/16 table {out}
-END
-"""
+_SETUP: Final = load_shell_program("runtimes/oci/network/router.sh")
 #: The script that starts slirp4netns. It watches the router's stdout and exits with the router. It is sandboxed with
 #: its own root directory and a seccomp filter. To set up that root it unmounts everything else. Its mounts are
 #: therefore made non-shared, or the unmounts would propagate to the machine.
@@ -130,7 +106,8 @@ class Router:
 
         Containers cannot reach the outside until `open_way_out` is called.
         """
-        file, setup = directory / "router.pid", _SETUP.format(router=subnet[_ROUTER], subnet=subnet, out=OUTBOUND_TABLE)
+        file = directory / "router.pid"
+        setup = with_shell_variables(_SETUP, router=subnet[_ROUTER], subnet=subnet, out=OUTBOUND_TABLE)
         argv = [
             *privileges.prefix,
             "unshare",

@@ -2,21 +2,24 @@
 
 import asyncio
 import re
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from pathlib import Path
 from random import Random
 
 import pytest
 
+from pistage.agent.attempt.added_masks import AddedMasks
 from pistage.agent.attempt.step_logs import StepOutput
-from pistage.agent.journal.entries import Journal
+from pistage.agent.journal.entries import Journal, JournalEntry
 from pistage.agent.logs.masking import Masks
 from pistage.agent.logs.outbox import Outbox, OutputRefusedError, StreamKey
 from pistage.agent.logs.output_delay import OutputDelay
+from pistage.agent.logs.workflow_commands import ADD_MASK, CommandLine
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
 from pistage.agent.runtimes.process.secret_files import SecretFiles
 from pistage.background import running
+from pistage.core import limits
 from pistage.wire import now_ms
 from tests.support.agent.fake_log_store import FakeStore, kept_by
 from tests.support.agent.fake_master import an_assign, script, task
@@ -192,3 +195,90 @@ async def test_delayed_output_that_overtook_an_overlong_value_is_discarded(tmp_p
     await begin(tmp_path)
     writes = [(STDERR, 0, b"xxxx"), (STDOUT, 0, b"before\n"), (STDOUT, 7, b"::add-mask::" + b"x" * 70_000 + b"\nafter")]
     assert await logged(tmp_path, files, writes, delay_s=3_600) == [b"before\n::add-mask::***\n", b""]
+
+
+class Stream:
+    def __init__(self) -> None:
+        self.key, self.position = StreamKey("attempt", "1", STDOUT), (1, 0)
+
+
+class Attempt:
+    """The added masks of an attempt in one agent process, and what they have reported."""
+
+    def __init__(self, entry: JournalEntry, files: SecretFiles | None) -> None:
+        self.warnings, self.errors, self.changes = set[str](), list[ExecutionError](), list[Masks]()
+        self.added = AddedMasks(entry, files, self.warnings, on_change=self.changes.append, fail=self.errors.append)
+        self.added.restore()
+
+    def add(self, *values: str, offset: int = 0) -> None:
+        for value in values:
+            line = CommandLine(name=ADD_MASK, text=f"::add-mask::{value}", end=b"\n", is_cut=False)
+            self.added.add(line, Stream(), offset)
+
+
+@pytest.fixture
+async def entry(tmp_path: Path) -> AsyncIterator[JournalEntry]:
+    with closing(Journal(tmp_path)) as journal:
+        yield await journal.begin(an_assign(task(script("true"))))
+
+
+@pytest.mark.parametrize(("count", "size"), [(limits.ADDED_MASKS_MAX, 4), (2, limits.ADDED_MASKS_BYTES_MAX // 2)])
+async def test_the_first_new_value_above_a_limit_fails_the_attempt(
+    entry: JournalEntry, files: SecretFiles, count: int, size: int
+) -> None:
+    attempt, values = Attempt(entry, files), [str(number).zfill(size) for number in range(count)]
+    attempt.add(*values, values[0])
+    assert not attempt.errors
+    attempt.add("more")
+    assert len(attempt.errors) == 1
+    with pytest.raises(ExecutionError, match="cannot be masked"):
+        Attempt(entry, files)
+
+
+@pytest.mark.parametrize("text", ["::add-mask::known", "::add-mask::x", "::add-mask name="])
+async def test_a_cut_line_fails_the_attempt_however_it_starts(entry: JournalEntry, text: str) -> None:
+    (attempt := Attempt(entry, None)).add("known")
+    attempt.added.add(CommandLine(name=ADD_MASK, text=text, end=b"", is_cut=True), Stream(), 0)
+    assert attempt.errors
+
+
+@pytest.mark.parametrize(("value", "is_warned"), [("", False), (" abc ", True), ("abcd", False)])
+async def test_a_value_that_is_too_short_gets_a_warning(entry: JournalEntry, value: str, is_warned: bool) -> None:
+    (attempt := Attempt(entry, None)).add(value)
+    assert bool(attempt.warnings) is is_warned
+
+
+async def test_replayed_output_is_split_where_the_next_value_of_its_command_applies(entry: JournalEntry) -> None:
+    attempt, stream = Attempt(entry, None), Stream()
+    attempt.add("first", offset=10)
+    attempt.add("second", offset=30)
+    for stream.position, due in {(0, 4): (0, None), (1, 4): (0, 6), (1, 10): (1, 20), (1, 30): (2, None)}.items():
+        assert attempt.added.due_at(stream) == due
+
+
+async def test_the_attempt_is_given_only_masks_with_all_secrets_and_values(entry: JournalEntry) -> None:
+    (attempt := Attempt(entry, None)).add("first", "second")
+    added = attempt.added
+    added.base = Masks([SECRET.decode()])
+    await added.masks(added.base, 1)
+    await added.masks(Masks(()))
+    assert await added.masks(added.base) is await added.masks(added.base)
+    await added.refresh()
+    assert [one.in_text(f"first, second, {SECRET.decode()}") for one in attempt.changes] == ["***, ***, ***"] * 3
+
+
+async def test_a_variable_with_a_value_is_stored_outside_the_journal(entry: JournalEntry, files: SecretFiles) -> None:
+    (attempt := Attempt(entry, files)).add("s3cret")
+    variables = {"HEADER": "Bearer s3cret", "MODE": "fast"}
+    concealed = await attempt.added.concealed(variables)
+    assert "s3cret" not in str(concealed) and concealed["MODE"] == "fast"
+    for added in (attempt.added, Attempt(entry, files).added):
+        assert (added.revealed(concealed), added.due_at(Stream())) == (variables, (1, None))
+
+
+@pytest.mark.parametrize("has_files", [True, False])
+async def test_no_value_is_left_after_the_attempt(entry: JournalEntry, files: SecretFiles, has_files: bool) -> None:
+    (attempt := Attempt(entry, files if has_files else None)).add("first", "second")
+    attempt.added.remove_files()
+    with pytest.raises(ExecutionError, match="cannot be masked"):
+        Attempt(entry, files if has_files else None)

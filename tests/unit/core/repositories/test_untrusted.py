@@ -58,3 +58,16 @@ def test_pull_request_is_untrusted_if_its_pusher_is_untrusted_or_unknown() -> No
     git = GitFacts(repository="r", commit="c", sender="ada", **request())
     distrust = UntrustedRules.of(Repository(url="u", untrusted_authors=("intern",)), is_strict=False)
     assert [distrust.marked(git, pusher).is_untrusted for pusher in ("intern", "", "bea")] == [True, True, False]
+
+
+def test_closed_pull_request_is_judged_by_its_author_and_not_by_who_closed_it() -> None:
+    settings, closed = {"untrusted_authors": ("bot",)}, {"event": GitEvent.PULL_REQUEST_CLOSED}
+    assert not is_marked(settings, **request() | closed, sender="bot")
+    assert is_marked(settings, **request(author="bot") | closed, sender="ada")
+
+
+def test_branch_patterns_mark_neither_tags_nor_forks() -> None:
+    rules = UntrustedRules(branches=("**",))
+    fork = PullRequest(number=1, branch="topic", base="main", is_fork=True)
+    for facts in ({"event": GitEvent.TAG, "tag": "v1"}, {"event": GitEvent.PULL_REQUEST, "pull_request": fork}):
+        assert not rules.marked(GitFacts(repository="r", commit="c", **facts)).is_marked_untrusted

@@ -1,10 +1,12 @@
 """Tests of history compaction in the state machine. The CI simulator compares its commands with a compacted twin."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from pistage.core import commands as c
 from pistage.core import limits
-from pistage.core.machine.history import details
+from pistage.core.machine.history import compaction, details
 from pistage.core.model import INSTANT_MAX
 from pistage.core.plans.plan import Plan, RegistryAuth
 from pistage.core.plans.secrets import KEPT_PASSWORD
@@ -44,7 +46,9 @@ def backlog(cluster: Cluster) -> object:
 
 def with_password(password: str) -> Plan:
     task = a_task()
-    return a_plan(replace(task, contexts=(replace(task.contexts[0], auth=RegistryAuth(password=password)),)))
+    return a_plan(
+        replace(task, contexts=(replace(task.contexts[0], auth=RegistryAuth(username="u", password=password)),))
+    )
 
 
 def test_compaction_empties_the_tables_and_loses_nothing(cluster: Cluster) -> None:
@@ -134,6 +138,7 @@ def test_a_plaintext_password_is_not_compressed_before_it_is_redacted(cluster: C
         "UPDATE task SET spec = printf('%*s', ?1, '')",
         "INSERT INTO task_values (run_id, position, late, outputs) VALUES ('r1', 9, '[]', printf('%*s', ?1, ''))",
         "INSERT INTO test_report VALUES ('a', 'r1', 0, printf('%*s', ?1, ''))",
+        "INSERT INTO task_summary VALUES ('r1', 0, 'a', ?1, 0, '')",
         "WITH RECURSIVE ids (id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM ids LIMIT ?1 / 100)"
         " INSERT INTO event SELECT -id, 'r1', 0, 'step_started', '{}' FROM ids",
     ],
@@ -143,3 +148,25 @@ def test_a_run_that_is_too_large_is_left_alone(cluster: Cluster, grow: str) -> N
     cluster.db.execute(grow, (limits.COMPACTED_BYTES_MAX,))
     assert compact(cluster, "r1") == 0
     assert column(cluster, "SELECT postponed_to FROM run") == [INSTANT_MAX]
+    finish_run(cluster, "small")
+    assert compact(cluster, "unknown", "r1", "small") == 1
+
+
+def test_a_password_postpones_only_its_own_run(cluster: Cluster) -> None:
+    postponed = "SELECT id FROM run WHERE postponed_to IS NOT NULL ORDER BY id"
+    for run_id, password in {"r1": "one", "r2": "two", "r3": "", "r4": KEPT_PASSWORD + "0" * 32}.items():
+        finish_run(cluster, run_id, with_password(password))
+    assert compact(cluster, "r1", "r2") == 0
+    assert column(cluster, postponed) == ["r1", "r2"]
+    assert compact(cluster, "r3", "r4") == 2
+    compaction.reconsider(SimpleNamespace(db=cluster.db), "r1")
+    assert column(cluster, postponed) == ["r2"]
+
+
+def test_a_retry_unpacks_nothing_that_only_another_retry_reads(cluster: Cluster) -> None:
+    for run_id in ("r1", "r2"):
+        finish_run(cluster, run_id)
+        compact(cluster, "r1", "r1-retry", "r2")
+        cluster.apply(c.RetryRun(at=cluster.now, run_id=f"{run_id}-retry", retry_of=run_id, owner="o", kept=("a",)))
+        cluster.run_to("b", DONE, f"{run_id}-retry")
+    assert column(cluster, "SELECT DISTINCT run_id FROM task ORDER BY run_id") == ["r2", "r2-retry"]

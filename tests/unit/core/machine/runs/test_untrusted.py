@@ -7,6 +7,7 @@ forbidden.
 
 from collections.abc import Iterator
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,6 +15,13 @@ import pytest
 from pistage.core import commands as c
 from pistage.core.changes import QueueSettings, RunActivated
 from pistage.core.commands import versions
+from pistage.core.machine.runs.untrusted import (
+    closed_action,
+    confined,
+    contributor_key,
+    group_namespace,
+    of_pull_request,
+)
 from pistage.core.notices import End, Notify, Receiver
 from pistage.core.plans import untrusted
 from pistage.core.plans.plan import Pin, Plan
@@ -161,3 +169,41 @@ def test_untrusted_run_of_a_registered_action_may_call_a_closed_action(cluster: 
         "an untrusted run may not use the action 'Inner'",
     ]
     assert retry(cluster, "r1", "r3") is None
+
+
+def test_open_channel_of_another_project_opens_nothing(cluster: Cluster) -> None:
+    plan = furnish(cluster)
+    assert [len(confined(cluster.db, project, plan)[0].notify) for project in ("default", "other")] == [1, 0]
+
+
+def test_only_the_projects_own_closed_action_is_refused(cluster: Cluster) -> None:
+    def closed(*names: str, version: int = 1, submitted: str | None = None) -> str | None:
+        pins = tuple(Pin(name=name, version=version, sha256="") for name in names)
+        return closed_action(cluster.db, "default", replace(a_plan(), pins=pins), submitted)
+
+    cluster.apply(c.PutAction(**ABOUT, name="open", text="foreign", sha256="0"))
+    cluster.db.execute("UPDATE action SET project = 'other'")
+    for name in ("closed", "open"):
+        cluster.apply(c.PutAction(**ABOUT, name=name, text=name, sha256=name, allows_untrusted=name == "open"))
+    assert closed("closed") is None  # older masters must reach the same result
+    cluster.apply(c.RaiseVersion(command_version=versions.ENVIRONMENT_RULES_SINCE))
+    assert closed("open", "closed") == closed("closed", submitted="foreign") == "closed"
+    assert closed("closed", version=0) is None  # a predefined action of the same name
+
+
+def test_contributors_are_isolated_once_all_masters_support_it() -> None:
+    cluster = Cluster()
+
+    def keys(*, is_untrusted: bool) -> list[str | None]:
+        tx, known = SimpleNamespace(db=cluster.db), (of_pull_request("hook", number) for number in (7, None))
+        return [contributor_key(tx, is_untrusted=is_untrusted, known=one, run_id="r1") for one in known]
+
+    assert keys(is_untrusted=True) == [None, None]
+    cluster.apply(c.RaiseVersion(command_version=versions.CONTRIBUTOR_ISOLATION_SINCE))
+    assert keys(is_untrusted=True) == ["pull request 7 of hook", "run r1"]
+    assert keys(is_untrusted=False) == [None, None]
+
+
+def test_each_contributor_and_repository_has_its_own_concurrency_groups() -> None:
+    owners = [(None, None), (None, "shop"), ("ann/fork", "shop")]
+    assert [group_namespace("web", *one) for one in owners] == ["web", "web:repository shop", "web:ann%2Ffork"]

@@ -1,6 +1,5 @@
 """Tests of `scripts/mutants changed`, on a small project of its own."""
 
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -42,19 +41,13 @@ def test_bell():
 def project(tmp_path: Path) -> Path:
     root = tmp_path / "project"
     write(root, {".gitignore": "__pycache__", "pistage/__init__.py": ""})
-    if (
-        not shutil.which("bwrap")
-        or subprocess.run(
-            ["bwrap", "--unshare-all", "--ro-bind", "/", "/", "--proc", "/proc", "true"], check=False
-        ).returncode
-    ):
-        pytest.skip("needs bubblewrap and user namespaces")
     git(root, "init", "--initial-branch=main")
     commit(root, {"pistage/doors.py": UNCHANGED, "tests/unit/test_doors.py": TESTS})
     write(root, {"pistage/doors.py": SOURCE})
     return root
 
 
+@pytest.mark.sandbox
 def test_each_mutant_of_a_changed_line_gets_a_verdict(project: Path, capfd: pytest.CaptureFixture[str]) -> None:
     write(project, {"pistage/new.py": "def is_new():\n    return True\n"})
     assert main(["--grace", "600"], project) == 1
@@ -70,6 +63,7 @@ def test_each_mutant_of_a_changed_line_gets_a_verdict(project: Path, capfd: pyte
 
 
 @pytest.mark.parametrize(("claim", "status"), [("is_new()", 0), ("not is_new()", 2)])
+@pytest.mark.sandbox
 def test_kills_count_only_if_the_tests_pass_unmutated(
     project: Path, capfd: pytest.CaptureFixture[str], claim: str, status: int
 ) -> None:
@@ -85,6 +79,7 @@ def test_a_mistyped_base_or_path_is_an_error(project: Path, arguments: list[str]
         main(arguments, project)
 
 
+@pytest.mark.sandbox
 def test_the_sandbox_can_delete_only_its_own_temporary_files(project: Path, tmp_path: Path) -> None:
     write(tmp_path, {"outside": ""})
     files = [tmp_path / "outside", project / "pistage/doors.py"]

@@ -95,3 +95,19 @@ def test_only_the_first_stop_token_resumes_commands_in_any_case(stop: bytes, res
     ignored = b"::stop-commands::OTHER\n::OTHER::\n::error::a\n"
     _, commands = scanned(b"::stop-commands::%b\n%b::%b::\n::error::b\n" % (stop, ignored, resume))
     assert commands == [("error", "::error::b")]
+
+
+def test_an_add_mask_line_that_is_cut_before_its_value_is_withheld() -> None:
+    output, _ = scanned(b"::add-mask " + b"x" * limits.COMMAND_LINE_BYTES_MAX + b"::s3cret\n")
+    assert output == b"<mask>\n"
+
+
+@pytest.mark.parametrize("excess", [0, 1])
+def test_only_a_line_above_the_limit_is_cut(excess: int) -> None:
+    pieces = CommandScanner().feed(b"::error::".ljust(limits.COMMAND_LINE_BYTES_MAX + excess, b"x") + b"\n")
+    assert [one.is_cut for one in pieces if isinstance(one, CommandLine)] == [bool(excess)]
+
+
+def test_a_command_starts_with_two_colons_and_may_have_spaces_between_properties() -> None:
+    assert parse_command(": error::a") is None
+    assert parse_command("::error file=a, line=1::b").properties == {"file": "a", "line": "1"}

@@ -78,7 +78,7 @@ def test_a_rolled_back_release_is_recognized_by_its_contents_or_its_commit() -> 
 
 def test_a_rollback_to_a_release_that_left_the_history_rejects_only_newer_ones() -> None:
     rollback, *earlier = history_of("A B C D <Z")
-    assert sorted(map(chr, rolled_back([replace(rollback, release=1), *earlier]))) == ["C", "D"]
+    assert sorted(map(chr, rolled_back([replace(rollback, release=0), *earlier]))) == ["B", "C", "D"]
 
 
 def test_unknown_commits_and_contents_never_count_as_equal() -> None:

@@ -1,19 +1,15 @@
-"""End-to-end test of `split`, reuse of merged results and phases through a rolling upgrade and a restore."""
+"""Checks of `split`, reuse of merged results and phases through a rolling upgrade and a restore."""
 
-import asyncio
 from datetime import datetime
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.support.e2e.last_release import install_release
-from tests.support.e2e.processes import until
-from tests.support.e2e.upgraded_team import REPOSITORY, UpgradedTeam, an_upgraded_team
-from tests.support.executable import directory_for_programs
+from tests.support.e2e.upgrade.team import MAIN_AGENT, UpgradedTeam
 
+REPOSITORY = "shop/reuse"
 FILE = ".pistage/ci.yaml"
-HEAD = "name: CI\non: {push: true}\nimage: none\nretry: 0\n"
+HEAD = "name: CI\non: {push: true}\nimage: none\nagent: pool=main\nretry: 0\n"
 PLAIN = f"{HEAD}tasks:\n  test: {{reuse: {{paths: [src]}}, run: 'true'}}\n"
 PARAMETERS = f"""{HEAD}\
 with: {{mode: fast, note: NOTE}}
@@ -48,39 +44,15 @@ BY_COUNT, BY_TIME = ["tests/a.t", "tests/c.t"], ["tests/a.t"]  # the share of th
 ACCEPT_MERGED = f"repo add git/{REPOSITORY} --reuse-merged"
 
 
-@pytest.mark.timeout(1800)
-@pytest.mark.nightly("tests/system/master/splitting/test_shares.py")
-async def test_split_merged_results_and_phases_survive_a_rolling_upgrade_and_a_restore(tmp_path: Path) -> None:
-    with directory_for_programs() as programs:
-        async with an_upgraded_team(tmp_path, install_release(programs / "release")) as team:
-            await team.forge.add_repository(REPOSITORY)
-            await team.forge.push(REPOSITORY, FILES)
-            await team.root.put_forge("git", team.forge.body)
-            await team.root.put_repository(REPOSITORY, {"forge": "git", "path": REPOSITORY})
-            first = await run(team, {FILE: PLAIN})
-            await team.upgrade("m1")
-            await team.elect("m1")
-            waiting = await work_beside_older_masters(team)
-            for name in ("m2", "m3"):
-                await team.upgrade(name)
-
-            async def accepts_merged() -> bool:
-                return (await team.call(team.new, ACCEPT_MERGED))[0] == 0
-
-            await until(accepts_merged)
-            assert_phases_add_up(await team.root.fetch_run(first["id"]))
-            await work_with_the_older_agent(team)
-            split = await split_on_a_newer_agent(team)
-            for commit in waiting:
-                await team.ends(await team.run_of(commit))
-            await team.compare_tables()
-            await restore(team, split)
+async def begin(team: UpgradedTeam) -> str:
+    """Add the repository, and return the id of its first run."""
+    await team.add_repository(REPOSITORY, FILES)
+    return (await run(team, {FILE: PLAIN}))["id"]
 
 
 async def work_beside_older_masters(team: UpgradedTeam) -> list[str]:
     """Return the commits whose runs must wait for the end of the upgrade."""
-    code, output = await team.call(team.new, ACCEPT_MERGED)
-    assert (code != 0, "upgrade" in output) == (True, True), output
+    await team.assert_needs_upgrade(ACCEPT_MERGED)
     shown = await run(team, {FILE: PARAMETERS.replace("NOTE", "first")})
     for line in (f"show {shown['id']}", f"stats {REPOSITORY}/CI"):
         for name in ("m1", "m3"):
@@ -96,7 +68,9 @@ async def work_beside_older_masters(team: UpgradedTeam) -> list[str]:
     return commits
 
 
-async def work_with_the_older_agent(team: UpgradedTeam) -> None:
+async def work_with_the_older_agent(team: UpgradedTeam, first: str) -> None:
+    await team.new_cli(ACCEPT_MERGED)
+    assert_phases_add_up(await team.root.fetch_run(first))
     assert_phases_add_up(await run(team, {FILE: PACKAGES}))
     changed = await run(team, {"web/a": "changed"})
     assert hits(changed) == ["keyed:api"]
@@ -108,10 +82,10 @@ async def work_with_the_older_agent(team: UpgradedTeam) -> None:
 
 
 async def split_on_a_newer_agent(team: UpgradedTeam) -> Any:
+    """Upgrade the main agent while a split task waits for it, and return the task's run."""
     run_id = await push(team, {FILE: SPLIT})
     await team.wait(run_id, lambda run: "lacks the key split" in str(run["tasks"][-1]["waiting"]))
-    await asyncio.to_thread(team.masters.stop, "agent")
-    team.start_agent(team.new)
+    await team.upgrade_agent(MAIN_AGENT)
     await team.ends(run_id)
     assert_phases_add_up(shown := await team.root.fetch_run(run_id))
     assert all("checkout" in [one["name"] for one in task["phases"]] for task in shown["tasks"] if task["leg_of"])
@@ -120,21 +94,14 @@ async def split_on_a_newer_agent(team: UpgradedTeam) -> Any:
     return shown
 
 
-async def restore(team: UpgradedTeam, split: Any) -> None:
-    """Restore a backup that has the result of an unmerged branch, which must not outlive the restore."""
-    branch = await pass_on_branch(team, "forgotten", "tests/forgotten")
-    code, output = await team.call(team.new, "cluster backup backups")
-    assert code == 0, output
-    for name in team.masters.founders:
-        team.masters.kill(name)
-    url, flags = team.masters.urls["m1"], ("backups", "--replace", "--cluster-key-file", str(team.key))
-    code, output = await team.masters.offline("restore", "m1", *flags, peers=url)
-    assert code == 0, output
-    team.serve("m1", team.new, peers=url)
+async def assert_phases_are_restored(team: UpgradedTeam, split: Any) -> None:
     shown = await team.root.fetch_run(split["id"])
     assert [task["phases"] for task in shown["tasks"]] == [task["phases"] for task in split["tasks"]]
     assert shown["critical_path"] == split["critical_path"] != []
-    await team.old_cli("cluster confirm")
+
+
+async def work_after_a_restore(team: UpgradedTeam, branch: str) -> None:
+    """The backup has the result of the unmerged `branch`, which must not outlive the restore."""
     await team.old_cli(f"repo add git/{REPOSITORY}")  # catches up, and points the webhook at this master
 
     same = await run(team, {"README": "restored"})

@@ -1,4 +1,4 @@
-"""A team that deploys from one repository, on a cluster that starts with the last release."""
+"""A team that works on a cluster during its upgrade from an earlier release."""
 
 from __future__ import annotations
 
@@ -19,12 +19,15 @@ from tests.support.forges.github import FakeGitHub
 from tests.support.forges.servers import a_forge
 
 REPOSITORY = "shop/prices"
+#: The agent that is upgraded after the masters, and the one that is upgraded before them. Each name is also the value
+#: of the agent's label `pool`.
+MAIN_AGENT, EARLY_AGENT = "main", "early"
 _PATIENCE_S = 120
 _DIGEST_BYTES = 32  # a snapshot is a SQLite file followed by its SHA-256
 
 
 class UpgradedTeam:
-    """Three masters, an agent, a Git provider and the clients of several users.
+    """Three masters, two agents, a Git provider and the clients of several users.
 
     Deployments append a line to a file in `target` that is named after their environment. Every wait for a run ends by
     comparing the state digests of the masters.
@@ -40,19 +43,29 @@ class UpgradedTeam:
         make_key_file(self.key)
 
     async def start(self) -> None:
-        """Start all servers with the last release."""
+        """Start all servers with the earlier release, connect the Git provider, and add two users."""
         for name in self.masters.founders:
             self.serve(name, self.old)
-        self.start_agent(self.old)
+        for name in (MAIN_AGENT, EARLY_AGENT):
+            self.start_agent(name, self.old)
         await self.log_in("root", TOKEN)
         await self.agree()
+        await self.root.put_forge("git", self.forge.body)
+        for user, role in (("ops", "runner"), ("lead", "admin")):
+            await self.root.add_user(user, password=f"the-password-of-{user}")
+            await self.root.put_member(user, role)
+            await self.log_in(user, (await self.root.create_token(user=user, project="default"))["token"])
 
-    def start_agent(self, command: tuple[str, ...]) -> None:
+    async def add_repository(self, path: str, files: dict[str, str]) -> None:
+        await self.forge.add_repository(path)
+        await self.forge.push(path, files)
+        await self.root.put_repository(path, {"forge": "git", "path": path})
+
+    def start_agent(self, name: str, command: tuple[str, ...]) -> None:
         self.masters.program = command
         how = ("--runtime", "host", "--allow-host-runtime", "--ignore-images", "--slots", "8", "--cpus", "8")
-        self.masters._start(
-            "agent", "serve", "--role", "agent", "--masters", ",".join(self.masters.urls.values()), *how
-        )
+        how += ("--name", name, "--labels", f"pool={name}")
+        self.masters._start(name, "serve", "--role", "agent", "--masters", ",".join(self.masters.urls.values()), *how)
 
     def serve(self, name: str, command: tuple[str, ...], peers: str | None = None) -> None:
         self.masters.program = command
@@ -108,6 +121,26 @@ class UpgradedTeam:
         self.serve(name, self.new)
         await self.agree()
 
+    async def upgrade_agent(self, name: str) -> None:
+        """Restart an agent with this version."""
+        await asyncio.to_thread(self.masters.stop, name)
+        self.start_agent(name, self.new)
+
+    async def remove_agent(self, name: str) -> None:
+        await asyncio.to_thread(self.masters.stop, name)
+        [agent] = [one for one in (await self.root.fetch_agents())["items"] if one["name"] == name]
+        await self.root.remove_agent(agent["id"], is_forced=True)
+
+    async def restore(self, backups: str) -> None:
+        """Replace the masters with one of this version, restored from the directory `backups` and not yet confirmed."""
+        for name in self.masters.running.keys() & self.masters.founders:
+            self.masters.kill(name)
+        url, flags = self.masters.urls["m1"], (backups, "--replace", "--cluster-key-file", str(self.key))
+        code, output = await self.masters.offline("restore", "m1", *flags, peers=url)
+        assert code == 0, output
+        self.serve("m1", self.new, peers=url)
+        await self.root.fetch_runs()
+
     async def elect(self, name: str) -> None:
         if await self.ask.leader() != name:
             await self.root.transfer_leadership(self.masters.urls[name])
@@ -126,10 +159,19 @@ class UpgradedTeam:
         assert code == 0, output
         return output
 
-    async def push(self, pipeline: str, version: str, branch: str = "main") -> str:
+    async def new_cli(self, line: str) -> str:
+        code, output = await self.call(self.new, line)
+        assert code == 0, output
+        return output
+
+    async def assert_needs_upgrade(self, line: str) -> None:
+        code, output = await self.call(self.new, line)
+        assert (code != 0, "upgrade" in output) == (True, True), output
+
+    async def push(self, pipeline: str, version: str, branch: str = "main", *, repository: str = REPOSITORY) -> str:
         """Push a pipeline and the file `version`, and return the id of the run."""
         files = {".pistage/ci.yaml": pipeline.replace("TARGET", str(self.target)), "version": version}
-        return await self.run_of(await self.forge.push(REPOSITORY, files, branch))
+        return await self.run_of(await self.forge.push(repository, files, branch))
 
     async def run_of(self, commit: str) -> str:
         """Wait until a commit has a run, and return its id."""
@@ -174,7 +216,7 @@ class UpgradedTeam:
 
 @asynccontextmanager
 async def an_upgraded_team(directory: Path, released: Path) -> AsyncIterator[UpgradedTeam]:
-    """Yield a team whose cluster runs the last release, whose command is `released`."""
+    """Yield a team whose cluster runs an earlier release, whose command is `released`."""
     masters = Masters(directory)
     async with AsyncExitStack() as stack:
         forge = await stack.enter_async_context(a_forge(FakeGitHub, directory / "forge"))

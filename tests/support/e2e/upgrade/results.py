@@ -1,16 +1,11 @@
-"""End-to-end test of summaries, problems, comments and previews through a rolling upgrade and a restore."""
+"""Checks of summaries, problems, comments and previews through a rolling upgrade and a restore."""
 
-import asyncio
-from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-import pytest
-
-from tests.support.e2e.last_release import install_release
 from tests.support.e2e.processes import until
-from tests.support.e2e.upgraded_team import REPOSITORY, UpgradedTeam, an_upgraded_team
-from tests.support.executable import directory_for_programs
+from tests.support.e2e.upgrade.team import EARLY_AGENT, UpgradedTeam
 
+REPOSITORY = "shop/results"
 FILE = ".pistage/ci.yaml"
 FAILING = """\
 name: CI
@@ -35,40 +30,25 @@ tasks:
 COMMENTS = f"repo add git/{REPOSITORY} --comments"
 
 
-@pytest.mark.timeout(1800)
-@pytest.mark.nightly("tests/integration/master/repositories/test_comment_poster.py")
-async def test_results_and_previews_survive_a_rolling_upgrade_and_a_restore(tmp_path: Path) -> None:
-    with directory_for_programs() as programs:
-        async with an_upgraded_team(tmp_path, install_release(programs / "release")) as team:
-            await team.forge.add_repository(REPOSITORY)
-            await team.forge.push(REPOSITORY, {"version": "0"})
-            await team.root.put_forge("git", team.forge.body)
-            await team.root.put_repository(REPOSITORY, {"forge": "git", "path": REPOSITORY})
-            first = await fail(team, "1")
-            await asyncio.to_thread(team.masters.stop, "agent")
-            team.start_agent(team.new)
-            await fail(team, "2")
-            await team.upgrade("m1")
-            for leader in ("m2", "m1"):
-                await team.elect(leader)
-                await fail(team, leader)
-            code, output = await team.call(team.new, COMMENTS)
-            assert (code != 0, "upgrade" in output) == (True, True), output
-            await team.compare_tables()
-            for name in ("m2", "m3"):
-                await team.upgrade(name)
+class OpenPreview(NamedTuple):
+    """A pull request with a preview, and a run of the default branch with its `results_of`."""
 
-            async def accepts_comments() -> bool:
-                return (await team.call(team.new, COMMENTS))[0] == 0
+    number: int
+    run_id: str
+    results: tuple[str, str]
 
-            await until(accepts_comments)
-            assert "also failed in" in (await team.call(team.new, f"why {first}"))[1]
-            await comment_and_retire_across_a_restore(team)
+
+async def begin(team: UpgradedTeam) -> str:
+    """Add the repository, and return the id of a run that has failed on the early agent."""
+    await team.add_repository(REPOSITORY, {"version": "0"})
+    return await fail(team, "1")
 
 
 async def fail(team: UpgradedTeam, version: str) -> str:
     """Push a failing commit, check that both versions of the CLI explain its run, and return the run's id."""
-    await team.ends(run_id := await team.push(FAILING, version), "failed")
+    await team.ends(
+        run_id := await team.push(f"{FAILING}agent: pool={EARLY_AGENT}\n", version, repository=REPOSITORY), "failed"
+    )
     for command in (team.old, team.new):
         for name, expected in (("show", "adds"), ("why", "exit code 1")):
             code, output = await team.call(command, f"{name} {run_id}")
@@ -76,7 +56,10 @@ async def fail(team: UpgradedTeam, version: str) -> str:
     return run_id
 
 
-async def comment_and_retire_across_a_restore(team: UpgradedTeam) -> None:
+async def comment_and_deploy(team: UpgradedTeam, first: str) -> OpenPreview:
+    """Use summaries, comments and previews on the upgraded cluster. `first` is the run that failed on 0.4.0."""
+    await team.new_cli(COMMENTS)
+    assert "also failed in" in (await team.call(team.new, f"why {first}"))[1]
     preview = {".pistage/preview.yaml": PREVIEW.replace("TARGET", str(team.target))}
     run_id = await team.run_of(await team.forge.push(REPOSITORY, preview | {FILE: SUMMARIZED, "version": "3"}))
     await team.ends(run_id, "failed")
@@ -85,9 +68,12 @@ async def comment_and_retire_across_a_restore(team: UpgradedTeam) -> None:
     await until_deployed(team, ["up"])
     before = await results_of(team, run_id)
     assert "version 3" in before[0] and "version:1: warning: old syntax" in before[1]
-    await team.compare_tables()
+    return OpenPreview(number, run_id, before)
 
-    await restore(team)
+
+async def retire_after_a_restore(team: UpgradedTeam, preview: OpenPreview) -> None:
+    number, run_id, before = preview
+    await team.old_cli(f"repo add git/{REPOSITORY}")  # a client without the option must not turn comments off
     assert await results_of(team, run_id) == before
     await team.forge.update_pull_request(REPOSITORY, number, {"version": "4"})
     await comment_with(team, "version 4")
@@ -98,22 +84,8 @@ async def comment_and_retire_across_a_restore(team: UpgradedTeam) -> None:
 
     [closed] = await until(waiting, 120)
     assert team.deployed("site") == ["up"]
-    await team.root.approve_task(closed["id"], "down")  # the first deployment after a restore needs an admin
+    await team.clients["lead"].approve_task(closed["id"], "down")  # the first deployment after a restore needs an admin
     await until_deployed(team, [])
-
-
-async def restore(team: UpgradedTeam) -> None:
-    code, output = await team.call(team.new, "cluster backup backups")
-    assert code == 0, output
-    for name in team.masters.founders:
-        team.masters.kill(name)
-    url, flags = team.masters.urls["m1"], ("backups", "--replace", "--cluster-key-file", str(team.key))
-    code, output = await team.masters.offline("restore", "m1", *flags, peers=url)
-    assert code == 0, output
-    team.serve("m1", team.new, peers=url)
-    await team.root.fetch_runs()
-    await team.old_cli("cluster confirm")
-    await team.old_cli(f"repo add git/{REPOSITORY}")  # a client without the option must not turn comments off
 
 
 async def results_of(team: UpgradedTeam, run_id: str) -> tuple[str, str]:

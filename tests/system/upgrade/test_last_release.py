@@ -11,9 +11,9 @@ import pytest
 from pistage import __version__
 from pistage.client import Client
 from pistage.errors import PistageError
-from tests.support.e2e.last_release import RELEASE_VERSION, install_release
 from tests.support.e2e.processes import TOKEN, until
 from tests.support.e2e.tls_masters import SecureMasters
+from tests.support.e2e.upgrade.releases import LAST_RELEASE
 from tests.support.executable import directory_for_programs, require_executable
 
 AGENTS = ("a1", "a2")
@@ -70,12 +70,12 @@ async def test_cluster_survives_a_rolling_upgrade_to_the_executable(tmp_path: Pa
     executable, cluster = require_executable(), Cluster(tmp_path)
     names = [*cluster.founders, *AGENTS]
     with directory_for_programs() as programs:
-        released = install_release(programs / "release")
+        released = LAST_RELEASE.install(programs)
         cluster.environ |= {"PISTAGE_UNPACK_DIR": str(programs / "unpacked"), "PISTAGE_TLS_CA": cluster.authority}
         cluster.environ["PISTAGE_SERVER"] = ",".join(cluster.secure_urls)
         try:
             for name in names:
-                cluster.start(name, released, RELEASE_VERSION)
+                cluster.start(name, released, LAST_RELEASE.version)
             await until(cluster.is_whole)
             for end in (cluster.stop, cluster.kill):  # the upgrade, and then SIGKILL for each executable
                 for name in names:

@@ -1,17 +1,15 @@
-"""End-to-end test of deployments before, during and after a rolling upgrade from the last release."""
+"""Checks of deployments before, during and after a rolling upgrade from 0.4.0."""
 
 import asyncio
-from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import jwt
 import pytest
 
 from pistage.errors import Code, PistageError
-from tests.support.e2e.last_release import RELEASE_VERSION, install_release
 from tests.support.e2e.processes import until
-from tests.support.e2e.upgraded_team import REPOSITORY, UpgradedTeam, an_upgraded_team
-from tests.support.executable import directory_for_programs
+from tests.support.e2e.upgrade.releases import RELEASE_0_4
+from tests.support.e2e.upgrade.team import REPOSITORY, UpgradedTeam
 
 KEY = "the-key-of-production"
 SUBJECT = f"project:default:repository:{REPOSITORY}:ref:refs/heads/main"
@@ -19,6 +17,7 @@ PIPELINE = """\
 name: {environment}
 on: {{push: [main, 'release-*']}}
 image: none
+agent: pool=main
 retry: 0
 {top}
 tasks:
@@ -37,7 +36,13 @@ tasks:
   smoke: {{needs: ship, run: 'test "$(tail -n 1 TARGET/{environment})" = "$(cat version)"'}}
 """
 GUARDED = "approve: {by: ops}\n    secrets: {KEY: deploy-key}\n    id_tokens: {IDENTITY: {audience: cloud}}"
-SUBMITTED = "name: Manual\nimage: none\ntasks:\n  ship: {deploys: sandbox, approve: {by: ops}, run: echo deployed}\n"
+SUBMITTED = """\
+name: Manual
+image: none
+agent: pool=main
+tasks:
+  ship: {deploys: sandbox, approve: {by: ops}, run: echo deployed}
+"""
 NEW_OPTIONS = (
     f"environment set production --repo {REPOSITORY} --branch main --approved-by ops",
     f"environment set production --repo {REPOSITORY} --branch main --no-shared",
@@ -53,60 +58,52 @@ def pipeline(environment: str, ship: str = "", top: str = "") -> str:
     return PIPELINE.format(environment=environment, ship=ship, top=top)
 
 
-@pytest.mark.timeout(1800)
-@pytest.mark.nightly("tests/released/test_data.py")
-async def test_cluster_deploys_as_before_during_and_after_a_rolling_upgrade(tmp_path: Path) -> None:
-    with directory_for_programs() as programs:
-        async with an_upgraded_team(tmp_path, install_release(programs / "release")) as team:
-            await set_up(team)
-            first = await release(team, "production", "first")
-            for version in ("good", "broken"):
-                await release(team, "website", version)
-            await work(team, "old")
-            unfinished = await leave_unfinished(team)
-            await team.old_cli("cluster backup backups")
-            before = await records(team)
+class EarlierDeployments(NamedTuple):
+    """What 0.4.0 has left: its first release, three unfinished runs, and the `records` in its backup."""
 
-            refusals = {}
-            for name in ("m1", "m2"):
-                await team.upgrade(name)
-                for leader in ("m3", name):
-                    await team.elect(leader)
-                    await work(team, f"{name}-{leader}")
-                    refusals[name, leader] = await try_new_options(team)
-            mixed = await records(team)
-            await team.upgrade("m3")
-            await until(lambda: accepts_new_options(team))
+    first: str
+    unfinished: tuple[str, str, str]
+    records: dict[str, Any]
 
-            assert await records(team) == mixed
-            for name, (rule, history) in before.items():
-                assert (mixed[name][0], mixed[name][1][-len(history) :]) == (rule, history)
-            await finish(team, *unfinished)
-            await roll_back_to_the_last_release(team, first)
-            await work(team, "new")
-            await use_old_command_line(team)
-            await restore(team, before)
-            unclear = {stage: found for stage, found in refusals.items() if found}
-            assert not unclear
+
+async def begin(team: UpgradedTeam) -> EarlierDeployments:
+    """Deploy with the masters of 0.4.0, and back them up."""
+    await set_up(team)
+    first = await release(team, "production", "first")
+    for version in ("good", "broken"):
+        await release(team, "website", version)
+    await work(team, "old")
+    unfinished = await leave_unfinished(team)
+    await team.old_cli("cluster backup old-backups")
+    return EarlierDeployments(first, unfinished, await records(team))
+
+
+async def work_beside_older_masters(team: UpgradedTeam, stage: str) -> None:
+    await work(team, stage)
+    assert not await try_new_options(team), stage
+
+
+async def work_with_the_older_agent(team: UpgradedTeam, earlier: EarlierDeployments, mixed: dict[str, Any]) -> None:
+    """Continue on upgraded masters. `mixed` has the `records` from before the last master's upgrade."""
+    assert await records(team) == mixed
+    for name, (rule, history) in earlier.records.items():
+        assert (mixed[name][0], mixed[name][1][-len(history) :]) == (rule, history)
+    await finish(team, *earlier.unfinished)
+    await roll_back_across_versions(team, earlier.first)
+    await work(team, "new")
+    await use_old_command_line(team)
 
 
 async def set_up(team: UpgradedTeam) -> None:
-    for user, role in (("ops", "runner"), ("lead", "admin")):
-        await team.root.add_user(user, password=f"the-password-of-{user}")
-        await team.root.put_member(user, role)
-        await team.log_in(user, (await team.root.create_token(user=user, project="default"))["token"])
     await team.root.add_user("robot", is_service=True)
     await team.root.put_member("robot", "editor")
-    await team.forge.add_repository(REPOSITORY)
-    await team.forge.push(REPOSITORY, {"README.md": "Prices\n"})
-    await team.root.put_forge("git", team.forge.body)
-    await team.root.put_repository(REPOSITORY, {"forge": "git", "path": REPOSITORY})
+    await team.add_repository(REPOSITORY, {"README.md": "Prices\n"})
     await team.old_cli(f"environment set production --repo {REPOSITORY} --branch main")
     await team.old_cli(f"secret set deploy-key --repo {REPOSITORY} --branch main --approved-by ops", stdin=KEY)
 
 
 async def work(team: UpgradedTeam, stage: str) -> None:
-    """Do everything that the last release supports. `stage` makes the versions and names unique."""
+    """Do everything that 0.4.0 supports. `stage` makes the versions and names unique."""
     for scenario in (deploy_and_roll_back, supersede, cancel_old, delete_branch, change_environments, use_token):
         await scenario(team, stage)
         await team.compare_tables()
@@ -268,8 +265,8 @@ async def accepts_new_options(team: UpgradedTeam) -> bool:
     return (await team.call(team.new, f"environment set modern --repo {REPOSITORY} --approved-by ops"))[0] == 0
 
 
-async def roll_back_to_the_last_release(team: UpgradedTeam, first: str) -> None:
-    """Roll back a release of this version and one of the last release, and check that both rollbacks stay."""
+async def roll_back_across_versions(team: UpgradedTeam, first: str) -> None:
+    """Roll back a release of this version and one of 0.4.0, and check that both rollbacks stay."""
     await release(team, "canary", "broken")
     for environment, good in (("canary", "asking"), ("website", "good")):
         await deploys_after_approval(team, (await team.root.roll_back(environment))["id"], environment, good)
@@ -285,7 +282,7 @@ async def roll_back_to_the_last_release(team: UpgradedTeam, first: str) -> None:
 
 
 async def use_old_command_line(team: UpgradedTeam) -> None:
-    assert [agent["version"] for agent in (await team.root.fetch_agents())["items"]] == [RELEASE_VERSION]
+    assert [agent["version"] for agent in (await team.root.fetch_agents())["items"]] == [RELEASE_0_4.version]
     assert "modern" in await team.old_cli("environment ls")
     assert "ops" in await team.old_cli("environment show production")
     assert "deploy-key" in await team.old_cli("secret ls")
@@ -297,14 +294,8 @@ async def use_old_command_line(team: UpgradedTeam) -> None:
 
 
 async def restore(team: UpgradedTeam, before: dict[str, Any]) -> None:
-    """Restore the backup of the last release with this version, and roll back there."""
-    for name in team.masters.founders:
-        team.masters.kill(name)
-    url = team.masters.urls["m1"]
-    flags = ("backups", "--replace", "--cluster-key-file", str(team.key))
-    code, output = await team.masters.offline("restore", "m1", *flags, peers=url)
-    assert code == 0, output
-    team.serve("m1", team.new, peers=url)
+    """Restore the backup of 0.4.0 with this version, and roll back there."""
+    await team.restore("old-backups")
     assert await records(team) == before
     await team.old_cli("cluster confirm")
     run_id = (await team.root.roll_back("production"))["id"]

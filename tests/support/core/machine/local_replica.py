@@ -9,20 +9,20 @@ from pistage.core import commands as c
 from pistage.core.commands import versions
 from pistage.core.machine import Outcome
 from pistage.core.repositories.settings import Forge, ForgeKind, Repository
-from pistage.errors import Code, PistageError
 from pistage.value import replace
 from tests.support.core.machine.cluster import Cluster
 from tests.support.scheduler_simulator.cluster import Snapshot
 
 
 class LocalReplica(Cluster):
-    """The real state machine behind the interface of `Replica`. Clear `is_leader` to depose it."""
+    """The real state machine behind the interface of `Replica`."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.reader, self.is_leader, self.command_version = self, True, versions.NEWEST
+        self.reader, self.command_version = self, versions.NEWEST
         self.state = Snapshot(self.db)
         self._listeners: list[Callable[[Outcome], None]] = []
+        self._snapshot_listeners: list[Callable[[], None]] = []
         self.apply(c.RaiseVersion(command_version=self.command_version))
 
     def add_repository(self, name: str, **settings: object) -> None:
@@ -42,15 +42,18 @@ class LocalReplica(Cluster):
     def on_applied(self, listener: Callable[[Outcome], None]) -> None:
         self._listeners.append(listener)
 
+    def on_installed(self, listener: Callable[[], None]) -> None:
+        self._snapshot_listeners.append(listener)
+
+    def announce_snapshot(self) -> None:
+        """Tell the services that the state changed without a command, as after a Raft snapshot."""
+        for listener in self._snapshot_listeners:
+            listener()
+
     def now_ms(self) -> int:
         return self.now
 
-    async def confirm_leadership(self) -> None:
-        if not self.is_leader:
-            raise PistageError(Code.UNAVAILABLE, "this master is not the leader")
-
     async def propose(self, command: c.Command) -> Outcome:
-        await self.confirm_leadership()
         return self.apply(replace(command, at=self.now))
 
     @asynccontextmanager

@@ -47,6 +47,10 @@ jobs:
           processes=$(cat cgroup.procs)
           for pid in $processes; do echo "$pid" >job/cgroup.procs || test ! -d "/proc/$pid"; done
           sed 's/[^ ]\+/+&/g' cgroup.controllers >cgroup.subtree_control
+      - name: Allow user namespaces without root, which Ubuntu restricts and the tests of rootless agents need
+        run: |
+          setting=/proc/sys/kernel/apparmor_restrict_unprivileged_userns
+          test ! -e $setting || echo 0 >$setting
       - run: .ci/run "$JOB" ${OPTION:+"$OPTION"}
         env:
           JOB: ${{ matrix.job }}

@@ -8,6 +8,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 IS_NIGHTLY = os.environ.get("PISTAGE_TEST_NIGHTLY") == "1"
+#: Exploration draws from these. Unlike the seeds that a test lists, they need not reach any particular situation.
+EXPLORED_SEEDS = range(1 << 20, 1 << 32)
 
 
 def seeds(few: int, many: int) -> int:

@@ -19,7 +19,7 @@ from pathlib import Path
 import click
 import pytest
 
-from pistage.cli.local import embedded, probes
+from pistage.cli.local import embedded
 from pistage.cli.local.home import LocalDataDir
 from pistage.cli.root import cli
 from pistage.client import Client
@@ -128,8 +128,8 @@ def test_every_template_test_is_documented() -> None:
 # --- run -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sandbox
 async def test_every_pipeline_prints_what_the_manual_shows(tmp_path: Path) -> None:
-    await require_sandbox()
     choice = embedded.RuntimeChoice(runtime="sandbox", ignores_images=True)
     async with (
         embedded.cluster(LocalDataDir(tmp_path), choice=choice) as cluster,
@@ -143,12 +143,6 @@ async def test_every_pipeline_prints_what_the_manual_shows(tmp_path: Path) -> No
         for example in DEFINITIONS:
             if example.may_run:
                 group.create_task(run_through(client, example))
-
-
-async def require_sandbox() -> None:
-    probe = await probes.probe_sandbox()
-    if not probe.is_usable:
-        pytest.skip(f"no sandbox: {probe.reason}")
 
 
 async def run_through(client: Client, example: Example) -> None:
@@ -172,8 +166,8 @@ async def run_through(client: Client, example: Example) -> None:
         ("guides/notifications", "Verify signatures"),
     ],
 )
+@pytest.mark.sandbox
 async def test_following_the_manual_gives_the_documented_output(page: str, section: str | None, tmp_path: Path) -> None:
-    await require_sandbox()
     reader = Reader(tmp_path)
     try:
         for example in examples_of(page):
@@ -191,10 +185,10 @@ async def test_following_the_manual_gives_the_documented_output(page: str, secti
         ("guides/approvals", "", b"deployed for OPS-12"),
     ],
 )
+@pytest.mark.sandbox
 async def test_documented_commands_let_a_waiting_run_succeed(
     page: str, section: str, expected: bytes, tmp_path: Path
 ) -> None:
-    await require_sandbox()
     reader = Reader(tmp_path)
     pipeline, commands = (one for one in examples_of(page) if one.section == section)
     reader.follow(pipeline)
@@ -216,8 +210,8 @@ async def test_documented_commands_let_a_waiting_run_succeed(
     assert (run.returncode, expected in printed) == (0, True), said
 
 
+@pytest.mark.sandbox
 async def test_the_slack_example_posts_a_message_about_a_failed_run(tmp_path: Path) -> None:
-    await require_sandbox()
     slack, *others = examples_of("guides/notifications")
     server = next(one for one in others if one.file == "receiver.py")
     start = next(one for one in others if "receiver.py &" in one.text)

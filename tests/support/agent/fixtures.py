@@ -66,7 +66,7 @@ async def start_agent(
     """
     async with AsyncExitStack() as stack:
 
-        async def start(runtime: str = "sandbox", **settings: object) -> AgentService:
+        async def start(runtime: str = "host", **settings: object) -> AgentService:
             values: dict[str, object] = {
                 "data_dir": tmp_path / "agent",
                 "masters": (master.url,),

@@ -110,7 +110,7 @@ _JOBS: Final = (
     Job(
         name="upgrades",
         summary="clusters of earlier releases, upgraded while they work",
-        paths=_e2e("cache_upgrade", "deployment_upgrade", "executable_upgrade", "results_upgrade", "reuse_upgrade"),
+        paths=("tests/system/upgrade/",),
         provides=(*_HOST, "executable"),
         is_nightly=True,
     ),

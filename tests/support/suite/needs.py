@@ -13,6 +13,9 @@ from typing import Final
 
 import pytest
 
+#: These needs get their images from the engine.
+NEED_THE_ENGINE: Final = ("kubernetes", "machine", "podman", "real_images")
+
 
 @dataclass(frozen=True, kw_only=True)
 class Need:
@@ -32,7 +35,7 @@ class Need:
 def require(name: str) -> str:
     """Return the path or address of a need. If it is missing, skip the test, which CI counts as a failure."""
     if is_declined(name):
-        pytest.skip(f"needs {name}, and {variable_of(name)} is 'none'")
+        pytest.skip(f"needs {name}, which is left out")
     return str(NEEDS[name].find() or pytest.skip(f"needs {name}: {NEEDS[name].hint}"))
 
 
@@ -43,7 +46,7 @@ def variable_of(name: str) -> str:
 
 def is_declined(name: str) -> bool:
     """Return whether the caller chose to leave out the tests with this need, even in CI."""
-    return os.environ.get(variable_of(name)) == "none"
+    return os.environ.get(variable_of(name)) == "none" or (name in NEED_THE_ENGINE and is_declined("engine"))
 
 
 def is_ci() -> bool:
@@ -74,7 +77,7 @@ def _downloaded(name: str, *programs: str) -> Need:
 
 def _provided(name: str, job: str) -> Need:
     """Declare something that a job builds or starts, and then names in a variable."""
-    hint = f"run `scripts/test {job}`, or set {variable_of(name)}"
+    hint = f"run `scripts/test {job}`, or set {variable_of(name)} for plain pytest"
     return Need(find=lambda: os.environ.get(variable_of(name)), hint=hint)
 
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from tests.support.paths import ROOT
 from tests.support.suite.commands import SetUpError, announce, run_quietly
-from tests.support.suite.needs import NEEDS, is_ci
+from tests.support.suite.needs import NEED_THE_ENGINE, NEEDS, is_ci, is_declined
 
 _ENGINE: Final = "scripts/engine"
 _KUBERNETES: Final = "scripts/services/kubernetes"
@@ -28,15 +28,15 @@ class Providers:
 
     async def install_packages(self, names: Iterable[str]) -> None:
         """Install the Debian packages of the needs that are missing."""
-        needs = [NEEDS[name] for name in names if NEEDS[name].packages]
+        needs = [NEEDS[name] for name in names if NEEDS[name].packages and not is_declined(name)]
         if is_ci() and (packages := {one for need in needs if not need.find() for one in need.packages}):
             async with self._lock:
                 await run_quietly("scripts/services/apt", *sorted(packages))
 
     async def prepare(self, name: str) -> str:
         """Download or build a need unless that was tried before, and return its path or address."""
-        if name in {"kubernetes", "machine", "podman", "real_images"}:
-            await self.prepare("engine")  # which has their images
+        if name in NEED_THE_ENGINE:
+            await self.prepare("engine")
         if name not in self._prepared:
             async with self._lock:
                 try:

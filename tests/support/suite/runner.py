@@ -17,6 +17,7 @@ from typing import Final
 
 import pytest
 
+from tests.support.nightly import EXPLORED_SEEDS
 from tests.support.paths import ROOT
 from tests.support.suite.commands import REPORT, SetUpError, announce, read_output, run_command
 from tests.support.suite.jobs import JOBS, Job
@@ -92,15 +93,14 @@ class Runner:
         if not files:
             raise SetUpError("no selected test has the parameter `seed` and is free of needs")
         recorded, has_passed = (ROOT / FAILING_SEEDS).read_text(encoding="utf-8"), True
-        with suppress(TimeoutError):
-            async with asyncio.timeout(minutes * 60):
-                while has_passed:
-                    option = f"--first-seed={random.randrange(1 << 20, 1 << 31)}"
-                    announce(f"exploring with {option}")
-                    has_passed = await self._run_pytest(files, 1, {}, option, "--dist=worksteal")
+        deadline = time.time() + minutes * 60
+        while has_passed and time.time() < deadline:
+            announce(f"exploring seeds from {(seed := random.choice(EXPLORED_SEEDS))}")
+            options = (f"--first-seed={seed}", f"--explore-until={deadline}", "--dist=worksteal", "--exitfirst")
+            has_passed = await self._run_pytest(files, 1, {}, *options)
         found = (ROOT / FAILING_SEEDS).read_text(encoding="utf-8").removeprefix(recorded).splitlines()
-        self.verdicts += [f"FAILED, and added to {FAILING_SEEDS}: {line}" for line in found] or ["no seed failed"]
-        return has_passed and not found
+        self.verdicts += [f"added to {FAILING_SEEDS}: {line}" for line in found]
+        return has_passed
 
     async def _plan(self) -> list[Work]:
         """Return the work of each job except `lint`. A job's commands run unless tests were named."""
@@ -122,6 +122,9 @@ class Runner:
         if not plan and request.files is None:
             elsewhere = f"; there are some in {', '.join(collected)}" if collected else ""
             raise SetUpError(f"no test of these jobs is selected{elsewhere}")
+        if not is_partial:
+            empty = [job for job in request.jobs if job.paths and job.name not in collected]
+            self.verdicts += [f"{job.name:<10} NOT RUN, because none of its tests is selected" for job in empty]
         return plan
 
     async def _collect(self, paths: Iterable[str], *options: str) -> tuple[bool, dict[str, dict[str, list[str]]]]:
@@ -153,7 +156,12 @@ class Runner:
                 missing += [need for need in work.needs if variables.get(variable_of(need)) == "none"]
                 results += [await run_command(command.split()) == 0 for command in work.commands]
                 if work.files:
-                    options = (f"--job={name}", "--dist=loadfile", "--no-loadscope-reorder")
+                    options = (
+                        f"--job={name}",
+                        "--dist=loadfile",
+                        "--no-loadscope-reorder",
+                        "-ptests.support.suite.run_order",
+                    )
                     results.append(await self._run_pytest(work.files, work.job.workers_per_cpu, variables, *options))
         except (SetUpError, TimeoutError) as error:
             announce(str(error) or f"the job did not end in {_JOB_TIMEOUT_S} s")
@@ -173,9 +181,9 @@ class Runner:
             try:
                 location = "none" if is_declined(name) else await self._providers.provide(name, cleanup)
             except SetUpError as error:
-                if is_ci():
+                if is_ci() or name == "executable":  # its build is a test too
                     advice = f"To leave out its tests, set {variable_of(name)}=none."
-                    raise SetUpError(f"CI needs {name}: {error}\n{advice}") from None
+                    raise SetUpError(f"the job needs {name}: {error}\n{advice}") from None
                 announce(f"the tests that need {name} are LEFT OUT: {error}")
                 location = "none"
             variables[variable_of(name)] = location
@@ -190,7 +198,7 @@ class Runner:
         workers = min(math.ceil(workers_per_cpu * cpus), len(files))
         words = [
             *((*_COVERAGE, "run", "-m", "pytest") if self._request.measures_coverage else _PYTEST),
-            *("-p", "tests.support.suite.timing_report", f"--parts={REPORT}", "-p", "tests.support.suite.run_order"),
+            *("-p", "tests.support.suite.timing_report", f"--parts={REPORT}"),
             *("--no-header", f"--numprocesses={workers if workers > 1 else 0}", *_default_paths(files), *options),
             *(f"--basetemp={self._test_files}", "-o", "tmp_path_retention_policy=failed"),
             *self._request.pytest_arguments,

@@ -5,9 +5,12 @@ seeds from N as it lists itself, and at least one. A failing case is appended to
 that file run whenever their test does.
 """
 
+import math
+import time
 from collections.abc import Generator
 from functools import cache
 from pathlib import Path
+from random import Random
 from typing import Final
 
 import pytest
@@ -30,6 +33,7 @@ def load_failures(root: Path) -> dict[str, int]:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--first-seed", type=int, metavar="N", help="run the tests that take a seed, with seeds from N")
+    parser.addoption("--explore-until", type=float, default=math.inf, help="start no test after this Unix time")
 
 
 @pytest.hookimpl(tryfirst=True)  # before pytest reads `parametrize`
@@ -45,11 +49,20 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
             marks[index] = pytest.mark.parametrize("seed", seeds).mark
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if config.getoption("--first-seed") is None:
+@pytest.hookimpl(wrapper=True)  # to see the tests that other plugins deselect
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None, None, None]:
+    if (first := config.getoption("--first-seed")) is None:
+        _reject_stale_records(config, {item.nodeid for item in items})
         keep_only(config, items, _is_listed_or_recorded)
     else:
         keep_only(config, items, lambda item: _seed_of(item) is not None and not needs_of(item))
+        Random(first).shuffle(items)  # otherwise short explorations would never reach the last tests
+    return (yield)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item) -> bool | None:
+    return time.time() > item.config.getoption("--explore-until") or None
 
 
 @pytest.hookimpl(wrapper=True)
@@ -61,6 +74,14 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
             file.write(f"{line}\n")
         report.sections.append((f"failing seed, added to {FAILING_SEEDS}", line))
     return report
+
+
+def _reject_stale_records(config: pytest.Config, collected: set[str]) -> None:
+    whole_files = set() if any("::" in one for one in config.args) else {one.partition("::")[0] for one in collected}
+    for case in load_failures(config.rootpath).keys() - collected:
+        file = case.partition("::")[0]
+        if file in whole_files or not (config.rootpath / file).exists():
+            raise pytest.UsageError(f"{FAILING_SEEDS} names {case}, which does not exist; write its new ID there")
 
 
 def _is_listed_or_recorded(item: pytest.Item) -> bool:

@@ -124,11 +124,15 @@ def test_a_seed_that_fails_in_an_exploration_becomes_a_test(repository) -> None:
     fixed = ("@pytest.mark.parametrize('seed', [1])", "def test_b(seed): ...", "def test_c(): ...")
     repository.tests("unit", *seeded, "def test_a(seed, on): assert on == 'x'", *fixed)
     assert repository.run("rootless", CI="true") == (0, ["test_b[1]", "test_c"])
-    explored = repository.run("--explore", "10")
+    code, explored = repository.run("--explore", "10")
     seed, test_id = (repository.root / "tests/failing-seeds.txt").read_text().split()
-    assert explored == (1, [f"test_a[{seed}-x]", f"test_a[{seed}-y]", f"test_b[{seed}]"])
+    assert (code, explored[-1]) == (1, f"test_a[{seed}-y]") and all(seed in case for case in explored)
     assert f"{seed} {test_id}" in repository.output
     assert repository.run("rootless") == (1, [f"test_a[{seed}-y]", "test_b[1]", "test_c"])
+    repository.tests("unit", *fixed)
+    assert repository.run("rootless") == (1, [])
+    assert f"names {test_id}, which does not exist" in repository.output
+    assert repository.run("--explore", "0.001")[0] == 0
 
 
 @pytest.mark.root

@@ -66,6 +66,7 @@ class Cluster(SecureMasters):
 
 
 @pytest.mark.nightly("tests/system/test_executable.py")
+@pytest.mark.executable
 async def test_cluster_survives_a_rolling_upgrade_to_the_executable(tmp_path: Path) -> None:
     executable, cluster = require_executable(), Cluster(tmp_path)
     names = [*cluster.founders, *AGENTS]

@@ -28,7 +28,7 @@ async def test_the_first_message_describes_the_agent_and_its_capacity(
 ) -> None:
     agent = await start_agent(name="a-name", labels={"gpu": "true"}, cpus=1.5, memory="512Mi", slots=3, gpus=2)
     (hello,) = master.hellos
-    assert (hello.info.id, hello.info.name, hello.info.runtimes) == (agent.agent_id, "a-name", ("sandbox",))
+    assert (hello.info.id, hello.info.name, hello.info.runtimes) == (agent.agent_id, "a-name", ("host",))
     assert dict(hello.info.labels)["gpu"] == "true"
     capacity = hello.info.capacity
     assert (capacity.cpus_milli, capacity.memory_bytes, capacity.slots, capacity.gpus) == (1500, 512 * 1024**2, 3, 2)
@@ -170,7 +170,7 @@ async def test_rejected_token_is_logged_once_with_advice(
     master: FakeMaster, tmp_path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(session_module, "_DENIED_RETRY_S", 0.02)
-    settings = AgentConfig(data_dir=tmp_path, masters=(master.url,), runtime="sandbox")
+    settings = AgentConfig(data_dir=tmp_path, masters=(master.url,), runtime="host", allow_host_runtime=True)
     agent = AgentService(settings, token="wrong")
     with caplog.at_level(logging.WARNING, logger="pistage.agent"):
         async with asyncio.TaskGroup() as group:

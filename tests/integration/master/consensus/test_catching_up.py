@@ -139,7 +139,7 @@ async def test_interrupted_replacement_of_the_state_loses_nothing(
         else:
             await group.stop(name := (await group.leader()).node_id)
             pad(*find_states(tmp_path / name), is_legacy=True, kept=100)
-        for owner, step in [*rng.sample(STEPS[:3], 2), STEPS[3 + seed]]:
+        for owner, step in [*rng.sample(STEPS[:3], 2), STEPS[3 + seed % 2]]:
             with monkeypatch.context() as patch:
                 is_reached = pause_before(patch, owner, step)
                 await group.start(name)

@@ -258,12 +258,8 @@ def test_other_commands_find_a_running_dev_cluster(shell: Shell) -> None:
     assert not (shell.home / ".local/share/pistage/endpoint.json").exists()
 
 
+@pytest.mark.sandbox
 def test_mount_permission_lasts_only_until_dev_stops(shell: Shell) -> None:
-    doctor = subprocess.run(
-        [sys.executable, "-m", "pistage", "doctor", "-o", "json"], env=shell.env, capture_output=True, check=False
-    )
-    if {check["name"]: check["verdict"] for check in json.loads(doctor.stdout)}.get("sandbox") != "fine":
-        pytest.skip("no sandbox here")
     (shell.home / "mine").mkdir()
     (shell.home / "mine" / "note").write_text("seen")
     text = "name: Look\nretry: 0\nrun: cat /mine/note\n"

@@ -43,9 +43,9 @@ def blocks_of(entries: list[BundleEntry]) -> set[tuple[str, int]]:
     return {(paths[end], length) for end, length in zip(accumulate(lengths), lengths, strict=True)}
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_added_package_changes_only_the_blocks_around_it(seed: int) -> None:
-    packages = [package(f"{seed}-{number}") for number in range(300)]
+@pytest.mark.parametrize("project", range(3))
+def test_added_package_changes_only_the_blocks_around_it(project: int) -> None:
+    packages = [package(f"{project}-{number}") for number in range(300)]
     before, after = list(chain(*packages)), list(chain(*packages[:40], package("new"), *packages[40:]))
     assert len(blocks_of(before)) > 100
     assert 1 <= len(blocks_of(after) - blocks_of(before)) <= 4
@@ -56,7 +56,7 @@ def test_added_package_changes_only_the_blocks_around_it(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(5))
 def test_blocks_cut_by_path_cover_all_bytes_within_the_limit(seed: int) -> None:
     rng = Random(seed)
-    sizes = [rng.randrange(10 ** rng.randrange(4 + seed)) for _ in range(2_000)]
+    sizes = [rng.randrange(10 ** rng.randrange(4 + seed % 5)) for _ in range(2_000)]
     lengths = lengths_by_path([BundleEntry(path=f"\udcff{at}", size=size) for at, size in enumerate(sizes)])
     spans = spans_of(lengths)
     assert sum(lengths) == sum(sizes)

@@ -8,7 +8,7 @@ import pytest
 from tests.support.git.working_trees import commit, git, write
 from tests.support.mutation.__main__ import main
 from tests.support.mutation.operators import edits_of
-from tests.support.mutation.sandbox import sandboxed
+from tests.support.mutation.sandbox import TMPFS_BYTES_MAX, sandboxed
 
 UNCHANGED = "def is_old(age):\n    return age > 9\n"
 SOURCE = f"""{UNCHANGED}
@@ -35,6 +35,37 @@ def test_bell():
     if not bell.is_set() and signal.getitimer(signal.ITIMER_REAL)[0]:
         signal.raise_signal(signal.SIGALRM)  # instead of waiting for the timer
 """
+PITFALLS = {
+    "pistage/a.py": """from functools import cache
+QUERIES = ("SELECT {0} FROM (SELECT 3 AS age) WHERE age IN (1, 2)".format("age"),)
+COUNT = "SELECT COUNT(*) FROM door"
+def crashes(): return True
+def needs_order(): return True
+def is_slow(): return True
+@cache
+def cached(): return True
+def rule(is_day): return lambda has_key: has_key and is_day
+AT_NIGHT = rule(False)
+def constant(): return lambda: True
+ALWAYS = constant()
+""",
+    "pistage/b.py": """from pistage.a import QUERIES
+FIRST = f"{QUERIES[0]} LIMIT 1"
+def first(db): return db.execute(FIRST).fetchall()
+""",
+    "tests/unit/test_a.py": """import os, signal, sqlite3, pytest
+from pistage import a, b
+seen = []
+def test_first(): seen.append(a.cached())
+def test_cache(): assert a.cached()
+def test_order(): a.needs_order(); assert seen
+def test_load(): a.is_slow(); seen or signal.raise_signal(signal.SIGALRM)
+def test_crash(): a.crashes() or os._exit(3)
+def test_sql(): assert not b.first(sqlite3.connect(":memory:"))
+def test_lambdas(): assert a.ALWAYS() and not a.AT_NIGHT(True)
+def test_skip(): pytest.skip("needs root")
+""",
+}
 
 
 @pytest.fixture
@@ -57,9 +88,43 @@ def test_each_mutant_of_a_changed_line_gets_a_verdict(project: Path, capfd: pyte
         "pistage/doors.py:14: timed out: bell.set()  ->  None",
         "pistage/doors.py: 2 killed, 1 timed out, 1 survived, 1 uncovered",
         "pistage/new.py:2: uncovered: True  ->  False",
-        "pistage/new.py: 0 killed, 0 timed out, 0 survived, 1 uncovered",
+        "pistage/new.py: 1 uncovered",
     ]
     assert (project / "pistage/doors.py").read_text() == SOURCE
+
+
+@pytest.mark.sandbox
+def test_verdicts_are_not_misled_by_order_caches_imports_or_crashes(
+    project: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    write(project, PITFALLS)
+    assert main(["main", "pistage/a.py", "--grace", "600"], project) == 1
+    assert capfd.readouterr().out.strip().splitlines() == [
+        "pistage/a.py:3: not mutated: SQL without a simple condition",
+        "running 8 tests without a mutant",
+        "1 skipped in the sandbox: tests/unit/test_a.py: needs root",
+        "pistage/a.py:4: crashed: True  ->  False",
+        "tests/unit/test_a.py::test_order failed in a control run",
+        "pistage/a.py:5: inconclusive: True  ->  False",
+        "tests/unit/test_a.py::test_load failed in a control run",
+        "pistage/a.py:6: inconclusive: True  ->  False",
+        "pistage/a.py:9: not applied: has_key and is_day  ->  has_key",
+        "pistage/a.py:9: survived: has_key and is_day  ->  is_day",
+        "pistage/a.py: 3 killed, 1 crashed, 1 survived, 2 inconclusive, 1 not applied",
+    ]
+
+
+def test_moving_a_file_changes_no_line(project: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    write(project, {"pistage/doors.py": UNCHANGED})
+    git(project, "mv", "pistage/doors.py", "pistage/gates.py")
+    assert main([], project) == 0
+    assert capfd.readouterr().out == "no changed line can be mutated\n"
+
+
+@pytest.mark.sandbox
+def test_the_temporary_files_of_the_sandbox_have_a_size_limit(tmp_path: Path) -> None:
+    sizes = subprocess.check_output(sandboxed(["df", "-B1", "--output=size", "/tmp", "/dev/shm"], tmp_path))
+    assert [int(size) for size in sizes.split()[1:]] == [TMPFS_BYTES_MAX] * 2
 
 
 @pytest.mark.parametrize(("claim", "status"), [("is_new()", 0), ("not is_new()", 2)])
@@ -97,6 +162,12 @@ def test_the_sandbox_can_delete_only_its_own_temporary_files(project: Path, tmp_
         ("check(\n a)", {"(None\n)"}),
         ("log.info('%s', a or b)", set()),
         ("sync(a)  # pragma: no mutate", set()),
+        ('return """WHERE a = 1\n"""  # pragma: no mutate', set()),
+        ('return """WHERE a IN (1,\n2)"""', {'return """WHERE (a IN (1,\n2) OR 1)"""'}),
+        (
+            "\n while a > 1 > b:\n  c()  # pragma: no mutate",
+            {f"\n while ({one}):\n  c()  # pragma: no mutate" for one in (True, False)},
+        ),
     ],
 )
 def test_mutants_of_a_statement(statement: str, mutants: set[str]) -> None:

@@ -1,7 +1,15 @@
 """Mutate the lines of `pistage` that changed since BASE, committed or not, and run the tests that cover each line.
 
-The exit status is 1 if a mutant survived or is uncovered, and 2 if the tests cannot run or fail without a mutant.
-Exempt a line whose mutants change nothing with `# pragma: no mutate` and a reason. Needs Linux and bubblewrap.
+A mutant is detected if a test fails, times out or crashes with it, and the same tests pass without it. Otherwise:
+
+  survived      every covering test passed
+  uncovered     no test ran the line
+  inconclusive  a test failed without the mutant too: it depends on the order of tests or on the machine's speed
+  not applied   an object that was created during an import kept the original code
+
+The exit status is 1 if a mutant is not detected, and 2 if the tests cannot run or fail in their usual order.
+If a mutant changes nothing, put `# pragma: no mutate` and a reason on its line or on the statement's last line.
+A moved file is recognized once Git tracks it. Needs Linux and bubblewrap 0.7.
 """
 
 from __future__ import annotations
@@ -13,10 +21,11 @@ import re
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 from tests.support.changed_tests import Suite, changed_files
-from tests.support.mutation.operators import edits_of
+from tests.support.mutation.operators import edits_of, sql_lines
 from tests.support.mutation.sandbox import sandboxed
 from tests.support.paths import ROOT
 
@@ -32,7 +41,7 @@ def main(arguments: list[str], root: Path = ROOT) -> int:
     except subprocess.CalledProcessError:
         parser.error(f"git cannot compare with {options.base!r}; name a branch or a commit before any path")
     chosen = [file for file in files if any(map((root / file).is_relative_to, paths or [root]))]
-    changed = {file: lines for file in chosen if (lines := _mutable_lines(root, options.base, file))}
+    changed = dict(_mutable_lines(root, options.base, chosen))
     if not changed:
         print("no changed line can be mutated")
         return 0
@@ -45,7 +54,9 @@ def main(arguments: list[str], root: Path = ROOT) -> int:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="scripts/mutants changed", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="scripts/mutants changed", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("base", nargs="?", default="main", metavar="BASE", help="a branch or commit (default: main)")
     parser.add_argument("paths", nargs="*", metavar="PATH", help="only the changes in these files or folders")
     parser.add_argument("--tests", nargs="+", metavar="TEST", help="default: the nearest unit and integration tests")
@@ -54,16 +65,28 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _mutable_lines(root: Path, base: str, file: str) -> list[int]:
-    """Return the added and edited lines of a changed file that have mutants."""
-    if not (file.startswith("pistage/") and file.endswith(".py") and (root / file).exists()):
-        return []
-    lines = {line for edit in edits_of((root / file).read_bytes()) for line in edit.lines}
-    command = ["git", "diff", "--no-color", "--no-ext-diff", "--unified=0", "--merge-base", base, "--", file]
-    if diff := subprocess.check_output(command, cwd=root):  # an untracked file has none
-        hunks = re.findall(rb"^@@ \S+ \+(\d+)(?:,(\d+))?", diff, re.MULTILINE)
-        lines &= {int(first) + index for first, count in hunks for index in range(int(count or 1))}
-    return sorted(lines)
+def _mutable_lines(root: Path, base: str, files: list[str]) -> Iterator[tuple[str, list[int]]]:
+    """Yield each file with its added and edited lines that have mutants. Print the changed SQL that has none."""
+
+    def diff(*words: str) -> str:
+        command = ["git", "diff", "--no-color", "--no-ext-diff", "-M", "-l0", "--merge-base", base, *words]
+        return subprocess.check_output(command, cwd=root, encoding="utf-8")
+
+    renames = diff("-z", "--name-status", "--diff-filter=R", "--", "pistage").split("\0")
+    old_names = dict(zip(renames[2::3], renames[1::3], strict=True))
+    for file in files:
+        if not (file.startswith("pistage/") and file.endswith(".py") and (root / file).exists()):
+            continue
+        source = (root / file).read_bytes()
+        mutable = {line for edit in edits_of(source) for line in edit.lines}
+        lines = mutable | sql_lines(source)
+        if patch := diff("--unified=0", "--", file, old_names.get(file, file)):  # an untracked file has none
+            hunks = re.findall(r"^@@ \S+ \+(\d+)(?:,(\d+))?", patch, re.MULTILINE)
+            lines &= {int(first) + index for first, count in hunks for index in range(int(count or 1))}
+        if others := sorted(lines - mutable):
+            print(f"{file}:{','.join(map(str, others))}: not mutated: SQL without a simple condition", flush=True)
+        if lines & mutable:
+            yield file, sorted(lines & mutable)
 
 
 def _nearest_tests(root: Path, files: list[str]) -> list[str]:

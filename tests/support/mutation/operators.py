@@ -12,22 +12,28 @@ from typing import Final
 _EXEMPTION: Final = b"# pragma: no mutate"
 _BOUNDARIES: Final = {ast.Lt: ast.LtE, ast.LtE: ast.Lt, ast.Gt: ast.GtE, ast.GtE: ast.Gt}
 _OPPOSITES: Final = {"min": "max", "max": "min", "any": "all", "all": "any"}
-_SQL: Final = re.compile(rb"\b(?:SELECT|UPDATE|DELETE)\b")
-_SQL_CONDITION: Final = re.compile(
-    rb"\b(?:WHERE|AND) ((?:NOT )?[a-z_.]+(?: (?:[!<>]?=|[<>]|IS NOT|IS) (?:[\w.:?]+|'\w*'))?)"
-    rb"(?=\s*(?:AND|OR|GROUP|LIMIT|[)\"]))"
+_SQL: Final = re.compile(r"\b(?:SELECT|INSERT|UPDATE|DELETE FROM|WHERE|AND|IN|IS)\s")
+_SQL_COMPARISON: Final = rb" (?:[!<>]?=|[<>]|IS NOT|IS) (?:[\w.:?]+|'\w*')"
+_SQL_MEMBERSHIP: Final = rb' (?:NOT )?IN (?:\{\w*\}|\((?:[^()"]|\([^()"]*\))*\))'
+_SQL_CONDITION: Final = re.compile(  # a lookahead, because a subquery has conditions of its own
+    rb'\b(?:WHERE|AND) (?=((?:NOT )?\+?[a-z_.]+(?:%b|%b)?)\s*(?:AND|OR|GROUP|LIMIT|RETURNING|UNION|[)"]))'
+    % (_SQL_COMPARISON, _SQL_MEMBERSHIP)
 )
 
 
 @dataclass(frozen=True, kw_only=True, order=True)
 class SourceEdit:
-    """A mutant: `new` replaces `old` at a byte offset. A test reaches it by running one of `trigger_lines`."""
+    """A mutant: `new` replaces `old` at a byte offset.
+
+    A test reaches it by running one of `trigger_lines`, or by using the module's `constant` that contains it.
+    """
 
     offset: int
     old: str
     new: str
     line: int
     trigger_lines: frozenset[int]
+    constant: str
 
     @property
     def lines(self) -> range:
@@ -35,75 +41,89 @@ class SourceEdit:
 
     def applied_to(self, source: bytes) -> bytes:
         """Return the mutated source. Every statement keeps its line number."""
-        new = self.new if self.new == "break" else "(" + self.new + "\n" * self.old.count("\n") + ")"
+        padding = "\n" * (self.old.count("\n") - self.new.count("\n"))
+        new = self.new if self.new == "break" else f"({self.new}{padding})"
         return source[: self.offset] + new.encode() + source[self.offset + len(self.old.encode()) :]
 
 
 def edits_of(source: bytes) -> list[SourceEdit]:
-    """Return the mutants of a module in source order, except on lines with `# pragma: no mutate`."""
-    tree, lines = ast.parse(source), source.splitlines(keepends=True)
+    """Return the mutants of a module in source order, except those that `# pragma: no mutate` exempts."""
+    lines = source.splitlines(keepends=True)
     starts = [0, 0, *accumulate(map(len, lines))]
     edits = set()
-    for node, parent, triggers in _mutable_nodes(tree):
+    for node, parent, statement, is_in_function in _places(source):
         assert node.end_lineno is not None and node.end_col_offset is not None
         start, end = starts[node.lineno] + node.col_offset, starts[node.end_lineno] + node.end_col_offset
-        found = [(start, source[start:end].decode(), new) for new in _replacements(node, parent)]
-        if isinstance(node, ast.Constant | ast.JoinedStr) and _SQL.search(source, start, end):
+        found = [(start, source[start:end].decode(), new) for new in _replacements(node, parent) if is_in_function]
+        if _is_sql(node):
             conditions = _SQL_CONDITION.finditer(source, start, end)
             found += [(one.start(1), one[1].decode(), f"{one[1].decode()} OR 1") for one in conditions]
         for offset, old, new in found:
             line = source.count(b"\n", 0, offset) + 1
+            triggers = frozenset(range(statement.lineno, node.end_lineno + 1))
+            name = assigned_name(statement) if statement.col_offset == 0 else ""
             # Removing `super()` changes a function's closure, which cannot be patched.
             if _EXEMPTION not in lines[line - 1] and "super()" not in old:
-                edits.add(SourceEdit(offset=offset, old=old, new=new, line=line, trigger_lines=triggers))
+                edits.add(SourceEdit(offset=offset, old=old, new=new, line=line, trigger_lines=triggers, constant=name))
     return sorted(edits)
 
 
-def string_constants(tree: ast.Module) -> Iterator[tuple[str, ast.expr]]:
-    """Yield the name and expression of each string constant of a module."""
+def sql_lines(source: bytes) -> set[int]:
+    """Return the numbers of the lines that contain SQL and are not exempt."""
+    lines = source.splitlines()
+    strings = (node for node, *_ in _places(source) if _is_sql(node))
+    numbers = {number for one in strings for number in range(one.lineno, (one.end_lineno or one.lineno) + 1)}
+    return {one for one in numbers if not re.search(rb'^[^"]*"""\W*$|' + _EXEMPTION, lines[one - 1])}
+
+
+def assigned_name(statement: ast.stmt) -> str:
+    """Return the variable that a statement assigns, or ""."""
+    match statement:
+        case ast.Assign([ast.Name(name)]) | ast.AnnAssign(ast.Name(name)):
+            return name
+    return ""
+
+
+def _is_sql(node: ast.AST) -> bool:
+    if isinstance(node, ast.JoinedStr):
+        return any(map(_is_sql, node.values))
+    return isinstance(node, ast.Constant) and isinstance(node.value, str) and bool(_SQL.search(node.value))
+
+
+_Place = tuple[ast.expr | ast.stmt, ast.AST, ast.stmt, bool]  # node, parent, statement, whether it is in a function
+
+
+def _places(source: bytes) -> Iterator[_Place]:
+    tree, lines = ast.parse(source), source.splitlines()
     for statement in tree.body:
-        match statement:
-            case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, ast.expr() as value):
-                if isinstance(value, ast.JoinedStr) or (isinstance(value, ast.Constant) and type(value.value) is str):
-                    yield name, value
+        places = _descendants(statement, tree, statement, is_in_function=False)
+        yield from (place for place in places if _EXEMPTION not in lines[_last_line(place[2]) - 1])
 
 
-_Place = tuple[ast.expr | ast.stmt, ast.AST, frozenset[int]]  # a node, its parent and its trigger lines
+def _last_line(statement: ast.stmt) -> int:
+    """Return the last line of a statement, or of its header if it has a body."""
+    if isinstance(statement, ast.Match):
+        return statement.subject.end_lineno or statement.lineno
+    body: list[ast.stmt] = getattr(statement, "body", [])
+    return max(statement.lineno, body[0].lineno - 1 if body else statement.end_lineno or 0)
 
 
-def _mutable_nodes(tree: ast.Module) -> Iterator[_Place]:
-    for name, value in string_constants(tree):
-        yield value, tree, _lines_using(name, tree)
-    for function in ast.walk(tree):
-        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
-            for statement in function.body:
-                yield from _descendants(statement, function, statement.lineno)
-
-
-def _lines_using(constant: str, tree: ast.Module) -> frozenset[int]:
-    """Return the lines that use a string constant, or another one that is built from it."""
-    names = {constant}
-    for name, value in string_constants(tree):
-        if any(isinstance(node, ast.Name) and node.id in names for node in ast.walk(value)):
-            names.add(name)
-    return frozenset(node.lineno for node in ast.walk(tree) if isinstance(node, ast.Name) and node.id in names)
-
-
-def _descendants(node: ast.AST, parent: ast.AST, statement_line: int) -> Iterator[_Place]:
+def _descendants(node: ast.AST, parent: ast.AST, statement: ast.stmt, *, is_in_function: bool) -> Iterator[_Place]:
     if node in (getattr(parent, "annotation", None), getattr(parent, "returns", None)):
         return
     match node:
-        case (
-            ast.Assert() | ast.pattern() | ast.Expr(ast.Call(ast.Name("assert_never") | ast.Attribute(ast.Name("log"))))
-        ):
+        case ast.Assert() | ast.pattern():
+            return
+        case ast.Expr(ast.Constant() | ast.Call(ast.Name("assert_never") | ast.Attribute(ast.Name("log")))):
             return
         case ast.stmt():
-            statement_line = node.lineno
+            statement = node
+            is_in_function |= isinstance(parent, ast.FunctionDef | ast.AsyncFunctionDef)
     if isinstance(node, ast.expr | ast.stmt):
-        yield node, parent, frozenset(range(statement_line, (node.end_lineno or node.lineno) + 1))
+        yield node, parent, statement, is_in_function
     if not isinstance(node, ast.JoinedStr):  # Python 3.11 has no reliable positions inside an f-string
         for child in ast.iter_child_nodes(node):
-            yield from _descendants(child, node, statement_line)
+            yield from _descendants(child, node, statement, is_in_function=is_in_function)
 
 
 def _replacements(node: ast.expr | ast.stmt, parent: ast.AST) -> Iterator[str]:

@@ -19,8 +19,8 @@ from typing import Final, TypeVar
 import coverage
 import pytest
 
-from tests.support.mutation.operators import SourceEdit, edits_of
-from tests.support.mutation.patching import LoadedModule
+from tests.support.mutation.operators import SourceEdit
+from tests.support.mutation.patching import LoadedModule, cache_clearers
 
 T = TypeVar("T")
 _UNMUTATED_TIMEOUT_S: Final = 900
@@ -31,8 +31,14 @@ _MEMORY_BYTES_MAX: Final = 2 << 30  # a mutant may allocate in an endless loop
 class MutantVerdict(StrEnum):
     KILLED = "killed"
     TIMED_OUT = "timed out"
+    CRASHED = "crashed"
     SURVIVED = "survived"
     UNCOVERED = "uncovered"
+    INCONCLUSIVE = "inconclusive"
+    NOT_APPLIED = "not applied"
+
+
+_DETECTED: Final = frozenset({MutantVerdict.KILLED, MutantVerdict.TIMED_OUT, MutantVerdict.CRASHED})
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -59,10 +65,19 @@ class _MutationRun:
         self._changed, self._grace_s = changed, grace_s
         self._items: Sequence[pytest.Item] = ()
         self._failure = ""
+        self._skips: Counter[str] = Counter()
+        self._cache_clearers: list[Callable[[], None]] = []
+        self._passed_controls: set[tuple[int, ...]] = set()
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if report.failed:
             self._failure = f"{report.nodeid}\n{report.longreprtext}"
+        elif report.skipped and isinstance(report.longrepr, tuple):
+            self._skips[f"{report.location[0]}: {report.longrepr[2].removeprefix('Skipped: ')}"] += 1
+
+    def pytest_collectreport(self, report: pytest.CollectReport) -> None:
+        if report.skipped:
+            self._skips[f"{report.nodeid}: the whole file"] += 1
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_report_teststatus(self) -> tuple[str, str, str]:
@@ -73,18 +88,17 @@ class _MutationRun:
         if session.testsfailed:
             pytest.exit("the tests cannot be collected", 2)
         self._items = session.items
-        modules = {path: LoadedModule(Path(path)) for path in self._changed}
+        modules = {path: LoadedModule(Path(path), lines) for path, lines in self._changed.items()}
+        files = sorted({file for one in modules.values() for edit in one.edits for file in one.triggers(edit)})
+        self._cache_clearers = cache_clearers(files)
         print(f"running {len(self._items)} tests without a mutant", flush=True)
-        try:
-            baselines = _in_child(lambda: self._measure([module.file for module in modules.values()]))
-        except TimeoutError:
-            baselines = "timed out"
+        baselines = _in_child(lambda: self._measure(files))
         if isinstance(baselines, str):
             pytest.exit(f"a test fails without a mutant: {baselines}", 2)
         for path, module in modules.items():
             counts = Counter(self._judge_module(path, module, baselines))
-            print(f"{path}: {', '.join(f'{counts[one]} {one}' for one in MutantVerdict)}", flush=True)
-            session.testsfailed += counts[MutantVerdict.SURVIVED] + counts[MutantVerdict.UNCOVERED]
+            print(f"{path}: {', '.join(f'{counts[one]} {one}' for one in MutantVerdict if counts[one])}", flush=True)
+            session.testsfailed += sum(counts[one] for one in counts.keys() - _DETECTED)
         return True
 
     def _measure(self, files: list[str]) -> list[_Baseline] | str:
@@ -100,6 +114,8 @@ class _MutationRun:
                 if not self._passes(item, following, _UNMUTATED_TIMEOUT_S):
                     return self._failure
                 baselines.append(_Baseline(index=index, duration_s=os.times().elapsed - started, lines={}))
+        for reason, count in self._skips.items():
+            print(f"{count} skipped in the sandbox: {reason}", flush=True)
         measured = tracer.get_data()
         for baseline in baselines:
             measured.set_query_context(str(baseline.index))
@@ -107,43 +123,61 @@ class _MutationRun:
         return baselines
 
     def _judge_module(self, path: str, module: LoadedModule, baselines: list[_Baseline]) -> Iterator[MutantVerdict]:
-        for edit in edits_of(module.source):
-            if not set(edit.lines).isdisjoint(self._changed[path]):
-                covering = [one for one in baselines if one.lines[module.file] & edit.trigger_lines]
-                verdict = self._judge(module, edit, covering) if covering else MutantVerdict.UNCOVERED
-                if verdict is not MutantVerdict.KILLED:
-                    print(f"{path}:{edit.line}: {verdict}: {' '.join(edit.old.split())}  ->  {edit.new}", flush=True)
-                yield verdict
+        for edit in module.edits:
+            triggers = module.triggers(edit).items()
+            covering = [one for one in baselines if any(one.lines[file] & lines for file, lines in triggers)]
+            verdict = self._judge(module, edit, covering) if covering else MutantVerdict.UNCOVERED
+            if verdict is not MutantVerdict.KILLED:
+                print(f"{path}:{edit.line}: {verdict}:", *edit.old.split(), " -> ", *edit.new.split(), flush=True)
+            yield verdict
 
     def _judge(self, module: LoadedModule, edit: SourceEdit, covering: list[_Baseline]) -> MutantVerdict:
-        """Run the tests against a mutant until one fails, starting with the cheapest per kill."""
+        """Run the tests, cheapest per kill first, until one fails that passes in the same order without the mutant."""
         tests = sorted(covering, key=lambda one: one.duration_s / (1 + one.kills))
+        while tests:
+            verdict, prefix = self._run(tests, lambda: module.mutate(edit))
+            if verdict not in _DETECTED:
+                return verdict if len(tests) == len(covering) else MutantVerdict.INCONCLUSIVE
+            key = tuple(one.index for one in prefix)
+            # An earlier control run says nothing about the load that may have caused a timeout.
+            if key not in self._passed_controls or verdict is MutantVerdict.TIMED_OUT:
+                control, started = self._run(prefix, lambda: True)
+                if control in _DETECTED:
+                    print(f"{self._items[started[-1].index].nodeid} failed in a control run", flush=True)
+                    tests.remove(started[-1])
+                    continue
+            self._passed_controls.add(key)
+            prefix[-1].kills += 1
+            return verdict
+        return MutantVerdict.INCONCLUSIVE
 
-        def find_killer() -> int | None:
-            module.mutate(edit)
+    def _run(self, tests: list[_Baseline], mutate: Callable[[], bool]) -> tuple[MutantVerdict, list[_Baseline]]:
+        """Run tests in a child until one fails. Return the unconfirmed verdict and the tests that were started."""
+        started = multiprocessing.RawValue("i", 0)  # shared memory outlives a crash
+
+        def run() -> MutantVerdict:
+            is_applied = mutate()
             items = [self._items[one.index] for one in tests]
-            for rank, (item, following) in enumerate(zip_longest(items, items[1:])):
-                if not self._passes(item, following, self._grace_s + _SLOWDOWN_MAX * tests[rank].duration_s):
-                    return rank
-            return None
+            for test, item, following in zip(tests, items, [*items[1:], None], strict=True):
+                started.value += 1
+                if not self._passes(item, following, self._grace_s + _SLOWDOWN_MAX * test.duration_s):
+                    return MutantVerdict.KILLED
+            return MutantVerdict.SURVIVED if is_applied else MutantVerdict.NOT_APPLIED
 
-        try:
-            if (killer := _in_child(find_killer)) is None:
-                return MutantVerdict.SURVIVED
-        except TimeoutError:
-            return MutantVerdict.TIMED_OUT
-        tests[killer].kills += 1
-        return MutantVerdict.KILLED
+        verdict = _in_child(run)
+        return verdict if started.value else MutantVerdict.NOT_APPLIED, tests[: started.value]
 
     def _passes(self, item: pytest.Item, following: pytest.Item | None, timeout_s: float) -> bool:
+        for clear in self._cache_clearers:
+            clear()
         signal.setitimer(signal.ITIMER_REAL, timeout_s)  # SIGALRM has no handler, so it ends the process
         item.ihook.pytest_runtest_protocol(item=item, nextitem=following)
         signal.setitimer(signal.ITIMER_REAL, 0)
         return not self._failure
 
 
-def _in_child(work: Callable[[], T]) -> T:
-    """Return the result of `work` in a forked process, and kill what it left. Raises TimeoutError after SIGALRM."""
+def _in_child(work: Callable[[], T]) -> T | MutantVerdict:
+    """Return the result of `work` in a forked process, or else how it died. Kill the processes that it left."""
     receiver, sender = multiprocessing.Pipe(duplex=False)
 
     def run() -> None:
@@ -159,9 +193,7 @@ def _in_child(work: Callable[[], T]) -> T:
         result: T = receiver.recv()
     except EOFError:
         child.join(_UNMUTATED_TIMEOUT_S)
-        if child.exitcode == -signal.SIGALRM:
-            raise TimeoutError from None
-        pytest.exit(f"a test process crashed with status {child.exitcode}", 2)
+        return MutantVerdict.TIMED_OUT if child.exitcode == -signal.SIGALRM else MutantVerdict.CRASHED
     finally:
         receiver.close()
         with suppress(ProcessLookupError):

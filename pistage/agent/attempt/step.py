@@ -55,7 +55,7 @@ class StepRunner:
         executor: Executor,
         outputs: AttemptOutputs,
         outbox: Outbox,
-        stops: StopController,
+        brake: StopController,
         *,
         caches: StepCaches,
         secrets: AttemptSecrets,
@@ -70,19 +70,19 @@ class StepRunner:
     ) -> None:
         self._entry, self._assign = entry, entry.assign
         self._executor, self._outputs_left, self._outbox = executor, outputs, outbox
-        self._stops, self._added, self._report = stops, added, report
+        self._stops, self._added, self._report = brake, added, report
         self.masks = Masks(())  # secrets to mask in logs and results; set when the attempt starts
         self.shells = AttemptShells(executor, self._shell_command)
-        self.holds = holds = AttemptHolds(entry, stops, report)
+        self.holds = holds = AttemptHolds(entry, brake, report)
         self._variables = variables = ExportedVariables(entry, executor, secrets.title_of, added)
-        self._progress = progress = StepProgress(entry, stops)
-        self._caches = CacheSchedule(entry, caches, variables, stops, phases)
+        self._progress = progress = StepProgress(entry, brake)
+        self._caches = CacheSchedule(entry, caches, variables, brake, phases)
         self._commands = StepCommands(
             entry, progress, holds, variables=variables, secrets=secrets, defaults=defaults, agent_name=agent_name
         )
-        self._runner = CommandRunner(entry, executor, stops, progress, self._caches, grace_s=grace_s, report=report)
+        self._runner = CommandRunner(entry, executor, brake, progress, self._caches, grace_s=grace_s, report=report)
         self._tries = StepTries(
-            entry, stops, progress, holds, commands=self._commands, runner=self._runner, files=files, engine=engine
+            entry, brake, progress, holds, commands=self._commands, runner=self._runner, files=files, engine=engine
         )
         self._outputs: dict[str, StepOutput] = {}
         self._ended: set[str] = set()  # steps whose commands have all exited
@@ -229,7 +229,7 @@ class StepRunner:
         # The log of a build that an earlier agent process started needs its masks even after a stop.
         async with nullcontext() if active.step.id in self._progress.resumed else self._stops.scope(cases=cases):
             build = active.build = await self._commands.prepare_build(active.step, self.masks)
-        active.output.keep_tail(BUILD_TAIL_BYTES)
+        active.output.tail_bytes = BUILD_TAIL_BYTES
         if build.passwords:
             active.output.settings.masks = await asyncio.to_thread(self._added.base.plus, build.passwords)
 

@@ -15,6 +15,8 @@ from pistage.agent.attempt.log_filters import FilterSettings, StreamFilter
 from pistage.agent.attempt.log_streams import SentStream
 from pistage.agent.logs.masking import Masks
 from pistage.agent.logs.outbox import Outbox, StreamKey
+from pistage.agent.logs.output_delay import OutputDelay
+from pistage.agent.logs.workflow_commands import CommandLine
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
 from pistage.core.model import StreamEnd
 from pistage.core.plans.plan import FailureClass
@@ -186,9 +188,14 @@ class StepOutput:
         for key in [key for key, end in ends.items() if end] or list(ends)[:1]:
             self._outbox.note_gap(key, ends[key], GapReason.ENGINE)
 
-    def keep_tail(self, size_bytes: int) -> None:
-        """Set how much of stderr `last_words` returns."""
-        self._streams[STDERR].sent.tail_bytes = size_bytes
+    @property
+    def tail_bytes(self) -> int:
+        """Return how much of stderr is kept for `last_words`."""
+        return self._streams[STDERR].sent.tail_bytes
+
+    @tail_bytes.setter
+    def tail_bytes(self, tail_bytes: int) -> None:
+        self._streams[STDERR].sent.tail_bytes = tail_bytes
 
     def last_words(self) -> str:
         """Return the end of the step's stderr as a string, for diagnosing why the step failed."""
@@ -211,6 +218,32 @@ class StepOutput:
         """
         stdout, stderr = (self._streams[number].sent.end() for number in (STDOUT, STDERR))
         return stdout, stderr
+
+    # Release 0.5.0 had the settings as attributes.
+
+    @property
+    def masks(self) -> Masks:
+        return self.settings.masks
+
+    @masks.setter
+    def masks(self, masks: Masks) -> None:
+        self.settings.masks = masks
+
+    @property
+    def delay(self) -> OutputDelay | None:
+        return self.settings.delay
+
+    @delay.setter
+    def delay(self, delay: OutputDelay | None) -> None:
+        self.settings.delay = delay
+
+    @property
+    def on_annotation(self) -> Callable[[CommandLine, Masks], None] | None:
+        return self.settings.on_annotation
+
+    @on_annotation.setter
+    def on_annotation(self, on_annotation: Callable[[CommandLine, Masks], None] | None) -> None:
+        self.settings.on_annotation = on_annotation
 
     async def _flush_delay(self) -> None:
         if self.settings.delay is not None:

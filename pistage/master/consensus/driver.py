@@ -12,7 +12,7 @@ import logging
 import math
 import random
 import time
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import assert_never
@@ -22,6 +22,7 @@ from pistage.background import running
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.applier import EntryApplier
 from pistage.master.consensus.interfaces import Observer, PeerTransport
+from pistage.master.consensus.kept_log import KeptLog
 from pistage.master.consensus.log_retention import RaftLogRetention
 from pistage.master.consensus.log_writer import RaftLogWriter
 from pistage.master.consensus.raft_log import RaftLog
@@ -29,6 +30,7 @@ from pistage.master.consensus.state_upkeep import StateUpkeep
 from pistage.master.state.checksums import REPLACE_HINT
 from pistage.master.state.database import AppliedBatch, Reader, StateDatabase
 from pistage.master.state.layout import state_path
+from pistage.master.state.progress import ProgressLog
 from pistage.value import Frozen, field
 
 log = logging.getLogger(__name__)
@@ -292,3 +294,26 @@ class Driver:
         self.step(raft.Applied(index=batch[-1].index, digests=applied.digests))
         self.retention.compact(batch)
         self.upkeep.note_change()
+
+    # Members of release 0.5.0 that have moved to the driver's parts.
+
+    @property
+    def apply_s(self) -> float:
+        return self.applier.apply_s
+
+    @property
+    def kept_log(self) -> KeptLog:
+        return self.retention.kept_log
+
+    @property
+    def fetch_progress(self) -> ProgressLog | None:
+        return self.upkeep.fetch_progress
+
+    def call_when_log_idle(self, call: Callable[[], None]) -> None:
+        self.writer.call_when_idle(call)
+
+    def is_waiting_for_snapshot(self, node_id: str) -> bool:
+        return self.retention.is_waiting_for_snapshot(node_id)
+
+    async def load_entries(self, after: int) -> Sequence[raft.Entry]:
+        return await self.retention.load_entries(after)

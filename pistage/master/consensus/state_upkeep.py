@@ -140,9 +140,8 @@ class StateUpkeep:
             self._driver.step(raft.SnapInstalled(base=base, digest=position.digest))
             taken = [write.seq for write in self._writer.writes if write.install is not None and write.seq > before]
             if not taken:
-                if (
-                    self._driver.node.commit >= base.index
-                ):  # otherwise the leader has changed, and the next request resumes
+                # If the snapshot is still needed, the leader has changed, and the next request resumes the download.
+                if self._driver.node.commit >= base.index:
                     await self._next.discard()
                 return
             # Drop the queued entries. Each is either in the snapshot, or is queued again once the snapshot is durable.

@@ -48,7 +48,7 @@ _CONFIGURATION: Final = {
     "builder": {"gc": {"enabled": True, "policy": [_CACHE_BOUND]}},
     "log-level": "warn",
 }
-_CLIENT: Final = with_shell_variables(load_shell_program("runtimes/common/docker_client.sh"), shared=SHARED)
+_CLIENT: Final = with_shell_variables(load_shell_program("runtimes/common/docker_client.sh"), pistage_shared=SHARED)
 _SCRIPT: Final = with_shell_variables(
     load_shell_program("runtimes/common/private_engine.sh"),
     shared=SHARED,

@@ -6,9 +6,11 @@ import asyncio
 import itertools
 import json
 import sqlite3
+import subprocess
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing, suppress
+from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -39,7 +41,7 @@ class KeptCluster(Pistage):
         #: Longer than the default, because masters, agent and load share the CPUs. None selects the default.
         self.election_timeout: str | None = "3s"
         self.flags: list[str] = []
-        #: The masters that run an earlier release, which has no `compact_after`.
+        #: The masters that run an earlier release. They leave history compaction to the upgraded masters.
         self.earlier: dict[int, Path] = {}
 
     def command(self, node: int) -> list[str]:
@@ -49,7 +51,9 @@ class KeptCluster(Pistage):
     def settings(self, node: int) -> list[str]:
         flags = [*super().settings(node), *self.flags]
         flags += ["--election-timeout", self.election_timeout] if self.election_timeout else []
-        return flags if node in self.earlier else [*flags, "--compact-after", self.compact_after]
+        if node in self.earlier:
+            return [*flags, *_flags_to_postpone_compaction(self.earlier[node])]
+        return [*flags, "--compact-after", self.compact_after]
 
     def data_dir(self, node: int) -> Path:
         return self.directory / str(node)
@@ -190,6 +194,13 @@ async def _repeat(call: Callable[[int], Awaitable[None]], every_s: float, stop: 
         with suppress(TimeoutError):
             await asyncio.wait_for(stop.wait(), max(0.001, due - time.monotonic()))
     return count
+
+
+@cache
+def _flags_to_postpone_compaction(program: Path) -> tuple[str, ...]:
+    """Return no flags for a release before 0.5.0, which does not compact its history."""
+    usage = subprocess.run([program, "serve", "--help"], stdout=subprocess.PIPE, check=True, timeout=120).stdout
+    return ("--compact-after", "36500d") if b"--compact-after" in usage else ()
 
 
 def _ports_of(directory: Path, count: int) -> list[int]:

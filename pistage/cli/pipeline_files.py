@@ -217,9 +217,9 @@ def _name_in(text: str) -> tuple[str | None, str]:
 
     The name is None if the text is not a pipeline. The error is "" unless the text could not be parsed.
     """
-    from pistage.core.definition import lint
+    from pistage.core.definition import lint_pipeline
 
-    found = lint(text, actions=None, is_stored=True)
+    found = lint_pipeline(text, actions=None, is_stored=True)
     if found.dialect is not None:
         return found.name, ""
     return None, str(found.errors[0]) if found.errors and not found.is_read else ""

@@ -7,7 +7,7 @@ from typing import Final
 
 from pistage.core import limits
 from pistage.core.definition.other_tools.documents import OtherTool, tool_of
-from pistage.core.definition.planner.planning import lint
+from pistage.core.definition.planner.planning import lint_pipeline
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, shortened
 from pistage.errors import Code, PistageError
 from pistage.importers.conversion import (
@@ -85,7 +85,7 @@ def _checked(name: str, draft: Draft, conversion: Conversion, origin: str) -> Im
     The result is linted first, and up to 20 errors are added to its `todo` key for the user to fix.
     """
     draft.setdefault("name", shortened(origin.rpartition("/")[2].partition(".")[0]) or "CI")
-    errors = [one for one in lint(yaml_of(draft, []), actions=None).errors if one.code != "todo"]
+    errors = [one for one in lint_pipeline(yaml_of(draft, []), actions=None).errors if one.code != "todo"]
     remarks = list({(one.kind, one.message): one for one in reversed(conversion.remarks)}.values())
     for error in errors[:20]:
         message = f"{error.path or 'the result'}: {error.message}" + (f" ({error.hint})" if error.hint else "")

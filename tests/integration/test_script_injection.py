@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from pistage.core.definition import make_plan
+from pistage.core.definition import build_plan
 from pistage.errors import PistageError
 
 SCRIPTS = 150
@@ -82,7 +82,7 @@ def planned(script: str, value: str) -> str | None:
     """Return the script rendered with a value from a user with the runner role, or None if the planner rejects it."""
     text = json.dumps({"name": "a", "image": "i", "uses": {"main": [{"run": script}]}})
     try:
-        plan = make_plan(text, actions=lambda _: None, parameters={"v": value}, foreign=["v"]).plan
+        plan = build_plan(text, actions=lambda _: None, parameters={"v": value}, foreign=["v"]).plan
     except PistageError as error:
         codes = {one["code"] for one in error.details["findings"] if one["severity"] == "error"}
     else:

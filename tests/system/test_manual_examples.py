@@ -23,7 +23,7 @@ from pistage.cli.local import embedded
 from pistage.cli.local.home import LocalDataDir
 from pistage.cli.root import cli
 from pistage.client import Client
-from pistage.core.definition import ActionText, document_name, make_plan
+from pistage.core.definition import ActionText, build_plan, checked_pipeline_name
 from pistage.core.definition.templates.chats import format_at
 from pistage.core.definition.templates.filters import FILTERS, TESTS
 from pistage.core.definition.templates.template import parse_template, render
@@ -50,7 +50,7 @@ DEFINITIONS = [example for example in EXAMPLES if example.language in {"yaml", "
 OF_CHECKS = [one for one in examples_of("concepts/checks") if one.language == "yaml" and "changed:" not in one.text]
 COMMANDS = [example for example in EXAMPLES if example.language == "sh"]
 ACTIONS: Mapping[str, str] = predefined_actions() | {
-    document_name(one.text): one.text for one in DEFINITIONS if not one.is_of_repository
+    checked_pipeline_name(one.text): one.text for one in DEFINITIONS if not one.is_of_repository
 }
 
 
@@ -61,7 +61,7 @@ def action_called(name: str) -> ActionText | None:
 @pytest.mark.parametrize("example", DEFINITIONS + OF_CHECKS, ids=lambda example: example.at)
 def test_every_example_pipeline_is_planned_without_warnings(example: Example) -> None:
     commit = a_commit(example.text) if example.is_of_repository else None
-    planned = make_plan(example.text, actions=action_called, default_image="alpine:3", commit=commit)
+    planned = build_plan(example.text, actions=action_called, default_image="alpine:3", commit=commit)
     assert not planned.findings
 
 

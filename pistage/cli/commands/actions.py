@@ -160,10 +160,10 @@ def _confirmed(action: dict[str, Any]) -> str:
 
 
 def _named(text: str, file: str) -> tuple[str, str]:
-    from pistage.core.definition import lint
+    from pistage.core.definition import lint_pipeline
     from pistage.importers.diagnostics import check_import
 
-    checked = lint(text, actions=None, check_import=check_import)
+    checked = lint_pipeline(text, actions=None, check_import=check_import)
     if not checked.name:
         found = findings.plain(checked.findings)
         raise PistageError(

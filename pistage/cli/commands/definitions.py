@@ -101,11 +101,11 @@ def _checked(file: str, actions: Actions, *, is_alone: bool) -> Lint:
     Unless it is the only file (`is_alone`), a read error becomes a diagnostic, so that the remaining files are still
     checked.
     """
-    from pistage.core.definition import Finding, Lint, lint
+    from pistage.core.definition import Finding, Lint, lint_pipeline
     from pistage.importers.diagnostics import check_import
 
     try:
-        return lint(read_text(file), actions=actions, commit=_commit_with(file), check_import=check_import)
+        return lint_pipeline(read_text(file), actions=actions, commit=_commit_with(file), check_import=check_import)
     except PistageError as error:
         if is_alone:
             raise
@@ -249,7 +249,7 @@ def _plan_here(body: dict[str, Any], actions: Path | None, commit: Commit | None
 
     from pistage.cli.local.embedded import DEFAULT_IMAGE
     from pistage.core import codec
-    from pistage.core.definition import make_plan, suggest_action
+    from pistage.core.definition import build_plan, suggest_action
     from pistage.core.definition.planner.local_runs import skip_steps_without_secrets
     from pistage.core.plans.plan import Plan
     from pistage.core.plans.shared_parameters import plan_for_display
@@ -264,7 +264,7 @@ def _plan_here(body: dict[str, Any], actions: Path | None, commit: Commit | None
             hint = f"did you mean {near!r}?" if near else "see --actions"
             raise PistageError(Code.NOT_FOUND, f"no file and no action {body['action']!r}", hint=hint)
         text = action.text
-    planned = make_plan(
+    planned = build_plan(
         text,
         actions=look_up,
         parameters=read_parameters(body.get("with") or {}),

@@ -1,7 +1,8 @@
 """The pipeline file ("definition") compiler: turns the source of a file into a plan or a list of diagnostics.
 
-`make_plan` prepares a file to run, `lint` checks a file while it is being written, and `document_name` returns the name
-under which it is registered. `declared_inputs`, `check_inputs` and `inputs_schema` describe a pipeline's inputs.
+`build_plan` prepares a file to run, and `lint_pipeline` checks a file while it is being written.
+`checked_pipeline_name` returns the name under which it is registered.
+`declared_inputs`, `check_inputs` and `inputs_schema` describe a pipeline's inputs.
 
 `source` parses the file, `keys` declares the valid keys, and `readers`, `inputs` and `repository` read their values
 with the helpers in `document`. `templates` renders expressions, `planner` builds the plan, and `other_tools` recognizes
@@ -28,7 +29,13 @@ Rules of the language that are easy to miss:
 
 from pistage.core.definition.document.findings import Finding
 from pistage.core.definition.inputs import CheckedInputs, InputFault, Inputs, check_inputs
-from pistage.core.definition.planner.planning import Lint, PlanningResult, document_name, lint, make_plan
+from pistage.core.definition.planner.planning import (
+    Lint,
+    PlanningResult,
+    build_plan,
+    checked_pipeline_name,
+    lint_pipeline,
+)
 from pistage.core.definition.readers.scripts import script_document
 from pistage.core.definition.source.library import Actions, ActionText, Catalogue, suggest_action
 from pistage.core.definition.source.metadata import (

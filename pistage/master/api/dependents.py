@@ -11,7 +11,7 @@ from typing import Final
 from aiohttp import web
 
 from pistage.api_types.common import Dependent, Removed
-from pistage.core.definition import lint, name_and_notify
+from pistage.core.definition import lint_pipeline, name_and_notify
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.planner import predefined_action
@@ -30,7 +30,7 @@ async def load_for_action(replica: Replica, project: str, name: str, *, is_remov
     """
     if is_removal and predefined_action(name) is not None:
         return []
-    found = await _find(replica, project, name, lambda text: name in lint(text, actions=None).actions_missing)
+    found = await _find(replica, project, name, lambda text: name in lint_pipeline(text, actions=None).actions_missing)
     return [one for one in found if one != {"kind": "action", "name": name}]
 
 

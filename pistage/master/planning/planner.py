@@ -29,11 +29,11 @@ from pistage.core.definition import (
     Finding,
     Lint,
     PlanningResult,
-    document_name,
+    build_plan,
+    checked_pipeline_name,
     form_schema,
     inputs_schema,
-    lint,
-    make_plan,
+    lint_pipeline,
     suggest_action,
 )
 from pistage.core.definition.document.names import with_plain_spaces
@@ -118,7 +118,7 @@ class Submission(Frozen, kw_only=False):
     commit: Commit | None = None
     # Names of the parameters chosen by a webhook's sender, or by the user who starts a manual run.
     from_payload: tuple[str, ...] = ()
-    scheduled: ScheduledTime | None = None  # the logical date, if not the current time; see `make_plan`
+    scheduled: ScheduledTime | None = None  # the logical date, if not the current time; see `build_plan`
     only: tuple[str, ...] = ()  # see `with_only`
     is_fresh: bool = False  # disables result reuse for its tasks
 
@@ -205,7 +205,7 @@ def document_in(body: bytes) -> str:
     try:
         return decode_text(body)
     except NoTextError:
-        document_name(body)
+        checked_pipeline_name(body)
         raise
 
 
@@ -292,16 +292,16 @@ class Planner:
             raise PistageError(Code.FORBIDDEN, message, hint="`pistage run` in the tree runs it on that machine")
 
         make, is_stranger = (
-            partial(self._make_plan, submission, self._is_strict(project)),
+            partial(self._build_plan, submission, self._is_strict(project)),
             submission.has_text_of_stranger,
         )
         return await self._with_actions(project, make, size=submission.size, is_for_stranger=is_stranger)
 
-    def _make_plan(self, submission: Submission, is_strict: bool, actions: Actions) -> tuple[PlanningResult, str]:
+    def _build_plan(self, submission: Submission, is_strict: bool, actions: Actions) -> tuple[PlanningResult, str]:
         text = _text_of(submission, actions)
         if submission.is_of_runner:
             text = _text_for_runner(submission.action, actions, [submission.parameters], [submission.start_node])
-        planned = make_plan(
+        planned = build_plan(
             _document_of(submission, text),
             commit=submission.commit,
             foreign=submission.parameters if submission.is_of_runner else submission.from_payload,
@@ -425,7 +425,7 @@ class Planner:
                 given, start_nodes = [run.parameters for run in batch.runs], [run.start_node for run in batch.runs]
                 text = _text_for_runner(batch.action, actions, given, start_nodes)
             plan = partial(
-                make_plan,
+                build_plan,
                 text,
                 actions=actions,
                 languages=self._languages,
@@ -454,7 +454,7 @@ class Planner:
         is_strict = self._is_strict(project)
 
         def work(actions: Actions) -> Lint:
-            return lint(
+            return lint_pipeline(
                 _document_of(submission, _text_of(submission, actions)),
                 commit=submission.commit,
                 actions=actions,

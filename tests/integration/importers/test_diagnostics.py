@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from pistage.cli.root import execute
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.importers.diagnostics import check_import
 from tests.support.importers.imports import workflow
 from tests.support.master.fakes import a_master
@@ -15,8 +15,8 @@ WORKFLOW, REMARK = workflow("{uses: a/b@v1}"), "actions are not run"
 
 @pytest.mark.parametrize("text", [WORKFLOW, "stages: [test]\na: {stage: test, script: [x], trigger: b}\n"])
 def test_core_alone_reports_only_the_first_diagnostic(text: str) -> None:
-    first, *remarks = lint(text, actions=None, check_import=check_import).findings
-    assert remarks and lint(text, actions=None).findings == (first,)
+    first, *remarks = lint_pipeline(text, actions=None, check_import=check_import).findings
+    assert remarks and lint_pipeline(text, actions=None).findings == (first,)
 
 
 @pytest.mark.parametrize("command", ["lint", "plan"])

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.core.definition.planner.runtime_expressions import resolve_task
 from pistage.core.plans.env_vars import matrix_variable_of
 from pistage.core.plans.plan import Step
@@ -33,7 +33,7 @@ def workflow(steps: str = "{run: x}", job: str = "", top: str = "on: [push, pull
 def what_runs(text: str, files: Mapping[str, str] | None = None, **facts: Any) -> dict[str, list[Step]]:
     """Return the steps that are not skipped, by task or matrix job. Each step's `context` is its image."""
     pipeline = converted(text, files).text
-    assert lint(pipeline, actions=None).errors == (), pipeline
+    assert lint_pipeline(pipeline, actions=None).errors == (), pipeline
     parameters = facts.pop("parameters", None)
     found: dict[str, list[Step]] = {}
     for task in plan_at(a_commit(pipeline, **facts), parameters=parameters).tasks:

@@ -6,7 +6,7 @@ from typing import Any
 
 from pistage import wire
 from pistage.core import commands as c
-from pistage.core.definition import make_plan
+from pistage.core.definition import build_plan
 from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
 from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.settings import Repository
@@ -57,7 +57,7 @@ async def a_run_of(
     commit = Commit(git=git, files={git.file: text.encode()}) if is_file else None
     planner = api.master.context.planner
     registered = {name: await planner.find_action(name, project) for name in uses}
-    plan = make_plan(text, actions=lambda name: registered.get(name) or predefined_action(name), commit=commit).plan
+    plan = build_plan(text, actions=lambda name: registered.get(name) or predefined_action(name), commit=commit).plan
     run = c.FileRun(
         run_id=wire.new_id(),
         plan=replace(plan, name=plan.name if is_file else f"{git.repository}/{plan.name}", git=git),

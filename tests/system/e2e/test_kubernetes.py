@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from pistage.core.definition import document_name
+from pistage.core.definition import checked_pipeline_name
 from tests.support import program
 from tests.support.e2e.fleets import a_fleet, all_ended, attempts_of
 from tests.support.e2e.processes import a_cluster, output_of, until
@@ -40,7 +40,7 @@ BEATS = f'while [ "$PISTAGE_ATTEMPT" = 1 ]; do {_BEAT}; done; for n in $(seq 20)
 
 async def register(api: Api, name: str, text: bytes | None = None) -> None:
     text = text or (SEEDS / f"{name}.yaml").read_bytes()
-    status, put = await api.call("PUT", f"/api/v1/actions/{document_name(text)}", data=text)
+    status, put = await api.call("PUT", f"/api/v1/actions/{checked_pipeline_name(text)}", data=text)
     assert status in {200, 201}, put
 
 

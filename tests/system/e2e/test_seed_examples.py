@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from pistage.core.definition import document_name
+from pistage.core.definition import checked_pipeline_name
 from tests.support.e2e.engine_events import Engine, Watch, watching
 from tests.support.e2e.processes import Processes, an_api, ended, has_agent, until
 from tests.support.engine import require_engine
@@ -46,7 +46,7 @@ async def seeded(serving: Processes, engine: Engine) -> AsyncIterator[Seeded]:
         await until(lambda: has_agent(api))
         for name in ("clone-repo-fixed", "clone-pistages", "clone-repo-or-pistages"):
             text = (SEEDS / f"{name}.yaml").read_bytes()
-            status, put = await api.call("PUT", f"/api/v1/actions/{document_name(text)}", data=text)
+            status, put = await api.call("PUT", f"/api/v1/actions/{checked_pipeline_name(text)}", data=text)
             assert status in {200, 201}, put
         yield serving, api, watch
 

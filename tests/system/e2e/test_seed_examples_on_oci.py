@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from pistage.core.definition import document_name
+from pistage.core.definition import checked_pipeline_name
 from tests.support.agent.runtimes.oci import leaving_nothing, oci_flags
 from tests.support.e2e.processes import a_cluster, ended
 from tests.support.paths import SEEDS
@@ -33,7 +33,7 @@ async def test_each_seed_example_succeeds_with_the_expected_output(tmp_path: Pat
 
         async def register(name: str) -> None:
             text = (SEEDS / f"{name}.yaml").read_bytes()
-            status, put = await api.call("PUT", f"/api/v1/actions/{document_name(text)}", data=text)
+            status, put = await api.call("PUT", f"/api/v1/actions/{checked_pipeline_name(text)}", data=text)
             assert status in {200, 201}, put
 
         async def check(name: str, printed: list[str]) -> None:

@@ -10,7 +10,7 @@ import zipfile
 
 import pytest
 
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.predefined import predefined_actions
 from tests.support.predefined.machine import ODD_NAMES, Machine
 from tests.support.predefined.site import Site
@@ -34,7 +34,7 @@ def repo(machine: Machine) -> str:
 
 def test_each_action_requires_its_main_parameter() -> None:
     for action in ("Clone Repository", "Fetch File", "Send Webhook", "Unpack Archive", "Wait for URL"):
-        assert len(lint(predefined_actions()[action], actions=None).parameters_needed) == 1
+        assert len(lint_pipeline(predefined_actions()[action], actions=None).parameters_needed) == 1
 
 
 def test_clone_accepts_any_path_and_ref(machine: Machine, repo: str) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.core.values.nodes import text_values
 from pistage.errors import Code, PistageError
 from pistage.importers.conversion import escaped, has_command, has_word, read_foreign
@@ -68,7 +68,7 @@ def check(text: str) -> None:
         assert error.code is Code.INVALID
         return
     for one in files:
-        codes = {error.code for error in lint(one.text, actions=None).errors}
+        codes = {error.code for error in lint_pipeline(one.text, actions=None).errors}
         assert ("todo" in codes) is bool(codes) is any(remark.kind == "todo" for remark in one.remarks), one.text
 
 
@@ -83,7 +83,7 @@ def test_a_mutated_file_passes_lint_or_has_a_todo(seed: int) -> None:
 
 @pytest.mark.parametrize("text", [GITHUB, GITLAB, CRONTAB], ids=["GitHub", "GitLab", "crontab"])
 def test_converted_sample_files_have_no_diagnostics(text: str) -> None:
-    assert lint(converted(text).text, actions=None).findings == ()
+    assert lint_pipeline(converted(text).text, actions=None).findings == ()
 
 
 def test_random_strings_survive_conversion() -> None:
@@ -130,7 +130,7 @@ def test_program_is_found_behind_wrappers(script: str, is_command: bool, is_word
 
 
 def test_lint_of_another_tools_file_reports_what_an_import_would_change() -> None:
-    found = lint(
+    found = lint_pipeline(
         workflow("{uses: a/b@v1}, {uses: codecov/codecov-action@v5}"), actions=None, check_import=check_import
     ).findings
     assert "pistage import" in (found[0].hint or "")

@@ -287,9 +287,9 @@ def _refuse_triggers(target: str, body: dict[str, Any], again: str) -> None:
 
     `again` is the command line that the error suggests for running the pipeline once.
     """
-    from pistage.core.definition import lint
+    from pistage.core.definition import lint_pipeline
 
-    found = lint(body.get("definition", ""), actions=None)
+    found = lint_pipeline(body.get("definition", ""), actions=None)
     if found.schedules or found.afters:
         what = "has a schedule" if found.schedules else "runs after other runs"
         raise PistageError(

@@ -27,7 +27,7 @@ _NEEDED: Final = frozenset({"run", "script", "command", "entrypoint", "image", "
 _LISTED_TASKS: Final = "write tasks: {build: {run: make}}; in pipeline JSON the list is called 'pipelineTasks'"
 
 
-def draft_of(
+def ported_draft(
     root: MapNode, tool: OtherTool, report: DocumentReport, check_import: ImportCheck = suggest_import
 ) -> MapNode:
     """Report what must change to port another CI tool's file to Pistage, and return the file with those changes

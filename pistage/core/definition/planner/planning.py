@@ -1,6 +1,6 @@
-"""Planner entry points: `make_plan` turns a pipeline file into a plan, and `lint` checks it without parameters.
+"""Planner entry points: `build_plan` turns a file into a plan, and `lint_pipeline` checks it without parameters.
 
-Three groups of options control `make_plan`.
+Three groups of options control `build_plan`.
 
 How strictly the file is checked:
 
@@ -137,7 +137,7 @@ class Lint(Frozen):
         return not self.errors
 
 
-def make_plan(
+def build_plan(
     text: str | bytes,
     *,
     actions: Actions,
@@ -198,7 +198,7 @@ def make_plan(
     return _planned(planner, replace(plan, caption=planner.caption) if has_caption else plan)
 
 
-def lint(
+def lint_pipeline(
     text: str | bytes,
     *,
     actions: Actions | None,
@@ -213,7 +213,7 @@ def lint(
 ) -> Lint:
     """Check a pipeline file before its parameters are known. If `actions` is None, no action is resolved.
 
-    `given` names the parameters that runs will receive. The other options are the same as for `make_plan`.
+    `given` names the parameters that runs will receive. The other options are the same as for `build_plan`.
 
     A file with events in `on`, or with a `commit`, is checked as a repository's pipeline file. The commit serves only
     as a source of files, so the diagnostics do not depend on its event.
@@ -269,12 +269,12 @@ def _holds_for_any_date(error: Finding) -> bool:
     return error.code == "bad-template" or (error.code == "wrong-input" and bool(_WRONG_TYPE.search(error.message)))
 
 
-def document_name(text: str | bytes) -> str:
+def checked_pipeline_name(text: str | bytes, *, check_import: ImportCheck = suggest_import) -> str:
     """Return the name under which a file would be registered. Raise PistageError `invalid` if the file has errors.
 
     The actions that it calls are not checked.
     """
-    result = lint(text, actions=None)
+    result = lint_pipeline(text, actions=None, check_import=check_import)
     if result.errors or result.name is None:
         lint_report = LintReport()
         for finding in result.findings:
@@ -362,13 +362,13 @@ class _Planner:
 
     def _list_changes(self, documents: Mapping[MapNode, OtherTool], report: DocumentReport) -> None:
         """Report all the changes needed to port pipelines written for other tools."""
-        from pistage.core.definition.other_tools.porting import draft_of  # noqa: PLC0415 - pipeline files do not need it
+        from pistage.core.definition.other_tools.porting import ported_draft  # noqa: PLC0415 - rarely needed
 
         self.renderer.is_strict = self.library.is_strict = False
         self.lint_report.findings_max = PORTING_FINDINGS_MAX
         try:
             for root, tool in documents.items():
-                draft = draft_of(root, tool, report, self.check_import)
+                draft = ported_draft(root, tool, report, self.check_import)
                 if not draft.entries:
                     continue
                 if tool.is_of_repository:

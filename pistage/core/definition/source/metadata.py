@@ -108,7 +108,7 @@ def parse_schedule(said: Mapping[str, Any]) -> Schedule:
 
 
 def _read(text: str | bytes) -> tuple[MapNode, Inputs | None]:
-    lint_report = LintReport(is_stored=True, homes=HOMES)  # `lint` and `make_plan` report probable mistakes
+    lint_report = LintReport(is_stored=True, homes=HOMES)  # the planner reports probable mistakes
     document = read_document(text, lint_report)
     if document is None:
         raise lint_report.refusal()

@@ -10,7 +10,7 @@ import pytest
 from pistage.agent.attempt.builds import PreparedBuild, prepare_build
 from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import CA_BUNDLE, ExecutionError
-from pistage.core.definition import make_plan
+from pistage.core.definition import build_plan
 from pistage.core.definition.planner.local_runs import skip_steps_without_secrets
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import FailureClass
@@ -168,7 +168,7 @@ async def test_a_working_tree_is_built_without_a_login_that_it_may_not_use() -> 
 def test_a_working_tree_is_built_without_a_password_that_this_machine_lacks() -> None:
     logins = [{"registry": f"{name}.io", "username": "ci", "password": name} for name in ("known", "unknown")]
     text = json.dumps({"name": "B", "on": "push", "uses": {"image": {"build": PUSH | {"login": logins}}}})
-    planned = make_plan(text, actions=lambda _: None, commit=a_commit(text, event=GitEvent.LOCAL))
+    planned = build_plan(text, actions=lambda _: None, commit=a_commit(text, event=GitEvent.LOCAL))
     (step,) = skip_steps_without_secrets(planned, {"known"}).plan.tasks[0].steps()
     assert step.skip_reason is None and [use.name for use in step.secrets] == ["known"]
     assert [login.registry.text for login in step.build.logins] == ["known.io"]

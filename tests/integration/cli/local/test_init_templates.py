@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from pistage.cli.local.init_templates import LAST_STARTERS, STARTERS, StarterTask, definition_of, starters_for
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from tests.support import nightly
 from tests.support.core.definition.documents import plan_of
 from tests.support.paths import ROOT
@@ -69,7 +69,7 @@ def starter_for(top: Path, files: dict[str, str]) -> StarterTask:
     for name, text in files.items():
         (top / name).write_text(text, encoding="utf-8")
     (starter,) = starters_for(top)
-    assert lint(definition_of([starter]), actions=None).findings == (), files
+    assert lint_pipeline(definition_of([starter]), actions=None).findings == (), files
     return starter
 
 
@@ -103,7 +103,7 @@ def test_cache_precedes_the_tests_and_is_keyed_by_existing_files(tmp_path: Path)
 
 def test_starter_task_without_a_template_is_one_step_with_a_cache() -> None:
     text = definition_of([StarterTask("zig", "build.zig", "zig", ("zig build", "zig test"), "~/.cache")])
-    assert lint(text, actions=None).findings == () and "paths: [~/.cache]" in text and text.count("run:") == 1
+    assert lint_pipeline(text, actions=None).findings == () and "paths: [~/.cache]" in text and text.count("run:") == 1
 
 
 @pytest.mark.parametrize("seed", range(nightly.seeds(2, 20)))
@@ -120,7 +120,7 @@ def test_damaged_project_files_inject_nothing_into_the_pipeline(seed: int, tmp_p
 
 @pytest.mark.parametrize("starter", [*STARTERS, *LAST_STARTERS], ids=lambda one: one.marker)
 def test_every_starter_is_lint_clean_and_documented(starter: StarterTask) -> None:
-    assert lint(definition_of([starter]), actions=None).findings == ()
+    assert lint_pipeline(definition_of([starter]), actions=None).findings == ()
     assert f"`{starter.marker}`" in (ROOT / "docs/guides/local-runs.md").read_text(encoding="utf-8")
 
 

@@ -12,7 +12,7 @@ import pytest
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core.commands import versions
-from pistage.core.definition import make_plan
+from pistage.core.definition import build_plan
 from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.settings import Forge, ForgeKind, ForkRule, Repository
 from pistage.core.repositories.statuses import CommitStatus, StatusState
@@ -125,7 +125,7 @@ async def test_retry_with_a_task_skipped_by_an_old_release_is_not_green(tmp_path
     async with a_checked(tmp_path, BY_BASE) as ci:
         git = a_push("topic", ci.watched.tree.git("rev-parse", "HEAD"))
         text = a_file().replace("{image", "{paths: [src], image")
-        plan = make_plan(text, actions=predefined_action, commit=Commit(git=git, files={}, changed=("docs/a",))).plan
+        plan = build_plan(text, actions=predefined_action, commit=Commit(git=git, files={}, changed=("docs/a",))).plan
         await propose(
             ci.watched.api, c.SubmitRun(run_id=wire.new_id(), project="default", owner="o", plan=plan, source="")
         )

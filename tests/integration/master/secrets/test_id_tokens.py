@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa, utils
 
 from pistage import wire
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.errors import Code, PistageError
 from pistage.master.secrets.cluster_key import ClusterKey, make_key_file, replace_key
 from pistage.master.secrets.id_tokens import DISCOVERY_PATH, KEYS_PATH, VALID_S, IdTokenSigner
@@ -142,5 +142,5 @@ def test_rs256_signing_is_unavailable_until_the_rsa_key_exists() -> None:
     ],
 )
 def test_lint_rejects_invalid_id_tokens(written: str, code: str) -> None:
-    found = lint(f"name: a\nimage: b\nrun: c\nid_tokens: {written}\n", actions=None)
+    found = lint_pipeline(f"name: a\nimage: b\nrun: c\nid_tokens: {written}\n", actions=None)
     assert code in [finding.code for finding in found.findings], found.findings

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from pistage import wire
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.core.plans.git import GitFacts
 from pistage.wire.secrets import SECRETS_PATH, GivenSecrets, SecretsRequest
 from pistage.wire.stored_files import pack_fields, unpack_fields
@@ -110,4 +110,4 @@ async def test_without_an_app_a_step_gets_the_stored_secret_under_its_rule(scene
     ],
 )
 def test_lint_rejects_an_invalid_provider_token(written: str, code: str) -> None:
-    assert [one.code for one in lint(READS.replace("true", written), actions=None).errors] == [code]
+    assert [one.code for one in lint_pipeline(READS.replace("true", written), actions=None).errors] == [code]

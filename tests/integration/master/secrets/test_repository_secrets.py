@@ -15,7 +15,7 @@ import pytest
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core.commands.versions import version_of
-from pistage.core.definition import make_plan
+from pistage.core.definition import build_plan
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.secrets import SealedSecret, SecretRule
 from pistage.core.repositories.settings import ForkRule
@@ -164,7 +164,7 @@ async def test_only_branch_runs_get_the_token_subject_of_a_branch(api: Api, agen
 
 
 async def test_local_run_skips_tasks_that_need_a_repository_secret(api: Api) -> None:
-    whole = make_plan(DEPLOY, actions=predefined_action)
+    whole = build_plan(DEPLOY, actions=predefined_action)
     await put(api, value=VALUE)
     planned = await without_missing_secrets(api.master.context.replica, whole, "default")
     assert planned.plan.tasks[0].skip_reason is None

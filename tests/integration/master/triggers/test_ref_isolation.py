@@ -14,7 +14,7 @@ import pytest
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core import limits
-from pistage.core.definition import make_plan
+from pistage.core.definition import build_plan
 from pistage.core.model import Feature
 from pistage.core.plans.git import GitFacts
 from pistage.core.repositories.pushes import ForgeAccount, Push
@@ -91,7 +91,7 @@ async def test_fork_run_does_nothing_without_approval(api: Api, end: str) -> Non
 
 
 async def test_broken_pipeline_file_of_a_fork_sends_no_notification(api: Api) -> None:
-    plan = replace(make_plan(EAGER, actions=predefined_action).plan, git=FORK).refused("it is broken")
+    plan = replace(build_plan(EAGER, actions=predefined_action).plan, git=FORK).refused("it is broken")
     run = c.FileRun(run_id=wire.new_id(), plan=plan, source=EAGER)
     await move(api, FORK.ref, "", FORK.commit, run)
     shown = await api.run(run.run_id)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from pistage.core.definition import Finding, make_plan
+from pistage.core.definition import Finding, build_plan
 from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
 from pistage.core.plans.plan import Plan
 from pistage.core.repositories.commits import Commit
@@ -50,7 +50,7 @@ def of_tag(name: str) -> dict[str, Any]:
 
 
 def plan_at(commit: Commit, actions: Mapping[str, str] | None = None, **options: Any) -> Plan:
-    return make_plan(commit.files[FILE], actions=library(actions or {}), commit=commit, **options).plan
+    return build_plan(commit.files[FILE], actions=library(actions or {}), commit=commit, **options).plan
 
 
 def errors_at(commit: Commit, actions: Mapping[str, str] | None = None, **options: Any) -> list[Finding]:

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 from random import Random
 from typing import NamedTuple
 
-from pistage.core.definition import Finding, lint, make_plan
+from pistage.core.definition import Finding, build_plan, lint_pipeline
 from pistage.core.definition.document.findings import LintReport
 from pistage.core.definition.source.loading import read_document
 from pistage.core.definition.source.parsing import Definition, parse_pistages
@@ -144,12 +144,12 @@ def mutations(text: str, rng: Random) -> Iterator[Mutation]:
 def evaluate(text: str, parameters: Mapping[str, str] | None = None) -> Outcome | None:
     """Plan the file, as part of a commit if possible. Return None if it has errors."""
     commit = None if re.search(r"^after:|pipelineTasks", text, re.MULTILINE) else a_commit(text)
-    checked = lint(text, actions=predefined_action, commit=commit)
+    checked = lint_pipeline(text, actions=predefined_action, commit=commit)
     if checked.errors:
         return None
     given = dict.fromkeys(checked.parameters_needed, "1") if parameters is None else parameters
     try:
-        planned = make_plan(text, actions=predefined_action, commit=commit, parameters=given)
+        planned = build_plan(text, actions=predefined_action, commit=commit, parameters=given)
     except PistageError:
         return None
     tasks = planned.plan.tasks

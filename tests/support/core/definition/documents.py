@@ -12,7 +12,7 @@ from pistage.core.definition import (
     Actions,
     ActionText,
     PlanningResult,
-    make_plan,
+    build_plan,
 )
 from pistage.core.definition.templates.values import Number
 from pistage.core.plans.plan import Plan, Step, Task
@@ -59,7 +59,7 @@ def planned(
     parameters: Mapping[str, object] | None = None,
     start_node: str | None = None,
 ) -> PlanningResult:
-    return make_plan(
+    return build_plan(
         text,
         actions=library(actions or {}),
         parameters=parameters or {},

@@ -9,14 +9,14 @@ import yaml
 from jsonschema import Draft202012Validator
 
 from pistage.cli.root import execute
-from pistage.core.definition import ActionText, lint, make_plan
+from pistage.core.definition import ActionText, build_plan, lint_pipeline
 from pistage.predefined import example, examples, predefined_actions
 
 
 def test_init_writes_a_self_contained_pipeline(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert execute(["init", str(tmp_path / "new" / "one")]) == 0
     file = tmp_path / "new" / "one" / "pipeline.yaml"
-    found = lint(file.read_text(encoding="utf-8"), actions=None)
+    found = lint_pipeline(file.read_text(encoding="utf-8"), actions=None)
     assert (found.findings, found.parameters_needed, found.images_missing) == ((), (), ())
     assert f"pistage run {file}" in capsys.readouterr().err
 
@@ -103,7 +103,7 @@ def test_monorepo_example_finds_the_changed_directories(before: str, parts: list
         subprocess.run([*git, "add", "."], check=True)
         subprocess.run([*git, "commit", "-qm", part], check=True)
     texts = predefined_actions()
-    plan = make_plan(
+    plan = build_plan(
         example("changed").text, actions=lambda name: ActionText(name=name, text=texts[name], version=0)
     ).plan
     script = list(plan.tasks[0].steps())[-1].script

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
-from pistage.core.definition import lint, make_plan
+from pistage.core.definition import build_plan, lint_pipeline
 from pistage.errors import Code, PistageError
 from pistage.predefined import example, predefined_actions
 from tests.support import nightly
@@ -174,8 +174,8 @@ def survives(text: str | bytes) -> bool:
     """
     started = time.process_time()
     try:
-        lint(text, actions=LIBRARY)
-        make_plan(text, actions=LIBRARY, parameters={"x": "y", "n": 3})
+        lint_pipeline(text, actions=LIBRARY)
+        build_plan(text, actions=LIBRARY, parameters={"x": "y", "n": 3})
         is_planned = True
     except PistageError as error:
         assert error.code is Code.INVALID, repr(text)

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from jsonschema import Draft202012Validator
 
-from pistage.core.definition import Lint, lint
+from pistage.core.definition import Lint, lint_pipeline
 from pistage.core.definition.document.findings import LintReport
 from pistage.core.definition.keys.json_schema import definition_schema
 from pistage.core.definition.source.loading import read_document
@@ -96,7 +96,7 @@ def judged() -> tuple[tuple[str, Lint, bool], ...]:
     found = []
     for text, where in written().items():
         document = read_document(text, LintReport())
-        if document is not None and (said := lint(text, actions=ACTIONS)).dialect is not None:
+        if document is not None and (said := lint_pipeline(text, actions=ACTIONS)).dialect is not None:
             found.append((where, said, VALIDATOR.is_valid(plain(document.root))))
     return tuple(found)
 
@@ -124,7 +124,7 @@ def test_files_with_structural_errors_do_not_match_the_schema() -> None:
 
 def test_pipeline_file_may_have_a_schema_key() -> None:
     for text in ('{"$schema": "schema.json", "name": "a", "image": "b", "run": "c"}', PIPELINE):
-        assert lint(text, actions=None).findings == ()
+        assert lint_pipeline(text, actions=None).findings == ()
         assert VALIDATOR.is_valid(json.loads(text))
 
 
@@ -191,20 +191,20 @@ def edited(document: Any, rng: random.Random) -> Any:
 )
 def test_lint_and_the_schema_both_report_a_key_without_effect(task: Any) -> None:
     document = {"name": "a", "image": "b", "tasks": {"a": {"run": "c"}, "b": task}}
-    assert lint(json.dumps(document), actions=None).findings
+    assert lint_pipeline(json.dumps(document), actions=None).findings
     assert not VALIDATOR.is_valid(document)
 
 
 def test_an_invalid_image_that_no_task_uses_is_only_a_warning() -> None:
     document = {"name": "a", "image": {"image": "b"}, "tasks": {"a": {"image": "b", "steps": [{"run": "c"}]}}}
-    findings = lint(json.dumps(document), actions=None).findings
+    findings = lint_pipeline(json.dumps(document), actions=None).findings
     assert [(one.severity, one.path) for one in findings] == [("warning", "image")]
 
 
 @pytest.mark.parametrize(("own", "severity"), [({"image": "b"}, "warning"), ({}, "error")])
 def test_an_image_that_is_a_number_gets_one_hint_to_quote_it(own: dict[str, str], severity: str) -> None:
     tasks = {"a": {"image": "b", "steps": [{"run": "c"}]}, "b": {"steps": [{"run": "c"}], **own}}
-    findings = lint(json.dumps({"name": "a", "image": 3.12, "tasks": tasks}), actions=None).findings
+    findings = lint_pipeline(json.dumps({"name": "a", "image": 3.12, "tasks": tasks}), actions=None).findings
     assert [(one.severity, one.hint) for one in findings] == [(severity, "quote it: '3.12'")]
 
 
@@ -215,7 +215,7 @@ def test_the_schema_agrees_with_lint_after_random_edits(seed: int) -> None:
     for _ in range(100):
         document = edited(rng.choice(bases), rng)
         text = json.dumps(document)
-        found = lint(text, actions=ACTIONS)
+        found = lint_pipeline(text, actions=ACTIONS)
         is_valid = VALIDATOR.is_valid(document)
         assert is_valid or found.findings, text
         assert not (is_valid and is_misshapen(found)), (text, list(map(str, found.errors)))

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from pistage.core.definition import make_plan, parse_schedule
+from pistage.core.definition import build_plan, parse_schedule
 from pistage.core.trigger_settings import problem_of_stored
 from pistage.core.values.documents import read_tree
 from pistage.core.values.json_writer import dumps, to_request
@@ -109,7 +109,7 @@ def _is_json(text: str) -> bool:
 
 
 def planned(parameters: dict[str, Any], text: str = DOCUMENT) -> object:
-    plan = make_plan(text, actions=lambda _: None, parameters=parameters).plan
+    plan = build_plan(text, actions=lambda _: None, parameters=parameters).plan
     return [(step.script, step.skip_reason) for step in plan.tasks[0].steps()]
 
 

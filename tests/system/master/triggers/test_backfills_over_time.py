@@ -15,7 +15,7 @@ import pytest
 from pistage.core import commands as c
 from pistage.core.cron import Schedule, days
 from pistage.core.cron.backfills import Backfill
-from pistage.core.definition import make_plan
+from pistage.core.definition import build_plan
 from pistage.core.machine.cluster import restores
 from pistage.core.machine.schedule_history import backfill_rows
 from pistage.master.triggers.backfills import BackfillTrigger
@@ -51,7 +51,7 @@ class Master(simulated_masters.Master):
         await asyncio.gather(self.cron.serve(), self.backfills.serve())
 
     async def plan_unattended(self, submission: Any, project: str) -> tuple[Any, str]:
-        return make_plan(submission.text, actions=lambda _: None, scheduled=submission.scheduled), submission.text
+        return build_plan(submission.text, actions=lambda _: None, scheduled=submission.scheduled), submission.text
 
 
 class Group(simulated_masters.Group):

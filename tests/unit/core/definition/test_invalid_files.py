@@ -3,7 +3,7 @@
 import pytest
 
 from pistage.core import limits
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.errors import PistageError
 from tests.support.cases import each
 from tests.support.core.definition.documents import library, planned, refused
@@ -20,8 +20,8 @@ def test_invalid_file_is_rejected_with_position_and_hint(wrong: Wrong) -> None:
 
 @each("wrong", WRONG, lambda wrong: wrong.name)
 def test_lint_does_not_crash_on_invalid_files(wrong: Wrong) -> None:
-    lint(wrong.text, actions=library(ACTIONS))
-    lint(wrong.text, actions=None)
+    lint_pipeline(wrong.text, actions=library(ACTIONS))
+    lint_pipeline(wrong.text, actions=None)
 
 
 def test_exception_message_is_the_first_error() -> None:

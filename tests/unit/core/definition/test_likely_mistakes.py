@@ -7,11 +7,13 @@ import json
 
 import pytest
 
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 
 
 def found_in(text: str, **how: bool) -> list[tuple[str, str]]:
-    return [(one.severity, one.message) for one in lint(f"name: a\nimage: i\n{text}", actions=None, **how).findings]
+    return [
+        (one.severity, one.message) for one in lint_pipeline(f"name: a\nimage: i\n{text}", actions=None, **how).findings
+    ]
 
 
 def with_condition(when: str) -> str:

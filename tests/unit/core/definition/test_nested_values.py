@@ -13,7 +13,7 @@ import pytest
 from pistage.core import commands as c
 from pistage.core.codec import from_json, to_json
 from pistage.core.commands.versions import version_of
-from pistage.core.definition import PlanningResult, lint, make_plan
+from pistage.core.definition import PlanningResult, build_plan, lint_pipeline
 from pistage.core.definition.planner.runtime_expressions import NeededTask, ResolutionError, ResolvedTask, resolve_task
 from pistage.core.demand import demand_with
 from pistage.core.model import Feature, State
@@ -44,7 +44,7 @@ def planned_with(source: str, value: object, **group: object) -> PlanningResult:
     top |= {"name": "a", "image": "i", "uses": {"first": {"outputs": ["x"], "run": "x"}, "use": own}}
     given = {"x": {"from_secret": "kept"} if source == "stored secret" else value}
     text = json.dumps(top).replace("X ", f"{(KNOWN | SECRET)[source]} ")
-    return make_plan(text, actions=library(ACTIONS), parameters=given, names_secrets=True, secret_suffix=_digest)
+    return build_plan(text, actions=library(ACTIONS), parameters=given, names_secrets=True, secret_suffix=_digest)
 
 
 def _digest(text: str) -> str:
@@ -141,13 +141,13 @@ def test_mapping_can_mix_a_secret_and_a_runtime_expression(step: dict[str, objec
 def test_pipeline_json_settings_can_nest_expressions_and_secrets() -> None:
     step = {"image": "p", "settings": {"a": ["z", "{{ .matrix.x }}"], "b": ["{{ .y }}", {"from_secret": "kept"}]}}
     text = json.dumps({"name": "a", "pipelineTasks": [{"name": "t", "matrix": {"x": [1]}, "steps": [step]}]})
-    got = variables_of(make_plan(text, actions=library({})), "s")
+    got = variables_of(build_plan(text, actions=library({})), "s")
     assert (got["PLUGIN_A"], got["PLUGIN_B"]) == ("z,1", "{{ .y }},s")
 
 
 def test_run_parameter_may_contain_a_secret_reference() -> None:
     given = {"v": ["z", {"k": {"from_secret": "kept"}}]}
-    planned = make_plan(ACTIONS["Plain"], actions=library({}), parameters=given, names_secrets=True)
+    planned = build_plan(ACTIONS["Plain"], actions=library({}), parameters=given, names_secrets=True)
     assert variables_of(planned, "s")["ALL"] == '["z", {"k": "s"}]'
     assert all(one.is_exposed for one in next(planned.plan.tasks[0].steps()).secrets)
 
@@ -155,7 +155,7 @@ def test_run_parameter_may_contain_a_secret_reference() -> None:
 def test_overriding_a_plugin_variable_drops_its_nested_secret() -> None:
     action = {"B": "{name: B, image: p, settings: {v: [{from_secret: kept}]}}"}
     for beside, asking in (("", ["B"]), (", env: {PLUGIN_V: '[1]'}", []), (", secrets: {PLUGIN_V: other}", [""])):
-        plan = make_plan(f"{{name: a, uses: {{m: [{{dep: B{beside}}}]}}}}", actions=library(action)).plan
+        plan = build_plan(f"{{name: a, uses: {{m: [{{dep: B{beside}}}]}}}}", actions=library(action)).plan
         assert [one.action for step in plan.tasks[0].steps() for one in step.secrets] == asking
 
 
@@ -195,7 +195,7 @@ def test_small_file_cannot_expand_to_a_huge_list() -> None:
     items = ", ".join(["*big"] * 2000)
     big = f"{{a: {'x' * 50_000}, b: &big '{{{{ .a }}}}'}}"
     text = f"{{name: a, image: p, with: {big}, uses: {{m: [{{run: x, with: {{v: [{{from_secret: k}}, {items}]}}}}]}}}}"
-    assert "template-too-large" in {one.code for one in lint(text, actions=None).errors}
+    assert "template-too-large" in {one.code for one in lint_pipeline(text, actions=None).errors}
 
 
 @pytest.mark.parametrize("source", KNOWN)

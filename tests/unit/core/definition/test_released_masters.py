@@ -10,7 +10,7 @@ import pytest
 
 from pistage.core import commands as c
 from pistage.core.commands import versions
-from pistage.core.definition import make_plan
+from pistage.core.definition import build_plan
 from tests.support.core.definition.documents import library
 
 STEPS = """
@@ -39,6 +39,6 @@ SHARED = json.dumps(
 def test_plan_needs_command_version_2_only_if_it_may_use_shared_parameters(
     text: str, may_share: bool, version: int
 ) -> None:
-    plan = make_plan(text, actions=library({}), may_share=may_share).plan
+    plan = build_plan(text, actions=library({}), may_share=may_share).plan
     command = c.SubmitRun(at=1, run_id="r", project="default", owner="o", plan=plan, source=text)
     assert versions.version_of(command) == version

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 import pytest
 
 from pistage.core.codec import from_json, to_json
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.core.definition.planner.runtime_expressions import NeededTask, ResolutionError, ResolvedTask, resolve_task
 from pistage.core.definition.readers.outputs import values_in
 from pistage.core.model import State
@@ -172,7 +172,7 @@ def test_outputs_can_be_used_only_inside_tasks() -> None:
 def test_parameter_called_needs_keeps_its_meaning_with_a_warning() -> None:
     text = "name: a\nimage: i\nwith: {needs: {build: x}}\nrun: echo {{ .needs.build }}\n"
     assert next(iter(plan_of(text).tasks[0].steps())).script == "echo x"
-    [finding] = lint(text, actions=None).findings
+    [finding] = lint_pipeline(text, actions=None).findings
     assert (finding.severity, finding.code) == ("warning", "hidden-name")
 
 

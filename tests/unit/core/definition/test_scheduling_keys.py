@@ -10,7 +10,7 @@ import re
 import pytest
 
 from pistage.core import limits
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.core.definition.keys import levels as keys
 from pistage.core.plans.plan import (
     Backoff,
@@ -84,7 +84,7 @@ def test_a_rendered_name_of_a_concurrency_group_is_checked(env: str, code: str) 
 
 
 def test_lint_lists_parameters_in_the_name_of_a_concurrency_group() -> None:
-    found = lint(f'{LEAF}concurrency: {{group: "deploy-{{{{ .env }}}}"}}\n', actions=None)
+    found = lint_pipeline(f'{LEAF}concurrency: {{group: "deploy-{{{{ .env }}}}"}}\n', actions=None)
     assert (found.findings, found.parameters_needed) == ((), ("env",))
 
 
@@ -179,7 +179,7 @@ def test_misplaced_key_diagnostic_states_where_the_key_belongs(key: str, what: s
     step = f"name: a\nuses: {{main: [{{image: i, run: x, {key}: {value}}}]}}\n"
     text = {"a task": group, "a step": step, "a JSON task": pipeline({key: VALUES[key]})}[what]
     what = what.replace("JSON ", "")
-    findings = lint(text, actions=None).findings
+    findings = lint_pipeline(text, actions=None).findings
     assert [each.code for each in findings] == ([] if is_fine else ["misplaced-key"])
     for each in findings:
         assert each.severity == ("warning" if key in ("priority", "queue") else "error")
@@ -264,7 +264,7 @@ def test_retry_memory_without_effect_is_a_warning(rest: str, message: str) -> No
     assert (finding.severity, finding.code, finding.path) == ("warning", "no-growth", "retry.memory")
     assert finding.message == message
     assert finding.hint
-    assert lint(LEAF + rest, actions=None).findings == (finding,)
+    assert lint_pipeline(LEAF + rest, actions=None).findings == (finding,)
 
 
 def test_retry_memory_needs_only_one_container_with_a_limit() -> None:
@@ -282,7 +282,7 @@ def test_lint_does_not_warn_of_memory_limits_that_are_not_known_yet() -> None:
         "name: a\nretry: {memory: 2}\nuses: {main: [{dep: Elsewhere}, {image: i, run: x}]}\n",
         "name: a\nretry: {memory: 2}\nrun: x\n",
     ):
-        assert "no-growth" not in [each.code for each in lint(text, actions=library({})).findings]
+        assert "no-growth" not in [each.code for each in lint_pipeline(text, actions=library({})).findings]
 
 
 def test_retry_memory_of_a_step_has_no_effect_and_is_a_warning() -> None:

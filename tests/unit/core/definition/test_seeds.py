@@ -5,7 +5,7 @@ Each must expand to the expected plan of tasks and steps. A `dep` step calls an 
 
 import pytest
 
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.core.plans.plan import Attachment, Block, Network, Parameter, Step, Volume, When
 from tests.support.core.definition.documents import SLEEP, plan_of, planned, runs, seed, seed_actions
 from tests.support.paths import SEEDS
@@ -15,7 +15,7 @@ PISTAGES = "git clone git@github.com:projecteru2/pistages.git"
 
 @pytest.mark.parametrize("name", sorted(file.stem for file in SEEDS.iterdir()))
 def test_every_example_from_the_specification_passes_lint(name: str) -> None:
-    assert lint(seed(name), actions=None).is_ok
+    assert lint_pipeline(seed(name), actions=None).is_ok
 
 
 @pytest.mark.parametrize("name", ["clone-repo-fixed", "clone-pistages"])

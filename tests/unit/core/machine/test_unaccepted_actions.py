@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 
 from pistage.core import commands as c
-from pistage.core.definition import ActionText, make_plan
+from pistage.core.definition import ActionText, build_plan
 from pistage.core.machine.unaccepted_actions import UNACCEPTED, influencing_actions
 from tests.support.core.machine.cluster import Cluster
 
@@ -30,7 +30,7 @@ def reaching_deploy(*groups: str, is_isolated: bool = False) -> list[str]:
             about = {"project": "default", "owner": "eve", "sha256": hashlib.sha256(text.encode()).hexdigest()}
             cluster.apply(c.PutAction(**about, name=name, text=text, needs_acceptance=name != "Good"))
         text = "name: CI\nimage: i\nuses:\n" + "".join(f"  {group}\n" for group in groups)
-        cluster.submit(make_plan(text, actions=lambda name: ActionText(name=name, text=TEXTS[name], version=1)).plan)
+        cluster.submit(build_plan(text, actions=lambda name: ActionText(name=name, text=TEXTS[name], version=1)).plan)
         (unaccepted,) = cluster.db.execute(f"SELECT {UNACCEPTED} FROM run").fetchone()
     return list(influencing_actions(unaccepted, "deploy", is_isolated=is_isolated))
 

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from pistage.core.commands import versions
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.core.field_versions import versions_in
 from pistage.core.paths.filters import expression_of_list
 from pistage.core.paths.matrix_values import pattern_for_job
@@ -76,4 +76,4 @@ def test_valid_patterns_get_no_warning_and_need_upgraded_masters(keys: str) -> N
 
 def test_lint_warns_that_paths_cannot_skip_the_jobs_of_a_dynamic_matrix() -> None:
     text = a_file(KEYS[0], f"'{NAME}'", "needs: list, matrix: {name: '{{ .needs.list.outputs.all }}'}")
-    assert "computed during the run" in str(lint(text, actions=None))
+    assert "computed during the run" in str(lint_pipeline(text, actions=None))

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.core.plans.engine_strings import Alphabet, problems_of
 from pistage.core.plans.plan import Attachment, Mount, Service, Volume
 from pistage.core.plans.transforms import with_steps
@@ -65,14 +65,14 @@ def test_an_allowed_mount_path_stays_one_field_of_a_mount_option() -> None:
     ],
 )
 def test_lint_reports_a_string_with_disallowed_characters(keys: str) -> None:
-    (error,) = lint(f"name: a\nimage: alpine\nrun: make\n{keys}", actions=None).errors
+    (error,) = lint_pipeline(f"name: a\nimage: alpine\nrun: make\n{keys}", actions=None).errors
     assert "," in error.message
 
 
 @pytest.mark.parametrize("image", ["a,b", "a:", "a/../b", "https://registry.example.org/a", "dir:etc/a"])
 @pytest.mark.parametrize("keys", ["image: 'IMAGE'", "image: alpine\nservices: {db: {image: 'IMAGE'}}"])
 def test_lint_reports_an_image_that_an_agent_would_refuse(keys: str, image: str) -> None:
-    found = lint(f"name: a\nrun: make\n{keys.replace('IMAGE', image)}", actions=None)
+    found = lint_pipeline(f"name: a\nrun: make\n{keys.replace('IMAGE', image)}", actions=None)
     assert [one.code for one in found.errors] == ["bad-image"]
 
 

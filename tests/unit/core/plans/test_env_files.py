@@ -8,7 +8,7 @@ import re
 import pytest
 
 from pistage.core import demand
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.core.model import Feature
 from pistage.core.plans.env_files import variables_in
 from tests.support.cases import each
@@ -79,5 +79,5 @@ def test_invalid_variable_file_is_rejected_with_a_reason(name: str, content: byt
     ],
 )
 def test_lint_reports_using_the_directory_as_a_file(command: str, codes: list[str]) -> None:
-    found = lint(f"name: A\nimage: i\nrun: |\n  {command}\n", actions=None)
+    found = lint_pipeline(f"name: A\nimage: i\nrun: |\n  {command}\n", actions=None)
     assert [one.code for one in found.findings] == codes

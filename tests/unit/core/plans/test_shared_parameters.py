@@ -8,7 +8,7 @@ import json
 import pytest
 
 from pistage.core.codec import from_json, to_json
-from pistage.core.definition import make_plan
+from pistage.core.definition import build_plan
 from pistage.core.limits import PARAMETERS_MAX, PLAN_BYTES_MAX
 from pistage.core.plans.env_vars import environment_of
 from pistage.core.plans.plan import Parameter, Plan, Task
@@ -41,8 +41,8 @@ def test_parameters_that_steps_share_are_stored_once() -> None:
 
 def test_a_displayed_plan_is_the_same_with_and_without_shared_parameters() -> None:
     text = steps(3, pipelineTasks=None)
-    apart = make_plan(text, actions=library({}), may_share=False).plan
-    shared = make_plan(text, actions=library({})).plan
+    apart = build_plan(text, actions=library({}), may_share=False).plan
+    shared = build_plan(text, actions=library({})).plan
     assert not apart.tasks[0].parameters
     assert given(shared.tasks[0])[:2] == [(), ()]
     assert plan_for_display(shared) == plan_for_display(apart)
@@ -60,7 +60,7 @@ def test_shared_parameters_do_not_reach_actions_and_work_in_pipeline_json() -> N
     first, *inner = given(with_shared_parameters(plan_of(text, action).tasks[0]))
     assert (len(first), [[one.name for one in each] for each in inner]) == (len(MANY), [["z"], ["z"]])
     pipeline = {"name": "a", "pipelineTasks": [{"name": "t", "steps": [{"image": "i"}] * 2}]}
-    (task,) = make_plan(json.dumps(pipeline), actions=library({}), parameters=MANY).plan.tasks
+    (task,) = build_plan(json.dumps(pipeline), actions=library({}), parameters=MANY).plan.tasks
     assert [len(each) for each in (task.parameters, *given(task), *given(with_shared_parameters(task)))] == [
         999,
         0,

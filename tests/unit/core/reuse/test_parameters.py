@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from pistage.core.definition import make_plan
+from pistage.core.definition import build_plan
 from pistage.core.plans.env_vars import environment_of
 from pistage.core.plans.plan import Task
 from pistage.core.plans.shared_parameters import with_shared_parameters
@@ -23,7 +23,7 @@ inputs: {{mode: {{default: fast}}, note: {{default: ''}}, key: {{secret: true, r
 tasks:
   test: {{reuse: {{parameters: {names}}}, steps: {steps}}}
 """
-    return with_shared_parameters(make_plan(text, actions=library({"tool": ACTION}), parameters=given).plan.tasks[0])
+    return with_shared_parameters(build_plan(text, actions=library({"tool": ACTION}), parameters=given).plan.tasks[0])
 
 
 def changes(old: Task, new: Task) -> list[str]:
@@ -60,7 +60,7 @@ def test_a_parameter_that_a_template_passes_on_is_in_the_key(step: str) -> None:
 def test_pipeline_json_can_name_parameters() -> None:
     task = {"name": "a", "reuse": {"parameters": ["mode"]}, "steps": [{"image": "alpine", "command": ["make"]}]}
     text, given = json.dumps({"pipelineTasks": [task]}), {"mode": "1", "other": "2"}
-    step = make_plan(text, actions=library({}), parameters=given).plan.tasks[0].first_step()
+    step = build_plan(text, actions=library({}), parameters=given).plan.tasks[0].first_step()
     assert environment_of(step) == {"PISTAGE_PARAM_MODE": "1"}
 
 

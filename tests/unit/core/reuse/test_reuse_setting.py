@@ -8,7 +8,7 @@ import json
 import pytest
 
 from pistage.core import limits
-from pistage.core.definition import lint, make_plan
+from pistage.core.definition import build_plan, lint_pipeline
 from pistage.core.plans.reuse import Reuse
 from pistage.predefined import predefined_actions
 from tests.support.core.definition.commits import a_commit, errors_at, plan_at
@@ -85,7 +85,9 @@ def test_reuse_inside_an_action_is_ignored_with_a_warning() -> None:
     actions = {"Build": "name: Build\nimage: alpine\nrun: make\nreuse: true"}
     assert only_task("name: a\ndep: Build", actions).reuse is None
     for own, codes in (("", ["no-effect"]), ("\nreuse: true", [])):
-        assert [one.code for one in lint(f"name: a\ndep: Build{own}", actions=library(actions)).findings] == codes
+        assert [
+            one.code for one in lint_pipeline(f"name: a\ndep: Build{own}", actions=library(actions)).findings
+        ] == codes
 
 
 @pytest.mark.parametrize(
@@ -97,7 +99,7 @@ def test_reuse_inside_an_action_is_ignored_with_a_warning() -> None:
     ],
 )
 def test_paths_that_miss_what_the_task_reads_get_a_warning(keys: str, codes: list[str]) -> None:
-    assert [one.code for one in lint(a_file(keys), actions=None).findings] == codes
+    assert [one.code for one in lint_pipeline(a_file(keys), actions=None).findings] == codes
 
 
 @pytest.mark.parametrize("name", predefined_actions())
@@ -122,8 +124,8 @@ def test_a_task_that_calls_an_action_with_effects_cannot_be_reused(step: str, ha
     outer = "name: Outer\ntasks: {main: [{dep: Send Webhook, with: {url: 'https://example.org'}}]}"
     actions = library(predefined_actions() | {"Outer": outer})
     text = f"name: CI\ntasks:\n  main: {{reuse: true, workspace: shared, steps: [{step}]}}"
-    assert [one.code for one in lint(text, actions=actions).errors] == ["not-reusable"] * has_effects
-    stored = make_plan(text, actions=actions, is_stored=True)
+    assert [one.code for one in lint_pipeline(text, actions=actions).errors] == ["not-reusable"] * has_effects
+    stored = build_plan(text, actions=actions, is_stored=True)
     assert (stored.plan.tasks[0].reuse is None) == has_effects
 
 
@@ -141,12 +143,12 @@ def test_pipeline_with_side_effects_needs_a_task_that_is_never_reused(
 ) -> None:
     tasks = f"{{build: {{reuse: true, run: make}}, ship: {{{other}run: ship}}}}"
     text = f"name: A\nimage: alpine\nwith: {{push: true}}\neffects: {effects}\ntasks: {tasks}"
-    assert [one.code for one in lint(text, actions=None).findings] == codes
+    assert [one.code for one in lint_pipeline(text, actions=None).findings] == codes
 
 
 @pytest.mark.parametrize("effects", ["sends mail", "[mail]", "failure", "'a ==='", ".psuh"])
 def test_invalid_effects_are_a_warning_and_count_as_true(effects: str) -> None:
     action = f"name: A\nimage: alpine\nwith: {{push: false}}\neffects: {effects}\nrun: ship"
-    assert [one.code for one in make_plan(action, actions=library({})).findings] == ["bad-effects"]
-    found = lint("name: CI\ntasks: {main: {reuse: true, dep: A}}", actions=library({"A": action}))
+    assert [one.code for one in build_plan(action, actions=library({})).findings] == ["bad-effects"]
+    found = lint_pipeline("name: CI\ntasks: {main: {reuse: true, dep: A}}", actions=library({"A": action}))
     assert [one.code for one in found.errors] == ["not-reusable"]

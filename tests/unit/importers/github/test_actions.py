@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.core.plans.builds import BuildValue
 from pistage.core.plans.plan import Step, Task
 from pistage.importers.github.commands import COMMAND_ACTIONS
@@ -128,7 +128,7 @@ def test_further_toolchains_are_copied_to_the_main_image(steps: str, images: lis
 
 def test_service_with_an_underscore_is_renamed_only_if_no_container_uses_its_name() -> None:
     text = "on: push\njobs: {a: {runs-on: ubuntu-latest, services: {my_db: {image: redis}}, steps: [{run: x}]}}"
-    assert "my-db:" in converted(text).text and lint(converted(text).text, actions=None).errors == ()
+    assert "my-db:" in converted(text).text and lint_pipeline(converted(text).text, actions=None).errors == ()
     assert "not a host name" in said(text.replace("services", "container: i, services"))
 
 
@@ -264,7 +264,7 @@ def test_release_action_becomes_publish_release_and_later_scripts_return_to_thei
     result = converted(
         workflow(f"{{id: v, run: x}}, {{uses: softprops/action-gh-release@v2, with: {inputs}}}, {{run: y}}")
     )
-    assert lint(result.text, actions=None).errors == () and result.text.count("image: buildpack-deps") == 2
+    assert lint_pipeline(result.text, actions=None).errors == () and result.text.count("image: buildpack-deps") == 2
     assert all(one in result.text for one in ("RELEASE_TAG", "dep: Publish Release", "{files: [a/*, b], draft: true}"))
 
 
@@ -280,7 +280,7 @@ def test_asset_is_renamed_and_attached_to_the_earlier_draft(action: str, inputs:
     asset = "upload_url: '${{ steps.r.outputs.upload_url }}', asset_path: out/a, asset_name: b"
     steps = f"{{id: r, uses: {action}@v1, with: {{{inputs}, draft: true}}}}"
     text = converted(workflow(f"{steps}, {{uses: {owner}upload-release-asset@v1, with: {{{asset}}}}}")).text
-    assert lint(text, actions=None).errors == ()
+    assert lint_pipeline(text, actions=None).errors == ()
     assert 'cp "out/a" "_uploads/b"' in text and "{tag: v1, files: [_uploads/b], draft: true}" in text
 
 
@@ -289,7 +289,7 @@ def test_command_action_passes_lint_and_refuses_an_unknown_input(action: str) ->
     needed = {"paambaati": "coverageCommand: a,", "awalsh128": "packages: a,"}.get(action.partition("/")[0], "")
     needed += "command: test," if action == "actions-rs/cargo" else ""
     result = converted(workflow(f"{{uses: {action}@v1, with: {{{needed}}}}}"))
-    assert lint(result.text, actions=None).errors == ()
+    assert lint_pipeline(result.text, actions=None).errors == ()
     assert "'novel' is not converted" in said(workflow(f"{{uses: {action}@v1, with: {{{needed} novel: 1}}}}"))
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from pistage.core import demand
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.core.model import Feature
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.plan import Task
@@ -177,7 +177,7 @@ def test_variables_that_are_not_passed_to_a_service_are_reported() -> None:
 def tasks_of(text: str, changed: str = "", **facts: Any) -> dict[str, Task]:
     """Import `text`, which must pass `lint`, and return the tasks that a push of the file `changed` does not skip."""
     pipeline = converted(text).text
-    assert lint(pipeline, actions=None).findings == (), pipeline
+    assert lint_pipeline(pipeline, actions=None).findings == (), pipeline
     commit = replace(a_commit(pipeline, **facts), pushed=PushedChanges(paths=(changed,)))
     return {task.name: task for task in plan_at(commit).tasks if task.skip_reason is None}
 
@@ -441,7 +441,7 @@ MAILTO=""
         ("backup", ()),
         *((name, ("db-password",)) for name in ("report", "backup-3", "start")),
     ]
-    checked = [lint(one.text, actions=None) for one in files]
+    checked = [lint_pipeline(one.text, actions=None) for one in files]
     assert [[one.message.split()[1] for one in result.findings] for result in checked] == [
         [],
         [],

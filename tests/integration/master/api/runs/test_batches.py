@@ -10,7 +10,7 @@ import pytest
 
 from pistage.client import Client
 from pistage.core import limits
-from pistage.core.definition import make_plan
+from pistage.core.definition import build_plan
 from pistage.errors import PistageError
 from pistage.master.planning.batches import parse_batch, plan_batch
 from tests.support.cases import each
@@ -29,7 +29,7 @@ def with_each(*values: object, **fields: object) -> dict[str, object]:
 
 def planned(*values: object, text: str = ECHO_YAML) -> Any:
     body = json.dumps(with_each(*values)).encode()
-    return plan_batch(text, parse_batch(body).runs, partial(make_plan, text, actions=lambda name: None))
+    return plan_batch(text, parse_batch(body).runs, partial(build_plan, text, actions=lambda name: None))
 
 
 async def test_batch_creates_its_runs_in_order(tmp_path: Path) -> None:
@@ -130,7 +130,7 @@ def test_equal_parameters_are_planned_once() -> None:
 
     def counted(**kwargs: Any) -> Any:
         calls.append(kwargs["parameters"])
-        return make_plan(ECHO_YAML, actions=lambda name: None, **kwargs)
+        return build_plan(ECHO_YAML, actions=lambda name: None, **kwargs)
 
     runs = parse_batch(json.dumps(with_each("a", "b", "a", "a")).encode()).runs
     batch = plan_batch(ECHO_YAML, runs, counted)

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from pistage.core import commands as c
-from pistage.core.definition import make_plan
+from pistage.core.definition import build_plan
 from pistage.core.values.documents import read_tree
 from pistage.errors import PistageError
 from pistage.master.planning.planner import predefined_action
@@ -128,5 +128,5 @@ def test_planning_does_not_modify_the_parsed_tree(example: Path) -> None:
     tree = read_tree(text)
     before = repr(tree)
     with suppress(PistageError):  # some examples need a parameter
-        make_plan(text, actions=predefined_action, parse=lambda one: tree if one == text else read_tree(one))
+        build_plan(text, actions=predefined_action, parse=lambda one: tree if one == text else read_tree(one))
     assert repr(tree) == before

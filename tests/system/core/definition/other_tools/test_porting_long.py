@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.importers.diagnostics import check_import
 from tests.support.core.definition.ported_files import PORTS
 
@@ -19,4 +19,4 @@ def test_mutated_file_of_another_tool_gets_diagnostics_without_a_crash(seed: int
             before, colon, _ = lines[at].partition(": ")
             if colon and "{" not in before:
                 lines[at] = f"{before}: {chance.choice(values)}"
-        assert not lint("\n".join(lines), actions=None, check_import=check_import).is_ok
+        assert not lint_pipeline("\n".join(lines), actions=None, check_import=check_import).is_ok

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from pistage.core.definition import ActionText, lint, make_plan
+from pistage.core.definition import ActionText, build_plan, lint_pipeline
 from pistage.core.definition.document import foreign_expressions, foreign_hints, unknown_keys
 from pistage.core.definition.document.foreign_expressions import translated
 from pistage.core.definition.repository.filters import NameFilter
@@ -54,7 +54,7 @@ def text_of(slot: str, entry: str) -> str:
 def hints_for(text: str) -> str:
     """Return the messages and hints for a file, whether it is rejected or not."""
     try:
-        found = [one.to_plain() for one in make_plan(text, actions=actions, commit=a_commit(text, FILES)).findings]
+        found = [one.to_plain() for one in build_plan(text, actions=actions, commit=a_commit(text, FILES)).findings]
     except PistageError as error:
         found = error.details["findings"]
     return "\n".join(f"{one['message']} | {one['hint']}" for one in found)
@@ -66,7 +66,7 @@ class Fixed:
     def __init__(self, text: str, parameters: dict[str, str] | None = None, **facts: Any) -> None:
         self.text = text
         commit = None if "\nafter:" in text else a_commit(text, FILES, **facts)
-        self.result = make_plan(text, actions=actions, commit=commit, parameters=parameters or {})
+        self.result = build_plan(text, actions=actions, commit=commit, parameters=parameters or {})
         assert not [one for one in self.result.findings if one.code in {"unknown-key", "misplaced-key"}]
         self.plan = self.result.plan
         self.task = next((one for one in self.plan.tasks if one.name == "t"), self.plan.tasks[-1])
@@ -82,7 +82,9 @@ class Fixed:
 
     @property
     def lint(self) -> Any:
-        return lint(self.text, actions=actions, commit=None if "\nafter:" in self.text else a_commit(self.text))
+        return lint_pipeline(
+            self.text, actions=actions, commit=None if "\nafter:" in self.text else a_commit(self.text)
+        )
 
     @property
     def schedule(self) -> Any:
@@ -373,7 +375,7 @@ def test_every_hint_is_covered_by_a_test_case() -> None:
 
 def test_pipeline_json_keeps_the_unit_of_a_timeout() -> None:
     text = '{"name": "a", "pipelineTasks": [{"name": "t", "timeoutMinutes": 30, "steps": [{"image": "i"}]}]}'
-    assert "timeout: 30m" in str(lint(text, actions=None).errors[0].hint)
+    assert "timeout: 30m" in str(lint_pipeline(text, actions=None).errors[0].hint)
 
 
 PULL_REQUEST = of_pull_request(title="A topic", author="bob")

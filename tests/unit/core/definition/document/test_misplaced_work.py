@@ -8,7 +8,7 @@ import json
 
 import pytest
 
-from pistage.core.definition import lint, make_plan
+from pistage.core.definition import build_plan, lint_pipeline
 from tests.support.core.definition.documents import library
 
 ACTIONS = library({"Greet": "name: Greet\nwith: {who: world}\nrun: echo {{ .who }}\n"})
@@ -91,20 +91,22 @@ CORRECT = [
 
 @pytest.mark.parametrize(("text", "line"), LOST)
 def test_misplaced_command_or_guard_is_an_error_but_a_warning_in_a_stored_file(text: str, line: int) -> None:
-    assert [one.line for one in lint(text, actions=ACTIONS).errors] == [line]
-    stored = make_plan(text, actions=ACTIONS, is_stored=True, rejects_unknown_keys=True)
+    assert [one.line for one in lint_pipeline(text, actions=ACTIONS).errors] == [line]
+    stored = build_plan(text, actions=ACTIONS, is_stored=True, rejects_unknown_keys=True)
     assert line in [one.line for one in stored.findings]
 
 
 @pytest.mark.parametrize("text", HARMLESS)
 def test_harmless_key_is_an_error_only_in_a_strict_project(text: str) -> None:
-    (warning,) = make_plan(text, actions=ACTIONS).findings
-    assert [one.path for one in lint(text, actions=ACTIONS, rejects_unknown_keys=True).errors] == [warning.path]
+    (warning,) = build_plan(text, actions=ACTIONS).findings
+    assert [one.path for one in lint_pipeline(text, actions=ACTIONS, rejects_unknown_keys=True).errors] == [
+        warning.path
+    ]
 
 
 @pytest.mark.parametrize("text", CORRECT)
 def test_valid_names_and_data_that_resemble_keys_get_no_diagnostics(text: str) -> None:
-    assert make_plan(text, actions=ACTIONS, rejects_unknown_keys=True).findings == ()
+    assert build_plan(text, actions=ACTIONS, rejects_unknown_keys=True).findings == ()
 
 
 @pytest.mark.parametrize(
@@ -124,8 +126,10 @@ def test_valid_names_and_data_that_resemble_keys_get_no_diagnostics(text: str) -
     ],
 )
 def test_an_ambiguous_line_gets_a_warning(text: str, line: int) -> None:
-    assert {one.line for one in make_plan(text, actions=ACTIONS).findings} == {line}
+    assert {one.line for one in build_plan(text, actions=ACTIONS).findings} == {line}
 
 
 def test_misplaced_task_is_still_reported_after_many_harmless_unknown_keys() -> None:
-    assert lint(task("run: make", *(f"key{n}: a" for n in range(100)), "licences: {run: x}"), actions=None).errors
+    assert lint_pipeline(
+        task("run: make", *(f"key{n}: a" for n in range(100)), "licences: {run: x}"), actions=None
+    ).errors

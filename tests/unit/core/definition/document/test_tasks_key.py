@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from pistage.core.definition import lint, make_plan
+from pistage.core.definition import build_plan, lint_pipeline
 from pistage.core.definition.other_tools.documents import OtherTool, tool_of
 from pistage.core.values.documents import read_tree
 from pistage.core.values.nodes import MapNode
@@ -28,8 +28,8 @@ def test_action_can_use_the_tasks_key() -> None:
 
 
 def test_on_key_accepts_only_events_in_a_file_with_tasks() -> None:
-    assert lint("image: alpine\non: {push: main}\n" + TASKS, actions=None).findings == ()
-    assert not lint(TOP + "on: {retry: 2}\n" + TASKS, actions=None).is_ok
+    assert lint_pipeline("image: alpine\non: {push: main}\n" + TASKS, actions=None).findings == ()
+    assert not lint_pipeline(TOP + "on: {retry: 2}\n" + TASKS, actions=None).is_ok
 
 
 def test_errors_match_those_for_uses_but_name_the_tasks_key() -> None:
@@ -57,7 +57,7 @@ def test_tasks_key_next_to_other_commands_is_rejected_unless_the_file_is_stored(
     """Earlier releases also ignore `tasks` in such a stored file, so a leader change does not change what runs."""
     text = f"{'name: a' if 'pipeline' in work else TOP}\n{work}\n{TASKS}"
     assert [one["message"] for one in refused(text)] == [message]
-    stored = make_plan(text, actions=library({}), is_stored=True)
+    stored = build_plan(text, actions=library({}), is_stored=True)
     assert [task.name for task in stored.plan.tasks] == ["main"]
     assert [one.message for one in stored.findings] == [f"{message}; it is ignored"]
 

@@ -8,7 +8,7 @@ import json
 
 import pytest
 
-from pistage.core.definition import Catalogue, lint, make_plan
+from pistage.core.definition import Catalogue, build_plan, lint_pipeline
 from pistage.core.definition.inputs import parsing
 from pistage.core.definition.inputs.parsing import INPUT, ITEMS
 from pistage.errors import PistageError, closest_match
@@ -147,9 +147,9 @@ def test_unknown_key_used_as_a_comment_is_accepted(key: str) -> None:
 )
 def test_typo_in_the_key_separator_is_rejected(keys: str, hint: str) -> None:
     text = f"name: a\nimage: i\nuses:\n  a: {{run: x}}\n  b: {{run: deploy, {keys}}}\n"
-    (finding,) = lint(text, actions=None).errors
+    (finding,) = lint_pipeline(text, actions=None).errors
     assert hint in str(finding.hint)
-    assert lint(text, actions=None, is_stored=True).is_ok
+    assert lint_pipeline(text, actions=None, is_stored=True).is_ok
 
 
 def test_a_misspelt_key_without_a_value_is_only_a_warning() -> None:
@@ -159,8 +159,8 @@ def test_a_misspelt_key_without_a_value_is_only_a_warning() -> None:
 def test_misspelt_key_in_a_stored_file_is_only_a_warning() -> None:
     text = in_group("need", "[main]")
     for found in (
-        make_plan(text, actions=library({}), is_stored=True).findings,
-        lint(text, actions=None, is_stored=True).findings,
+        build_plan(text, actions=library({}), is_stored=True).findings,
+        lint_pipeline(text, actions=None, is_stored=True).findings,
         planned("name: b\nuses: {main: [{dep: a}]}\n", {"a": text}).findings,
     ):
         (warning,) = found
@@ -191,16 +191,16 @@ def test_json_pipeline_needs_a_name_only_if_it_has_a_trigger() -> None:
     ],
 )
 def test_unusable_image_or_interpreter_is_reported_before_the_run(text: str, severity: str, expected: str) -> None:
-    (finding,) = lint(text, actions=None).findings
+    (finding,) = lint_pipeline(text, actions=None).findings
     assert (finding.severity, expected in finding.message) == (severity, True)
-    (stored,) = make_plan(text, actions=library({}), is_stored=True).findings
+    (stored,) = build_plan(text, actions=library({}), is_stored=True).findings
     assert (stored.severity, stored.message) == ("warning", finding.message)
 
 
 @pytest.mark.parametrize("when", ["faliure", "'{{ .w }}'"])
 def test_a_misspelt_word_in_when_is_refused(when: str) -> None:
     text = f"name: a\nimage: i\nrun: x\nwhen: {when}\nwith: {{w: faliure}}\n"
-    assert [one.hint for one in lint(text, actions=None).errors] == ["did you mean 'failure'?"]
+    assert [one.hint for one in lint_pipeline(text, actions=None).errors] == ["did you mean 'failure'?"]
 
 
 def test_a_step_is_not_named_after_its_interpreter_line() -> None:
@@ -211,18 +211,18 @@ def test_a_misspelt_action_is_refused_with_a_suggestion() -> None:
     actions = Catalogue(library({}), lambda: ["Clone Repository"])
     text = "name: a\nuses: {main: [{dep: Clone Repositry}]}\n"
     with pytest.raises(PistageError) as caught:
-        make_plan(text, actions=actions)
+        build_plan(text, actions=actions)
     assert caught.value.hint == "did you mean 'Clone Repository'?"
-    assert [one.hint for one in lint(text, actions=actions).findings] == [caught.value.hint]
+    assert [one.hint for one in lint_pipeline(text, actions=actions).findings] == [caught.value.hint]
 
 
 @pytest.mark.parametrize("key", ["tags", "labels"])
 def test_top_level_tags_are_not_mistaken_for_agent_labels(key: str) -> None:
     text = f"name: a\nimage: i\nrun: x\n{key}: [daily]\n"
-    (finding,) = lint(text, actions=None).findings
+    (finding,) = lint_pipeline(text, actions=None).findings
     assert (finding.severity, finding.message) == ("warning", f"'{key}' is not recognized in a pipeline file")
     assert "'x-'" in finding.hint
-    assert not lint(text.replace(key, f"x-{key}"), actions=None).findings
+    assert not lint_pipeline(text.replace(key, f"x-{key}"), actions=None).findings
 
 
 @pytest.mark.parametrize("key", ["cache", "artifacts", "files", "reports"])
@@ -271,7 +271,7 @@ def test_all_unknown_keys_are_reported_at_once() -> None:
 
 @pytest.mark.parametrize(("key", "near"), [("Run: echo", "run"), ("Uses: {a: [{run: echo}]}", "uses")])
 def test_capitalized_key_gets_a_suggestion(key: str, near: str) -> None:
-    found = lint(f"name: X\nimage: busybox\n{key}\n", actions=None).errors
+    found = lint_pipeline(f"name: X\nimage: busybox\n{key}\n", actions=None).errors
     assert any(f"did you mean '{near}'?" in str(one.hint) for one in found), found
 
 
@@ -287,7 +287,7 @@ def test_capitalized_key_gets_a_suggestion(key: str, near: str) -> None:
 )
 def test_quotes_around_a_value_with_the_filter_q_get_a_warning(run: str, is_warned: bool) -> None:
     text = f"name: X\nimage: busybox\nwith: {{by: ada}}\nrun: |\n  true\n  {run}\n"
-    assert ("quoted-twice" in [one.code for one in lint(text, actions=None).findings]) is is_warned
+    assert ("quoted-twice" in [one.code for one in lint_pipeline(text, actions=None).findings]) is is_warned
 
 
 def test_hint_to_remove_quotes_is_given_only_for_quoted_values() -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from pistage.core import limits
-from pistage.core.definition import Inputs, check_inputs, declared_inputs, inputs_schema, lint
+from pistage.core.definition import Inputs, check_inputs, declared_inputs, inputs_schema, lint_pipeline
 from pistage.core.definition.templates.values import Number
 from pistage.errors import Code, PistageError
 from tests.support.core.definition.documents import library, only_step, plain, plan_of, planned, refused
@@ -234,7 +234,7 @@ def test_a_required_input_with_a_default_may_be_omitted() -> None:
     text = "name: a\nimage: i\ninputs: {x: {required: true, default: y}}\nrun: echo {{ .x }}\n"
     assert [finding.code for finding in planned(text).findings] == ["no-effect"]
     assert only_step(text).script == "echo y"
-    assert (lint(text, actions=None).parameters_needed, inputs_schema(text)["required"]) == ((), [])
+    assert (lint_pipeline(text, actions=None).parameters_needed, inputs_schema(text)["required"]) == ((), [])
 
 
 @pytest.mark.parametrize("inputs", ["", "inputs: {x: {required: true}}\n"])
@@ -356,7 +356,7 @@ def test_rendered_values_are_checked_against_the_inputs_of_the_action() -> None:
     assert only_step(text, ACTIONS, n="4").script == "deploy staging v1 4 false a b"
     (finding,) = refused(text, ACTIONS, {"n": 40})
     assert finding["path"] == "uses.main[0].with.replicas"
-    found = lint(text, actions=library(ACTIONS))
+    found = lint_pipeline(text, actions=library(ACTIONS))
     assert (found.findings, found.parameters_needed) == ((), ("n",))
 
 
@@ -364,20 +364,20 @@ def test_rendered_values_are_checked_against_the_inputs_of_the_action() -> None:
 
 
 def test_lint_lists_required_inputs_only() -> None:
-    found = lint(DEPLOY, actions=None)
+    found = lint_pipeline(DEPLOY, actions=None)
     assert (found.findings, found.parameters_needed) == ((), ("env",))
 
 
 def test_lint_reports_invalid_inputs_of_a_dep() -> None:
-    found = lint(USE % ", dry: maybe", actions=library(ACTIONS))
+    found = lint_pipeline(USE % ", dry: maybe", actions=library(ACTIONS))
     assert [(finding.severity, finding.path) for finding in found.findings] == [("error", "uses.main[0].with.dry")]
-    found = lint(USE % ", tga: '{{ .later }}', dry: '{{ .later }}'", actions=library(ACTIONS))
+    found = lint_pipeline(USE % ", tga: '{{ .later }}', dry: '{{ .later }}'", actions=library(ACTIONS))
     assert [(finding.code, finding.path) for finding in found.findings] == [("unknown-input", "uses.main[0].with.tga")]
     assert found.parameters_needed == ("later",)
 
 
 def test_lint_warns_of_templates_with_undeclared_names() -> None:
-    found = lint("name: a\nimage: i\ninputs: {x: {}}\nrun: echo {{ .y }} {{ .x | q }}\n", actions=None)
+    found = lint_pipeline("name: a\nimage: i\ninputs: {x: {}}\nrun: echo {{ .y }} {{ .x | q }}\n", actions=None)
     assert [(finding.severity, finding.code) for finding in found.findings] == [("warning", "missing-parameter")]
 
 
@@ -397,9 +397,9 @@ def test_a_template_in_a_default_is_not_rendered_and_gets_a_warning() -> None:
 
 def test_parameters_of_schedules_are_checked_against_the_inputs() -> None:
     schedule = "schedule:\n  - '@daily'\n  - {cron: '@hourly', with: {replicas: %s, hosts: [a], dry: null}}\n"
-    found = lint(DEPLOY + schedule % "3", actions=None)
+    found = lint_pipeline(DEPLOY + schedule % "3", actions=None)
     assert (found.findings, found.parameters_needed) == ((), ("env",))
-    found = lint(DEPLOY + schedule % "30, tga: 1", actions=None)
+    found = lint_pipeline(DEPLOY + schedule % "30, tga: 1", actions=None)
     assert [(finding.path, finding.line) for finding in found.findings] == [
         ("schedule[1].with.replicas", 14),
         ("schedule[1].with.tga", 14),
@@ -423,7 +423,7 @@ def test_steps_of_pipeline_json_get_inputs_as_variables() -> None:
     step = only_step(text, n="3")
     assert [(one.name, one.value) for one in step.parameters] == [("level", "low"), ("n", "3")]
     assert [finding["path"] for finding in refused(text, None, {"level": "mid"})] == ["with.n", "with.level"]
-    assert lint(text, actions=None).parameters_needed == ("n",)
+    assert lint_pipeline(text, actions=None).parameters_needed == ("n",)
 
 
 # --- limits ------------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ import pytest
 import yaml
 from jsonschema import Draft202012Validator
 
-from pistage.core.definition import inputs_schema, lint, make_plan
+from pistage.core.definition import build_plan, inputs_schema, lint_pipeline
 from pistage.core.definition.document.declaration import KeyPlacement, KeySpec
 from pistage.core.definition.document.schemas import annotations_of
 from pistage.core.definition.keys.json_schema import definition_schema
@@ -137,14 +137,14 @@ def outcome_of(case: Case, value: Any) -> object:
         actions = library(
             {"Example": json.dumps({"name": "Example", "image": "a", "run": "b"} | present({case.key.name: value}))}
         )
-        errors = [one.code for one in lint(caller, actions=actions, commit=a_commit(caller)).errors]
-        return errors or make_plan(caller, actions=actions, commit=a_commit(caller)).plan.tasks
+        errors = [one.code for one in lint_pipeline(caller, actions=actions, commit=a_commit(caller)).errors]
+        return errors or build_plan(caller, actions=actions, commit=a_commit(caller)).plan.tasks
     commit = commit_for(case, text)
-    checked = lint(text, actions=ACTIONS, commit=commit)
+    checked = lint_pipeline(text, actions=ACTIONS, commit=commit)
     assert not checked.errors
     if case.key.name == "inputs":
         return inputs_schema(text)
-    plan = make_plan(text, actions=ACTIONS, commit=commit).plan
+    plan = build_plan(text, actions=ACTIONS, commit=commit).plan
     return (
         plan.tasks,
         plan.priority,
@@ -167,7 +167,7 @@ def test_the_example_of_each_key_is_valid(case: Case) -> None:
     assert "examples" in case.annotations, "give the KeySpec an `example`"
     document = case.file_with(case.annotations["examples"][0])
     text = json.dumps(document)
-    findings = [one.message for one in lint(text, actions=ACTIONS, commit=commit_for(case, text)).findings]
+    findings = [one.message for one in lint_pipeline(text, actions=ACTIONS, commit=commit_for(case, text)).findings]
     if case.key.name == "todo":  # reporting it is the purpose of this key
         assert ["Port the signing step." in message for message in findings] == [True]
     else:

@@ -5,7 +5,7 @@ They identify the tool and suggest the Pistage equivalent, without false alarms 
 
 import pytest
 
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.core.definition.other_tools.documents import file_of_another_tool
 from tests.support.core.definition.documents import plan_of, refused
 
@@ -113,7 +113,7 @@ def test_broken_pipeline_file_is_not_taken_for_another_file_type(text: str) -> N
 def test_template_name_of_another_tool_gets_its_equivalent(text: str, hint: str) -> None:
     text = f"name: a\nimage: alpine\nrun: x\n{text}\n"
     assert hint in " ".join(findings_in(text).values())
-    (warned,) = lint(text, actions=None).findings
+    (warned,) = lint_pipeline(text, actions=None).findings
     assert (warned.severity, warned.code) == ("warning", "foreign-name") and hint in str(warned.hint)
 
 
@@ -125,7 +125,7 @@ def test_file_type_detection_takes_linear_time() -> None:
 
 def test_text_outside_templates_is_not_checked_for_foreign_names() -> None:
     text = "name: a\nimage: alpine\nrun: git clone https://github.com/{{ .owner }}/item env.production\n"
-    assert lint(text, actions=None).findings == ()
+    assert lint_pipeline(text, actions=None).findings == ()
     assert "--with owner=" in findings_in(text)["run"]
 
 
@@ -135,7 +135,7 @@ def test_parameter_may_have_a_name_that_other_tools_use() -> None:
         "inputs: {env: {}}\nrun: echo {{ .env | q }}",
         "run: '{{ .env }}'",
     ):
-        assert lint(f"name: a\nimage: alpine\n{text}\n", actions=None).findings == ()
+        assert lint_pipeline(f"name: a\nimage: alpine\n{text}\n", actions=None).findings == ()
 
 
 @pytest.mark.parametrize(
@@ -189,24 +189,24 @@ def test_broken_file_without_a_name_gets_a_syntax_error() -> None:
     "command", ["echo v=1 >>$GITHUB_OUTPUT", "echo ::set-output name=v::1", 'echo a >>"${GITHUB_ENV}"']
 )
 def test_script_that_writes_github_output_files_gets_a_warning(command: str) -> None:
-    (warned,) = lint(f"name: a\nimage: alpine\nrun: |\n  {command}\n", actions=None).findings
+    (warned,) = lint_pipeline(f"name: a\nimage: alpine\nrun: |\n  {command}\n", actions=None).findings
     assert (warned.severity, warned.code) == ("warning", "foreign-name")
 
 
 @pytest.mark.parametrize("command", ["add-mask", "error", "warning", "notice"])
 def test_supported_workflow_command_gets_no_warning(command: str) -> None:
-    assert not lint(f"name: a\nimage: alpine\nrun: echo ::{command}::text\n", actions=None).findings
+    assert not lint_pipeline(f"name: a\nimage: alpine\nrun: echo ::{command}::text\n", actions=None).findings
 
 
 def test_file_with_newlines_stripped_by_curl_gets_a_hint() -> None:
-    (finding,) = lint("name: Helloimage: alpinerun: echo hello", actions=None).errors
+    (finding,) = lint_pipeline("name: Helloimage: alpinerun: echo hello", actions=None).errors
     assert "--data-binary" in str(finding.hint)
 
 
 @pytest.mark.parametrize("name", ["cache", "image", "reports", "description"])
 def test_task_or_job_may_be_named_like_a_key(name: str) -> None:
     def hints(text: str) -> list[str | None]:
-        return [one.hint for one in lint(text, actions=None).findings if one.code == "foreign-name"]
+        return [one.hint for one in lint_pipeline(text, actions=None).findings if one.code == "foreign-name"]
 
     step = "{image: i, run: ls $HOME $GITHUB_WORKSPACE}"
     for group in (step, f"[{step}]"):
@@ -216,4 +216,4 @@ def test_task_or_job_may_be_named_like_a_key(name: str) -> None:
 
 
 def test_shell_variables_in_a_plugin_script_setting_get_no_warning() -> None:
-    assert lint("name: a\nimage: ssh\nsettings: {script: [cd $HOME]}", actions=None).findings == ()
+    assert lint_pipeline("name: a\nimage: ssh\nsettings: {script: [cd $HOME]}", actions=None).findings == ()

@@ -6,7 +6,7 @@ The first list of diagnostics must be complete, and the ported file must behave 
 import pytest
 
 from pistage.core import limits
-from pistage.core.definition import ActionText, Finding, lint, make_plan
+from pistage.core.definition import ActionText, Finding, build_plan, lint_pipeline
 from pistage.core.definition.document.foreign_expressions import translated
 from pistage.core.definition.planner.runtime_expressions import NeededTask, resolve_task
 from pistage.core.model import State
@@ -26,7 +26,7 @@ def actions(name: str) -> ActionText | None:
 
 
 def findings(text: str) -> tuple[Finding, ...]:
-    return lint(text, actions=actions, check_import=check_import).findings
+    return lint_pipeline(text, actions=actions, check_import=check_import).findings
 
 
 def said(text: str, path: str | None = None) -> str:
@@ -63,7 +63,7 @@ def test_first_lint_result_has_every_hint_that_the_port_needs(port: Port) -> Non
 @each_port
 def test_ported_file_runs_the_same_steps_as_the_original(port: Port) -> None:
     for ref, expected in port.runs.items():
-        plan = make_plan(plain(port), actions=actions, commit=commit_of(ref, plain(port))).plan
+        plan = build_plan(plain(port), actions=actions, commit=commit_of(ref, plain(port))).plan
         runs = []
         for task in (task for task in plan.tasks if task.skip_reason is None):
             made = resolve_task(task, [NeededTask(name="count", state=State.SUCCEEDED, outputs='{"LINES": "3"}')])
@@ -121,9 +121,9 @@ def test_unsupported_yaml_in_a_pistage_file_is_the_only_error() -> None:
 
 
 def test_diagnostics_for_a_foreign_file_are_not_cut_at_100() -> None:
-    checked = lint("steps:\n" + "- {image: i, commands: [x]}\n" * 300, actions=None)
+    checked = lint_pipeline("steps:\n" + "- {image: i, commands: [x]}\n" * 300, actions=None)
     assert len(checked.errors) > 300 and not checked.is_cut
-    assert lint("name: a\nuses: {a: [" + "{run: 5}," * limits.FINDINGS_MAX + "]}", actions=None).is_cut
+    assert lint_pipeline("name: a\nuses: {a: [" + "{run: 5}," * limits.FINDINGS_MAX + "]}", actions=None).is_cut
 
 
 def test_hints_about_branches_point_to_the_git_context() -> None:
@@ -143,7 +143,7 @@ def test_hints_about_branches_point_to_the_git_context() -> None:
 )
 def test_translated_condition_is_true_exactly_when_the_original_is(expression: str, holds: list[bool]) -> None:
     text = f'name: a\nwith: {{dry_run: false}}\nrun: x\nwhen: "{translated(expression).text}"'
-    plans = [make_plan(text, actions=actions, commit=commit_of(ref, text)).plan for ref in (MAIN, TAG)]
+    plans = [build_plan(text, actions=actions, commit=commit_of(ref, text)).plan for ref in (MAIN, TAG)]
     assert [plan.tasks[0].skip_reason is None for plan in plans] == holds
 
 

@@ -6,7 +6,7 @@ and `on` sets its retries and hooks.
 
 import pytest
 
-from pistage.core.definition import lint, make_plan
+from pistage.core.definition import build_plan, lint_pipeline
 from pistage.core.plans.plan import Block, When
 from tests.support.core.definition.documents import library, only_step, only_task, plan_of, refused, runs
 
@@ -47,7 +47,7 @@ def test_actions_are_expanded_recursively_and_pinned() -> None:
 def test_step_with_both_dep_and_run_is_rejected_unless_the_file_was_accepted_earlier() -> None:
     text = group("{dep: Two Steps, run: never}")
     assert [one["code"] for one in refused(text, ACTIONS)] == ["dep-wins"]
-    result = make_plan(text, actions=library(ACTIONS), is_stored=True)
+    result = build_plan(text, actions=library(ACTIONS), is_stored=True)
     assert [step.script for step in result.plan.tasks[0].steps()] == ["a", "b"]
     (finding,) = result.findings
     assert (finding.code, finding.path) == ("dep-wins", "uses.main[0].run")
@@ -223,7 +223,7 @@ def test_accidentally_always_true_condition_is_rejected(when: str) -> None:
     text = f'name: a\nimage: i\nrun: x\nwith: {{branch: dev, go: false}}\nwhen: "{when}"\n'
     (finding,) = refused(text)
     assert "is always true" in str(finding["message"])
-    (stored,) = lint(text, actions=None, is_stored=True).findings
+    (stored,) = lint_pipeline(text, actions=None, is_stored=True).findings
     assert (stored.severity, stored.message) == ("warning", finding["message"])
 
 
@@ -231,7 +231,9 @@ def test_accidentally_always_true_condition_is_rejected(when: str) -> None:
     "when", ["(.branch or 'main') == 'main'", ".branch == 'a' or true", "{{ .branch == 'dev' or 'failure' }}"]
 )
 def test_intentional_literal_after_or_is_accepted(when: str) -> None:
-    assert not lint(f'name: a\nimage: i\nrun: x\nwith: {{branch: dev}}\nwhen: "{when}"\n', actions=None).findings
+    assert not lint_pipeline(
+        f'name: a\nimage: i\nrun: x\nwith: {{branch: dev}}\nwhen: "{when}"\n', actions=None
+    ).findings
 
 
 @pytest.mark.parametrize(
@@ -324,7 +326,7 @@ def test_small_file_that_expands_to_a_huge_plan_is_rejected() -> None:
 @pytest.mark.parametrize("word", ["no", "Off", "n"])
 def test_truthy_value_such_as_no_or_off_gets_a_warning(word: str) -> None:
     text = f"name: a\nimage: i\nrun: x\nwith: {{publish: {word}}}\nwhen: .publish\n"
-    (finding,) = lint(text, actions=None).findings
+    (finding,) = lint_pipeline(text, actions=None).findings
     assert (finding.code, finding.hint) == ("odd-condition", "use the value false to skip it")
 
 
@@ -333,4 +335,6 @@ def test_crlf_in_a_json_string_does_not_reach_the_shell() -> None:
 
 
 def test_image_in_typographic_quotes_is_reported() -> None:
-    assert "office-quotes" in [finding.code for finding in lint("name: a\nimage: “i”\nrun: x\n", actions=None).findings]
+    assert "office-quotes" in [
+        finding.code for finding in lint_pipeline("name: a\nimage: “i”\nrun: x\n", actions=None).findings
+    ]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from tests.support.core.definition.documents import library
 
 ACTIONS = library({"Clone Repository": "{name: Clone Repository, image: git, run: x}", "Bare": "{name: Bare, run: x}"})
@@ -27,6 +27,6 @@ CLONE = "{dep: Clone Repository}"
 def test_unused_image_or_unshared_workspace_gets_a_warning(
     top: str, group: str, expected: list[tuple[str, str]]
 ) -> None:
-    found = lint(f"{{name: a, {top} uses: {{t: {{{group}}}}}}}", actions=ACTIONS).findings
+    found = lint_pipeline(f"{{name: a, {top} uses: {{t: {{{group}}}}}}}", actions=ACTIONS).findings
     assert [(one.code, one.path) for one in found] == expected
     assert all(one.severity == "warning" for one in found)

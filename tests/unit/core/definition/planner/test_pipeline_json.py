@@ -9,7 +9,7 @@ import json
 import pytest
 
 from pistage.core.cron import Schedule
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.core.plans.env_vars import environment_of
 from pistage.core.plans.plan import Attachment, Mount, Plan, RegistryAuth, Volume, When
 from pistage.core.plans.transforms import redacted
@@ -212,7 +212,7 @@ def test_registry_credentials_never_appear_in_diagnostics_or_reprs(auth: object)
     text = pipeline(task(authConfig=auth, onFailure=5), unknown=1)
     findings = refused(text)
     assert SECRET not in str(findings)
-    assert SECRET not in str(lint(text, actions=None).findings)
+    assert SECRET not in str(lint_pipeline(text, actions=None).findings)
     fine = pipeline(task(authConfig={"username": "u", "password": SECRET}))
     assert SECRET not in repr(plan_of(fine)) and SECRET not in repr(redacted(plan_of(fine)))
 
@@ -235,7 +235,7 @@ def test_a_crontab_makes_a_schedule() -> None:
 
 
 def schedules_in(**keys: object) -> list[Schedule]:
-    found = lint(pipeline(task(), **keys), actions=None)
+    found = lint_pipeline(pipeline(task(), **keys), actions=None)
     assert not found.findings
     return list(found.schedules.values())
 

@@ -10,7 +10,7 @@ must be accepted.
 import pytest
 
 from pistage.core.codec import from_json, to_json
-from pistage.core.definition import document_name, lint
+from pistage.core.definition import checked_pipeline_name, lint_pipeline
 from pistage.core.plans.plan import Plan
 from pistage.errors import Code, PistageError
 from pistage.predefined import example, predefined_actions
@@ -18,7 +18,7 @@ from tests.support.core.definition.documents import library, plan_of, planned, r
 
 
 def test_lint_accepts_and_lists_missing_parameters() -> None:
-    result = lint(
+    result = lint_pipeline(
         "name: a\nimage: '{{ .image }}'\nrun: echo {{ .b }} {{ .c | default('x') }} {{ .d }}\nwith: {d: 1}\n",
         actions=None,
     )
@@ -28,27 +28,27 @@ def test_lint_accepts_and_lists_missing_parameters() -> None:
 
 
 def test_lint_lists_parameters_used_only_in_conditional_text() -> None:
-    result = lint("name: a\nimage: i\nrun: '{% if .a %}{{ .b }}{% endif %}'\n", actions=None)
+    result = lint_pipeline("name: a\nimage: i\nrun: '{% if .a %}{{ .b }}{% endif %}'\n", actions=None)
     assert result.parameters_needed == ("a", "b")
 
 
 def test_a_first_step_without_an_image_passes_lint_and_is_listed() -> None:
-    result = lint("name: a\nuses:\n  one: [{run: x}]\n  two: [{image: i, run: x}]\n", actions=None)
+    result = lint_pipeline("name: a\nuses:\n  one: [{run: x}]\n  two: [{image: i, run: x}]\n", actions=None)
     assert (result.is_ok, result.images_missing) == (True, ("uses.one[0]",))
-    assert lint("name: a\nrun: x\n", actions=None).images_missing == ("",)
+    assert lint_pipeline("name: a\nrun: x\n", actions=None).images_missing == ("",)
 
 
 def test_a_missing_action_is_a_warning_in_lint_and_an_error_in_planning() -> None:
     text = "name: a\nuses: {main: [{dep: Nowhere}]}\n"
     for actions in (None, library({})):
-        result = lint(text, actions=actions)
+        result = lint_pipeline(text, actions=actions)
         assert [(finding.severity, finding.code) for finding in result.findings] == [("warning", "unknown-action")]
         assert result.actions_missing == ("Nowhere",)
     assert [finding["code"] for finding in refused(text)] == ["unknown-action"]
 
 
 def test_lint_also_checks_the_actions_that_it_finds() -> None:
-    result = lint("name: a\nuses: {main: [{dep: B}]}\n", actions=library({"B": "name: B\nimage: i\nrun: 5\n"}))
+    result = lint_pipeline("name: a\nuses: {main: [{dep: B}]}\n", actions=library({"B": "name: B\nimage: i\nrun: 5\n"}))
     assert [(finding.action, finding.code) for finding in result.errors] == [("B", "wrong-kind")]
 
 
@@ -59,13 +59,13 @@ def test_lint_does_not_judge_values_that_depend_on_missing_parameters() -> None:
         "agent: '{{ .x }}'\nworkdir: '{{ .x }}'\nvolumes: ['{{ .x }}']\nnetworks: ['{{ .x }}']\nuser: '{{ .x }}'\n"
         "retry: '{{ .x }}'\nwhen: '{{ .x }}'\non: {retry: '{{ .x }}'}\nservices: {db: {image: '{{ .x }}'}}\n"
     )
-    result = lint(text, actions=None)
+    result = lint_pipeline(text, actions=None)
     assert result.findings == ()
     assert result.parameters_needed == ("x",)
 
 
 def test_missing_parameter_of_a_dep_is_a_lint_warning() -> None:
-    result = lint("name: a\nuses: {main: [{dep: Clone Repo}]}\n", actions=library(seed_actions()))
+    result = lint_pipeline("name: a\nuses: {main: [{dep: Clone Repo}]}\n", actions=library(seed_actions()))
     assert [(finding.severity, finding.code, finding.action) for finding in result.findings] == [
         ("warning", "missing-parameter", "Clone Repo")
     ]
@@ -73,26 +73,26 @@ def test_missing_parameter_of_a_dep_is_a_lint_warning() -> None:
 
 def test_a_missing_parameter_that_is_passed_on_is_listed_once() -> None:
     text = "name: a\nuses:\n  main:\n    - dep: Clone Repo\n      with: {repo: '{{ .url }}'}\n"
-    result = lint(text, actions=library(seed_actions()))
+    result = lint_pipeline(text, actions=library(seed_actions()))
     assert (result.findings, result.parameters_needed) == ((), ("url",))
 
 
 def test_pipeline_name_is_read_from_the_file() -> None:
-    assert document_name(seed("clone-repo-or-pistages")) == "Clone Repo, Pistages if omitted"
-    assert document_name(seed("build-with-repo")) == "Build Pistages"
+    assert checked_pipeline_name(seed("clone-repo-or-pistages")) == "Clone Repo, Pistages if omitted"
+    assert checked_pipeline_name(seed("build-with-repo")) == "Build Pistages"
     with pytest.raises(PistageError) as caught:
-        document_name("name: 0\nrun: x\n")
+        checked_pipeline_name("name: 0\nrun: x\n")
     assert caught.value.code is Code.INVALID
     assert caught.value.details["findings"]
 
 
 @pytest.mark.parametrize("name", ["a", "Clone Repo, Pistages if omitted", "构建", "a/b", "a" * 200, "été: 1"])
 def test_names_may_contain_spaces_commas_and_any_letters(name: str) -> None:
-    assert document_name(f"name: '{name}'\nimage: i\nrun: x\n") == name
+    assert checked_pipeline_name(f"name: '{name}'\nimage: i\nrun: x\n") == name
 
 
 def test_every_predefined_action_passes_lint_and_needs_only_required_inputs() -> None:
-    needed = {name: lint(text, actions=None) for name, text in predefined_actions().items()}
+    needed = {name: lint_pipeline(text, actions=None) for name, text in predefined_actions().items()}
     assert all(result.is_ok and not result.findings and not result.images_missing for result in needed.values())
     assert {name: result.name for name, result in needed.items()} == {name: name for name in needed}
     assert {"Clone Repository", "Fetch File", "Run Python Script", "Run Node Script", "Send Webhook"} <= needed.keys()
@@ -183,4 +183,4 @@ uses:
     assert lint_task.contexts[0].image == test_task.contexts[0].image == "node:22"
     assert lint_task.retry == test_task.retry
     assert [dict(next(task.steps()).env) for task in (lint_task, test_task)] == [{"CI": "1"}, {"DEBUG": "1", "CI": "1"}]
-    assert lint(text, actions=None).findings == ()
+    assert lint_pipeline(text, actions=None).findings == ()

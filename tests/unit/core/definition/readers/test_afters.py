@@ -2,7 +2,7 @@
 
 import pytest
 
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.core.trigger_settings import After, Ending
 
 HEAD = "name: Deploy\nimage: busybox\nrun: echo\n"
@@ -22,13 +22,13 @@ BUILD = After(pipeline="Build")
     ],
 )
 def test_after_accepts_names_mappings_and_lists(text: str, afters: tuple[After, ...]) -> None:
-    found = lint(HEAD + text, actions=None)
+    found = lint_pipeline(HEAD + text, actions=None)
     assert (found.findings, found.afters) == ((), afters)
 
 
 def test_after_is_valid_in_pipeline_json() -> None:
     text = '{"name": "P", "after": "Build", "pipelineTasks": [{"name": "a", "steps": [{"name": "s", "image": "i"}]}]}'
-    assert lint(text, actions=None).afters == (BUILD,)
+    assert lint_pipeline(text, actions=None).afters == (BUILD,)
 
 
 @pytest.mark.parametrize(
@@ -44,12 +44,12 @@ def test_after_is_valid_in_pipeline_json() -> None:
     ],
 )
 def test_invalid_values_of_after_are_refused(text: str, message: str) -> None:
-    (finding,) = lint(HEAD + text, actions=None).errors
+    (finding,) = lint_pipeline(HEAD + text, actions=None).errors
     assert message in finding.message
 
 
 def test_after_is_valid_only_at_the_top_level() -> None:
     text = "name: D\nimage: busybox\nuses:\n  main:\n    - run: echo\n      after: Build\n"
-    (finding,) = lint(text, actions=None).findings
+    (finding,) = lint_pipeline(text, actions=None).findings
     assert "'after'" in finding.message
     assert "the whole pipeline" in f"{finding.message} {finding.hint}"

@@ -10,7 +10,7 @@ import pytest
 
 from pistage.core import limits
 from pistage.core.commands import SubmitRun, versions
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.core.definition.readers.approvals import checked_inputs, declared_inputs
 from pistage.core.notices import End, Notify
 from pistage.core.plans.approvals import Approval
@@ -61,13 +61,13 @@ def test_yaml_and_pipeline_json_accept_every_approval_key() -> None:
     ],
 )
 def test_invalid_approval_is_an_error_even_in_a_stored_file(approve: str, code: str) -> None:
-    found = lint(f"{ONE}approve: {approve}\n", actions=None, is_stored=True).errors
+    found = lint_pipeline(f"{ONE}approve: {approve}\n", actions=None, is_stored=True).errors
     assert [finding.code for finding in found] == [code]
 
 
 @pytest.mark.parametrize("text", ["approve: true\nuses: {g: [{run: x}]}", "uses: {g: [{run: x, approve: true}]}"])
 def test_misplaced_approve_is_an_error_even_in_a_stored_file(text: str) -> None:
-    found = lint(f"name: a\nimage: i\n{text}\n", actions=None, is_stored=True).errors
+    found = lint_pipeline(f"name: a\nimage: i\n{text}\n", actions=None, is_stored=True).errors
     assert [finding.code for finding in found] == ["misplaced-key"]
 
 
@@ -111,7 +111,7 @@ def test_number_of_approvals_per_run_is_limited() -> None:
 def test_approvals_are_rejected_with_older_masters(key: str) -> None:
     command = SubmitRun(run_id="r", project="default", owner="o", plan=plan_of(ONE + key), source="")
     assert versions.version_of(command) == 4
-    assert [one.code for one in lint(ONE + key, actions=None, knows_approvals=False).errors] == ["not-yet"]
+    assert [one.code for one in lint_pipeline(ONE + key, actions=None, knows_approvals=False).errors] == ["not-yet"]
 
 
 def test_approval_notifications_must_be_requested_explicitly() -> None:

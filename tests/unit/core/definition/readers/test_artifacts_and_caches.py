@@ -10,7 +10,7 @@ import pytest
 
 from pistage.core import limits
 from pistage.core.codec import from_json, to_json
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.core.definition.planner.runtime_expressions import NeededTask, ResolutionError, resolve_task
 from pistage.core.model import State
 from pistage.core.paths.patterns import PathPatternError, clean_pattern
@@ -235,5 +235,5 @@ def test_pipeline_json_supports_artifacts_and_caches() -> None:
 
 def test_lint_accepts_paths_from_run_parameters() -> None:
     text = "name: a\nimage: i\nrun: x\nartifacts: {a: '{{ .where }}'}\ncache: {paths: '{{ .p }}', key: '{{ .k }}'}\n"
-    result = lint(text, actions=None)
+    result = lint_pipeline(text, actions=None)
     assert result.findings == () and result.parameters_needed == ("k", "p", "where")

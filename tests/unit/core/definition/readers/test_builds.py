@@ -5,7 +5,7 @@ from itertools import combinations
 import pytest
 
 from pistage.core import demand
-from pistage.core.definition import make_plan
+from pistage.core.definition import build_plan
 from pistage.core.definition.planner.runtime_expressions import resolve_task
 from pistage.core.field_versions import versions_in
 from pistage.core.model import AgentInfo, Capacity, Feature
@@ -180,7 +180,7 @@ def test_note_that_resembles_a_build_is_ignored_with_a_warning(note):
 def test_key_that_an_earlier_release_ignored_fails_only_a_new_file(note):
     text = document(f"[{{run: x, {note}}}]")
     assert refused(text)
-    (task,) = make_plan(text, actions=lambda _: None, parameters={}, is_stored=True).plan.tasks
+    (task,) = build_plan(text, actions=lambda _: None, parameters={}, is_stored=True).plan.tasks
     assert not task.needs_engine and not any(task.secret_uses())
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from pistage.core import codec, limits
-from pistage.core.definition import lint, make_plan
+from pistage.core.definition import build_plan, lint_pipeline
 from pistage.core.field_versions import versions_in
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.plan import Plan
@@ -20,7 +20,7 @@ HEAD = "name: Sales\nimage: alpine\nrun: 'true'\n"
 
 def planned(text: str, given: dict[str, Any] | None = None, **how: Any) -> Plan:
     how = {"has_caption": True, "names_secrets": True} | how
-    return make_plan(HEAD + text, actions=lambda _: None, parameters=given, **how).plan
+    return build_plan(HEAD + text, actions=lambda _: None, parameters=given, **how).plan
 
 
 def test_caption_has_the_title_and_supplied_parameters_only() -> None:
@@ -61,13 +61,13 @@ def test_a_parameter_with_a_stored_secret_inside_is_not_in_a_caption() -> None:
 )
 def test_invalid_title_is_only_a_warning_for_compatibility(text: str, code: str) -> None:
     given = {"key": "hunter2-of-tests"} if "key" in text else {}
-    made = make_plan(HEAD + text, actions=lambda _: None, parameters=given, has_caption=True, names_secrets=True)
+    made = build_plan(HEAD + text, actions=lambda _: None, parameters=given, has_caption=True, names_secrets=True)
     assert [(one.severity, one.code) for one in made.findings] == [("warning", code)]
     assert made.plan.caption is None
 
 
 def test_lint_names_the_parameters_that_a_title_needs() -> None:
-    assert lint(HEAD + "title: '{{ .day }}'", actions=None).parameters_needed == ("day",)
+    assert lint_pipeline(HEAD + "title: '{{ .day }}'", actions=None).parameters_needed == ("day",)
 
 
 def test_caption_size_is_limited() -> None:

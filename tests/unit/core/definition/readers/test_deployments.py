@@ -2,7 +2,7 @@
 
 import pytest
 
-from pistage.core.definition import make_plan
+from pistage.core.definition import build_plan
 from pistage.errors import PistageError
 
 HEAD = "name: CI\nimage: alpine\n"
@@ -18,7 +18,7 @@ HEAD = "name: CI\nimage: alpine\n"
     ],
 )
 def test_the_plan_has_the_environment(text: str) -> None:
-    assert [task.deploys for task in make_plan(text, actions=lambda _: None).plan.tasks] == ["production/api"]
+    assert [task.deploys for task in build_plan(text, actions=lambda _: None).plan.tasks] == ["production/api"]
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ def test_the_plan_has_the_environment(text: str) -> None:
     ],
 )
 def test_a_retirement_is_a_deployment(text: str) -> None:
-    [task] = make_plan(text, actions=lambda _: None).plan.tasks
+    [task] = build_plan(text, actions=lambda _: None).plan.tasks
     assert (task.deploys, task.is_retirement) == ("review/a", True)
 
 
@@ -51,4 +51,4 @@ def test_a_retirement_is_a_deployment(text: str) -> None:
 )
 def test_invalid_deployment_is_rejected(tasks: str, said: str) -> None:
     with pytest.raises(PistageError, match=said):
-        make_plan(f"{HEAD}tasks: {{{tasks}}}", actions=lambda _: None)
+        build_plan(f"{HEAD}tasks: {{{tasks}}}", actions=lambda _: None)

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from pistage.core.definition import lint, make_plan
+from pistage.core.definition import build_plan, lint_pipeline
 from pistage.core.definition.planner.runtime_expressions import (
     EndedLeg,
     NeededTask,
@@ -103,7 +103,7 @@ def test_matrix_list_may_come_from_a_task_output() -> None:
 def test_oversized_matrix_fails_without_being_enumerated() -> None:
     lists = ", ".join(f"l{n}: {list(range(50))}" for n in range(8))
     with pytest.raises(ResolutionError, match="the limit is 1000"):
-        stored = make_plan(TEXT.replace("MATRIX", f"{{{lists}}}"), actions=library({}), is_stored=True)
+        stored = build_plan(TEXT.replace("MATRIX", f"{{{lists}}}"), actions=library({}), is_stored=True)
         resolve(stored.plan.task_of("test"))
 
 
@@ -188,7 +188,7 @@ uses:
   known: {steps: [{dep: B}]}
   sum: {needs: all, env: {L: '{{ .needs.all.legs | length }}'}, steps: [{image: i, run: x}]}
 """
-    assert lint(text, actions=None).is_ok, "before the action is registered, it may have a matrix"
+    assert lint_pipeline(text, actions=None).is_ok, "before the action is registered, it may have a matrix"
     plan = plan_of(text, actions)
     task = plan.task_of("all")
     assert task.matrix is not None and (task.matrix.max_parallel, task.matrix.fail_fast) == (2, True)
@@ -201,7 +201,9 @@ uses:
 
 
 def test_lint_accepts_a_list_from_a_run_parameter() -> None:
-    result = lint("name: a\nuses: {m: {matrix: {a: '{{ .list }}'}, steps: [{image: i, run: x}]}}\n", actions=None)
+    result = lint_pipeline(
+        "name: a\nuses: {m: {matrix: {a: '{{ .list }}'}, steps: [{image: i, run: x}]}}\n", actions=None
+    )
     assert result.findings == () and result.parameters_needed == ("list",)
 
 
@@ -225,7 +227,7 @@ def numbers(count: int) -> str:
 
 def codes_of_lint(**matrices: str) -> list[tuple[str, str]]:
     groups = "".join(f"  {name}: {{needs: list, run: x, matrix: {text}}}\n" for name, text in matrices.items())
-    found = lint(TEXT.replace("MATRIX", "{a: [1]}") + groups, actions=None).findings
+    found = lint_pipeline(TEXT.replace("MATRIX", "{a: [1]}") + groups, actions=None).findings
     return [(one.severity, one.path) for one in found if one.code == "matrix-too-large"]
 
 
@@ -247,15 +249,15 @@ def test_lint_limits_the_total_matrix_jobs_of_a_run() -> None:
 def test_oversized_matrix_parameter_only_warns_in_a_stored_file() -> None:
     text, given = TEXT.replace("MATRIX", "{a: '{{ .versions }}'}"), {"versions": list(range(1001))}
     assert "has 1001 jobs" in str(refused(text, parameters=given)[0]["message"])
-    (warned,) = make_plan(text, actions=library({}), parameters=given, is_stored=True).findings
+    (warned,) = build_plan(text, actions=library({}), parameters=given, is_stored=True).findings
     assert warned.code == "matrix-too-large"
 
 
 def test_lint_warns_about_a_job_with_invalid_values() -> None:
     text = "{name: a, uses: {t: {matrix: {a: [1, 2], include: [{a: 1, i: alpine}]}, image: '{{ .matrix.i }}', run: x}}}"
-    (warned,) = lint(text, actions=None).findings
+    (warned,) = lint_pipeline(text, actions=None).findings
     assert "'t' would fail before it starts: '' is not a valid image name" in warned.message
-    assert lint(text.replace("run: x", "run: x, when: .matrix.i"), actions=None).findings == ()
+    assert lint_pipeline(text.replace("run: x", "run: x, when: .matrix.i"), actions=None).findings == ()
 
 
 @pytest.mark.parametrize(
@@ -270,7 +272,9 @@ def test_lint_warns_about_a_job_with_invalid_values() -> None:
     ],
 )
 def test_version_compared_as_a_number_gets_a_warning(values: str, condition: str, is_odd: bool) -> None:
-    found = lint(TEXT.replace("MATRIX", f"{{v: {values}}}") + f"    when: {condition}\n", actions=None).findings
+    found = lint_pipeline(
+        TEXT.replace("MATRIX", f"{{v: {values}}}") + f"    when: {condition}\n", actions=None
+    ).findings
     assert [(one.severity, one.code) for one in found] == [("warning", "odd-condition")] * is_odd
 
 
@@ -279,4 +283,4 @@ def test_a_matrix_that_is_skipped_may_have_any_size() -> None:
     text = (
         f"name: a\nimage: i\nwith: {{go: false}}\nuses:\n  t: {{when: .go, matrix: {{a: {many}, b: {many}}}, run: x}}\n"
     )
-    assert make_plan(text, actions=library({})).plan.tasks[0].skip_reason is not None
+    assert build_plan(text, actions=library({})).plan.tasks[0].skip_reason is not None

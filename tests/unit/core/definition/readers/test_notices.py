@@ -3,7 +3,7 @@
 import pytest
 
 from pistage.core import limits
-from pistage.core.definition import lint, make_plan, name_and_notify
+from pistage.core.definition import build_plan, lint_pipeline, name_and_notify
 from pistage.core.notices import End, Notify
 from pistage.core.plans.transforms import redacted
 from pistage.errors import PistageError
@@ -15,13 +15,13 @@ JSON = """
 
 
 def notify_of(text: str) -> tuple[Notify, ...]:
-    planned = make_plan(text, actions=lambda name: None)
+    planned = build_plan(text, actions=lambda name: None)
     assert planned.findings == ()
     return planned.plan.notify
 
 
 def faults(notify: str) -> list[tuple[str, str]]:
-    found = lint(f"{YAML}notify: {notify}\n", actions=None).errors
+    found = lint_pipeline(f"{YAML}notify: {notify}\n", actions=None).errors
     return [(finding.code, finding.path) for finding in found]
 
 
@@ -92,12 +92,12 @@ def test_all_notify_errors_are_reported_with_their_paths(
 
 
 def test_misspelt_or_misplaced_notify_keys_are_errors() -> None:
-    (slip,) = lint(f"{YAML}notify: {{to: a, onn: failed}}\n", actions=None).findings
+    (slip,) = lint_pipeline(f"{YAML}notify: {{to: a, onn: failed}}\n", actions=None).findings
     assert (slip.severity, slip.code, slip.hint) == ("error", "unknown-key", "did you mean 'on'?")
     with pytest.raises(PistageError, match="'notify' has no effect in a task"):
-        make_plan("name: a\nuses: {m: {steps: [{image: i, run: x}], notify: ops}}\n", actions=lambda name: None)
+        build_plan("name: a\nuses: {m: {steps: [{image: i, run: x}], notify: ops}}\n", actions=lambda name: None)
 
 
 def test_a_displayed_plan_shows_only_the_host_of_a_notify_url() -> None:
-    plan = make_plan(f"{YAML}notify: [ops, 'https://example.org/token']\n", actions=lambda name: None).plan
+    plan = build_plan(f"{YAML}notify: [ops, 'https://example.org/token']\n", actions=lambda name: None).plan
     assert redacted(plan).notify == (Notify(to="ops"), Notify(url="https://example.org/…"))

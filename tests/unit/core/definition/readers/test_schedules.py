@@ -7,7 +7,7 @@ the previous run is still active.
 import pytest
 
 from pistage.core.cron import CatchUp, Overlap, Schedule
-from pistage.core.definition import lint, parse_schedule
+from pistage.core.definition import lint_pipeline, parse_schedule
 from pistage.errors import PistageError
 from tests.support.core.definition.documents import plan_of
 
@@ -15,13 +15,13 @@ HEAD = "name: night\nimage: busybox\nrun: echo\n"
 
 
 def schedules_of(schedule: str, head: str = HEAD) -> dict[str, Schedule]:
-    found = lint(f"{head}schedule: {schedule}\n", actions=None)
+    found = lint_pipeline(f"{head}schedule: {schedule}\n", actions=None)
     assert not found.findings
     return dict(found.schedules)
 
 
 def faults_of(schedule: str, head: str = HEAD) -> list[tuple[str, str, str]]:
-    found = lint(f"{head}schedule: {schedule}\n", actions=None)
+    found = lint_pipeline(f"{head}schedule: {schedule}\n", actions=None)
     return [(one.code, one.path, one.message) for one in found.errors]
 
 
@@ -93,7 +93,7 @@ def test_catch_up_all_defaults_to_queueing_and_the_widest_limits(catch_up: str, 
     ],
 )
 def test_lint_warns_of_settings_that_undo_catch_up_all(keys: str, more: str, said: str) -> None:
-    (found,) = lint(f"{HEAD}schedule: {{cron: '@daily', {keys}}}\n{more}\n", actions=None).findings
+    (found,) = lint_pipeline(f"{HEAD}schedule: {{cron: '@daily', {keys}}}\n{more}\n", actions=None).findings
     assert (found.severity, found.code, found.line) == ("warning", "drops-times", 4)
     assert said in found.message and "catch_up: last" in str(found.hint)
 
@@ -139,7 +139,7 @@ def test_all_errors_in_a_schedule_are_reported_at_once() -> None:
 
 
 def test_a_crontab_with_a_misleading_step_is_accepted_with_a_warning() -> None:
-    found = lint(f"{HEAD}schedule: '*/90 * * * *'\n", actions=None)
+    found = lint_pipeline(f"{HEAD}schedule: '*/90 * * * *'\n", actions=None)
     assert [(one.severity, one.code, one.path) for one in found.findings] == [("warning", "odd-step", "schedule")]
     assert found.schedules == {"night": Schedule(cron="*/90 * * * *")}
     assert parse_schedule({"cron": "*/90 * * * *"}) == Schedule(cron="*/90 * * * *")
@@ -157,7 +157,9 @@ def test_overlap_and_a_concurrency_group_exclude_each_other() -> None:
 
 
 def test_schedule_is_valid_only_at_the_top_level() -> None:
-    found = lint("name: a\nuses:\n  g:\n    steps: [{image: i, run: x}]\n    schedule: '@daily'\n", actions=None)
+    found = lint_pipeline(
+        "name: a\nuses:\n  g:\n    steps: [{image: i, run: x}]\n    schedule: '@daily'\n", actions=None
+    )
     assert [(one.code, one.path) for one in found.errors] == [("misplaced-key", "uses.g.schedule")]
 
 

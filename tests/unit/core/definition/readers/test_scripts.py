@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from pistage.core import limits
-from pistage.core.definition import lint, make_plan, script_document
+from pistage.core.definition import build_plan, lint_pipeline, script_document
 from pistage.core.definition.readers.scripts import escaped
 from pistage.core.definition.templates.template import is_template, parse_template, render
 from pistage.core.definition.templates.values import Fuel
@@ -137,11 +137,11 @@ def test_a_language_without_an_image_needs_an_agent_with_its_interpreter() -> No
 def test_command_without_an_image_uses_the_default_or_no_container() -> None:
     text = "name: a\nuses: {main: [{run: x}, {script: y, language: sh}], b: [{dep: Bare}], c: [{command: [x]}]}\n"
     actions = library({"Bare": "name: Bare\nrun: x\n"})
-    plan = make_plan(text, actions=actions).plan
+    plan = build_plan(text, actions=actions).plan
     assert why_not(plan, "sandbox", languages=("sh",)) == why_not(plan, "host", languages=("sh",)) == []
     assert why_not(plan, "docker")[0].startswith("needs an image, but none is set")
-    assert lint(text, actions=actions).images_missing == ("uses.main[0]", "uses.b[0]", "uses.c[0]")
-    plan = make_plan(text, actions=actions, default_image="alpine").plan
+    assert lint_pipeline(text, actions=actions).images_missing == ("uses.main[0]", "uses.b[0]", "uses.c[0]")
+    plan = build_plan(text, actions=actions, default_image="alpine").plan
     assert {context.image for task in plan.tasks for context in task.contexts} == {"alpine"}
     assert why_not(plan, "docker") == why_not(plan, "sandbox", ignores_images=True, languages=("sh",)) == []
     assert why_not(plan, "sandbox", languages=("sh",)) == [NEEDS_ENGINE]
@@ -278,7 +278,7 @@ def test_random_scripts_survive_wrapping_in_a_pipeline_file() -> None:
         words = ["".join(rng.choices(pieces, k=rng.randrange(1, 12))) for _ in range(4)]
         text = f"x{words[0]}"
         document = script_document(text, {"language": "python", "args": words, "env": {"A": words[1]}})
-        (step,) = steps_of(make_plan(document, actions=lambda _: None).plan)
+        (step,) = steps_of(build_plan(document, actions=lambda _: None).plan)
         assert step.program is not None
         assert (step.program.text, step.program.args, step.env) == (text, tuple(words), {"A": words[1]})
 
@@ -309,7 +309,7 @@ def test_a_script_may_have_a_megabyte_of_code_and_one_of_input() -> None:
     code = "#" * limits.SCRIPT_BYTES_MAX
     data = base64.b64encode(b"\xff" * limits.SCRIPT_BYTES_MAX).decode()
     document = script_document(code, {"language": "python", "stdin": {"base64": data}})
-    plan = make_plan(document, actions=lambda _: None, bytes_max=limits.SCRIPT_DOCUMENT_BYTES_MAX).plan
+    plan = build_plan(document, actions=lambda _: None, bytes_max=limits.SCRIPT_DOCUMENT_BYTES_MAX).plan
     assert [step.program.stdin if step.program else "" for step in steps_of(plan)] == [data]
 
 
@@ -327,7 +327,7 @@ def test_scripts_above_the_size_limits_are_refused(keys: dict[str, object], path
     given = {"script": "x", "language": "python"} | keys
     document = script_document(str(given.pop("script")), given)
     with pytest.raises(PistageError) as refusal:
-        make_plan(document, actions=lambda _: None, bytes_max=limits.SCRIPT_DOCUMENT_BYTES_MAX)
+        build_plan(document, actions=lambda _: None, bytes_max=limits.SCRIPT_DOCUMENT_BYTES_MAX)
     findings = refusal.value.details["findings"]
     assert isinstance(findings, list)
     assert [(finding["code"], finding["path"]) for finding in findings] == [("too-large", path)]

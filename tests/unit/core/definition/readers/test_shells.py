@@ -8,7 +8,7 @@ import json
 
 import pytest
 
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.core.definition.planner.local_runs import with_only
 from pistage.core.definition.planner.runtime_expressions import resolve_task
 from pistage.core.demand import demands_of
@@ -54,7 +54,9 @@ def test_every_git_event_has_a_name_in_compat_mode() -> None:
 
 
 def test_variables_that_compat_sets_get_no_warning() -> None:
-    found = lint("name: a\ncompat: github\nrun: echo $GITHUB_SHA $GITHUB_EVENT_PATH >>$GITHUB_ENV", actions=None)
+    found = lint_pipeline(
+        "name: a\ncompat: github\nrun: echo $GITHUB_SHA $GITHUB_EVENT_PATH >>$GITHUB_ENV", actions=None
+    )
     assert [one.message.split()[0] for one in found.findings] == ["$GITHUB_EVENT_PATH"]
 
 
@@ -76,7 +78,7 @@ def test_a_relative_workdir_is_below_the_workspace(written: str, path: str) -> N
 )
 def test_todo_key_is_an_error_in_lint_and_fails_its_task_in_a_run(text: str) -> None:
     text = f"name: a\n{text}"
-    assert [one.message for one in lint(text, actions=None).errors] == ["todo: port it"]
+    assert [one.message for one in lint_pipeline(text, actions=None).errors] == ["todo: port it"]
     for task in (plan_of(text).task_of("a"), plan_at(a_commit(text)).task_of("a")):
         assert (task.refusal, task.skip_reason, task.may_fail, list(task.steps())) == ("todo: port it", None, False, [])
     assert [one.code for one in errors_at(a_commit(text), may_refuse_tasks=False)] == ["todo"]

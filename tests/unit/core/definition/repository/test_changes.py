@@ -2,7 +2,7 @@
 
 import pytest
 
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.core.definition.source.event_matching import reason_for_no_run
 from pistage.core.plans.git import GitEvent
 from pistage.core.repositories.commits import PushedChanges
@@ -25,7 +25,7 @@ DOCS = PushedChanges(paths=("docs/a.md",))
     ],
 )
 def test_invalid_changed_is_an_error(on: str, changed: str, code: str) -> None:
-    found = lint(f"name: a\non: {on}\ntasks: {{a: {{changed: {changed}, run: x}}}}", actions=None)
+    found = lint_pipeline(f"name: a\non: {on}\ntasks: {{a: {{changed: {changed}, run: x}}}}", actions=None)
     assert [one.code for one in found.errors] == [code]
 
 
@@ -49,5 +49,5 @@ def test_local_run_does_not_leave_out_a_file_for_its_changed() -> None:
 
 def test_changed_in_a_registered_action_is_reported() -> None:
     action = "name: Ship\nimage: alpine\ntasks: {a: {changed: VERSION, run: x}}"
-    found = lint("name: a\ndep: Ship", actions=library({"Ship": action}))
+    found = lint_pipeline("name: a\ndep: Ship", actions=library({"Ship": action}))
     assert [(one.code, one.severity) for one in found.findings] == [("no-effect", "warning")]

@@ -6,7 +6,7 @@ commit message.
 
 import pytest
 
-from pistage.core.definition import lint, make_plan
+from pistage.core.definition import build_plan, lint_pipeline
 from pistage.core.definition.source.event_matching import reason_for_no_run
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.plan import FailureClass, Retry
@@ -18,12 +18,12 @@ WORK = "uses: {test: {image: i, run: x}}\n"
 
 def runs(on: str, changed: tuple[str, ...] | None = None, **facts: object) -> bool:
     text = f"on: {on}\n{WORK}"
-    assert lint(text, actions=None).findings == ()
+    assert lint_pipeline(text, actions=None).findings == ()
     return reason_for_no_run(a_commit(text, changed=changed, **facts)) is None
 
 
 def test_manual_example_deploys_only_from_main() -> None:
-    found = lint(EXAMPLE, actions=None)
+    found = lint_pipeline(EXAMPLE, actions=None)
     assert (found.findings, found.parameters_needed) == ((), ())
     plan = plan_at(commit := a_commit(EXAMPLE))
     assert (plan.name, plan.git, plan.task_of("deploy").skip_reason) == ("shop/prices/CI", commit.git, None)
@@ -122,11 +122,11 @@ def test_skip_marker_in_the_commit_message_prevents_a_run(words: str) -> None:
 def test_invalid_on_key_gets_a_hint_and_fails_the_run(on: str, hint: str) -> None:
     for work in (WORK, "run: x\n"):
         text = f"name: a\non: {on}\n{work}"
-        (error,) = lint(text, actions=None).errors
+        (error,) = lint_pipeline(text, actions=None).errors
         assert hint in (error.hint or "") and error.line == 2
         assert reason_for_no_run(a_commit(text, branch="other")) is None
         assert errors_at(a_commit(text), is_stored=True) == [error]
-        assert make_plan(text, actions=library({}), is_stored=True).plan.tasks  # earlier releases ignored `on`
+        assert build_plan(text, actions=library({}), is_stored=True).plan.tasks  # earlier releases ignored `on`
 
 
 def test_on_key_in_a_single_step_file_accepts_both_events_and_retry() -> None:

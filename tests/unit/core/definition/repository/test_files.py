@@ -6,7 +6,7 @@ stored file is one that the server accepted earlier.
 
 import pytest
 
-from pistage.core.definition import lint, make_plan
+from pistage.core.definition import build_plan, lint_pipeline
 from pistage.core.plans.git import Checkout
 from tests.support.core.definition.commits import FILE, a_commit, errors_at, plan_at
 from tests.support.core.definition.documents import library, only_task
@@ -18,7 +18,7 @@ def test_unnamed_pipeline_is_named_after_its_file() -> None:
     plan = plan_at(a_commit("concurrency: 1\nrun: x"))
     assert plan.concurrency is not None and plan.name == plan.concurrency.group == "shop/prices/ci"
     assert plan_at(a_commit("run: x", repository="")).name == "ci"
-    assert lint("on: push\nrun: x", actions=None).findings == ()
+    assert lint_pipeline("on: push\nrun: x", actions=None).findings == ()
 
 
 def test_tasks_get_a_checkout_by_default() -> None:
@@ -52,7 +52,7 @@ def test_key_that_is_invalid_in_a_repository_is_an_error(text: str, code: str) -
 
 def test_stored_file_still_ignores_keys_that_earlier_releases_ignored() -> None:
     text = "name: a\nuses: {a: {checkout: self, paths: {a: b}, run: x}}"
-    assert make_plan(text, actions=library({}), is_stored=True).plan.tasks[0].checkout is None
+    assert build_plan(text, actions=library({}), is_stored=True).plan.tasks[0].checkout is None
 
 
 def test_action_is_isolated_only_in_a_task_without_a_checkout() -> None:
@@ -93,5 +93,5 @@ def test_error_in_a_called_file_names_that_file() -> None:
 
 
 def test_lint_warns_about_called_files_that_it_cannot_read() -> None:
-    (finding,) = lint("on: push\ndep: ./a.yaml", actions=None).findings
+    (finding,) = lint_pipeline("on: push\ndep: ./a.yaml", actions=None).findings
     assert (finding.severity, finding.code) == ("warning", "unknown-file")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pistage.core.definition import Finding, lint
+from pistage.core.definition import Finding, lint_pipeline
 from pistage.core.definition.source.event_matching import reason_for_no_run
 from tests.support.core.definition.commits import a_commit, plan_at
 
@@ -10,7 +10,7 @@ WORK = "uses: {test: {image: i, run: x}}\n"
 
 
 def findings_of(on: str) -> tuple[Finding, ...]:
-    return lint(f"on: {on}\n{WORK}", actions=None).findings
+    return lint_pipeline(f"on: {on}\n{WORK}", actions=None).findings
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_each_odd_pattern_is_reported_at_its_line() -> None:
 
 
 def test_the_paths_of_a_task_are_checked_too() -> None:
-    (found,) = lint("on: push\nuses: {test: {image: i, run: x, paths: src docs}}\n", actions=None).findings
+    (found,) = lint_pipeline("on: push\nuses: {test: {image: i, run: x, paths: src docs}}\n", actions=None).findings
     assert (found.severity, found.path) == ("warning", "uses.test.paths")
 
 

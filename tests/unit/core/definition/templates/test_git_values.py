@@ -7,7 +7,7 @@ import shlex
 
 import pytest
 
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.core.definition.planner.runtime_expressions import resolve_task
 from tests.support.core.definition.commits import a_commit, errors_at, of_pull_request, plan_at
 from tests.support.core.definition.documents import only_task
@@ -54,7 +54,7 @@ def test_git_values_stay_literal_in_runtime_expressions() -> None:
 )
 def test_unknown_git_field_is_an_error_in_lint_and_planning(name: str, hint: str) -> None:
     text = f"on: push\nwhen: {name} == 'a'\nrun: x"
-    (error,) = lint(text, actions=None).errors
+    (error,) = lint_pipeline(text, actions=None).errors
     assert hint in (error.hint or "") and errors_at(a_commit(text)) == [error]
 
 
@@ -83,14 +83,16 @@ def test_parameter_cannot_shadow_the_git_context(text: str) -> None:
     ],
 )
 def test_comparison_with_an_impossible_value_is_an_error(condition: str, hint: str) -> None:
-    assert [one.hint for one in lint(f"on: push\nwhen: {condition}\nrun: x", actions=None).errors] == [hint]
-    assert lint(f"name: a\nwith: {{git: {{branch: a, event: b}}}}\nwhen: {condition}\nrun: x", actions=None).is_ok
+    assert [one.hint for one in lint_pipeline(f"on: push\nwhen: {condition}\nrun: x", actions=None).errors] == [hint]
+    assert lint_pipeline(
+        f"name: a\nwith: {{git: {{branch: a, event: b}}}}\nwhen: {condition}\nrun: x", actions=None
+    ).is_ok
 
 
 def test_git_is_an_ordinary_parameter_outside_a_repository() -> None:
     text = "name: a\nrun: echo {{ .git.branch }}"
     assert next(only_task(text, git={"branch": "b"}).steps()).script == "echo b"
-    assert lint(text, actions=None).parameters_needed == ("git",)
+    assert lint_pipeline(text, actions=None).parameters_needed == ("git",)
     assert "hidden-name" in {one.code for one in errors_at(a_commit(text), parameters={"git": {"branch": "b"}})}
 
 
@@ -118,7 +120,7 @@ def test_free_text_in_a_script_is_rejected(text: str) -> None:
 
 
 def test_lint_suggests_the_variable_for_free_text() -> None:
-    (error,) = lint("on: push\nrun: echo {{ .git.branch }}", actions=None).errors
+    (error,) = lint_pipeline("on: push\nrun: echo {{ .git.branch }}", actions=None).errors
     assert error.hint == 'write "$PISTAGE_GIT_BRANCH"'
 
 

@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from pistage.core.cron import Schedule, days
-from pistage.core.definition import inputs_schema, lint, make_plan
+from pistage.core.definition import build_plan, inputs_schema, lint_pipeline
 from pistage.core.plans.plan import Plan, Step
 from pistage.core.plans.transforms import without_date
 from pistage.errors import PistageError
@@ -24,7 +24,7 @@ BERLIN = Schedule(cron="30 2 * * *", timezone="Europe/Berlin")
 
 
 def plan_of(text: str, actions: dict[str, str] | None = None, **given: Any) -> Plan:
-    return make_plan(text, actions=library(actions or {}), now_ms=NOW, **given).plan
+    return build_plan(text, actions=library(actions or {}), now_ms=NOW, **given).plan
 
 
 def step_of(text: str, actions: dict[str, str] | None = None, **given: Any) -> Step:
@@ -36,7 +36,7 @@ def test_unscheduled_run_uses_the_current_time_in_the_schedule_zone() -> None:
     step = step_of(NIGHT + run)
     assert (step.script, step.parameters) == ("x 2026-03-30 2026-03-30T00:10:00+02:00 2026-03-29T00:30:00+01:00.", ())
     assert step_of(f"name: N\n{run}").script == "x 2026-03-29 2026-03-29T22:10:00Z ."
-    found = lint(NIGHT + run, actions=None)
+    found = lint_pipeline(NIGHT + run, actions=None)
     assert (found.findings, found.parameters_needed) == ((), ())
 
 
@@ -60,16 +60,16 @@ def test_a_parameter_called_schedule_keeps_its_meaning() -> None:
 
 
 def test_lint_reports_unknown_fields_and_unrendered_templates() -> None:
-    (wrong,) = lint(NIGHT + "run: x {{ .schedule.date }} {{ .schedule.day }}", actions=None).errors
+    (wrong,) = lint_pipeline(NIGHT + "run: x {{ .schedule.date }} {{ .schedule.day }}", actions=None).errors
     assert (wrong.message, wrong.hint) == ("there is no '.schedule.day'", ".schedule has at, date, previous")
     text = "name: N\nschedule: {cron: '@daily', with: {d: '{{ .schedule.date }}'}}\nrun: x {{ .d | q }}"
-    assert "literal-template" in [one.code for one in lint(text, actions=None).findings]
+    assert "literal-template" in [one.code for one in lint_pipeline(text, actions=None).findings]
 
 
 def test_the_default_of_an_input_can_be_the_date() -> None:
     assert step_of(DAY).script == "load 2026-03-30"
     assert step_of(DAY, parameters={"day": "2024-02-29"}).script == "load 2024-02-29"
-    assert lint(DAY, actions=None).findings == ()
+    assert lint_pipeline(DAY, actions=None).findings == ()
     assert inputs_schema(DAY)["properties"] == {"day": {"type": "string", "format": "date"}}
 
 
@@ -87,13 +87,13 @@ def test_the_default_of_an_input_can_be_the_date() -> None:
 def test_days_are_added_to_dates(expression: str, expected: str) -> None:
     text = DAY.replace("{{ .day }}", f"{{{{ {expression} }}}} {{{{ .day }}}}") + "with: {back: 31}"
     assert step_of(text).script == f"load {expected} 2026-03-30"
-    assert lint(text, actions=None).errors == ()
+    assert lint_pipeline(text, actions=None).errors == ()
 
 
 @pytest.mark.parametrize(("default", "day"), [("previous", "03-29"), ("date - 7", "03-23"), ("at+2", "04-01")])
 def test_a_date_input_defaults_to_any_value_of_the_schedule(default: str, day: str) -> None:
     text = DAY.replace(".schedule.date", f".schedule.{default}")
-    assert (step_of(text).script, lint(text, actions=None).findings) == (f"load 2026-{day}", ())
+    assert (step_of(text).script, lint_pipeline(text, actions=None).findings) == (f"load 2026-{day}", ())
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_a_date_input_defaults_to_any_value_of_the_schedule(default: str, day: s
     ],
 )
 def test_lint_rejects_invalid_date_arithmetic(body: str) -> None:
-    assert lint(NIGHT + body, actions=None).errors
+    assert lint_pipeline(NIGHT + body, actions=None).errors
     with pytest.raises(PistageError):
         plan_of(NIGHT + body)
 
@@ -118,12 +118,12 @@ def test_lint_rejects_invalid_date_arithmetic(body: str) -> None:
 @pytest.mark.parametrize(("days", "codes"), [("1", []), ("'1d'", ["bad-template"]), (".d", ["bad-template"])])
 def test_lint_checks_arithmetic_on_a_required_date(days: str, codes: list[str]) -> None:
     text = f"name: N\nimage: i\ninputs: {{d: {{type: date, required: true}}}}\nrun: x {{{{ .d - {days} }}}}"
-    found = lint(text, actions=None)
+    found = lint_pipeline(text, actions=None)
     assert ([one.code for one in found.findings], found.parameters_needed) == (codes, ("d",))
 
 
 def test_lint_accepts_a_pattern_that_only_some_dates_match() -> None:
-    assert lint(DAY.replace("type: date", "pattern: '.*-30'"), actions=None).errors == ()
+    assert lint_pipeline(DAY.replace("type: date", "pattern: '.*-30'"), actions=None).errors == ()
 
 
 @pytest.mark.parametrize("day", ["2026-02-29", "2026-1-2", "20260102", 20260102, "2026-01-02; id", "2026-W01-1", ""])

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from pistage.core.definition import ActionText, lint, make_plan
+from pistage.core.definition import ActionText, build_plan, lint_pipeline
 from pistage.errors import PistageError
 
 ACTIONS = {
@@ -40,7 +40,7 @@ def is_refused(
     **more: Any,
 ) -> bool:
     try:
-        make_plan(text_of(step, **more), actions=action, parameters={"v": value}, foreign=foreign)
+        build_plan(text_of(step, **more), actions=action, parameters={"v": value}, foreign=foreign)
     except PistageError as error:
         codes = {one["code"] for one in error.details["findings"] if one["severity"] == "error"}
     else:
@@ -145,7 +145,7 @@ def test_only_values_written_by_the_author_may_be_code(declared: dict[str, Any],
     ],
 )
 def test_lint_warns_about_an_unquoted_free_text_input(step: Any, declared: Any, warns: bool) -> None:
-    found = lint(text_of(step, inputs={"v": declared}), actions=action)
+    found = lint_pipeline(text_of(step, inputs={"v": declared}), actions=action)
     assert (found.is_ok, "unquoted-input" in [one.code for one in found.findings]) == (True, warns)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from pistage.core.codec import to_json
-from pistage.core.definition import lint, make_plan
+from pistage.core.definition import build_plan, lint_pipeline
 from pistage.core.plans.plan import Plan, Step
 from pistage.errors import PistageError
 from tests.support.core.definition.documents import library, only_step, refused
@@ -19,7 +19,7 @@ ASKS = "name: Deploy\nimage: i\ninputs: {token: {secret: true}}\n"
 
 def given(text: str, actions: dict[str, str] | None = None, **parameters: object) -> tuple[Step, dict[str, str]]:
     """Return the only step and the secret values by name. A secret's name contains the length of its value."""
-    planned = make_plan(
+    planned = build_plan(
         text,
         actions=library(actions or {}),
         parameters=parameters,
@@ -89,7 +89,7 @@ def test_secret_input_is_rejected_in_publicly_visible_keys(where: str) -> None:
     findings = refused(text, parameters={"token": "hunter2"})
     assert [one["code"] for one in findings] == ["secret-value"]
     assert "hunter2" not in str(findings)
-    assert "secret-value" in [one.code for one in lint(text, actions=None).findings]
+    assert "secret-value" in [one.code for one in lint_pipeline(text, actions=None).findings]
 
 
 @pytest.mark.parametrize("key", ["env", "settings", "with"])
@@ -130,7 +130,7 @@ def test_publicly_readable_value_of_a_secret_input_is_rejected() -> None:
     declared = ASKS.replace("secret: true", "secret: true, default: hunter2") + "run: x\n"
     assert [one["code"] for one in refused(declared)] == ["secret-value"]
     with pytest.raises(PistageError) as refusal:
-        make_plan(ASKS + "run: x\n", actions=library({}), parameters={"token": "hunter2"}, keeps_parameters=True)
+        build_plan(ASKS + "run: x\n", actions=library({}), parameters={"token": "hunter2"}, keeps_parameters=True)
     (finding,) = refusal.value.details["findings"]
     assert "a schedule's parameters are stored where others can read them" in finding["message"]
     assert "store it with pistage secret set NAME" in finding["hint"]
@@ -197,10 +197,10 @@ def test_schedule_must_use_a_stored_secret_for_a_secret_input() -> None:
     def scheduled(token: str) -> str:
         return ASKS + f"schedule: {{cron: '0 3 * * *', with: {{token: {token}}}}}\nrun: x\n"
 
-    (schedule,) = lint(scheduled("{from_secret: deploy-token}"), actions=None).schedules.values()
+    (schedule,) = lint_pipeline(scheduled("{from_secret: deploy-token}"), actions=None).schedules.values()
     assert schedule.parameters == {"token": {"from_secret": "deploy-token"}}
-    assert [one.code for one in lint(scheduled("hunter2"), actions=None).findings] == ["secret-value"]
-    assert lint(scheduled(""), actions=None).findings == ()
+    assert [one.code for one in lint_pipeline(scheduled("hunter2"), actions=None).findings] == ["secret-value"]
+    assert lint_pipeline(scheduled(""), actions=None).findings == ()
 
 
 def test_empty_value_of_a_secret_input_is_not_treated_as_secret() -> None:

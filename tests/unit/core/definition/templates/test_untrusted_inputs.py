@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from pistage.core.definition import lint
+from pistage.core.definition import lint_pipeline
 from pistage.core.demand import demands_of
 from pistage.core.field_versions import versions_in
 from pistage.core.model import Feature
@@ -83,7 +83,7 @@ def test_free_text_that_chooses_code_is_rejected_everywhere(task: str) -> None:
     assert "free-text" in {one.code for one in errors_at(**started(text, note="1"))}
     assert "free-text" in {one.code for one in errors_at(a_commit(text, FILES), ACTIONS)}
     assert "free-text" in {
-        one.code for one in lint(text, actions=library(ACTIONS), commit=a_commit(text, FILES)).errors
+        one.code for one in lint_pipeline(text, actions=library(ACTIONS), commit=a_commit(text, FILES)).errors
     }
 
 
@@ -112,7 +112,7 @@ def test_output_may_name_an_image_if_it_has_options_or_the_run_has_no_free_text(
 
 
 def test_lint_detects_free_text_in_an_input_without_a_value() -> None:
-    (error,) = lint(a_file("run: \"echo {{ @ | default('') | q }}\""), actions=None).errors
+    (error,) = lint_pipeline(a_file("run: \"echo {{ @ | default('') | q }}\""), actions=None).errors
     assert error.code == "free-text" and '"$PISTAGE_PARAM_NOTE"' in (error.hint or "")
 
 
@@ -168,7 +168,7 @@ def test_free_text_cannot_inject_lines_into_github_env(note: str) -> None:
 def test_lint_warns_about_inputs_that_no_trigger_can_supply() -> None:
     def codes(text: str, **files: str) -> list[str]:
         commit = a_commit(text, {f"{name}.yaml": one for name, one in files.items()})
-        return [one.code for one in lint(text, actions=None, commit=commit).findings]
+        return [one.code for one in lint_pipeline(text, actions=None, commit=commit).findings]
 
     text = "image: a\ninputs: {note: {default: a}}\nrun: x\n"
     assert codes(text) == ["no-start"]
@@ -186,11 +186,11 @@ def test_newer_output_type_requires_newer_masters_and_agents(kind: str, is_new: 
 @pytest.mark.parametrize("task", CHOOSING)
 def test_lint_warns_about_an_output_that_a_start_with_free_text_rejects(task: str) -> None:
     def warnings(text: str) -> list[str]:
-        found = lint(text, actions=library(ACTIONS), commit=a_commit(text, FILES))
+        found = lint_pipeline(text, actions=library(ACTIONS), commit=a_commit(text, FILES))
         return [one.severity for one in found.findings if one.code == "free-text"]
 
     text = a_file(task, OUTPUT, declared="{default: a}")
-    is_always_rejected = not lint(text, actions=library(ACTIONS), commit=a_commit(text, FILES)).is_ok
+    is_always_rejected = not lint_pipeline(text, actions=library(ACTIONS), commit=a_commit(text, FILES)).is_ok
     assert is_always_rejected or set(warnings(text)) == {"warning"}
     assert warnings(a_file(task, OUTPUT, output="{options: ['1']}")) == []
     assert warnings(a_file(task, OUTPUT, declared="{type: integer}")) == []
@@ -199,7 +199,7 @@ def test_lint_warns_about_an_output_that_a_start_with_free_text_rejects(task: st
 
 def test_lint_warns_about_an_input_that_a_manual_start_of_a_schedule_rejects() -> None:
     text = a_file("{run: x, image: 'app:{{ @ }}'}", declared="{default: a}", on="push") + "schedule: '0 3 * * *'\n"
-    (warning,) = lint(text, actions=None).findings
+    (warning,) = lint_pipeline(text, actions=None).findings
     assert (warning.severity, warning.code, "will be rejected" in warning.message) == ("warning", "free-text", True)
 
 
@@ -213,7 +213,7 @@ def test_lint_warns_about_an_input_that_a_manual_start_of_a_schedule_rejects() -
 )
 def test_lint_warns_about_an_image_that_a_runner_cannot_choose(image: str, rest: str, codes: list[str]) -> None:
     text = f"name: A\ninputs: {{v: {{default: a}}}}\nimage: '{image}'\nrun: x\n{rest}"
-    assert [one.code for one in lint(text, actions=None).findings] == codes
+    assert [one.code for one in lint_pipeline(text, actions=None).findings] == codes
 
 
 HARMLESS = """
@@ -230,14 +230,16 @@ KUBECONFIG
 
 @pytest.mark.parametrize("variable", (HARMLESS + GUARDED).split())
 def test_free_text_is_rejected_only_in_variables_that_select_code_or_a_server(variable: str) -> None:
-    found = lint(a_file(f"{{run: x, env: {{{variable}: '{{{{ @ }}}}'}}}}"), actions=None)
+    found = lint_pipeline(a_file(f"{{run: x, env: {{{variable}: '{{{{ @ }}}}'}}}}"), actions=None)
     assert [one.code for one in found.findings] == (["free-text"] if variable in GUARDED.split() else [])
 
 
 def test_cache_that_only_manual_runs_use_gets_a_warning() -> None:
     def codes(on: str, other: str = "") -> list[str]:
         text = f"image: a\n{on}\n{cache}"
-        return [one.code for one in lint(text, actions=None, commit=a_commit(text, {"other.yaml": other})).findings]
+        return [
+            one.code for one in lint_pipeline(text, actions=None, commit=a_commit(text, {"other.yaml": other})).findings
+        ]
 
     cache = "cache: {paths: [vendor], key: gems}\nrun: x\n"
     assert codes("on: manual") == codes("on: manual", cache.replace("gems", "npm")) == ["cache-not-stored"]

@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from pistage.core.definition import lint, make_plan
+from pistage.core.definition import build_plan, lint_pipeline
 from pistage.errors import PistageError
 from tests.support.core.definition.documents import library, planned, refused
 
@@ -48,7 +48,7 @@ def test_a_misspelt_parameter_is_refused(text: str, name: str, near: str) -> Non
     assert (finding["code"], finding["path"]) == ("unused-parameter", f"with.{name}")
     assert (finding["line"], finding["column"]) == (0, 0), "it stands nowhere in the document"
     assert finding["hint"] == f"did you mean '{near}'?"
-    assert make_plan(text, actions=library({}), parameters={name: "x"}, is_unattended=True).findings
+    assert build_plan(text, actions=library({}), parameters={name: "x"}, is_unattended=True).findings
 
 
 def test_unused_parameter_warns_unless_a_step_reads_its_variable() -> None:
@@ -74,8 +74,8 @@ def test_misspelt_schedule_parameter_is_reported_with_its_path() -> None:
 
 
 def test_lint_also_checks_the_parameters_of_a_webhook() -> None:
-    assert [one.path for one in lint(GREET, actions=None, given=["whoo"]).errors] == ["with.whoo"]
-    assert lint(GREET, actions=None, given=["who"]).findings == ()
+    assert [one.path for one in lint_pipeline(GREET, actions=None, given=["whoo"]).errors] == ["with.whoo"]
+    assert lint_pipeline(GREET, actions=None, given=["who"]).findings == ()
 
 
 def test_a_thousand_unused_parameters_are_checked_fast() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pistage.core.definition import Lint, lint
+from pistage.core.definition import Lint, lint_pipeline
 from pistage.core.values.documents import read_tree
 from tests.support.core.definition.documents import only_step, planned, refused, seed, seed_actions
 
@@ -23,7 +23,7 @@ uses:
 
 
 def checked(text: str) -> Lint:
-    return lint(text, actions=None)
+    return lint_pipeline(text, actions=None)
 
 
 def test_over_indented_keys_are_read_as_siblings() -> None:

@@ -67,3 +67,10 @@ async def test_logs_are_removed_after_a_drop_a_queue_overflow_or_a_snapshot(
         replica.db.execute("UPDATE run SET output_dropped_at = ? WHERE id = '002'", (replica.now,))
         replica.announce_snapshot()
         await until(lambda: on_disk == {"003"})
+
+
+async def test_needed_logs_are_counted_once_across_pages() -> None:
+    replica, last = a_replica(DROPS_MAX + 4), f"{DROPS_MAX + 3:03}"
+    sql = "INSERT INTO kept_task (run_id, position, kept_from, kept_position) VALUES (?, 0, '002', 0)"
+    replica.db.execute(sql, (last,))
+    assert await retained_after_a_check(replica) == ["002", f"{DROPS_MAX + 2:03}", last]

@@ -9,7 +9,7 @@ from pistage.core import commands as c
 from pistage.core.machine.outcome import CancelAttempt
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.fingerprints import Fingerprint
-from pistage.core.plans.plan import Concurrency, Overflow, Task
+from pistage.core.plans.plan import Concurrency, Overflow, Task, When
 from pistage.core.plans.runtime_expressions import Matrix
 from pistage.master.state.queries.repositories import environment_queries
 from tests.support.core.machine.cluster import DONE, FAILED
@@ -139,3 +139,53 @@ async def test_a_rollback_does_not_repeat_a_failed_supplier(shop: DeployingClust
         await finish(shop, run_id)
     await roll_back(shop, "r3")
     assert shop.states("r3") == {"extras": "failed", "ship": "queued"}
+
+
+def recorded_tests(shop: DeployingCluster) -> list[str | None]:
+    """Return the positions of each deployment's tests."""
+    return [tests for (tests,) in shop.db.execute("SELECT tests FROM deployment ORDER BY run_id, position")]
+
+
+@pytest.mark.parametrize(("when", "tests"), [(When.ALWAYS, ",1,2,"), (When.SUCCESS, ",1,2,4,")])
+async def test_a_final_report_belongs_only_to_the_last_deployment(
+    shop: DeployingCluster, when: When, tests: str
+) -> None:
+    await start(shop, "r1", ship("smoke", "elsewhere"))
+    own = (after("smoke", "ship"), after("cleanup", "smoke", when=When.ALWAYS))
+    await start(
+        shop,
+        "r2",
+        ship(),
+        *own,
+        ship("promote", "next", needs=("smoke",)),
+        after("report", "ship", "promote", when=when),
+    )
+    assert recorded_tests(shop) == [None, tests, None]
+
+
+@pytest.mark.parametrize(("version", "tests"), [(5, None), (6, ",1,")])
+async def test_tests_are_recorded_from_version_6_until_the_next_deployment(version: int, tests: str | None) -> None:
+    shop = DeployingCluster(version)
+    await start(shop, "r1", ship(), after("smoke", "ship"))
+    await finish(shop, "r1")
+    await finish(shop, "r1", "smoke")
+    assert recorded_tests(shop) == [tests]
+    await start(shop, "r2")
+    assert recorded_tests(shop) == [None, None]
+    shop.db.close()
+
+
+async def test_the_end_of_a_test_wakes_the_leader(shop: DeployingCluster) -> None:
+    await start(shop, "r1", ship(), after("smoke", "ship"), after("docs"))
+    await finish(shop, "r1")
+    fence = int(str(shop.assign("smoke", "t").value["fence"]))
+    assert shop.finish("t", fence, DONE).has_due_tasks
+
+
+async def test_a_retry_cancels_only_the_tests_of_the_replaced_deployment(shop: DeployingCluster) -> None:
+    await start(shop, "r1", ship(), after("smoke", "ship"), ship("docs", "site"), after("links", "docs"))
+    for task, result in (("ship", DONE), ("docs", DONE), ("smoke", FAILED), ("links", FAILED)):
+        await finish(shop, "r1", task, result)
+    await start(shop, "r2")
+    await shop.propose(c.RetryRun(run_id="r3", retry_of="r1", owner="o", kept=("ship", "docs")))
+    assert (shop.states("r3")["smoke"], shop.states("r3")["links"]) == ("cancelled", "queued")

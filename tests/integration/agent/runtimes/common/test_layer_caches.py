@@ -128,3 +128,12 @@ async def test_restarted_agent_reserves_nothing_for_an_attempt_that_released_its
     shelf.caches.resume(assign, notes)
     assert len(await shelf.caches.list_unused()) == 1
     assert await shelf.caches.acquire(assign, notes) == name
+
+
+async def test_attempt_does_not_wait_for_the_cache_of_another_owner(tmp_path: Path) -> None:
+    shelf, other, has_waited = Shelf(tmp_path), a_build("fork"), asyncio.Event()
+    await shelf.caches.acquire(other, Notes())
+    shelf.caches.expect_release(other.attempt_id)
+    asyncio.get_running_loop().call_soon(has_waited.set)
+    assert await shelf.use("main")
+    assert not has_waited.is_set()

@@ -215,3 +215,12 @@ async def test_new_user_with_the_name_of_a_removed_approver_cannot_approve(shop:
     await shop.propose(c.PutMember(project="default", user="ada", role=Role.ADMIN, owner="cluster"))
     await start(shop)
     assert not await approves(shop, "ada")
+
+
+async def test_the_approvers_of_an_environment_do_not_apply_to_other_approvals(shop: DeployingCluster) -> None:
+    await require(shop, "ada")
+    review = replace(a_task("review"), approval=Approval())
+    shop.submit(a_plan(SHIP, review), "r1")
+    shop.submit(a_plan(review), "r2")
+    await shop.lead()
+    assert [await approves(shop, "bob", run_id, "review") for run_id in ("r1", "r2")] == [True, True]

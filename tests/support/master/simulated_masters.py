@@ -16,8 +16,8 @@ from pistage.core import commands as c
 from pistage.core import machine
 from pistage.core.commands import versions
 from pistage.core.machine import Outcome
+from tests.support.core.machine.snapshot import Snapshot
 from tests.support.databases import open_database
-from tests.support.scheduler_simulator.cluster import Snapshot
 from tests.support.scheduler_simulator.loop import SimLoop
 
 

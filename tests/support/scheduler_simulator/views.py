@@ -100,7 +100,7 @@ class Views:
 
     def _cold(self, view: View, master: Master, now: int) -> View:
         cold = View()
-        from tests.support.scheduler_simulator.cluster import Snapshot
+        from tests.support.core.machine.snapshot import Snapshot
 
         for change in _all(scheduler_queries.changes(Snapshot(self.world.cluster.db))):  # type: ignore[arg-type]
             cold.take(change, now)

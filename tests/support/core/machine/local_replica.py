@@ -11,7 +11,7 @@ from pistage.core.machine import Outcome
 from pistage.core.repositories.settings import Forge, ForgeKind, Repository
 from pistage.value import replace
 from tests.support.core.machine.cluster import Cluster
-from tests.support.scheduler_simulator.cluster import Snapshot
+from tests.support.core.machine.snapshot import Snapshot
 
 
 class LocalReplica(Cluster):

@@ -30,10 +30,10 @@ from pistage.master.triggers.schedules import CronTrigger
 from pistage.value import replace
 from tests.support.core.cron.edits import DAILY, MIXED, ZONES
 from tests.support.core.machine.cluster import DONE, FAILED, Cluster
+from tests.support.core.machine.snapshot import Snapshot
 from tests.support.core.plans import a_plan
 from tests.support.master import simulated_masters
 from tests.support.master.repositories import NAME, NOWHERE, Repository, a_push
-from tests.support.scheduler_simulator.cluster import Snapshot
 
 DAY_S = 86_400
 START_MS = int(datetime.fromisoformat("2025-01-10T12:00:00Z").timestamp() * 1000)

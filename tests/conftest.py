@@ -15,7 +15,7 @@ import pytest
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 pytest.register_assert_rewrite("tests.support.agent", "tests.support.core", "tests.support.e2e", "tests.support.master")
-pytest_plugins = ["tests.support.suite.selection", "tests.support.suite.seeds"]
+pytest_plugins = ["tests.support.clock_plugin", "tests.support.suite.selection", "tests.support.suite.seeds"]
 
 
 @pytest.fixture(autouse=True)

@@ -43,7 +43,7 @@ class ThreadedAnswer:
             yield piece
 
 
-@pytest.fixture(params=[AioNetwork, Threaded])
+@pytest.fixture(params=[AioNetwork, pytest.param(Threaded, marks=pytest.mark.real_clock("sleeps in a thread"))])
 def each_network(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run the test once with the asyncio network and once with the CLI's blocking network."""
     monkeypatch.setattr(aio, "AioNetwork", request.param)

@@ -39,7 +39,7 @@ from tests.support.agent.runtimes.contexts import with_contexts
 from tests.support.small_disks import a_small_disk, leave_free
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.real_clock("the agent runs steps as real processes")]
 
 SNAPSHOTTER = {"Driver": "overlayfs", "DriverStatus": [["driver-type", "io.containerd.snapshotter.v1"]]}
 

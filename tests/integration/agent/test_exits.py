@@ -18,6 +18,7 @@ from pistage.wire.invitations import Invitation
 from tests.support.agent.fake_master import script, task
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_retired_agent_exits_even_if_its_reports_are_unacknowledged(master, start_agent, running, monkeypatch):
     async def retire_at_first_report(socket, message):
         if isinstance(message, wire.EventReport):

@@ -254,6 +254,7 @@ async def test_a_job_cannot_choose_the_gpus_of_its_container(tmp_path: Path) -> 
     assert [body["Env"] for body in made] == [["A=b", one] for one in ours]
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_concurrent_steps_get_different_gpus(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("host", gpus=2)
     info = master.hellos[-1].info
@@ -278,6 +279,7 @@ async def test_a_request_for_more_gpus_than_exist_is_refused(master: FakeMaster,
     assert "2 GPUs were requested, but this agent has 1" in end.result.reason
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_gpus_are_released_when_an_attempt_is_stopped(
     master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent
 ) -> None:
@@ -308,6 +310,7 @@ async def test_concurrent_steps_of_a_context_share_its_gpus() -> None:
     assert len(pool.free) == 1
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_step_cancelled_while_waiting_for_a_gpu_does_not_start(
     master: FakeMaster, start_agent: StartAgent, tmp_path: Path
 ) -> None:

@@ -81,6 +81,7 @@ async def test_volumes_stay_until_a_restore_is_confirmed(monkeypatch: pytest.Mon
     assert tidying.result() == {"known"}
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_task_survives_a_master_that_started_with_empty_state(
     master: FakeMaster, start_agent: StartAgent, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

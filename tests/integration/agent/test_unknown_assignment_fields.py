@@ -7,12 +7,16 @@ not know.
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from pistage import wire
 from pistage.core.commands import Accepted
 from pistage.core.model import State
 from tests.support.agent.fake_master import FakeMaster, an_assign, script, task
 from tests.support.agent.fixtures import StartAgent
 from tests.support.cases import each
+
+pytestmark = pytest.mark.real_clock("the agent runs steps as real processes")
 
 
 async def sent(master: FakeMaster, change: Callable[[dict[str, Any]], object]) -> wire.Assign:

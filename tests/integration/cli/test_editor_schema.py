@@ -72,6 +72,7 @@ def test_without_a_server_each_file_matches_the_schema_next_to_it() -> None:
         Draft202012Validator(schema).validate(document)
 
 
+@pytest.mark.real_clock("the command runs its own event loop")
 async def test_files_name_the_configured_server_which_needs_no_login(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -36,7 +36,7 @@ Verb = Callable[..., Said]
 def served(tmp_path: Path) -> Iterator[Served]:
     @asynccontextmanager
     async def serving() -> AsyncIterator[Served]:
-        async with a_master(tmp_path / "master") as api:
+        async with a_master(tmp_path / "master", lease=600) as api:  # scripted agents send no heartbeats
             yield Served(api, asyncio.get_running_loop())
 
     with run_service_in_thread(serving(), when_failed=lambda _: None) as served:

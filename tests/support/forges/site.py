@@ -4,6 +4,7 @@ import asyncio
 import hashlib
 import hmac
 import json
+import time
 import zlib
 from base64 import b64decode
 from collections.abc import Awaitable, Callable, Mapping
@@ -70,7 +71,7 @@ class Moved:
     before: str
     after: str
     login: str
-    time: str = field(default_factory=lambda: datetime.now(UTC).isoformat())
+    time: str = field(default_factory=lambda: datetime.fromtimestamp(time.time(), UTC).isoformat())
 
     @property
     def account_id(self) -> int:

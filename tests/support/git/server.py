@@ -31,7 +31,8 @@ class WorkingTree:
         self.git("init", "-q", "-b", "main")
 
     def git(self, *words: str) -> str:
-        done = subprocess.run(["git", *words], cwd=self.directory, env=ENVIRONMENT, capture_output=True, check=False)
+        command = ["git", "-c", "maintenance.auto=false", *words]  # or each commit starts a second process
+        done = subprocess.run(command, cwd=self.directory, env=ENVIRONMENT, capture_output=True, check=False)
         assert done.returncode == 0, done.stderr.decode()
         return done.stdout.decode().strip()
 

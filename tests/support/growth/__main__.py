@@ -11,7 +11,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.support.growth import virtual_time
+from tests.support import virtual_time
 from tests.support.growth.mutants import BY_NAME
 from tests.support.raft_simulator.import_hook import install
 
@@ -39,7 +39,11 @@ def _run(mutants: list[str]) -> int:
     virtual_time.install()
     from tests.support.growth.measurement import measure
 
-    with tempfile.TemporaryDirectory() as directory, asyncio.Runner(loop_factory=virtual_time.VirtualLoop) as runner:
+    with (
+        virtual_time.CLOCK.running(shares_context=True),
+        tempfile.TemporaryDirectory() as directory,
+        asyncio.Runner(loop_factory=virtual_time.VirtualLoop) as runner,
+    ):
         findings, loops = runner.run(measure(Path(directory)))
     print("loops:", *sorted(loops))
     for line in findings:

@@ -20,11 +20,11 @@ from tests.support.growth.features import REPOSITORY, surroundings, use_every_fe
 from tests.support.growth.findings import COPIES, FULL_CHECKS, findings
 from tests.support.growth.meter import Meter
 from tests.support.growth.read_routes import ReadRequest, read_requests, read_routes
-from tests.support.growth.virtual_time import CLOCK
 from tests.support.master.fakes import TOKEN, Api
 from tests.support.master.files.bundles import a_run_with, store_bundle
 from tests.support.master.reuse import a_real_agent
 from tests.support.ports import free_ports
+from tests.support.virtual_time import CLOCK
 
 _HOUR_S, _DAY_S = 3_600, 86_400
 _NEVER_S = 3_650 * _DAY_S

@@ -19,6 +19,8 @@ from pistage.wire import Cancel
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent
 
+pytestmark = pytest.mark.real_clock("the agent runs steps as real processes")
+
 
 async def test_a_cache_may_hold_a_file_from_the_distant_future(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("host")

@@ -5,11 +5,11 @@ every scope, even if a deadline passes at the same time. Cleanup steps may then 
 """
 
 import asyncio
-import time
 
 from pistage.agent.attempt.cancellation import NO_CASES, Cases, Stop, StopController, StoppedError
 from pistage.core.model import State
 from pistage.core.plans.plan import When
+from tests.support.virtual_time import CLOCK
 
 ALWAYS = frozenset({When.ALWAYS})
 STOP = Stop(state=State.CANCELLED, reason="by somebody", spares=ALWAYS)
@@ -31,7 +31,7 @@ async def test_stop_that_coincides_with_a_deadline_cancels_all_scopes() -> None:
         others = [group.create_task(stopped_in(brake)) for _ in range(5)]
         await asyncio.sleep(0)
         loop.call_at(loop.time() + 0.03, brake.request, STOP)
-        time.sleep(0.1)  # noqa: ASYNC251 - blocks the loop until both are due
+        CLOCK.jump(0.1)  # both become due at once
     assert [other.result() for other in others] == [STOP] * 5
     assert timed.done()
 

@@ -4,11 +4,15 @@ A checkpoint is an artifact that is saved while the task runs. The lease is how 
 without contact with the masters.
 """
 
+import pytest
+
 from pistage.core.commands import ArtifactStored
 from pistage.core.model import State
 from pistage.core.plans.artifacts_and_caches import Artifact
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent
+
+pytestmark = pytest.mark.real_clock("the agent runs steps as real processes")
 
 TEXT = """
 trap 'echo last >>steps; exit' TERM

@@ -19,6 +19,7 @@ from pistage.core.plans.plan import Block, FailureClass, Node, When
 from pistage.wire import EndHold, now_ms
 from tests.support.agent.attempt.scripted import Attempt
 from tests.support.agent.fake_master import script, task
+from tests.support.waiting import until
 
 CLEAN = script("clean", id="9", when=When.ALWAYS)
 
@@ -48,8 +49,7 @@ def outcomes(attempt: Attempt) -> list[str]:
 
 
 async def held(attempt: Attempt, count: int = 1) -> None:
-    while len(holds(attempt)) < count:  # noqa: ASYNC110 - events are a list
-        await asyncio.sleep(0)
+    await until(lambda: len(holds(attempt)) >= count)
 
 
 def order(attempt: Attempt, number: int, outcome: HoldOutcome = HoldOutcome.RESUMED) -> None:

@@ -20,6 +20,8 @@ from tests.support.agent.fake_master import script, task
 from tests.support.git.server import ENVIRONMENT, WorkingTree
 from tests.support.master.repositories import a_pull_request, a_push
 
+pytestmark = pytest.mark.real_clock("compares file times with the clock")
+
 
 async def test_checkout_contains_exactly_its_commit(prices: WorkingTree, check_out: CheckingOut) -> None:
     odd = {"-rf": "a", "a b/c\nd": "b", os.fsdecode(b"caf\xe9"): "c", "*": "d", "empty": "", "big": "x" * 3_000_000}

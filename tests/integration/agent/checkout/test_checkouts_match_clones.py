@@ -18,6 +18,8 @@ from tests.support.git.server import ENVIRONMENT, WorkingTree
 from tests.support.master.repositories import a_push
 from tests.support.nightly import seeds
 
+pytestmark = pytest.mark.real_clock("compares file times with the clock")
+
 QUESTIONS = (
     "diff-index HEAD",  # before any command refreshes the index
     "diff-files",

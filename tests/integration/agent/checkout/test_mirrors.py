@@ -21,6 +21,8 @@ from tests.support.agent.checkouts import CheckingOut, CheckoutServer
 from tests.support.git.server import GitServer, WorkingTree
 from tests.support.master.repositories import a_pull_request, a_push
 
+pytestmark = pytest.mark.real_clock("compares file times with the clock")
+
 LARGE = random.Random(1).randbytes(500_000)
 
 

@@ -17,6 +17,8 @@ from tests.support.agent.fake_master import script, task
 from tests.support.git.server import ENVIRONMENT, WorkingTree
 from tests.support.master.repositories import a_pull_request
 
+pytestmark = pytest.mark.real_clock("compares file times with the clock")
+
 
 def with_submodule(tree: WorkingTree, path: str, url: str, commit: str) -> str:
     (tree.directory / path).mkdir(parents=True, exist_ok=True)

@@ -21,6 +21,8 @@ from pistage.wire.git import GitRemote
 from tests.support.agent.checkouts import CheckingOut, Workspace
 from tests.support.git.server import ENVIRONMENT, WorkingTree
 
+pytestmark = pytest.mark.real_clock("compares file times with the clock")
+
 NONE = GitRemote(url="")
 
 

@@ -12,6 +12,8 @@ from pistage.agent.runtimes.common.contract import STDERR, STDOUT
 from pistage.background import running
 from pistage.core.limits import KIB, MIB
 
+pytestmark = pytest.mark.real_clock("one tick is one iteration of the event loop")
+
 TICK_S = 1e-9
 
 

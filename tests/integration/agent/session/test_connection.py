@@ -54,6 +54,7 @@ async def test_restarted_agent_keeps_its_id_with_a_new_incarnation(
     assert first.incarnation != second.incarnation
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_agent_with_a_copied_directory_takes_a_new_identity(
     master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, tmp_path: Path
 ) -> None:
@@ -80,6 +81,7 @@ async def test_two_agents_never_share_a_directory(start_agent: StartAgent) -> No
         await AgentService(agent._settings, token=TOKEN).run()
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_reconnecting_agent_reports_its_running_attempts(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent()
     assign = await master.assign(task(script("while [ ! -e /tmp/go ]; do sleep 0.05; done"), script("true", id="2")))
@@ -91,6 +93,7 @@ async def test_reconnecting_agent_reports_its_running_attempts(master: FakeMaste
     assert master.end_of(assign) is None
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_run_that_finished_during_a_disconnect_is_cleaned_up_on_reconnect(
     master: FakeMaster, start_agent: StartAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -111,11 +114,13 @@ async def test_run_that_finished_during_a_disconnect_is_cleaned_up_on_reconnect(
     assert released == [over.run_id]
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_masters_are_tried_in_turn(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent(masters=("http://127.0.0.1:9", master.url))
     assert (await master.run(task(script("true")))).result.state is State.SUCCEEDED
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_a_redirect_is_followed_with_the_credentials(master: FakeMaster, start_agent: StartAgent) -> None:
     async with fake_master() as follower:
         follower.redirect_to = master.url
@@ -147,10 +152,9 @@ def silent_url() -> Iterator[str]:
 
 
 async def test_unreachable_masters_are_skipped_after_the_connect_timeout(
-    master: FakeMaster, start_agent: StartAgent, silent_url: str, monkeypatch: pytest.MonkeyPatch
+    master: FakeMaster, start_agent: StartAgent, silent_url: str
 ) -> None:
     # Two of five masters are behind a partition, and a follower that has not noticed yet redirects to one of them.
-    monkeypatch.setattr(session_module, "_CONNECT_TIMEOUT_S", session_module._CONNECT_TIMEOUT_S / 10)
     async with fake_master() as follower:
         follower.redirect_to = silent_url
         async with asyncio.timeout(60):  # the kernel's own timeout is over two minutes
@@ -192,6 +196,7 @@ async def test_agent_reconnects_if_the_master_is_silent_for_a_lease(
     await master.until(lambda: len(master.hellos) >= 2, timeout_s=60)
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_unacknowledged_events_are_resent(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent()
     master.is_discarding = True

@@ -41,8 +41,7 @@ async def a_proxy(answer: Callable[[], web.Response], tls: ssl.SSLContext | None
         await runner.cleanup()
 
 
-async def test_join_retries_on_gateway_errors_from_a_proxy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pistage.agent.session.credential._AGAIN_S", 0.0)
+async def test_join_retries_on_gateway_errors_from_a_proxy(tmp_path: Path) -> None:
     answers = [
         web.Response(status=502),
         web.json_response(["no upstream"], status=503),

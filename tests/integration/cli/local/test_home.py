@@ -50,6 +50,7 @@ async def test_the_endpoint_of_a_dead_owner_is_ignored(tmp_path: Path) -> None:
     assert await home.endpoint(needs_agent=True) is None
 
 
+@pytest.mark.real_clock("the master runs in another thread")
 async def test_an_owner_is_found_with_its_token(tmp_path: Path, master: FakeMaster) -> None:
     config = load(ClientConfig, flags={"data_dir": tmp_path}, environ={})
     home = LocalDataDir(tmp_path)

@@ -9,7 +9,6 @@ import aiohttp
 import pytest
 
 from pistage.core import commands as c
-from pistage.core import limits
 from pistage.core.access import Role
 from pistage.master.state.database import Reader
 from pistage.master.web import http
@@ -140,7 +139,6 @@ async def test_write_is_rejected_if_the_user_is_removed_while_sending_the_body(
 ) -> None:
     root = await a_user(api, "root", is_operator=True)
     is_admitted, read_body = asyncio.Event(), http.read_body
-    monkeypatch.setattr(limits, "REQUEST_HEADER_TIMEOUT_S", 240.0)
     monkeypatch.setattr(http, "read_body", lambda *given, **more: is_admitted.set() or read_body(*given, **more))
 
     async def late_body() -> AsyncIterator[bytes]:

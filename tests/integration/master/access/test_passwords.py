@@ -87,6 +87,7 @@ def test_other_threads_run_while_a_password_is_checked() -> None:
     assert len(checked) < 200
 
 
+@pytest.mark.real_clock("polls while a thread is blocked")
 async def test_login_flood_does_not_starve_other_addresses(held: HeldChecks) -> None:
     work = Passwords()
     async with asyncio.TaskGroup() as tasks:
@@ -110,6 +111,7 @@ async def test_concurrent_password_guesses_are_throttled(held: HeldChecks) -> No
     assert (outcomes.count(False), outcomes.count(Code.FORBIDDEN)) == (FREE_TRIES, 50 - FREE_TRIES)
 
 
+@pytest.mark.real_clock("polls while a thread is blocked")
 async def test_disconnected_clients_free_their_queue_slots(held: HeldChecks) -> None:
     work = Passwords()
     async with asyncio.TaskGroup() as tasks:

@@ -114,6 +114,7 @@ async def test_agent_labels_unlock_secrets_only_if_a_join_token_granted_them(api
 
 
 @pytest.mark.parametrize("opts_in", [False, True])
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_host_shell_requires_the_agent_to_opt_in(api: Api, tmp_path: Path, opts_in: bool) -> None:
     await a_project(api, "default", is_strict=True)
     async with at_work(api, tmp_path, allow_host_shells=opts_in) as (run_id, _), Client([api.url], TOKEN) as client:

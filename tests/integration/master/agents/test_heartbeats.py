@@ -101,6 +101,7 @@ async def test_a_leaving_agent_that_reconnects_still_gets_no_work(tmp_path: Path
         assert sessions.is_connected(agent_id) and not sessions.takes_work(agent_id)
 
 
+@pytest.mark.real_clock("polls while a thread is blocked")
 async def test_leadership_is_confirmed_even_if_raft_entries_are_applied_slowly(tmp_path: Path) -> None:
     async with a_replica(tmp_path) as replica:
         state = replica._driver.state

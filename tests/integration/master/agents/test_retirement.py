@@ -42,6 +42,7 @@ async def until_checked(api):
 
 
 @pytest.mark.parametrize("token", [TOKEN, None])
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_one_task_agent_gets_no_second_task_after_a_restart(tmp_path, token):
     async with a_master(tmp_path / "m", token=token) as api:
         runs = [(await api.submit())["id"] for _ in range(3)]
@@ -53,6 +54,7 @@ async def test_one_task_agent_gets_no_second_task_after_a_restart(tmp_path, toke
         assert [one["agent_name"] for run_id in runs for one in attempts_of(await api.run(run_id))] == ["one"]
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_a_retry_needs_another_one_task_agent(tmp_path):
     async with a_master(tmp_path / "m") as api:
         run_id = (await api.submit("name: X\nretry: 1\nrun: test $PISTAGE_ATTEMPT = 2"))["id"]
@@ -120,6 +122,7 @@ async def test_agent_that_temporarily_refuses_work_is_not_retired(tmp_path):
         assert [one["once"] for one in await agents_of(api)] == ["fresh"]
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_exit_when_idle_waits_for_the_running_task(tmp_path):
     async with a_master(tmp_path / "m") as api:
         line = (await a_line(api))["line"]

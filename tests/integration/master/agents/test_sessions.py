@@ -6,7 +6,6 @@ agent that is silent for longer than its lease is marked lost.
 
 import asyncio
 import contextlib
-import time
 from pathlib import Path
 
 import pytest
@@ -19,6 +18,7 @@ from pistage.master.consensus.members import Members
 from pistage.master.consensus.replica import Replica
 from tests.support.master.agents.states import until_lost
 from tests.support.master.fakes import HELLO_YAML, FakeAgent, a_master, an_agent, an_info
+from tests.support.virtual_time import CLOCK
 
 
 async def test_run_is_assigned_to_an_agent_and_runs_to_completion(tmp_path: Path) -> None:
@@ -116,10 +116,7 @@ async def test_duplicate_agent_id_is_rejected_while_the_first_is_alive(tmp_path:
         assert (shown["epoch"], shown["is_connected"]) == (1, True)
 
 
-async def test_an_agent_that_does_not_answer_a_ping_is_replaced(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("pistage.master.agents.sessions._PING_S", 0.05)
+async def test_an_agent_that_does_not_answer_a_ping_is_replaced(tmp_path: Path) -> None:
     async with (
         a_master(tmp_path) as api,
         an_agent(api) as (agent, _),  # as if killed: only its connection remains
@@ -187,6 +184,7 @@ async def test_silent_agent_is_lost_even_if_the_master_is_busy(tmp_path: Path) -
         async def change_something() -> None:
             while True:
                 await api.call("PUT", "/api/v1/actions/Hello", data=HELLO_YAML)
+                CLOCK.jump(0.02)  # time passes, but the master is never idle
 
         async with running(change_something()):
             assert (await agent.socket.receive(timeout=60)).type.name in {"CLOSE", "CLOSED", "CLOSING"}
@@ -209,7 +207,7 @@ async def test_master_renews_all_leases_after_it_was_stalled(tmp_path: Path) -> 
             run = await api.submit()
             assign = await agent.receive(wire.Assign)
             await agent.accept(assign)
-        time.sleep(2.5)  # noqa: ASYNC251 - blocks for longer than the lease
+        CLOCK.jump(2.5)  # a stall for longer than the lease
         await asyncio.sleep(0.5)  # enough time to declare the agent lost; there is no event to wait for
         held = (wire.HeldAttempt(attempt_id=assign.attempt_id, run_id=run["id"], fence=assign.fence),)
         async with an_agent(api, agent.id, held=held) as (_, welcome):

@@ -21,6 +21,8 @@ from tests.support.master.three_masters import three_masters
 from tests.support.master.users import a_cookie, a_user
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.real_clock("the agent runs steps as real processes")
+
 LASTS = ("sh", "-c", "sleep 1000 & echo $! begun; wait")
 
 
@@ -104,7 +106,7 @@ async def test_shell_over_tls_hides_the_token_from_a_proxy(tmp_path: Path, monke
 
 
 async def test_shell_through_a_follower_closes_on_leader_change(tmp_path: Path) -> None:
-    async with three_masters(tmp_path) as masters:
+    async with three_masters(tmp_path, election_timeout=3.0, lease=300.0) as masters:
         leader = await masters.leader()
         follower = next(url for url in masters.urls if url != leader.url)
         async with (

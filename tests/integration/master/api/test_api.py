@@ -389,7 +389,6 @@ async def test_a_leader_that_cannot_confirm_its_term_does_not_list_agents(
     async def unconfirmed(replica: Replica) -> None:
         raise PistageError(Code.UNAVAILABLE, "the masters have no majority now")
 
-    monkeypatch.setattr("pistage.master.consensus.freshness._FRESH_WAIT_S", 0.2)
     async with a_master(tmp_path) as api:
         monkeypatch.setattr(Replica, "read_barrier", unconfirmed)
         assert (await api.call("GET", "/api/v1/agents"))[0] == 503

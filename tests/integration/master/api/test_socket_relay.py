@@ -49,6 +49,7 @@ async def test_follower_relays_only_agents_that_need_it_and_passes_pings_on(tmp_
                     pass
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_agent_that_reaches_only_a_follower_runs_tasks_and_shells(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

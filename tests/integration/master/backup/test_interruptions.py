@@ -45,6 +45,7 @@ def is_intact(snapshot: Path) -> bool:
     return data.startswith(b"SQLite") and hashlib.sha256(data[:-32]).digest() == data[-32:]
 
 
+@pytest.mark.real_clock("polls while a thread is blocked")
 async def test_a_repeated_command_waits_for_the_same_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     copy_verified, may_finish, made = page_copy.copy_verified, threading.Event(), []
 

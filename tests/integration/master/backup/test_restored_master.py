@@ -46,6 +46,7 @@ async def clean_up(api: Api) -> None:
 
 
 @pytest.mark.parametrize("how", ["restore", "recover"])
+@pytest.mark.real_clock("compares file times with the clock")
 async def test_nothing_is_deleted_until_the_restore_is_confirmed(tmp_path: Path, how: str) -> None:
     settings: dict[str, Any] = {"archive": an_archive(tmp_path), "archive_after": "1ms"}
     async with a_master(tmp_path / "m", **settings) as api:

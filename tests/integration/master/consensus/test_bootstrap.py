@@ -28,7 +28,6 @@ from tests.support.ports import free_ports
 async def test_bootstrapping_masters_log_a_token_mismatch(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bootstrap, "_ASK_EVERY_S", 0.05)
     monkeypatch.setattr(bootstrap, "_REMIND_EVERY", 1)
     caplog.set_level("INFO")
     ports = free_ports(2)
@@ -51,7 +50,6 @@ async def test_bootstrapping_masters_log_a_token_mismatch(
 async def test_bootstrapping_masters_with_different_cluster_keys_do_not_start(
     tmp_path: Path, tls: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bootstrap, "_ASK_EVERY_S", 0.05)
     monkeypatch.setattr(bootstrap, "_REMIND_EVERY", 1)
     caplog.set_level("INFO")
     places = [f"127.0.0.1:{port}" for port in free_ports(2)]

@@ -99,6 +99,7 @@ async def test_the_only_master_leads_and_cannot_be_removed(tmp_path: Path) -> No
         assert (cluster["is_disk_full"], cluster["disk_free_bytes"] > 0) == (False, True)
 
 
+@pytest.mark.real_clock("polls while a thread is blocked")
 async def test_concurrent_backups_copy_the_state_one_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     copying, most, may_go_on = 0, 0, threading.Event()
     copy_verified = page_copy.copy_verified
@@ -127,6 +128,7 @@ async def test_concurrent_backups_copy_the_state_one_at_a_time(tmp_path: Path, m
     assert all(backup.result() == 200 for backup in backups)
 
 
+@pytest.mark.real_clock("requests time out while a thread is blocked")
 async def test_cancelled_backup_finishes_before_the_next_one_starts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -109,6 +109,7 @@ async def test_a_failed_master_refuses_requests_at_once(tmp_path: Path) -> None:
     assert isinstance(refusal, PistageError) and refusal.code is Code.UNAVAILABLE
 
 
+@pytest.mark.real_clock("polls while a thread is blocked")
 async def test_a_master_can_stop_while_its_state_waits_for_disk_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -143,11 +144,12 @@ async def test_state_reader_can_be_closed_after_a_cancelled_switch_of_files(tmp_
             await reader.close()
 
 
+@pytest.mark.real_clock("polls while a thread is blocked")
 async def test_leader_that_cannot_write_its_state_transfers_leadership(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.master.consensus.replica._APPLY_WAIT_S", 0.5)
-    async with a_group(tmp_path) as group:
+    async with a_group(tmp_path, election_timeout_s=2.0) as group:
         stuck = await group.leader()
         await group.settle()
         state, apply = stuck._driver.state, stuck._driver.state._apply_unless_full

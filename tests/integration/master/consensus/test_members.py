@@ -90,10 +90,7 @@ async def test_a_master_with_another_cluster_key_stops_before_it_joins(tmp_path:
                 await asyncio.Event().wait()
 
 
-async def test_a_copied_master_started_first_stops_when_the_original_starts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("pistage.master.consensus.members._DUPLICATE_EVERY_S", 0.02)
+async def test_a_copied_master_started_first_stops_when_the_original_starts(tmp_path: Path) -> None:
     original, copy = free_ports(2)
     async with a_master(tmp_path, listen=f"127.0.0.1:{original}") as api:
         hello = replace(api.master.context.peers.hello(), incarnation="another")  # type: ignore[attr-defined]
@@ -119,7 +116,6 @@ async def test_moved_masters_find_each_other_through_configured_peers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.master.consensus.members._ASK_EVERY_S", 0.5)
-    monkeypatch.setattr("pistage.master.consensus.replica._HANDOVER_WAIT_S", 0.1)  # all stop at once
     ports = free_ports(6)
     before, after = ports[:3], ports[3:]
     async with masters_at(tmp_path, before) as masters:

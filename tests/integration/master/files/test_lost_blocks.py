@@ -107,6 +107,7 @@ async def test_low_disk_sweep_spares_uploads_in_progress(tmp_path: Path) -> None
         await until(lambda: not any(tmp_path.glob("files/*/*")))
 
 
+@pytest.mark.real_clock("compares file times with the clock")
 async def test_removed_artifact_is_deleted_after_the_upload_grace_period(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -254,6 +254,7 @@ async def test_damaged_file_does_not_block_stubs_for_other_runs(tmp_path: Path, 
 
 
 @pytest.mark.parametrize("end", ["goes on", "times out"])
+@pytest.mark.real_clock("polls while a thread is blocked")
 async def test_delayed_upload_of_a_former_leader_is_harmless(
     tmp_path: Path, url: str, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
@@ -279,11 +280,11 @@ async def test_delayed_upload_of_a_former_leader_is_harmless(
 
     monkeypatch.setattr(Archive, "put", slow_put)
     monkeypatch.setattr(Archive, "delete_below", told_delete)
-    async with three_masters(tmp_path, archive=url, archive_after="1ms") as masters:
+    async with three_masters(tmp_path, archive=url, archive_after="1ms", election_timeout=3.0, lease=300.0) as masters:
         first = await masters.leader()
         async with an_agent(first) as (agent, _):
             run = await a_run(first, agent)
-        assert await asyncio.to_thread(is_stuck.wait, 10)
+        await until(is_stuck.is_set)
         _, cluster = await first.call("GET", "/api/v1/cluster")
         others = {one["id"]: tmp_path / one["url"].rpartition(":")[2] for one in cluster["masters"]}
         former = others.pop(cluster["leader"])
@@ -298,7 +299,7 @@ async def test_delayed_upload_of_a_former_leader_is_harmless(
         second = await masters.leader(other_than=first.url)
         await until(lambda: files_of(former, run) == files_of(others[heir], run) == {"index", ".stub"})
         go_on.set()
-        assert await asyncio.to_thread(is_through.wait, 10)
+        await until(is_through.is_set)
         assert stored(tmp_path) == [".sealed", "index"]
         assert await read(second, run) == LINES
 

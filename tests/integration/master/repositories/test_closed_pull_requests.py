@@ -63,11 +63,13 @@ async def reason_of_retry(previews: Previews, run_id: str) -> str:
 
 
 @pytest.mark.parametrize("kind", [FakeGitLab, *nightly.only(FakeGitHub)])
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_a_preview_follows_its_pull_request(kind: type[FakeForge], tmp_path: Path) -> None:
     async with a_forge(kind, tmp_path / "forge") as forge, some_previews(forge, tmp_path) as previews:
         await check_life_cycle(previews)
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_each_close_runs_once_whatever_webhooks_arrive_and_is_no_result_of_main(tmp_path: Path) -> None:
     async with at_github(tmp_path, NOTE) as (forge, previews):
         kept, forge.delivers = forge.repositories[PATH], False
@@ -91,6 +93,7 @@ async def test_each_close_runs_once_whatever_webhooks_arrive_and_is_no_result_of
         assert kept.statuses == {}
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_a_removal_obeys_the_rule_of_its_environment_and_a_reopen_cancels_it(tmp_path: Path) -> None:
     async with at_github(tmp_path) as (forge, previews):
         number = await previews.open("fix")

@@ -22,7 +22,7 @@ from tests.support import nightly, program
 from tests.support.chaos.cluster import until
 from tests.support.forges.github import FakeGitHub, FakeGitHubForApp
 from tests.support.forges.gitlab import FakeGitLab
-from tests.support.forges.servers import a_forge, a_master_of, add_repository, be_patient, route_of
+from tests.support.forges.servers import a_forge, a_master_of, add_repository, route_of
 from tests.support.forges.site import FakeForge, Pull
 from tests.support.master.fakes import TOKEN, Api, FakeAgent, an_agent
 
@@ -34,7 +34,6 @@ FAILED = {"tests": {"passed": 0, "failed": 1, "skipped": 0}, "failures": [FAILUR
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    be_patient(monkeypatch)
     monkeypatch.setattr(watch, "_COMMENT_PAUSE_S", 0)
     monkeypatch.setattr(comment_poster, "_RECHECK_S", 0.05)
     monkeypatch.setattr(comment_poster, "retry_delay_s", lambda *_: 0.05)

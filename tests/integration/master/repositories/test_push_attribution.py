@@ -25,7 +25,7 @@ from tests.support.chaos.cluster import until
 from tests.support.forges.deploys import DEPLOY, FILE, PATH, VALUE, Deploys, some_deploys
 from tests.support.forges.github import FakeGitHub, FakeGitHubForApp
 from tests.support.forges.gitlab import FakeGitLab
-from tests.support.forges.servers import add_repository, be_patient, route_of
+from tests.support.forges.servers import add_repository, route_of
 from tests.support.forges.site import FakeForge, Moved
 from tests.support.master.approvals import decide, waiting
 from tests.support.master.fakes import Api, a_master
@@ -33,11 +33,6 @@ from tests.support.master.users import a_user, propose
 
 GATED = DEPLOY + "approve: {inputs: {ticket: {}}}\n"
 NIGHT = GATED.replace("on: push", "schedule: '0 3 1 1 *'")
-
-
-@pytest.fixture(autouse=True)
-def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    be_patient(monkeypatch)
 
 
 async def people(api: Api) -> list[Api]:

@@ -21,7 +21,7 @@ from tests.support.chaos.cluster import until
 from tests.support.forges.deploys import DEPLOY, PATH, RULE, VALUE, Deploys, some_deploys
 from tests.support.forges.github import FakeGitHub
 from tests.support.forges.gitlab import FakeGitLab
-from tests.support.forges.servers import be_patient, route_of
+from tests.support.forges.servers import route_of
 from tests.support.forges.site import FakeForge
 from tests.support.master import fakes
 from tests.support.master.users import a_user, propose
@@ -29,11 +29,6 @@ from tests.support.master.users import a_user, propose
 AT_FORGE = {"forge": "git", "path": PATH, "poll_s": 3600}
 TOKEN = DEPLOY.replace("secrets: {KEY: key}", "id_tokens: {T: {audience: cloud}}")
 JWT = "eyJ"
-
-
-@pytest.fixture(autouse=True)
-def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    be_patient(monkeypatch)
 
 
 async def suspended(ci: Deploys) -> list[str]:

@@ -17,18 +17,12 @@ from pistage.master.secrets.environment_grants import DeploymentTarget, load_tar
 from pistage.value import replace
 from tests.support.chaos.cluster import until
 from tests.support.forges.deploys import FILE, PATH, RULE, VALUE, Deploys, some_deploys
-from tests.support.forges.servers import be_patient
 from tests.support.master.repositories import a_repository
 from tests.support.master.users import a_user
 
 HEAD = "on: push\nimage: busybox\ncheckout: false\ntasks:\n  ship:\n    run: x\n    retry: 0\n"
 KEY, TOKEN = "    secrets: {KEY: key}\n", "    id_tokens: {T: {audience: cloud}}\n"
 DEPLOYS, APPROVE = "    deploys: production\n", "    approve: true\n"
-
-
-@pytest.fixture(autouse=True)
-def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    be_patient(monkeypatch)
 
 
 async def set_rule(ci: Deploys, name: str = "production", **body: Any) -> None:

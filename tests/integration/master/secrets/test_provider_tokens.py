@@ -13,7 +13,7 @@ from pistage.wire.secrets import SECRETS_PATH, GivenSecrets, SecretsRequest
 from pistage.wire.stored_files import pack_fields, unpack_fields
 from tests.support.chaos.cluster import until
 from tests.support.forges.github import FakeGitHub, FakeGitHubForApp
-from tests.support.forges.servers import a_forge, a_master_of, add_repository, be_patient, route_of
+from tests.support.forges.servers import a_forge, a_master_of, add_repository, route_of
 from tests.support.master.fakes import Api, FakeAgent, an_agent
 from tests.support.master.repositories import NAME, a_push, a_run_of
 from tests.support.master.secrets.secret_requests import FEATURES
@@ -47,10 +47,7 @@ class Scene:
 
 
 @pytest.fixture
-async def scene(
-    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[Scene]:
-    be_patient(monkeypatch)
+async def scene(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Scene]:
     async with (
         a_forge(getattr(request, "param", FakeGitHubForApp), tmp_path / "forge") as forge,
         a_master_of(forge, tmp_path) as api,

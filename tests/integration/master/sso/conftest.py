@@ -19,7 +19,6 @@ from tests.support.master.sso.logins import a_master_for
 async def provider(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FakeProvider]:
     """Start a fake OIDC provider. The master reads its configuration again at each login, without a delay."""
     monkeypatch.setattr(requests, "_ALIVE_S", 0.0)
-    monkeypatch.setattr(requests, "_ANSWER_S", 240.0)  # the machine may be busy
     monkeypatch.setattr(documents, "_PAUSE_S", 0.0)
     async with a_provider(tmp_path) as provider:
         yield provider

@@ -139,6 +139,7 @@ async def test_concurrent_callers_share_one_failed_fetch(monkeypatch: pytest.Mon
     document = documents.CachedDocument(fetch)
     outcomes = await asyncio.gather(*(document.get(time.monotonic()) for _ in range(50)), return_exceptions=True)
     assert [str(outcome) for outcome in outcomes] == ["down"] * 50
+    await asyncio.sleep(0.001)  # the next caller arrives after the failure
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(document.get(time.monotonic()), 0.01)
     assert len(fetched) == 1

@@ -52,6 +52,7 @@ async def test_long_query_moves_to_a_thread_with_the_same_snapshot(replica: Repl
         assert await snapshot.value(RUNS) == 1
 
 
+@pytest.mark.real_clock("polls while a thread is busy")
 async def test_cancelled_query_does_not_block_checkpoints(replica: Replica) -> None:
     async def read(has_begun: asyncio.Event) -> None:
         async with replica.reader.snapshot() as snapshot:
@@ -75,6 +76,7 @@ async def test_cancelled_query_does_not_block_checkpoints(replica: Replica) -> N
         assert tuple(await snapshot.row(COUNT_TO, (LONG,))) == (LONG, 1)
 
 
+@pytest.mark.real_clock("the reader measures how long its queries take")
 async def test_many_short_queries_do_not_starve_the_event_loop(replica: Replica) -> None:
     has_run = asyncio.Event()
     asyncio.get_running_loop().call_soon(has_run.set)
@@ -86,6 +88,7 @@ async def test_many_short_queries_do_not_starve_the_event_loop(replica: Replica)
     assert has_run.is_set()
 
 
+@pytest.mark.real_clock("the reader measures how long its queries take")
 async def test_many_readers_are_spread_over_event_loop_iterations(
     replica: Replica, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -128,7 +128,6 @@ async def test_broken_after_rule_does_not_block_other_rules(tmp_path: Path, monk
         return await plan(planner, submission, project)
 
     monkeypatch.setattr(Planner, "plan", stumble)
-    monkeypatch.setattr("pistage.master.consensus.due_work._RETRY_S", 0.01)
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         await run_one(api, agent)
         for name, outcome in (("healthy", "ran"), ("bug", "failed"), ("late", "ran")):

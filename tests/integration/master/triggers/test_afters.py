@@ -118,7 +118,6 @@ async def test_after_rule_is_retried_only_after_transient_errors(
         await whole(self, command, runs)
 
     monkeypatch.setattr(AfterRunsTrigger, "_propose", refused_at_first)
-    monkeypatch.setattr("pistage.master.consensus.due_work._RETRY_S", 0.01)
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         await put(api)
         await run_one(api, agent)

@@ -424,8 +424,11 @@ async def test_result_of_a_day_includes_its_downstream_runs(tmp_path: Path) -> N
 
         await backfill(api, 1, 3, resume=True)
         assert script_of(await work(agent)) == "load 2025-03-02 none"
+        follower = await take(agent)
         await progress(api, lambda one: one["running"])
         await api.call("DELETE", f"{PATH}/backfill")
+        assert (await agent.receive(wire.Cancel)).attempt_id == follower.attempt_id
+        await agent.finish(follower, exit_code=143)
         assert (await progress(api, lambda one: not one["running"]))["failed"] == 1
 
 

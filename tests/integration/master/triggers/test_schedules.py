@@ -6,6 +6,7 @@ due. An action is a reusable pipeline that is stored in the project.
 
 import asyncio
 import json
+import time
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -62,7 +63,7 @@ async def test_scheduled_pipeline_can_be_run_immediately_without_creating_a_sche
 
 async def test_scheduled_run_carries_the_time_it_was_scheduled_for(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
-        before = datetime.now(UTC)
+        before = datetime.fromtimestamp(time.time(), UTC)
         await api.call("POST", "/api/v1/runs", data=TICK)
         (fire, *_) = await until_fired(api, "tick")
         assert fire["outcome"] == "ran" and fire["nominal"] == fire["until"] and fire["count"] == 1

@@ -87,6 +87,7 @@ def test_trace_and_span_ids_are_stable_across_versions() -> None:
     assert traceparent_of("run", "attempt", "1") == "00-acba25512100f80b56fc3ccd14c65be5-e7f8546d4d310c6d-01"
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_trace_nests_tasks_steps_and_spans_from_tools(api: Api, collector: FakeReceiver, tmp_path: Path) -> None:
     (tmp_path / "tool.py").write_text(TOOL)
     tool = f"{sys.executable} -S {tmp_path}/tool.py {collector.url}"
@@ -129,6 +130,7 @@ uses:
     assert retried.shape == trace.shape | {"build": {}, "flaky": {}, "test": {"test:a": {}, "test:b": {}}}
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_no_parameter_output_log_or_secret_is_exported(api: Api, collector: FakeReceiver, tmp_path: Path) -> None:
     await put(api, "secrets/key", value="private-secret")
     text = """
@@ -148,6 +150,7 @@ uses:
     assert not any(b"private" in got.body for got in collector.got)
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_trace_of_a_commit_run_has_vcs_attributes(collector: FakeReceiver, tmp_path: Path) -> None:
     text = "name: CI\non: push\nimage: busybox\ncheckout: false\nuses: {test: {matrix: {v: [3.13]}, run: 'true'}}"
     async with (
@@ -161,6 +164,7 @@ async def test_trace_of_a_commit_run_has_vcs_attributes(collector: FakeReceiver,
     assert trace.shape == {"test": {"test:3.13": {"step 1": {}}}}
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_tracing_does_not_affect_task_reuse(collector: FakeReceiver, tmp_path: Path) -> None:
     text = "name: R\nimage: busybox\nreuse: true\nrun: '[ -z \"$TRACEPARENT\" ]'\n"
     async with a_master(tmp_path / "m") as api, a_real_agent([api.url], tmp_path):
@@ -219,6 +223,7 @@ async def test_unfinished_step_span_ends_with_its_attempt(api: Api, collector: F
             assert step.span.start_time_unix_nano <= step.span.end_time_unix_nano <= task.span.end_time_unix_nano
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_spans_of_phases_and_steps_cover_a_task(
     api: Api, collector: FakeReceiver, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,7 +14,6 @@ import pytest
 from pistage.background import running
 from pistage.core import limits
 from pistage.errors import Code, PistageError
-from pistage.master import service
 from pistage.master.api.triggers import webhook_runs
 from pistage.master.triggers.webhook_inbox import WebhookInbox
 from pistage.wire.deliveries import AcceptedDelivery, pack_accepted, unpack_accepted
@@ -52,10 +51,7 @@ async def test_the_inbox_forwards_deliveries_in_order_even_after_a_restart(tmp_p
     assert (taken, inbox.count, list((tmp_path / "inbox").iterdir())) == ([1, 2, 3, 4], 0, [])
 
 
-async def test_inbox_drops_rejected_deliveries_but_keeps_those_that_hit_an_internal_error(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("pistage.master.triggers.webhook_inbox._RETRY_S", 0.0)
+async def test_inbox_drops_rejected_deliveries_but_keeps_those_that_hit_an_internal_error(tmp_path: Path) -> None:
     inbox = WebhookInbox(tmp_path)
     outcomes: list[Exception | None] = [
         PistageError(Code.UNAVAILABLE, "no leader"),
@@ -135,7 +131,6 @@ async def test_delivery_received_while_there_is_no_leader_starts_its_run_later(
         return await leader_url(context)  # type: ignore[arg-type]
 
     monkeypatch.setattr(webhook_runs, "leader_url", found)
-    monkeypatch.setattr(service, "_DELIVERIES_WAIT_S", 0.0)
     async with a_master(tmp_path) as api:
         await put(api)
         monkeypatch.setattr(limits, "WEBHOOK_ANSWER_S", 0.01)

@@ -7,6 +7,7 @@ import gzip
 import os
 import ssl
 import sys
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
@@ -278,10 +279,7 @@ async def test_network_failures_are_retried() -> None:
             assert (tried.verdict, tried.reason) == (NoticeState.WAITING, "its host name could not be resolved")
 
 
-async def test_a_silent_name_server_does_not_outlast_the_request_timeout(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(limits, "NOTICE_TOTAL_S", 0.05)
+async def test_a_silent_name_server_does_not_outlast_the_request_timeout() -> None:
 
     async def silent(host: str) -> Sequence[str]:
         await asyncio.Event().wait()
@@ -317,7 +315,7 @@ async def test_retry_after_is_respected_within_bounds(said: str, asked_ms: int |
 
 
 async def test_retry_after_may_be_a_date() -> None:
-    date = format_datetime(datetime.now(UTC) + timedelta(seconds=600), usegmt=True)
+    date = format_datetime(datetime.fromtimestamp(time.time(), UTC) + timedelta(seconds=600), usegmt=True)
     async with a_receiver(statuses=[429], headers={"Retry-After": date}) as receiver, outward() as post:
         tried = await post(receiver.url)
         assert tried.retry_after_ms is not None and 500_000 < tried.retry_after_ms <= 600_000

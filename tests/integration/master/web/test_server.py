@@ -6,7 +6,6 @@ A connection or request that arrives at that moment must be closed cleanly.
 import asyncio
 import socket
 import ssl
-import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.tls.certificates import MasterCertificates
 from pistage.master.web.http import read_body
 from pistage.master.web.server import PortTls, listening
+from tests.support.virtual_time import CLOCK
 
 
 @pytest.fixture
@@ -59,12 +59,9 @@ async def test_unfinished_tls_handshake_does_not_block_shutdown(
             assert await asyncio.get_running_loop().sock_recv(client, 1) == b""
 
 
-async def test_request_racing_the_idle_timeout_is_not_started(
-    certificates: MasterCertificates, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_request_racing_the_idle_timeout_is_not_started(certificates: MasterCertificates) -> None:
     async def echo(request: web.Request) -> web.Response:
         begun.append(request.path)
-        monkeypatch.setattr(limits, "REQUEST_HEADER_TIMEOUT_S", 0.3)
         return web.Response(body=await read_body(request))
 
     begun, tls = [], PortTls(context=certificates.server, takes_plain=False)
@@ -75,7 +72,7 @@ async def test_request_racing_the_idle_timeout_is_not_started(
         writer.write(b"POST /first HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n")
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"POST /late HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\nhalf")
-        time.sleep(0.3)  # noqa: ASYNC251 - blocks the master, like SIGSTOP
+        CLOCK.jump(limits.REQUEST_HEADER_TIMEOUT_S)  # as after SIGSTOP
         with suppress(ConnectionError, ssl.SSLError):
             assert await reader.read() == b""
         writer.close()

@@ -11,6 +11,8 @@ from pistage.agent.runtimes.common.registry.image_files import ImageFiles, Scope
 from pistage.config.services import AgentConfig
 from pistage.core.limits import MIB
 
+pytestmark = pytest.mark.real_clock("compares file times with the clock")
+
 CONTENT = Random(1).randbytes(2 * MIB + 5)
 
 

@@ -285,8 +285,7 @@ class TextSink:
         return len(self.text)
 
 
-async def test_line_that_is_still_being_written_is_not_stored(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pistage.agent.runtimes.docker.container_log._SETTLE_S", 0.0)
+async def test_line_that_is_still_being_written_is_not_stored() -> None:
     engine, sink = TearingEngine(), cast(Any, TextSink())
     engine.write(STDOUT, SECOND, b"first\n")
     engine.write(STDOUT, 2 * SECOND, b"second line\n")

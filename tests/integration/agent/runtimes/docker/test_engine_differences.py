@@ -19,9 +19,7 @@ from pistage.agent.gpus import GpuPool
 from pistage.agent.journal.entries import Journal
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand
-from pistage.agent.runtimes.docker import archives
 from pistage.agent.runtimes.docker.container_files import ContainerTree
-from pistage.agent.runtimes.docker.engine import client
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.executor import DockerExecutor
 from pistage.agent.runtimes.docker.policy import ContainerSpec
@@ -97,8 +95,6 @@ class Scene:
 
 @pytest.fixture
 async def scene(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
-    monkeypatch.setattr(archives, "_DELAYS_S", (0.0, 0.0))
-    monkeypatch.setattr(client, "_WATCH_AGAIN_S", 0.0)
     monkeypatch.delenv("DOCKER_TLS_VERIFY", raising=False)
     made, journal = Scene(), Journal(tmp_path / "journal")
     async with RawTestServer(made.answer) as server, asyncio.TaskGroup() as background:

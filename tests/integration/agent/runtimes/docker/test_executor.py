@@ -245,7 +245,6 @@ class ShortEngine(SlowEngine):
 async def test_temporary_resource_shortage_is_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, message: str
 ) -> None:
-    monkeypatch.setattr(resource_exhaustion, "_AGAIN_S", 0.0)
     engine = ShortEngine(call, message, times=3)
     async with resources(tmp_path, engine) as there:
         place, _ = await there.place(SERVED)

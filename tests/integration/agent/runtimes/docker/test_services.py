@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.docker import services
 from pistage.agent.runtimes.docker.policy import ContainerSpec
 from pistage.agent.runtimes.docker.services import Services
 from pistage.core.plans.plan import FailureClass, HealthCheck, Service
@@ -42,11 +41,6 @@ class OneService:
     async def logs(self, name: str, *, is_following: bool, tail: int) -> AsyncIterator[tuple[int, bytes]]:
         for line in (b"2026-01-01T00:00:00.000000000Z no PASSWORD was set\n", b"2026-01-01T00:00:00.1Z bye\n"):
             yield 2, line
-
-
-@pytest.fixture(autouse=True)
-def _asks_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(services, "_POLL_S", 0.0)
 
 
 def services_of(engine: OneService, health: HealthCheck | None = None, *, is_podman: bool = False) -> Services:

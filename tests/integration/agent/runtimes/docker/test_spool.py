@@ -86,8 +86,7 @@ class RestartedEngine:
         return {}
 
 
-async def test_engine_error_messages_are_not_logged_as_output(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pistage.agent.runtimes.docker.main_process._ENGINE_POLL_S", 0.0)
+async def test_engine_error_messages_are_not_logged_as_output() -> None:
     engine: Any = RestartedEngine(b"first\nsecond\n")
     process = ExecProcess(engine, "c", "1", NONCE, user="")
     sink = Kept()
@@ -130,10 +129,7 @@ async def test_spool_of_a_stopped_container_is_read_with_any_pax_headers(size: i
 
 
 @pytest.mark.parametrize("tar", [b"", bytes(1024), tar_of(b"x" * 100)[:600]], ids=["nothing", "no file", "cut"])
-async def test_truncated_tar_is_downloaded_again_and_then_an_engine_error(
-    tar: bytes, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("pistage.agent.runtimes.docker.archives._DELAYS_S", (0.0,))
+async def test_truncated_tar_is_downloaded_again_and_then_an_engine_error(tar: bytes) -> None:
     await read_stopped(PackingEngine(tar, tar_of(b"x" * 100)), "c", "1", NONCE, sink := Kept())
     assert sink.streams == {STDOUT: b"x" * 100, STDERR: b"x" * 100}
     with pytest.raises(EngineError, match=r"only a part of /\.pistage/1/out"):
@@ -153,8 +149,7 @@ class RefusingEngine:
         await asyncio.Event().wait()
 
 
-async def test_spool_of_a_running_container_is_not_downloaded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pistage.agent.runtimes.docker.shared_container._STOPPING_S", 0.0)
+async def test_spool_of_a_running_container_is_not_downloaded() -> None:
     with pytest.raises(ExecutionError, match="no room for an exec") as raised:
         await ExecProcess(RefusingEngine(), "c", "1", NONCE, user="").ended(Kept())
     assert raised.value.is_cut_off

@@ -27,6 +27,8 @@ from tests.support.agent.fake_master import script, task
 from tests.support.agent.runtimes.registries import PASSWORD, USER
 from tests.support.oci_images import FakeRegistry, Layer, blobs_of, entry, tar_of, write_archive
 
+pytestmark = pytest.mark.real_clock("compares file times with the clock")
+
 BASE, TOP = (Layer.of(entry(name, name.encode())) for name in ("base", "top"))
 
 

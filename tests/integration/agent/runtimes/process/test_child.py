@@ -16,6 +16,8 @@ from pistage.agent.runtimes.process.sandbox import wrapper_problem
 from pistage.core import limits
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.real_clock("waits for real processes")
+
 WRAPPERS = {"bubblewrap": bubblewrapped, "unshare": unshared}
 
 

@@ -198,6 +198,7 @@ class LosingNetwork(AioNetwork):
         return answer
 
 
+@pytest.mark.real_clock("the master runs in another thread")
 async def test_lost_responses_create_no_duplicate_user_or_token(served: Served) -> None:
     network = LosingNetwork()
     async with Client((served.api.url,), TOKEN, network=network, first_patience_s=60) as client:

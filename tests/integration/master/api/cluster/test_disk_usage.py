@@ -25,8 +25,7 @@ def write(path: Path, size_kib: int) -> None:
 
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let requests wait for the measurement, and keep its result for the rest of the test."""
-    monkeypatch.setattr(disk_usage, "_WAIT_S", None)
+    """Keep the first measurement for the rest of the test."""
     monkeypatch.setattr(disk_usage, "_CORE_SHARE", 1e-12)
 
 
@@ -56,7 +55,6 @@ async def test_status_and_metrics_show_each_kind_of_data_from_one_measurement(tm
 async def test_free_pages_are_reported_apart_from_the_state_in_a_later_measurement(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(disk_usage, "_WAIT_S", None)
     monkeypatch.setattr(disk_usage, "_CORE_SHARE", float("inf"))
     path = tmp_path / "state" / "1" / "state.db"
     path.parent.mkdir(parents=True)

@@ -16,7 +16,7 @@ from pistage.core.commands import versions
 from pistage.master.files import block_archiver
 from tests.support.e2e.processes import until
 from tests.support.forges.github import FakeGitHub
-from tests.support.forges.servers import CI, a_forge, a_master_of, add_repository, be_patient
+from tests.support.forges.servers import CI, a_forge, a_master_of, add_repository
 from tests.support.master.backup.clusters import a_build
 from tests.support.master.fake_receiver import a_receiver
 from tests.support.master.fakes import HELLO_YAML, TOKEN, Api, a_master
@@ -131,11 +131,10 @@ async def test_channel_test_shows_only_a_known_explanation(tmp_path: Path, body:
         assert (await api.call("POST", "/api/v1/notices/chat/test"))[1]["reason"] == reason
 
 
-async def test_rejected_statuses_are_reported_by_repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rejected_statuses_are_reported_by_repository(tmp_path: Path) -> None:
     async def refuse(request: web.Request) -> web.Response | None:
         return web.json_response({"message": "no"}, status=403) if "/shop/a/statuses/" in request.path else None
 
-    be_patient(monkeypatch)
     async with a_forge(FakeGitHub, tmp_path / "forge") as site, a_master_of(site, tmp_path) as api:
         for path in ("shop/a", "shop/b"):
             await site.add_repository(path)

@@ -19,7 +19,7 @@ from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.state.queries.repositories import repository_queries
 from tests.support.forges.github import FakeGitHub
 from tests.support.forges.gitlab import FakeGitLab
-from tests.support.forges.servers import CI, a_forge, a_master_of, add_repository, be_patient, route_of
+from tests.support.forges.servers import CI, a_forge, a_master_of, add_repository, route_of
 from tests.support.forges.site import READER, TOKEN
 from tests.support.git.server import a_git_server
 from tests.support.master import fakes
@@ -33,8 +33,7 @@ AT_FORGE = {"forge": "git", "path": PATH}
 
 
 @pytest.fixture
-async def forge(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FakeGitHub]:
-    be_patient(monkeypatch)
+async def forge(tmp_path: Path) -> AsyncIterator[FakeGitHub]:
     async with a_forge(FakeGitHub, tmp_path / "forge") as made:
         await made.add_repository(PATH)
         await made.push(PATH, {".pistage/ci.yaml": CI})

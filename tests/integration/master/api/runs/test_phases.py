@@ -43,6 +43,7 @@ def totals_of(task: dict[str, Any]) -> Counter[str]:
     return totals
 
 
+@pytest.mark.real_clock("the agent runs steps as real processes")
 async def test_phases_of_the_critical_path_add_up_to_the_run(api: Api, tmp_path: Path) -> None:
     async with a_real_agent([api.url], tmp_path):
         ended = await run(api, PIPELINE)

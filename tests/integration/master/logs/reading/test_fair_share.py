@@ -20,9 +20,11 @@ from pistage.master.api.logs import response as answering
 from pistage.master.api.logs.event_cache import EventCache, EventPage
 from pistage.master.api.logs.streaming import SlicedResponse
 from pistage.master.logs.reading.fair_share import FairShare
+from tests.support import nightly
 from tests.support.master import expected_logs
 from tests.support.master.expected_logs import Frame, Wanted
 from tests.support.master.fakes import TOKEN, Api, a_master, an_agent
+from tests.support.virtual_time import CLOCK
 from tests.support.waiting import until
 
 EVENTS = {"Accept": "text/event-stream"}
@@ -87,8 +89,8 @@ async def test_each_of_many_followers_gets_all_requested_logs(tmp_path: Path) ->
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         run = await expected_logs.a_printed_run(api, agent, frames[:100])
         async with asyncio.timeout(300), asyncio.TaskGroup() as group:
-            asked: list[Wanted] = [{}] * 20
-            asked += [{"task": chance.choice(expected_logs.TASKS), "offset": chance.randrange(100)} for _ in range(20)]
+            asked: list[Wanted] = [{}] * nightly.seeds(12, 20)  # twice this many must be enough to make readers queue
+            asked += [{"task": chance.choice(expected_logs.TASKS), "offset": chance.randrange(100)} for _ in asked]
             reading = [
                 group.create_task(events_of(api, run.id, wanted, random.Random(n))) for n, wanted in enumerate(asked)
             ]
@@ -189,6 +191,7 @@ async def test_a_hundred_readers_get_turns_in_order() -> None:
             group.create_task(reader(number))
         while len(order) < 300:
             clock.now += 0.0001
+            CLOCK.jump(0.0001)
             await asyncio.sleep(0)
     assert list(order) == [*range(100)] * 3
 

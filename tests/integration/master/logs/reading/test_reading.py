@@ -83,7 +83,7 @@ async def test_random_queries_match_a_full_scan(tmp_path: Path, seed: int) -> No
     # An index block has 1,024 records, so one run has no block and the other has a few.
     runs = [expected_logs.some_frames(chance, chance.choice([1, 40])), expected_logs.some_frames(chance, 2_500)]
     async with printed_runs(tmp_path, *runs) as (api, made, _):
-        for _ in range(150):
+        for _ in range(nightly.seeds(75, 150)):
             await ask_at_random(api, chance.choice(made), chance)
 
 

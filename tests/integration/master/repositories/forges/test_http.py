@@ -26,7 +26,7 @@ from pistage.master.repositories.forges.interface import ForgeCredentials, Forge
 from tests.support.fake_proxy import a_proxy
 from tests.support.forges.github import APP_ID, FakeGitHub, FakeGitHubForApp, refusal
 from tests.support.forges.gitlab import FakeGitLab
-from tests.support.forges.servers import a_forge, be_patient
+from tests.support.forges.servers import a_forge
 from tests.support.forges.site import TOKEN, FakeForge, Pull
 from tests.support.master.secrets.vaults import certified
 from tests.support.waiting import until
@@ -42,8 +42,7 @@ class Clock:
 
 
 @pytest.fixture
-async def session(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[aiohttp.ClientSession]:
-    be_patient(monkeypatch)
+async def session() -> AsyncIterator[aiohttp.ClientSession]:
     async with forge_session() as made:
         yield made
 

@@ -32,7 +32,7 @@ from tests.support.agent.runtimes.registries import PASSWORD, USER
 from tests.support.oci_images import FakeRegistry, Layer, entry, tar_of, write_archive
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.real_clock("compares file times with the clock")]
 
 LOGIN = RegistryAuth(username=USER, password=PASSWORD)
 BASE, TOP, OTHER = (Layer.of(entry(name, name.encode())) for name in ("base", "top", "other"))

@@ -1,7 +1,12 @@
-"""Tests of when secret inputs are stored again, and when passwords must stay in a pipeline file."""
+"""Tests of when secret inputs are stored again or deleted, and when passwords must stay in a pipeline file."""
+
+import asyncio
+from pathlib import Path
 
 from pistage import wire
+from pistage.background import running
 from pistage.core.commands import KeepGiven, versions
+from pistage.errors import Code, PistageError
 from pistage.master.secrets.cluster_key import ClusterKey
 from pistage.master.secrets.secret_inputs import SecretInputStore
 from pistage.master.secrets.store import SecretStore
@@ -35,3 +40,17 @@ async def test_a_password_that_an_older_master_needs_is_remembered_for_later_enc
         assert inputs.has_passwords_left is ("password" in text)
     replica.command_version += 1
     assert await inputs.may_take_passwords()
+
+
+async def test_a_daily_search_deletes_values_that_are_a_day_old_and_is_retried_after_an_hour(tmp_path: Path) -> None:
+    inputs, start_ms, searches = inputs_of(LocalReplica()), wire.now_ms(), []
+
+    async def forget(since: int) -> None:
+        searches.append((round((wire.now_ms() - start_ms) / HOUR_MS), round((wire.now_ms() - since) / HOUR_MS)))
+        if len(searches) == 1:
+            raise PistageError(Code.UNAVAILABLE, "no quorum")
+
+    inputs.forget = forget
+    async with running(inputs.serve(tmp_path)):
+        await asyncio.sleep(30 * 3_600)
+    assert searches == [(1, 24), (2, 24), (26, 24)]  # the time and the minimum age, in hours

@@ -42,13 +42,13 @@ def late_connections_are_closed() -> Iterator[None]:
     set_up = asyncio.SelectorEventLoop._accept_connection2
 
     async def set_up_or_close(
-        loop: asyncio.AbstractEventLoop, factory: Any, accepted: socket.socket, *rest: Any
+        loop: asyncio.AbstractEventLoop, factory: Any, accepted: socket.socket, *rest: Any, **options: Any
     ) -> None:
         servers = [one for one in rest if isinstance(one, asyncio.Server)]
         if not all(server.sockets for server in servers):
             accepted.close()
             return
-        await set_up(loop, factory, accepted, *rest)
+        await set_up(loop, factory, accepted, *rest, **options)
         if not all(server.sockets for server in servers):  # aiohttp's shutdown would miss it, and wait for a minute
             with suppress(OSError):  # already closed
                 accepted.shutdown(socket.SHUT_RDWR)

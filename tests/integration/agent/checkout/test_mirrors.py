@@ -86,6 +86,7 @@ def overwrite(pattern: str) -> Callable[[Path], None]:
     def damage(mirror: Path) -> None:
         (file, *_) = mirror.glob(pattern)
         size = file.stat().st_size
+        file.chmod(file.stat().st_mode | 0o200)  # Git makes its packs read-only
         with file.open("r+b") as opened:
             opened.seek(size // 2)
             opened.write(b"[" * 20)

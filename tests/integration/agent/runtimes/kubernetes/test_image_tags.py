@@ -26,6 +26,7 @@ from tests.support.kubernetes.simulation import a_simulated_cluster
         (PullPolicy.ALWAYS, "Never", "Never", [None] * 4),
     ],
 )
+@pytest.mark.busybox
 async def test_pods_use_the_current_digest_of_a_moving_tag(
     master: FakeMaster,
     start_agent: StartAgent,

@@ -94,10 +94,12 @@ class Runner:
             raise SetUpError("no selected test has the parameter `seed` and is free of needs")
         recorded, has_passed = (ROOT / FAILING_SEEDS).read_text(encoding="utf-8"), True
         deadline = time.time() + minutes * 60
-        while has_passed and time.time() < deadline:
+        while has_passed:
             announce(f"exploring seeds from {(seed := random.choice(EXPLORED_SEEDS))}")
             options = (f"--first-seed={seed}", f"--explore-until={deadline}", "--dist=worksteal", "--exitfirst")
             has_passed = await self._run_pytest(files, 1, {}, *options)
+            if time.time() > deadline:
+                break
         found = (ROOT / FAILING_SEEDS).read_text(encoding="utf-8").removeprefix(recorded).splitlines()
         self.verdicts += [f"added to {FAILING_SEEDS}: {line}" for line in found]
         return has_passed

@@ -62,7 +62,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> bool | None:
-    return time.time() > item.config.getoption("--explore-until") or None
+    """Omit tests after the deadline, except the first, so that no exploration passes without running a test."""
+    return (time.time() > item.config.getoption("--explore-until") and item is not item.session.items[0]) or None
 
 
 @pytest.hookimpl(wrapper=True)

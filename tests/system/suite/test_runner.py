@@ -132,7 +132,8 @@ def test_a_seed_that_fails_in_an_exploration_becomes_a_test(repository) -> None:
     repository.tests("unit", *fixed)
     assert repository.run("rootless") == (1, [])
     assert f"names {test_id}, which does not exist" in repository.output
-    assert repository.run("--explore", "0.001")[0] == 0
+    code, explored = repository.run("--explore", "0.001")
+    assert code == 0 and explored[0].startswith("test_b[")
 
 
 @pytest.mark.root

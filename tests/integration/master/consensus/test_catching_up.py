@@ -142,6 +142,7 @@ async def test_interrupted_replacement_of_the_state_loses_nothing(
         for owner, step in [*rng.sample(STEPS[:3], 2), STEPS[3 + seed % 2]]:
             with monkeypatch.context() as patch:
                 is_reached = pause_before(patch, owner, step)
+                await group.leader()  # otherwise the paused master could win the election, and would never serve
                 await group.start(name)
                 await eventually(is_reached.is_set)
                 acknowledged |= await submit(group, rng.randrange(10))

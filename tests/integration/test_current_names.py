@@ -14,9 +14,11 @@ from types import ModuleType
 import pistage.client
 from tests.support.cases import assert_none
 from tests.support.paths import ROOT
+from functools import cache
 
 #: These files implement or test the aliases.
 EXEMPT = re.compile(r"pistage/former/|pistage/__init__\.py|tests/released/|scripts/moves\.py|.*/test_move\.py")
+NAMING_NODES = {ast.Import, ast.ImportFrom, ast.Name, ast.arg, ast.Attribute}
 FILES = [
     file
     for folder in ("pistage", "scripts", "tests")
@@ -40,7 +42,8 @@ def test_check_distinguishes_former_names_from_current_names() -> None:
 
 def names_in(file: Path) -> Iterator[str]:
     """Yield the dotted names that a file imports from Pistage, or reads as attributes of what it imports."""
-    nodes = list(ast.walk(ast.parse(file.read_text(encoding="utf-8"))))
+    tree = ast.parse(file.read_text(encoding="utf-8"))
+    nodes = [node for node in ast.walk(tree) if type(node) in NAMING_NODES]
     imported = {
         alias.asname or alias.name: f"{node.module}.{alias.name}"
         for node in nodes
@@ -59,6 +62,7 @@ def names_in(file: Path) -> Iterator[str]:
                     yield f"{imported[owner]}.{name}"
 
 
+@cache
 def is_module(name: str) -> bool:
     path = ROOT / name.replace(".", "/")
     return path.with_suffix(".py").is_file() or (path / "__init__.py").is_file()

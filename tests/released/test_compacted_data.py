@@ -23,6 +23,7 @@ def record(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
         forge.close()
 
 
+@pytest.mark.by_day(Path(__file__).with_name("data-0bcaf88.tar.gz"))  # test_compacted_answers.py has the newer features
 async def test_every_read_route_answers_the_same_after_compaction(record: Path) -> None:
     keys = {"cluster_key_file": key} if (key := record / "cluster.key").exists() else {}
     changes, answered = await changes_by_compaction(

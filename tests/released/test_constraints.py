@@ -22,11 +22,16 @@ STRICTER = {
 MOVED = ("agent.runtimes.oci.images.archives.", "agent.runtimes.common.registry.archives.")
 
 
+@pytest.fixture(scope="module")
+def today() -> dict[str, str]:
+    return constraints()
+
+
 @pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.stem)
-def test_every_field_accepts_the_same_values_as_the_release(record: Path) -> None:
+def test_every_field_accepts_the_same_values_as_the_release(record: Path, today: dict[str, str]) -> None:
     lines = record.read_text(encoding="ascii").replace(*MOVED).splitlines()
     stricter = STRICTER if record.stem == "constraints-a0cac2ee" else set()
-    released, today = dict(line.split(" ", 1) for line in lines), constraints()
+    released = dict(line.split(" ", 1) for line in lines)
     assert len(released) > 400
     assert {name for name, text in released.items() if today.get(name) != text} == stricter
     for name in stricter:

@@ -18,10 +18,16 @@ import pytest
 from tests.released.forge import WEBSITE
 from tests.released.record import REPOSITORY_ROUTE, Cluster, answers, until, wait_for_website_runs
 from tests.released.record_group import Group
+from tests.support.e2e.upgrade.releases import LAST_RELEASE
 
 HERE = Path(__file__).parent
 # Records of one master and of three masters.
-ARCHIVES = sorted([*HERE.glob("data-*.tar.gz"), *HERE.glob("group-*.tar.gz")])
+SINGLE_MASTERS = sorted(HERE.glob("data-*.tar.gz"))
+ARCHIVES = [*SINGLE_MASTERS, *sorted(HERE.glob("group-*.tar.gz"))]
+# Every format opens by day. The groups of the releases between the first and the last are variants.
+pytestmark = pytest.mark.by_day(
+    *SINGLE_MASTERS, HERE / "group-fdf35c0.tar.gz", HERE / f"group-{LAST_RELEASE.commit}.tar.gz"
+)
 #: Keys whose values change while a cluster runs, or are prose that may be reworded.
 PASSING = {
     "applied_index",

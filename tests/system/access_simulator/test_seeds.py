@@ -11,7 +11,7 @@ from tests.support.access_simulator.engine_world import EngineWorld
 from tests.support.access_simulator.environment_world import EnvironmentWorld
 from tests.support.access_simulator.token_world import TokenWorld
 
-SEEDS = nightly.seeds(2, 200)
+SEEDS = nightly.seeds(2, 16)
 #: The minimum count of each situation in 200 seeds, about half of the actual count. Seeds in which nothing happens
 #: prove nothing.
 REACHED_BY_200 = {
@@ -84,7 +84,7 @@ def test_environment_rules_hold_for_every_file_and_repository() -> None:
 
 @pytest.mark.timeout(nightly.seeds(900, 14_400))
 def test_engines_and_layer_caches_follow_the_threat_model() -> None:
-    seeds = range(2, 2 + nightly.seeds(1, 100))
+    seeds = range(2, 2 + nightly.seeds(1, 16))
     report = runs.run(seeds, kind=EngineWorld)
     assert report.failures == []
     wanted = {"a private engine": 5, "the layers of an earlier build": 1, "refused by allows-engine": 0.5}

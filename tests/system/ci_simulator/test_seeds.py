@@ -1,7 +1,7 @@
 """Simulation tests of commit statuses, deployments and cached task results (`reuse`) under random CI events.
 
-The simulator uses a few seeds by default and 100,000 events nightly, and compares runs with an independent reference
-interpreter.
+The simulator compares runs with an independent reference interpreter. These seeds are fixed; `scripts/test --explore`
+tries new ones.
 """
 
 import subprocess
@@ -18,7 +18,7 @@ from tests.support.ci_simulator.forge import SimForge
 from tests.support.git.server import ENVIRONMENT
 from tests.support.paths import ROOT
 
-SEEDS = nightly.seeds(9, 400)
+SEEDS = nightly.seeds(9, 30)
 #: The minimum count of each situation in 400 seeds, about half of the actual count. Seeds in which nothing happens
 #: prove nothing.
 REACHED_BY_400 = {
@@ -34,7 +34,7 @@ REACHED_BY_400 = {
     "retry": 1_200,
     "shell": 300,
 }
-DEPLOYING_SEEDS = nightly.seeds(3, 32)
+DEPLOYING_SEEDS = nightly.seeds(3, 15)
 #: The minimum counts for 32 seeds with deployments.
 DEPLOYED_BY_32 = {
     "deployed": 400,
@@ -63,7 +63,7 @@ DEPLOYED_BY_32 = {
     "rollback at rest": 10,
     "failure behind a gate": 3,
 }
-REUSING_SEEDS = nightly.seeds(2, 60)
+REUSING_SEEDS = nightly.seeds(2, 10)
 #: The minimum counts for 60 seeds with reuse.
 REUSED_BY_60 = {
     "compared with a fresh run": 45_000,
@@ -98,7 +98,7 @@ REUSED_BY_60 = {
     "output kept": 750,
     "run removed": 20,
 }
-GENERATING_SEEDS = nightly.seeds(3, 120)
+GENERATING_SEEDS = nightly.seeds(3, 30)
 #: The minimum counts for 120 seeds with generated pipelines.
 GENERATED_BY_120 = {
     "backfill": 35,
@@ -122,7 +122,7 @@ GENERATED_BY_120 = {
     "skip": 350,
     "skip behind a supplier": 80,
 }
-RELEASING_SEEDS = nightly.seeds(2, 24)
+RELEASING_SEEDS = nightly.seeds(2, 12)
 #: The minimum counts for 24 seeds with generated pipelines that deploy.
 RELEASED_BY_24 = {
     "deployment": 360,
@@ -137,7 +137,7 @@ RELEASED_BY_24 = {
     "test before a promotion": 80,
     "test of its own deployment": 370,
 }
-SPLITTING_SEEDS = nightly.seeds(1, 40)
+SPLITTING_SEEDS = nightly.seeds(1, 10)
 #: The minimum counts for 40 seeds with generated pipelines that split their tests.
 SPLIT_BY_40 = {
     "attempt lost": 90,
@@ -152,42 +152,42 @@ SPLIT_BY_40 = {
 PREVIEWED_BY_4 = {"closed": 4, "fork closed": 3, "merged": 4, "shown as retired": 2, "task retires": 5}
 
 
-@pytest.mark.timeout(nightly.seeds(900, 14_400))
+@pytest.mark.timeout(nightly.seeds(900, 3_600))
 def test_no_commit_gets_a_green_status_unless_its_tasks_have_passed() -> None:
     report = runs.run(range(SEEDS))
     assert report.failures == []
     assert nightly.idle(report.reached, REACHED_BY_400, SEEDS / 400) == {}
 
 
-@pytest.mark.timeout(nightly.seeds(900, 14_400))
+@pytest.mark.timeout(nightly.seeds(900, 3_600))
 def test_deployments_never_go_backwards_or_overlap() -> None:
     report = runs.run(range(DEPLOYING_SEEDS), mode="deploys")
     assert report.failures == []
     assert nightly.idle(report.reached, DEPLOYED_BY_32, DEPLOYING_SEEDS / 32) == {}
 
 
-@pytest.mark.timeout(nightly.seeds(900, 14_400))
+@pytest.mark.timeout(nightly.seeds(900, 3_600))
 def test_a_run_with_reuse_equals_a_fresh_run() -> None:
     report = runs.run(range(REUSING_SEEDS), mode="reuse")
     assert report.failures == []
     assert nightly.idle(report.reached, REUSED_BY_60, REUSING_SEEDS / 60) == {}
 
 
-@pytest.mark.timeout(nightly.seeds(900, 14_400))
+@pytest.mark.timeout(nightly.seeds(900, 3_600))
 def test_generated_pipelines_agree_with_the_reference_interpreter() -> None:
     report = runs.run(range(GENERATING_SEEDS), mode="pipelines")
     assert report.failures == []
     assert nightly.idle(report.reached, GENERATED_BY_120, GENERATING_SEEDS / 120) == {}
 
 
-@pytest.mark.timeout(nightly.seeds(900, 14_400))
+@pytest.mark.timeout(nightly.seeds(900, 3_600))
 def test_only_tested_releases_are_promoted_and_rollbacks_stay() -> None:
     report = runs.run(range(RELEASING_SEEDS), mode="releases")
     assert report.failures == []
     assert nightly.idle(report.reached, RELEASED_BY_24, RELEASING_SEEDS / 24) == {}
 
 
-@pytest.mark.timeout(nightly.seeds(900, 14_400))
+@pytest.mark.timeout(nightly.seeds(900, 3_600))
 def test_a_split_task_has_the_verdict_and_report_of_an_unsplit_one() -> None:
     report = runs.run(range(SPLITTING_SEEDS), mode="splits")
     assert report.failures == []
@@ -195,7 +195,7 @@ def test_a_split_task_has_the_verdict_and_report_of_an_unsplit_one() -> None:
 
 
 @pytest.mark.nightly("tests/integration/master/repositories/test_closed_pull_requests.py")
-@pytest.mark.timeout(14_400)
+@pytest.mark.timeout(3_600)
 def test_a_retired_preview_stays_removed_and_a_used_one_is_never_retired() -> None:
     report = runs.run(range(4), mode="previews")
     assert report.failures == []

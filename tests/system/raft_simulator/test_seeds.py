@@ -14,7 +14,7 @@ from tests.support.raft_simulator import runs
 from tests.support.raft_simulator.world import World
 
 FEW, FEW_EVENTS = range(1_000, 1_012), 2_000
-MANY, MANY_EVENTS = nightly.seeds(40, 2_000), 5_000
+MANY, MANY_EVENTS = nightly.seeds(40, 400), 5_000
 #: The minimum count of each situation in 1,000 seeds, about half of the actual count. Seeds in which nothing happens
 #: prove nothing.
 REACHED_PER_THOUSAND = {

@@ -7,6 +7,7 @@ tests.
 import ast
 import re
 from collections.abc import Iterator
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
@@ -14,7 +15,6 @@ from types import ModuleType
 import pistage.client
 from tests.support.cases import assert_none
 from tests.support.paths import ROOT
-from functools import cache
 
 #: These files implement or test the aliases.
 EXEMPT = re.compile(r"pistage/former/|pistage/__init__\.py|tests/released/|scripts/moves\.py|.*/test_move\.py")

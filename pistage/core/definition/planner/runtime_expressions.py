@@ -187,7 +187,7 @@ def _resolved(
         elif one.kind is LateKind.CHECKOUT_PATTERN:
             values.append(_for_job(one.name, matrix))
         elif one.kind is LateKind.IMAGE and one.at not in contexts and not is_service_step(one.at):
-            values.append(shortened(one.text.template))
+            values.append(f"<{shortened(one.text.template)}>")  # a placeholder, which agents do not check
         elif one.kind in _WITHOUT_VALUE or one.at in skipped or (_is_shared_parameter(one) and not is_shared):
             values.append("")
         else:

@@ -137,7 +137,7 @@ def image_field(report: DocumentReport, rendered: Node) -> str | None:
     if isinstance(rendered, ScalarNode):
         if isinstance(rendered.text, RuntimeString) or rendered.is_unknown:
             return rendered.text
-        if rendered.is_skipped and not can_be_image(strip_invisible(rendered.text)):
+        if rendered.is_skipped and not Alphabet.IMAGE.allows(strip_invisible(rendered.text)):
             return f"<{shortened(rendered.text, 40)}>"
     text = text_field(report, rendered, "image")
     if text is None:

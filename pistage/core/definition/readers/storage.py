@@ -24,7 +24,16 @@ from pistage.core.definition.document.fields import (
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.plans.engine_strings import Alphabet
 from pistage.core.plans.plan import Attachment, Mount, Network, Volume
-from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, is_null, shortened
+from pistage.core.values.nodes import (
+    ListNode,
+    MapNode,
+    Node,
+    ScalarNode,
+    SourcePosition,
+    is_null,
+    shortened,
+    walk_nodes,
+)
 from pistage.value import replace
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}")
@@ -224,7 +233,7 @@ def _long_mount(report: DocumentReport, item: MapNode) -> Mount | None:
         report.error(item, "bad-volume", "a volume needs 'name' and 'target'", f"or write it as {_MOUNT}")
     if source is None or target is None:
         return None
-    return _mount(report, item, source, target, boolean_field(report, item.get("read_only"), "read_only"))
+    return _mount(report, _position_of(item), source, target, boolean_field(report, item.get("read_only"), "read_only"))
 
 
 def _mount(report: DocumentReport, at: SourcePosition, source: str, target: str, is_read_only: bool) -> Mount | None:
@@ -314,7 +323,13 @@ def _attachment(report: DocumentReport, item: Node) -> Attachment | None:
         report.error(item, "no-name", "an item of networks has no 'name'", "give it 'name: …'")
     name = text_field(report, item.get("name"), "name")
     aliases = [text_field(report, alias, "an alias") for alias in list_field(report, item.get("aliases"), "aliases")]
-    if name is None or not is_name(report, item, name, "networks"):
+    at = _position_of(item)
+    if name is None or not is_name(report, at, name, "networks"):
         return None
-    good = [alias for alias in aliases if alias is not None and is_name(report, item, alias, "aliases")]
+    good = [alias for alias in aliases if alias is not None and is_name(report, at, alias, "aliases")]
     return Attachment(network=name, aliases=tuple(good))
+
+
+def _position_of(item: MapNode) -> SourcePosition:
+    """Return where to report an invalid value in `item`. Reports at a template of a skipped step are dropped."""
+    return next((one for one in walk_nodes(item) if isinstance(one, ScalarNode) and one.is_skipped), item)

@@ -19,6 +19,7 @@ from pistage.core.backoff import BackoffDelay
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
+    from pistage.api_types.runs import Task
     from pistage.cli.screen.script import ScriptScreen
     from pistage.client import Client, Run
     from pistage.client.workers import SendResult, Workers
@@ -250,6 +251,8 @@ def print_result(run: Run, *, server_hint: str = "") -> int:
     if run["state"] != "succeeded":
         for line in _failures(run):
             stdio.print_message(line, fg="red")
+    elif _ran_nothing(run):
+        stdio.print_message("nothing ran: every step was skipped", fg="yellow")
     stdio.print_message(f"details: pistage show {_quoted(title)}, pistage logs {_quoted(title)}{server_hint}")
     return exit_code(run)
 
@@ -257,6 +260,17 @@ def print_result(run: Run, *, server_hint: str = "") -> int:
 def exit_code(run: Run) -> int:
     """Return 0 if the run succeeded, 3 if it was cancelled, and 1 otherwise."""
     return EXIT_CODES.get(run["state"], 1)
+
+
+def _ran_nothing(run: Run) -> bool:
+    tasks = run.get("tasks") or []
+    matrices = {task.get("leg_of") for task in tasks}
+    return bool(tasks) and all(_is_skipped(task) for task in tasks if task["name"] not in matrices)
+
+
+def _is_skipped(task: Task) -> bool:
+    states = {step["state"] for attempt in task.get("attempts") or [] for step in attempt.get("steps") or []}
+    return task["state"] == "skipped" or (task["state"] == "succeeded" and states == {"skipped"})
 
 
 def _failures(run: Run) -> list[str]:

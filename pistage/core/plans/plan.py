@@ -578,7 +578,7 @@ class Plan(Frozen):
     scheduled: Annotated[ScheduledTime | None, Since(5)] = None
     only: Annotated[tuple[str, ...], Since(5)] = ()  # the tasks and matrix jobs that were selected for a partial run
     warnings: Annotated[tuple[PlanWarning, ...], Since(6)] = ()
-    must_run_steps: Annotated[bool, Since(6)] = False  # a local run fails if no step runs and nothing is reused
+    must_run_steps: Annotated[bool, Since(6)] = False  # the run fails if no step runs and nothing is reused
 
     @property
     def is_backfill(self) -> bool:

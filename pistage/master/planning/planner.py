@@ -372,8 +372,6 @@ class Planner:
         is_backfill = submission.scheduled is not None and submission.scheduled.is_backfill
         if planned.paths and self._check_paths is not None and not is_backfill:
             planned = replace(planned, plan=await self._check_paths(project, planned.plan, planned.paths))
-        if self._takes_working_trees and submission.is_direct and self._knows_warnings():
-            planned = replace(planned, plan=replace(planned.plan, must_run_steps=True))
         return self._with_warnings(planned), text
 
     def _with_warnings(self, planned: PlanningResult) -> PlanningResult:

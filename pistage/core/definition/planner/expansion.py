@@ -25,9 +25,8 @@ from pistage.core.definition.readers.artifacts_and_caches import FilesReader, wo
 from pistage.core.definition.readers.builds import BuildReader
 from pistage.core.definition.readers.conditions import (
     ConditionResult,
+    decide_when,
     evaluate_effects,
-    evaluate_when,
-    evaluate_when_list,
 )
 from pistage.core.definition.readers.deployments import deploys_field
 from pistage.core.definition.readers.failure_hooks import FailureHooks, parse_failure_hooks
@@ -148,7 +147,7 @@ class Expander(Mutable, kw_only=False):
             names = RuntimeNames(needs={}, matrix=names_in_matrix(group.matrix))
             task.matrix = matrix_of(group, use.scope, report, self.renderer)
             use, group = replace(use, scope=replace(use.scope, late=names)), replace(group, matrix=None)
-        verdict = (evaluate_when_list if use.is_root else evaluate_when)(group.when, use.scope, self.renderer, report)
+        verdict = decide_when(group.when, use.scope, self.renderer, report, may_be_list=use.is_root)
         if verdict.skip_reason is not None:
             use = replace(
                 use, skip_reason=use.skip_reason or verdict.skip_reason, scope=replace(use.scope, is_skipped=True)
@@ -386,7 +385,7 @@ class Expander(Mutable, kw_only=False):
         return parse_failure_hooks(self.renderer.map(step.on, scope, report), report)
 
     def _verdict(self, use: CallSite, step: StepSource) -> ConditionResult:
-        return evaluate_when_list(step.node.get("when"), use.scope, self.renderer, use.definition.report)
+        return decide_when(step.node.get("when"), use.scope, self.renderer, use.definition.report, may_be_list=True)
 
     # --- steps that call an action ---
 
@@ -476,7 +475,7 @@ class Expander(Mutable, kw_only=False):
         given = self.renderer.with_time(definition.node, definition.with_, given)
         origin, inputs = f"with of action {definition.name}", definition.node.get("inputs")
         inner_scope = self.renderer.defaults(definition.with_, given, definition.report, origin, inputs)
-        own = evaluate_when(definition.when, inner_scope, self.renderer, definition.report)
+        own = decide_when(definition.when, inner_scope, self.renderer, definition.report)
         skip_reason = use.skip_reason or verdict.skip_reason or own.skip_reason
         conditions = _with(_with(use.conditions, verdict), own)
         effects = definition.node.get("effects") if spot.task.has_reuse and not skip_reason else None
@@ -566,6 +565,7 @@ def matrix_of(
     # A list cannot refer to the matrix.
     scope = replace(scope, late=scope.late and replace(scope.late, matrix=frozenset()))
     matrix, lists = MatrixReader(report, renderer, scope).read(group.matrix)
+    renderer.skips_by_git |= not scope.is_skipped and renderer.reads_git(group.matrix, scope)  # it may have no jobs
     return matrix and replace(matrix, max_parallel=group.max_parallel, fail_fast=group.fail_fast), lists
 
 

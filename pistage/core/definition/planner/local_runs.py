@@ -44,7 +44,8 @@ def skip_steps_without_secrets(
     plan = replace(planned.plan, tasks=with_needs_past_skipped(tasks))
     for name in plan.only:  # otherwise the run would pass without the requested task
         _chosen(plan, with_plain_spaces(name))
-    return replace(planned, plan=plan, findings=(*planned.findings, *warnings.values()))
+    findings, has_skips = (*planned.findings, *warnings.values()), planned.has_external_skips or bool(warnings)
+    return replace(planned, plan=plan, findings=findings, has_external_skips=has_skips)
 
 
 def with_only(plan: Plan, names: Sequence[str]) -> Plan:

@@ -102,6 +102,7 @@ class PlanningResult(Frozen):
     findings: tuple[Finding, ...]
     secrets: Hidden[Mapping[str, str]] = field(default_factory=dict)
     paths: Mapping[str, tuple[str, ...]] = field(default_factory=dict)  # the `paths` of each task that has them
+    has_external_skips: bool = False  # the Git context or a missing secret may skip steps
 
 
 class Lint(Frozen):
@@ -566,6 +567,7 @@ def _planned(planner: _Planner, plan: Plan) -> PlanningResult:
         findings=planner.lint_report.warnings,
         secrets=planner.renderer.secrets.values,
         paths={task.name: planner.paths[task.name].patterns for task in plan.tasks if task.name in planner.paths},
+        has_external_skips=planner.renderer.skips_by_git,
     )
 
 

@@ -31,7 +31,7 @@ from pistage.core.definition.readers.artifacts_and_caches import FilesReader, na
 from pistage.core.definition.readers.builds import with_build_outputs
 from pistage.core.definition.readers.captions import caption_field
 from pistage.core.definition.readers.concurrency import concurrency_field
-from pistage.core.definition.readers.conditions import ConditionResult, evaluate_effects, evaluate_when
+from pistage.core.definition.readers.conditions import ConditionResult, decide_when, evaluate_effects, evaluate_when
 from pistage.core.definition.readers.images import check_images_in_use
 from pistage.core.definition.readers.matrix import names_in_matrix, versions_in_matrix
 from pistage.core.definition.readers.outputs import input_of
@@ -76,7 +76,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
         report.warn(at or NOT_IN_THE_DOCUMENT, "hidden-name", message, "rename the parameter")
     concurrency = _concurrency(definition, scope, renderer, library)
     expander = Expander(library, renderer, PlanBudget(may_share=renderer.may_share))
-    verdict = evaluate_when(definition.when, scope, renderer, report)
+    verdict = decide_when(definition.when, scope, renderer, report)
     is_skipped = verdict.skip_reason is not None
     use = CallSite(definition=definition, scope=replace(scope, is_skipped=is_skipped), skip_reason=verdict.skip_reason)
     use = expander.settled(use)

@@ -101,6 +101,18 @@ def evaluate_when_list(node: Node | None, scope: Scope, renderer: Renderer, repo
     return ConditionResult()
 
 
+def decide_when(
+    node: Node | None, scope: Scope, renderer: Renderer, report: DocumentReport, *, may_be_list: bool = False
+) -> ConditionResult:
+    """Evaluate the `when` of a file, task or step, and note in `renderer` if the Git context may cause a skip."""
+    result = (evaluate_when_list if may_be_list else evaluate_when)(node, scope, renderer, report)
+    is_keyword = isinstance(node, ScalarNode) and node.text in _WORDS
+    may_skip = result.skip_reason is not None or result.late is not None or result.when is When.FAILURE
+    if may_skip and not is_keyword and not scope.is_skipped:
+        renderer.skips_by_git |= renderer.reads_git(node, scope, is_condition=True)
+    return result
+
+
 def evaluate_effects(node: Node | None, scope: Scope, renderer: Renderer, report: DocumentReport) -> bool:
     """Evaluate the `effects` key, and return whether the pipeline file or action declares that it has side effects.
 

@@ -37,7 +37,8 @@ def git_parameter(git: GitFacts | None) -> ScopedParameter:
 
     No `with` key can override it. If `git` is None, as in lint, its value is marked as unknown.
     """
-    return ScopedParameter({} if git is None else _values_of(git), _ORIGIN, is_binding=True, is_unknown=git is None)
+    values = {} if git is None else _values_of(git)
+    return ScopedParameter(values, _ORIGIN, is_binding=True, is_unknown=git is None, is_from_git=True)
 
 
 def has_git_context(scope: Scope) -> bool:

@@ -132,6 +132,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
     git: ScopedParameter | None = None  # `.git` for every scope, if the file belongs to a repository
     time: ScheduledTime | None = None  # the logical date; None in lint
     is_dated: bool = False  # a file may have read the logical date
+    skips_by_git: bool = False  # a condition or a matrix that reads the Git context may skip steps
     takes_text: bool = False  # a later start can give the file free text
     assumes_text: bool = False  # in lint: check the file as if a start had given it free text
     _reads_time: dict[int, bool] = field(default_factory=dict)  # keyed by the identity of a file's root node
@@ -388,7 +389,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
         )
         foreign = self.scripts.foreign_in(node, scope, report, is_strict=self.is_strict)
         is_free, text = any(self._free_texts(node, scope)), next((n for _, n in self._input_texts(node, scope)), "")
-        return ScopedParameter(value, origin, is_binding, not is_known, is_free, foreign, text)
+        is_from_git = self.reads_git(node, scope)
+        return ScopedParameter(value, origin, is_binding, not is_known, is_free, foreign, text, is_from_git)
 
     def _refuse_own_git(self, with_: MapNode | None, report: DocumentReport) -> None:
         if self.git is not None and with_ is not None and GIT in with_.entries:
@@ -442,6 +444,15 @@ class Renderer(Mutable, kw_only=False, dict=True):
         except TemplateError:
             return frozenset()
         return template.names | template.optional
+
+    def reads_git(self, node: Node | None, scope: Scope, *, is_condition: bool = False) -> bool:
+        """Return whether a template in `node` reads the Git context, directly or through a parameter."""
+        if self.git is None or node is None:
+            return False
+        texts = (one.text for one in walk_nodes(node) if isinstance(one, ScalarNode) and one.kind is ScalarKind.TEXT)
+        templates = map(_in_braces, texts) if is_condition else filter(is_template, texts)
+        names = (name for text in templates for name in self.names_in(text))
+        return any(scope.entries[name].is_from_git for name in names if name in scope.entries)
 
     def segments_of(self, condition: str) -> Sequence[Segment]:
         """Parse a `when` condition, written with or without `{{ }}`, into its expressions and literal text.

@@ -65,6 +65,7 @@ class ScopedParameter(Frozen, kw_only=False):
     is_free_text: bool = False  # derived from text that the commit's author controls; see `git_values`
     foreign: tuple[TaintedText, ...] = ()
     input_text: str = ""  # name of the free-text input that it is derived from; see `untrusted_inputs`
+    is_from_git: bool = False  # is the Git context, or is derived from it
 
 
 class Scope(Frozen, kw_only=False):

@@ -1,6 +1,6 @@
 """Detects a local run in which no step ran and no task result was reused.
 
-Such a run fails, because it proves nothing about the pipeline.
+Such a run fails if a missing secret or the Git context skipped a step, because a push could give another result.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Final
 
 from pistage.core import limits
 
-#: SQL expression: whether `run` is a local run.
+#: SQL expression: whether `run` is a local run with such skips.
 MUST_RUN_STEPS: Final = "IIF(json_valid(plan), json_extract(plan, '$.must_run_steps'), NULL)"
 # The ids of services are above those of all steps.
 _HAS_WORK: Final = f"""

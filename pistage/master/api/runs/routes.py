@@ -242,6 +242,9 @@ class RunHandlers(Mutable, kw_only=False):
         planned, source = await self.planner.plan_run(submission, sent.project, sent.owner)
         if submission.is_of_working_tree:
             planned = await without_missing_secrets(self.replica, planned, sent.project)
+        must_run_steps = submission.is_direct and planned.has_external_skips
+        if must_run_steps and self.replica.command_version >= versions.WARNINGS_SINCE:
+            planned = replace(planned, plan=replace(planned.plan, must_run_steps=True))
         if schedule:
             planned = replace(planned, plan=scheduled.plan_for_manual_run(self.replica, submission, planned.plan))
         command = SubmitRun(

@@ -197,7 +197,7 @@ def test_no_result_is_stored_if_files_change_after_the_reuse_key_is_computed(lap
     assert "old" in laptop.says("logs", "CI#2/test:2")
 
 
-def test_a_local_run_fails_if_no_step_ran_and_nothing_was_reused(laptop: Laptop) -> None:
+def test_an_empty_local_run_fails_only_after_a_skip_by_a_secret_or_the_git_context(laptop: Laptop) -> None:
     top = laptop.tree("shop", "gate: release\nsecrets: {TOKEN: token}\nrun: exit 1\n")
     printed = laptop.says("run", code=1)
     assert "no step ran and nothing was reused: task 'main': this machine has no secret 'token'" in printed
@@ -207,11 +207,17 @@ def test_a_local_run_fails_if_no_step_ran_and_nothing_was_reused(laptop: Laptop)
         assert ".pistage/ci.yaml:3:1: warning: gate: the key 'gate'" in laptop.says(command, "CI#1")
 
     (top / "other.yaml").write_text("name: Other\ntasks: {a: [{run: exit 1, when: failure}]}\n")
-    assert "no step ran" in laptop.json("run", "other.yaml", code=1)["reason"]
+    assert "nothing ran" in laptop.says("run", "other.yaml")
 
-    laptop.tree("reused", "tasks: {a: {reuse: true, run: echo built}, b: {when: false, run: exit 1}}\n")
-    laptop.says("run")
-    assert "reused from" in laptop.says("run")
+    steps = "[{run: exit 1, when: .git.event == 'push'}]"
+    laptop.tree("gated", f"with: {{full: true}}\ntasks: {{a: {{when: .full, steps: {steps}}}}}\n")
+    assert "no step ran" in laptop.says("run", code=1)
+    assert "nothing ran" in laptop.says("run", "--with", "full=false")
+
+    laptop.tree("reused", "tasks: {a: {reuse: true, run: echo built}, b: {when: .git.tag, run: exit 1}}\n")
+    assert "nothing ran" not in laptop.says("run")
+    assert "reused from" in (printed := laptop.says("run"))
+    assert "nothing ran" not in printed
 
 
 def test_path_pattern_that_stopped_matching_fails_a_renamed_task_until_a_fresh_run(laptop: Laptop) -> None:

@@ -23,4 +23,4 @@ jobs:
     needs: lint
     uses: ./.github/workflows/jobs.yml
     with:
-      jobs: '["rootless", "simulators", "processes", "containers", "console", "packaging"]'
+      jobs: '["rootless", "simulators", "processes", "containers", "console", "packaging", "releases"]'

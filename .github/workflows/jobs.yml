@@ -36,7 +36,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-          fetch-depth: 0 # the upgrade tests install releases from the history
+          fetch-depth: 0 # some tests install releases from the history
       - name: Trust the checkout, which belongs to the runner's user
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - name: Delegate the container's cgroup v2 controllers to the engines

@@ -14,7 +14,7 @@ jobs:
     uses: ./.github/workflows/jobs.yml
     with:
       jobs: >-
-        ["rootless", "simulators", "processes", "containers", "console", "packaging",
+        ["rootless", "simulators", "processes", "containers", "console", "packaging", "releases",
         "upgrades", "neighbors", "toolchains", "debian13", "chaos", "mutants"]
       option: --nightly
   explore:

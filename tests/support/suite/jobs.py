@@ -108,6 +108,12 @@ _JOBS: Final = (
         workers_per_cpu=1,
     ),
     Job(
+        name="releases",
+        summary="generated pipelines and examples, whose results must equal those of earlier releases",
+        paths=("tests/system/releases/",),
+        provides=("engine", "package_index"),
+    ),
+    Job(
         name="upgrades",
         summary="clusters of earlier releases, upgraded while they work",
         paths=("tests/system/upgrade/",),

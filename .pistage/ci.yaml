@@ -23,7 +23,7 @@ tasks:
     split:
       files:
         - tests/unit/**/test_*.py
-        - tests/released/test_*.py
+        - tests/released/**/test_*.py
         - tests/integration/**/test_*.py
         # The files with the job's end-to-end journeys.
         - tests/system/cli/local/test_embedded.py

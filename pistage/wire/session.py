@@ -230,7 +230,7 @@ class Assign(Tagged, tag="assign"):
     is_trusted: bool = False  # whether the run is known to be trusted; older masters never set it
     layer_cache: str = ""  # a digest of the cache owner, if the task's builds use a layer cache on the agent
     image_owner: str = ""  # a digest of the project and the run's trust, if the task may make or use an unpushed image
-    rerun: Rerun | None = None  # set if a job with `split` may run only the files that failed before
+    rerun: Rerun | None = None  # sent only by masters of 0.5.0, and ignored
 
 
 class UnknownAssign(Tagged, tag="assign"):

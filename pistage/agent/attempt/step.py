@@ -21,7 +21,6 @@ from pistage.agent.attempt.phases import PhaseTimer
 from pistage.agent.attempt.private_engine import AttemptEngine
 from pistage.agent.attempt.problems import StepAnnotations
 from pistage.agent.attempt.secrets import AttemptSecrets
-from pistage.agent.attempt.shares import watching_runner
 from pistage.agent.attempt.shells import AttemptShells
 from pistage.agent.attempt.step_commands import StepCommands
 from pistage.agent.attempt.step_defaults import AttemptDefaults
@@ -186,8 +185,7 @@ class StepRunner:
             _OUTPUT_DELAY_S if is_new and not names_mask(step) else _LONG_OUTPUT_DELAY_S
         )
         try:
-            with watching_runner(self._entry, step, output):
-                result = await self._outcome(active, cases)
+            result = await self._outcome(active, cases)
             result = await self._with_outputs(active, result)
             return await self._finish(step, result, active, cases)
         finally:

@@ -51,7 +51,7 @@ class WrittenCheckout(Frozen):
     size: int
     remarks: tuple[str, ...] = ()
     digests: Mapping[str, str] = field(default_factory=dict)  # digest of each file, if edits may be applied later
-    inputs_digest: str = ""  # digest of all files, for `reuse` and `split.retry` in a working tree run
+    inputs_digest: str = ""  # digest of all files, for `reuse` in a working tree run
 
 
 #: Receives the file digests of a newer checkout, and returns the paths to write.
@@ -107,9 +107,8 @@ class Checkouts:
             elif users is not StepUsers.NOBODY:
                 files.add_text(ANY_OWNER_FILE, ANY_OWNER)
                 files.share_repositories()
-            is_compared = reuse is not None or (assign.task.split is not None and bool(assign.task.split.retried_step))
             inputs_digest = (
-                await run_in_thread(_digest_of, files) if is_compared and git.event is GitEvent.LOCAL else ""
+                await run_in_thread(_digest_of, files) if reuse is not None and git.event is GitEvent.LOCAL else ""
             )
             # Files get the current time, as after a clone, because build tools compare it with the times of cached
             # files.

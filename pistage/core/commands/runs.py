@@ -98,7 +98,7 @@ class RetryRun(Tagged, tag="retry_run"):
     - `hold_s` is how long a failed step is paused for debugging. It overrides the value in the original run's tasks.
     - `rolls_back` names an environment, and makes the new run a rollback of it. The original run must have deployed
       there.
-    - `reruns_failed` lets jobs with `split.retry: failed` run only the files that have failed.
+    - `reruns_failed` is set only by masters of 0.5.0, whose jobs with `split` could run only their failed files.
     """
 
     at: int = 0

@@ -34,7 +34,7 @@ class Split(Frozen):
 
     patterns: tuple[str, ...]
     is_by_directory: bool = False
-    retried_step: str = ""  # with `retry: failed`, the id of the step that gets only the failed files in a retry
+    retried_step: str = ""  # only in plans of 0.5.0, and ignored
     share: Share | None = None  # set in the resolved task of a job
 
 
@@ -46,7 +46,7 @@ class FileCounts(Frozen):
 
 
 class Rerun(Frozen):
-    """What a failed attempt with a complete report leaves to the next one, which runs only the files in `failed`."""
+    """The files that 0.5.0 would run in a retry. Its agents still report them, but no attempt gets them."""
 
     failed: Annotated[tuple[_Amount, ...], _PER_FILE]  # indexes into the share, also of files with skipped tests
     counts: Annotated[tuple[FileCounts, ...], _PER_FILE]  # for each file of the share
@@ -56,7 +56,7 @@ class Rerun(Frozen):
 
 
 class ShareReport(Frozen):
-    """What an agent reports about a job's share: the duration of each file, or `UNMEASURED`, and what to rerun."""
+    """What an agent reports about a job's share: the duration of each file, or `UNMEASURED`."""
 
     times_ms: Annotated[tuple[Annotated[int, Meta(ge=UNMEASURED, le=1 << 53)], ...], _PER_FILE] = ()
     rerun: Rerun | None = None

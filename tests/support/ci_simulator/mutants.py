@@ -585,7 +585,6 @@ _OF_RELEASES = (
     ),
 )
 _SHARES = "master.splitting.resolver"
-_BY_FILE = "core.splitting.share_results"
 _OF_SPLITS = (
     _mutant(
         "a-file-has-no-job",
@@ -600,42 +599,6 @@ _OF_SPLITS = (
         _KEYS,
         "is_by_directory retried_step share",
         "is_by_directory retried_step",
-    ),
-    _mutant(
-        "a-half-done-file-has-passed",
-        "a retry omits a file that the runner did not finish",
-        "core.splitting.runner_summaries",
-        "self._has_stopped = True",
-        "pass",
-    ),
-    _mutant(
-        "a-skipped-test-has-passed",
-        "a retry omits a test that was skipped because of the failure",
-        _BY_FILE,
-        "if test.is_skipped or not",
-        "if not",
-    ),
-    _mutant("a-silent-file-has-passed", "a retry omits files that never ran", _BY_FILE, " and not silent)", ")"),
-    _mutant(
-        "a-truncated-report-is-complete",
-        "a retry omits a failure at the end of a report",
-        _BY_FILE,
-        "self.tests.is_incomplete or self._is_doubtful",
-        "self._is_doubtful",
-    ),
-    _mutant(
-        "a-retry-forgets-passes",
-        "a report lacks the tests of the first attempt",
-        _BY_FILE,
-        "tests.passed += counts[at].passed",
-        "pass",
-    ),
-    _mutant(
-        "a-crash-keeps-the-rerun",
-        "a retry after a crash runs only some files",
-        "core.machine.runs.splits",
-        "tx.db.execute(_SET_RERUN,",
-        "report.rerun and tx.db.execute(_SET_RERUN,",
     ),
 )
 _OF_PREVIEWS = (
@@ -688,10 +651,6 @@ SHOWN_BY: dict[str, int] = {
     "a-fix-is-held-back": 20,
     "outputs-are-no-contents": 4,
     "cancel-old-stops-all": 4,
-    "a-truncated-report-is-complete": 4,
-    "a-crash-keeps-the-rerun": 5,
-    "a-half-done-file-has-passed": 4,
-    "a-silent-file-has-passed": 5,
     "a-rollback-rebuilds": 7,
     "a-retry-revives-a-preview": 1,
 }

@@ -9,7 +9,6 @@ import sqlite3
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -307,9 +306,6 @@ class World:
                 else:
                     return
             command = c.RetryRun(run_id=wire.new_id(), retry_of=run_id, owner="ada", kept=kept)
-            command = replace(
-                command, reruns_failed=sent.failed and self.leader.command_version >= versions.SPLITS_SINCE
-            )
             self.reached["retry"] += self.leader.apply(command).error is None
 
     def cancel(self) -> None:

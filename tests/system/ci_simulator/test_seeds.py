@@ -141,8 +141,6 @@ SPLITTING_SEEDS = nightly.seeds(1, 10)
 #: The minimum counts for 40 seeds with generated pipelines that split their tests.
 SPLIT_BY_40 = {
     "attempt lost": 90,
-    "flaky test marked": 190,
-    "only failed files": 160,
     "report truncated": 115,
     "runner stopped early": 65,
     "split compared": 640,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from enum import StrEnum
 from typing import Final
 
@@ -13,12 +12,10 @@ from pistage.core.definition.document.fields import check_keys, choice_field, co
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.repository.filters import patterns_schema, task_paths_field
 from pistage.core.paths.matrix_values import has_matrix_values
-from pistage.core.plans.env_files import texts_in
 from pistage.core.plans.plan import Task
 from pistage.core.plans.runtime_expressions import LateKind, LateText, LateValue, Matrix
-from pistage.core.plans.splits import SPLIT_NUMBER, SPLIT_VARIABLE, Split
-from pistage.core.splitting.runner_commands import is_runner_command
-from pistage.core.values.nodes import MapNode, Node, SourcePosition
+from pistage.core.plans.splits import SPLIT_NUMBER, Split
+from pistage.core.values.nodes import MapNode, Node
 from pistage.core.values.parameters import loads
 from pistage.value import replace
 
@@ -48,14 +45,13 @@ SPLIT: Final = level_of(
     ),
     KeySpec(
         "retry",
-        "The files that a retry runs: `all`, or the `failed` ones.",
+        "Has no effect: a retry runs all files of the job.",
         schemas.choice(_Repeated),
         default="all",
         example="failed",
     ),
 )
 _EXAMPLE: Final = "for example, write split: {files: 'tests/**/test_*.py', jobs: 4}"
-_READS_SHARE: Final = re.compile(rf"\b{SPLIT_VARIABLE}\b")
 
 
 def split_schema() -> Schema:
@@ -83,46 +79,19 @@ def with_split(task: Task, node: Node | None, matrix: Matrix, report: DocumentRe
     files = task_paths_field(report, node.get("files"), "split.files")
     jobs = count_field(report, node.get("jobs"), "split.jobs", limits.SPLIT_JOBS_MAX, 1)
     unit = choice_field(report, node.get("by"), "split.by", _Unit)
-    repeated = choice_field(report, node.get("retry"), "split.retry", _Repeated)
+    choice_field(report, node.get("retry"), "split.retry", _Repeated)
     if task.deploys is not None:
         report.error(node, "bad-split", "a task with 'deploys' cannot have 'split'", "run the tests in another task")
     if any(SPLIT_NUMBER in names for names in (dict(matrix.lists), *loads(matrix.include))):
         report.error(node, "bad-split", f"'split' adds the matrix value '{SPLIT_NUMBER}'", "rename that of the matrix")
     if files is None or jobs is None:
         return task
-    step = _retried_step(task, node.keys["retry"], report) if repeated is _Repeated.FAILED else ""
     per_job = [one for one in dict.fromkeys(files.patterns) if has_matrix_values([one])]
     late = [LateValue(kind=LateKind.CHECKOUT_PATTERN, name=one, text=LateText(template=one)) for one in per_job]
     late.append(LateValue(kind=LateKind.SHARE, text=LateText(template="")))
     return replace(
         task,
-        split=Split(patterns=files.patterns, is_by_directory=unit is _Unit.DIRECTORY, retried_step=step),
+        split=Split(patterns=files.patterns, is_by_directory=unit is _Unit.DIRECTORY),
         matrix=replace(matrix, split_jobs=jobs),
         late=() if task.skip_reason else (*task.late, *late),
     )
-
-
-def _retried_step(task: Task, at: SourcePosition, report: DocumentReport) -> str:
-    """Return the id of the step that runs the tests. Report an error if repeating only failed files could hide one."""
-    readers = [step for step in task.steps() for text in texts_in(step) for _ in _READS_SHARE.findall(text)]
-    if task.reports is None or not task.reports.junit:
-        problem, hint = "needs a test report", "add reports: {junit: junit.xml} to the task"
-    elif len(readers) != 1:
-        problem = f"needs exactly one command that reads ${SPLIT_VARIABLE}, and the task has {len(readers)}"
-        hint = "name the variable once, in the command that writes the report"
-    elif not is_runner_command(readers[0].script or ""):
-        problem = f"needs a step whose only command passes ${SPLIT_VARIABLE} directly to pytest, Jest or gotestsum"
-        hint = (
-            f'write run: xargs pytest --junitxml=junit.xml <"${SPLIT_VARIABLE}" and move other commands to '
-            "other steps, or use 'retry: all'"
-        )
-    elif readers[0].reentry:
-        problem, hint = (
-            "cannot be used with 'reentry' in the step that runs the tests",
-            "remove it, or use 'retry: all'",
-        )
-    else:
-        return readers[0].id
-    if task.skip_reason is None:
-        report.error(at, "bad-split", f"'retry: failed' {problem}", hint)
-    return ""

@@ -1,6 +1,7 @@
-"""Stores what `split` learns from runs: the durations of files, partitions, and the files that a retry must repeat.
+"""Stores what `split` learns from runs: the durations of files, and partitions.
 
-Durations and partitions only affect which job gets a file, never whether it runs.
+Durations and partitions only affect which job gets a file, never whether it runs. The column `rerun` is read only by
+masters of 0.5.0, and is written so that every master has the same state.
 """
 
 from __future__ import annotations

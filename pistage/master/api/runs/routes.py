@@ -28,7 +28,7 @@ from pistage.core.commands import (
     SubmitRuns,
     versions,
 )
-from pistage.core.definition import Finding
+from pistage.core.definition import Finding, PlanningResult
 from pistage.core.limits import PRIORITY_MAX
 from pistage.core.model import State
 from pistage.core.partial_retry import kept_when_repeating_rollback, kept_when_retrying_failed, kept_when_retrying_from
@@ -204,6 +204,12 @@ class RunHandlers(Mutable, kw_only=False):
             repository_id=repository_id,
         )
 
+    async def _for_working_tree(self, planned: PlanningResult, submission: Submission, project: str) -> PlanningResult:
+        """Skip steps that lack a secret. After such a skip, or one by the Git context, an empty run must fail."""
+        planned = await without_missing_secrets(self.replica, planned, project)
+        may_fail = submission.is_direct and self.replica.command_version >= versions.WARNINGS_SINCE
+        return replace(planned, plan=replace(planned.plan, must_run_steps=may_fail and planned.has_external_skips))
+
     async def _submit(
         self,
         sent: _RunRequest,
@@ -241,10 +247,7 @@ class RunHandlers(Mutable, kw_only=False):
                 return http.answer(triggers, status=201)
         planned, source = await self.planner.plan_run(submission, sent.project, sent.owner)
         if submission.is_of_working_tree:
-            planned = await without_missing_secrets(self.replica, planned, sent.project)
-        must_run_steps = submission.is_direct and planned.has_external_skips
-        if must_run_steps and self.replica.command_version >= versions.WARNINGS_SINCE:
-            planned = replace(planned, plan=replace(planned.plan, must_run_steps=True))
+            planned = await self._for_working_tree(planned, submission, sent.project)
         if schedule:
             planned = replace(planned, plan=scheduled.plan_for_manual_run(self.replica, submission, planned.plan))
         command = SubmitRun(
@@ -340,7 +343,6 @@ class RunHandlers(Mutable, kw_only=False):
             known_by=sent.known_by,
             kept=kept,
             hold_s=wanted.hold_s,
-            reruns_failed=wanted.failed and self.replica.command_version >= versions.SPLITS_SINCE,
             request_key=sent.key,
             request_sha256=sent.sha256,
         )

@@ -27,7 +27,6 @@ from pistage.core.plans.resolved_tasks import texts_of, with_runtime_values
 from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.secrets import SECRET_OF_REGISTRY
 from pistage.core.plans.shared_parameters import with_shared_parameters
-from pistage.core.plans.splits import Rerun
 from pistage.core.plans.transforms import (
     as_approved,
     with_date_exported,
@@ -131,7 +130,7 @@ def _has(info: str, feature: Feature) -> bool:
 
 _ASSIGNMENTS = f"""
 SELECT attempt.id, attempt.fence, attempt.number, run.id AS run_id, run.number AS run_number, run.name, run.nominal,
-  run.plan, {SPEC} AS spec, task.name AS task_name, task_values.late, task_values.matrix, task_values.rerun,
+  run.plan, {SPEC} AS spec, task.name AS task_name, task_values.late, task_values.matrix,
   run.project, run.is_untrusted, task.demand, agent.info, approval.decided_by, approval.inputs,
   run.owner, run.retry_of, {ARE_PROJECTS_ISOLATED} AS has_walls,
   task.may_fail OR EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id AND hold.task = task.name
@@ -191,7 +190,6 @@ def _assignment(row: Row) -> wire.Assign:
         records_images=bool(row["has_digests"] and _has(row["info"], Feature.TAGS)),
         is_trusted=not row["is_untrusted"] and _has(row["info"], Feature.TRUST),
         image_owner=_image_owner(row, task),
-        rerun=row["rerun"] and codec.from_json(Rerun, row["rerun"]),
     )
 
 

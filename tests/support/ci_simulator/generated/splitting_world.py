@@ -15,9 +15,9 @@ from pistage import wire
 from pistage.core import commands as c
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, Task
+from pistage.core.plans.splits import Rerun
 from pistage.core.reports import CoverageReport, ReportError, summary_of
-from pistage.core.splitting.runner_summaries import RunnerOutput
-from pistage.core.splitting.share_results import ShareResults
+from pistage.core.splitting.timings import ShareTimings
 from pistage.master.splitting.resolver import SplitResolver
 from pistage.master.state.queries import artifact_queries
 from tests.support.ci_simulator.generated import generator
@@ -38,17 +38,14 @@ FROM task AS job JOIN task USING (run_id) WHERE run_id = ? AND task.name = ? AND
 
 @dataclass
 class _Job:
-    """What the agent has seen of a job, in one run and in the runs whose failed files it continues."""
+    """What the agent has seen of a job in one run."""
 
     files: tuple[str, ...] = ()
     passed: dict[str, str] = field(default_factory=dict)  # the content of each file whose tests have all passed
-    failures: set[str] = field(default_factory=set)  # tests that the last attempt has reported as failed
-    fixed: set[str] = field(default_factory=set)  # those that a later attempt with only the failed files has passed
-    may_omit: bool = False  # the last attempt has left a complete report
 
 
 class SplittingWorld(GeneratingWorld):
-    """The first step of a task with `split` runs its share like pytest, and has pytest's report and output."""
+    """The first step of a task with `split` runs its share like pytest, and has pytest's report."""
 
     def __init__(self, seed: int, directory: Path) -> None:
         super().__init__(seed, directory, generator.generate_splitting_contents)
@@ -56,7 +53,6 @@ class SplittingWorld(GeneratingWorld):
         self._follower = generator.with_splits(self._follower, self._rng)
         self._jobs: dict[tuple[str, str], _Job] = {}  # by run and name
         self._reports: dict[str, bytes] = {}  # by attempt
-        self._printed: dict[str, str] = {}  # by attempt
 
     def _actions(self) -> dict[Callable[[], object], float]:
         return super()._actions() | {self.push_main: 3, self.retry: 6}
@@ -72,10 +68,6 @@ class SplittingWorld(GeneratingWorld):
             for one in (one for one in command.resolutions if "files of the commit are unknown" in (one.failure or "")):
                 sql = "SELECT name FROM task WHERE run_id = ? AND position = ?"
                 self.oracle.runs[one.run_id].unsteady.add(self.leader.rows(sql, one.run_id, one.position)[0][0])
-        if isinstance(command, c.RetryRun) and command.reruns_failed:
-            for (run_id, name), job in list(self._jobs.items()):
-                if run_id == command.retry_of:
-                    self._jobs[command.run_id, name] = replace(job, files=(), passed=dict(job.passed))
 
     # --- the agent ---------------------------------------------------------------------------------------------------
 
@@ -85,11 +77,9 @@ class SplittingWorld(GeneratingWorld):
         if assign.task.split is None or assign.task.split.share is None:
             return
         job, files = self._jobs.setdefault((task["run_id"], task["name"]), _Job()), assign.task.split.share.files
-        if not files or job.files not in {(), files} or (assign.rerun and not job.may_omit):
+        if not files or job.files not in {(), files} or assign.rerun:
             raise Violation("share", f"{task['name']} gets {files} and {assign.rerun} after {job}")
-        job.files = files
-        if assign.rerun is None:
-            job.passed, job.fixed = {}, set()
+        job.files, job.passed = files, {}
 
     async def _finish(self, task: sqlite3.Row) -> None:
         assign = self._assigned[task["attempt_id"]]
@@ -110,11 +100,11 @@ class SplittingWorld(GeneratingWorld):
         assert assign.git is not None
         rng, job = self._rng, self._jobs[assign.run_id, assign.task.name]
         texts = self.forge.commits[assign.git.commit].contents.texts()
-        files = [job.files[at] for at in assign.rerun.failed] if assign.rerun else list(job.files)
+        files = job.files
         is_last = assign.number > assign.task.retry.limits.get(FailureClass.FAILURE, 0)
         luck = 1 if self._is_calm and is_last else rng.choice((1, 0.6))
         stops_early, is_truncated = (luck < 1 and rng.random() < 0.2 for _ in range(2))
-        cases, failures, is_announced = [], set(), True
+        cases, failures = [], set()
         for done, path in enumerate(files, 1):
             module, time_s = path.removesuffix(".py").replace("/", "."), rng.random() + 5 * ("slowly" in texts[path])
             fails = texts[path] == "fails" or rng.random() > luck
@@ -124,46 +114,29 @@ class SplittingWorld(GeneratingWorld):
             failures |= {f"{module}: {_TESTS[-1]}"} if fails else set()
             if fails and stops_early and done < len(files):
                 self.reached["runner stopped early"] += 1
-                is_announced = rng.random() < 0.1  # otherwise a wrapper has dropped the other files
                 break
-        else:
-            stops_early = False
-            if failures and len(files) > 1 and job.passed[files[0]] and rng.random() < 0.5:
-                job.passed[files[0]] = ""
-                if stops_early := rng.random() < 0.6:  # a parallel runner leaves the first file half done
-                    del cases[1]
-                else:  # a plugin skips a test because of the failure
-                    cases[1] = cases[1].replace("></", "><skipped/></")
-                self.reached["file half done"] += 1
-        banner = "!!! stopping after 1 failures !!!\n" * (stops_early and is_announced)
-        totals = f"{len(failures)} failed, {len(cases) - len(failures)} passed in 1.00s"
-        self._printed[assign.attempt_id] = f"{banner}{totals}\n"
         ending = "" if is_truncated else "</testsuite>"
         written = cases[: len(cases) - (is_truncated and rng.random() < 0.5)]
         self._reports[assign.attempt_id] = f'<testsuite name="pytest" time="1">{"".join(written)}{ending}'.encode()
-        job.fixed = (job.fixed | job.failures) - failures if assign.rerun and not is_truncated else set()
-        job.failures, job.may_omit = failures, not (stops_early or is_truncated)
-        self.reached.update({"report truncated": is_truncated, "only failed files": len(files) < len(job.files)})
+        self.reached["report truncated"] += is_truncated
         return not failures
 
     def _with_reports(self, finished: c.Finished, attempt: SimAttempt) -> c.Finished:
         assign = self._assigned[finished.attempt_id]
         if (split := assign.task.split) is None or assign.task.reports is None:
             return finished
-        results = ShareResults(split, assign.rerun)
+        results = ShareTimings(split)
         reader, results.tests.is_incomplete = results.tests.reader(), True
         with suppress(ReportError):
             reader.feed(self._reports[finished.attempt_id])
             reader.close()
             results.tests.is_incomplete = False
         has_passed = finished.result.state is State.SUCCEEDED
-        output = RunnerOutput()
-        output.feed(1, self._printed[finished.attempt_id].encode())
-        share = results.conclude(
-            output.summary, has_passed=has_passed, may_rerun=attempt.failed == [split.retried_step]
-        )
+        share = results.conclude(has_passed=has_passed)
+        if not has_passed:  # as an agent of 0.5.0 would; no later attempt may get it
+            share = replace(share, rerun=Rerun(failed=(0,), counts=()))
         reports = summary_of(results.tests, CoverageReport(), share=results.share)
-        return replace(finished, share=share, reports=reports, observed=None if assign.rerun else finished.observed)
+        return replace(finished, share=share, reports=reports)
 
     # --- the comparison with an unsplit run --------------------------------------------------------------------------
 
@@ -183,7 +156,7 @@ class SplittingWorld(GeneratingWorld):
                     continue  # the task has no verdict, although the rollback keeps those of its jobs that have passed
                 if ran and all(row["state"] == "succeeded" for row in ran):
                     self._check_pass(run, ran, files)
-                    self._check_reports(run, ran, [reports[row["name"]] for row in ran if task.has_reports], len(files))
+                    self._check_reports(run, [reports[row["name"]] for row in ran if task.has_reports], len(files))
 
     def _check_pass(self, run: ObservedRun, rows: list[sqlite3.Row], files: dict[str, str]) -> None:
         jobs = [self._jobs[row["source"], row["name"]] for row in rows]
@@ -195,14 +168,8 @@ class SplittingWorld(GeneratingWorld):
         self.reached["split with hits and misses"] += {row["reuse_state"] for row in rows} == {"hit", "miss"}
         self.reached["split with kept jobs"] += len({row["source"] for row in rows if not row["reuse_state"]}) > 1
 
-    def _check_reports(self, run: ObservedRun, rows: list[sqlite3.Row], reports: list[Any], files: int) -> None:
+    def _check_reports(self, run: ObservedRun, reports: list[Any], files: int) -> None:
         if not reports or any(one["tests"].get("is_incomplete") for one in reports):
             return
-        fixed = {name for row in rows for name in self._jobs[row["source"], row["name"]].fixed}
-        passed, flaky = (
-            sum(one["tests"]["passed"] for one in reports),
-            {name for one in reports for name in one["flaky"]},
-        )
-        if passed != len(_TESTS) * files or not fixed <= flaky:
-            raise Violation("report", f"{run} has {files} files and has fixed {fixed}, but shows {json.dumps(reports)}")
-        self.reached["flaky test marked"] += len(fixed)
+        if sum(one["tests"]["passed"] for one in reports) != len(_TESTS) * files:
+            raise Violation("report", f"{run} has {files} files, but shows {json.dumps(reports)}")

@@ -79,31 +79,18 @@ async def test_one_dev_cluster_serves_several_working_trees(tmp_path: Path) -> N
         await asyncio.to_thread(dev.wait, 120)
 
 
-async def test_a_retry_of_a_split_job_omits_passed_files_only_while_the_tree_is_unchanged(tmp_path: Path) -> None:
+async def test_a_retry_of_a_split_job_fails_if_the_tree_has_a_new_test_file(tmp_path: Path) -> None:
     tree = WorkingTree(tmp_path / "tree")
-    # The script imitates gotestsum. Each attempt fails in `bad`.
-    # The second one edits a file of the working tree, and the third one adds one.
-    (runner := tmp_path / "gotestsum").write_text(f"""\
-#!/bin/sh
-echo "attempt $PISTAGE_ATTEMPT got $*."
-for file; do echo "<testcase file='$file'>$(cat $file)</testcase>"; done >cases
-echo "<testsuite time='1'>$(cat cases)</testsuite>" >junit.xml
-echo "DONE $# tests, 1 failure in 1.000s"
-case $PISTAGE_ATTEMPT in 2) echo >>{tree.directory}/t/good;; 3) touch {tree.directory}/t/new;; esac
-exit 1
-""")
-    runner.chmod(0o755)
     text = f"""\
 on: push
 tasks:
   test:
-    split: {{files: t, jobs: 1, retry: failed}}
-    reports: {{junit: junit.xml}}
-    retry: 3
-    run: xargs {runner} <"$PISTAGE_SPLIT"
+    split: {{files: t, jobs: 1}}
+    retry: 1
+    run: xargs echo got <"$PISTAGE_SPLIT"; touch {tree.directory}/t/new; exit 1
 """
-    tree.commit({".pistage/ci.yaml": text, "t/bad": "<failure/>"})
-    (tree.directory / "t/good").touch()
+    tree.commit({".pistage/ci.yaml": text, "t/committed": ""})
+    (tree.directory / "t/untracked").touch()
     said = await call(tmp_path, tree.directory, "run", "--runtime", "host", code=1)
-    for line in ("1 got t/bad t/good.", "2 got t/bad.", "3 got t/bad t/good.", "are not those that were divided"):
-        assert line in said
+    assert said.count("got t/committed t/untracked") == 1
+    assert "are not those that were divided" in said

@@ -145,95 +145,23 @@ async def last_attempt(run: Ended) -> tuple[list[str], dict[str, Any]]:
     ]
 
 
-@pytest.mark.parametrize("retries", [1, 0], ids=["automatic", "by a user"])
-async def test_a_retry_runs_only_the_failed_files_and_keeps_the_other_results(tmp_path: Path, retries: int) -> None:
-    async with a_site(tmp_path, with_pytest(tmp_path, retries)) as site:
-        run = first = await site.push(WITH_FLAKY)
-        if not retries:
-            assert len((await last_attempt(await first.retry(**{"from": "test"})))[0]) == 2
-            run = await first.retry(failed=True)
+async def test_a_test_that_passes_in_a_retry_is_flaky(tmp_path: Path) -> None:
+    async with a_site(tmp_path, with_pytest(tmp_path, 1)) as site:
+        run = await site.push(WITH_FLAKY)
         files, report = await last_attempt(run)
-        assert (run.shown["state"], files) == ("succeeded", ["tests/test_flaky.py"])
+        assert (run.shown["state"], files) == ("succeeded", sorted(WITH_FLAKY))
         assert (report["tests"]["passed"], report["flaky"]) == (4, ["tests.test_flaky: test_once"])
 
 
-async def test_a_retry_that_leaves_out_files_stores_no_result(tmp_path: Path) -> None:
-    async with a_site(tmp_path, with_pytest(tmp_path, 0) + "    reuse: {paths: tests}\n") as site:
-        run = await (await site.push(WITH_FLAKY)).retry(failed=True)
-        assert (run.shown["state"], (await last_attempt(run))[0]) == ("succeeded", ["tests/test_flaky.py"])
-        await site.watched.look()  # finds the retry
-        assert (await site.push({"README": "1"})).hits == []
-        assert (await site.push({"README": "2"})).hits == ["test:1"]
-
-
-#: pytest runs both files for each word in `cases`, so a failure in `test_b.py` can leave `test_a.py` half done.
-GROUPED = "import pytest\npytestmark = pytest.mark.xdist_group('one worker')\n"
-GENERATED = {
-    "conftest.py": """\
-import pathlib, pytest
-@pytest.fixture(scope='session', params=pathlib.Path('cases').read_text().split())
-def case(request): return request.param
-""",
-    "tests/test_a.py": f"{GROUPED}def test_a(case): assert case == 'old'\n",
-    "tests/test_c.py": STEADY,
-    "cases": "old",
-}
-XDIST = "-p xdist.plugin -n 2 --dist loadgroup"
-NIGHTLY = pytest.mark.nightly("tests/unit/core/splitting/test_runner_summaries.py")
-
-
-@pytest.mark.parametrize("options", ["-x", pytest.param(f"-x {XDIST}", marks=NIGHTLY)], ids=["serial", "xdist"])
-async def test_a_retry_runs_the_new_cases_that_the_runner_has_not_reached(tmp_path: Path, options: str) -> None:
-    flaky = GROUPED + ONCE.replace("test_once()", "test_once(case)") + "assert 0\n"
-    steady = {"tests/test_c.py": None} if options == "-x" else {}  # only another worker reaches this file
-    async with a_site(tmp_path, with_pytest(tmp_path, 1)) as site:
-        passed = await site.push(GENERATED | {"pytest.ini": f"[pytest]\naddopts = {options}\n"})
-        run = await site.push({"cases": "old new", "tests/test_b.py": flaky} | steady)
-        assert (passed.shown["state"], run.shown["state"]) == ("succeeded", "failed")
-        [failure] = (await last_attempt(run))[1]["failures"]
-        assert failure["name"].startswith("tests.test_a: test_a[new]")
-        assert any("does not show that the runner has finished" in note for note in run.shown["notes"])
-
-
-@NIGHTLY
-async def test_a_retry_omits_the_files_that_xdist_has_finished(tmp_path: Path) -> None:
-    async with a_site(tmp_path, with_pytest(tmp_path, 1)) as site:
-        run = await site.push(WITH_FLAKY | {"pytest.ini": f"[pytest]\naddopts = {XDIST} --color=yes\n"})
-        assert (run.shown["state"], (await last_attempt(run))[0]) == ("succeeded", ["tests/test_flaky.py"])
-
-
-async def test_a_retry_fails_if_a_later_command_of_a_wrapper_has_missed_the_omitted_files(tmp_path: Path) -> None:
-    command = f'{sys.executable} -m pytest -q "$@"'
-    script = f"{command} -k 'not slow' --junitxml=junit.xml && {command} -k slow\n"
-    (wrapper := tmp_path / "pytest").write_text(f"#!/bin/sh\n{script}")
-    wrapper.chmod(0o755)
-    text = with_pytest(tmp_path, 1).replace(f"{sys.executable} -m pytest -q --junitxml=junit.xml", str(wrapper))
+async def test_a_test_that_fails_only_after_another_file_fails_in_every_retry(tmp_path: Path) -> None:
     files = {
-        "tests/test_steady.py": f"{STEADY}def test_slow(): assert 0\n",
-        "tests/test_flaky.py": f"{ONCE}assert 0\ndef test_slow(): pass\n",
+        "tests/test_a.py": "import os\ndef test_a(): os.environ['LEAKED'] = '1'\n",
+        "tests/test_b.py": "import os\ndef test_b(): assert 'LEAKED' not in os.environ\n",
     }
-    async with a_site(tmp_path, text) as site:
-        run = await site.push(files)
-        assert run.shown["state"] == "failed"
-        assert "the step has several test commands" in run.tasks["test:1"]["reason"]
-        again = await run.retry(failed=True)
-        assert "FAILED tests/test_steady.py::test_slow" in await again.get("logs")
-
-
-async def test_a_later_step_of_a_retry_gets_all_files(tmp_path: Path) -> None:
-    text = with_pytest(tmp_path, 1).replace("    run: ", "    steps:\n    - run: ") + "    - run: sh lint.sh\n"
-    async with a_site(tmp_path, text) as site:
-        run = await site.push(WITH_FLAKY | {"lint.sh": 'xargs echo linted <"$PISTAGE_SPLIT"'})
-        assert (await last_attempt(run))[0] == ["tests/test_flaky.py"]
-        assert "linted tests/test_flaky.py tests/test_steady.py" in await run.get("logs")
-
-
-async def test_a_retry_after_a_crash_runs_every_file_despite_a_committed_report(tmp_path: Path) -> None:
-    cases = "<testcase classname='tests.test_flaky'><failure/></testcase><testcase classname='tests.test_steady'/>"
-    files = {"tests/test_steady.py": STEADY, "tests/test_flaky.py": f"{ONCE}os._exit(1)\n"}
     async with a_site(tmp_path, with_pytest(tmp_path, 1)) as site:
-        run = await site.push(files | {"junit.xml": f"<testsuite>{cases}</testsuite>"})
-        assert (await last_attempt(run))[0] == sorted(files)
+        first = await site.push(files)
+        for run in (first, await first.retry(failed=True)):
+            assert (run.shown["state"], (await last_attempt(run))[0]) == ("failed", sorted(files))
 
 
 async def test_an_older_agent_gets_no_job(tmp_path: Path) -> None:

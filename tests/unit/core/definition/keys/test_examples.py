@@ -179,7 +179,8 @@ def test_the_example_of_each_key_is_valid(case: Case) -> None:
 def test_omitting_a_key_has_the_effect_of_its_stated_default(case: Case) -> None:
     omitted = outcome_of(case, ABSENT)
     assert outcome_of(case, case.annotations["default"]) == omitted
-    assert outcome_of(case, case.annotations["examples"][0]) != omitted  # the comparison can see this key
+    is_visible = outcome_of(case, case.annotations["examples"][0]) != omitted
+    assert is_visible is (str(case) != "TASK-split.retry")  # that key is accepted only for compatibility
 
 
 def test_the_manual_prints_each_example_as_equivalent_yaml() -> None:

@@ -7,7 +7,6 @@ from pistage.core.definition.planner.runtime_expressions import resolve_task
 from tests.support.core.definition.commits import a_commit, errors_at, plan_at
 
 SPLIT = "split: {files: 't/*', jobs: 2}"
-NARROW = "split: {files: 't/*', jobs: 2, retry: failed}, reports: {junit: j.xml}"
 
 
 def text_of(keys: str, more: str = "") -> str:
@@ -35,18 +34,18 @@ def test_a_split_task_is_a_matrix_for_its_settings_its_dependents_and_only() -> 
         (f"{SPLIT}, matrix: {{split: [1]}}, run: x", "adds the matrix value"),
         (f"{SPLIT}, matrix: {{n: {list(range(501))}}}, run: x", "has 1002 jobs"),
         (f"{SPLIT}, when: .matrix.split == 1, run: x", "matrix"),
-        ("split: {files: t, jobs: 2, retry: failed}, run: x $PISTAGE_SPLIT", "needs a test report"),
-        (f"{NARROW}, run: make test", "the task has 0"),
-        (f"{NARROW}, run: 'unit $PISTAGE_SPLIT && slow $PISTAGE_SPLIT'", "the task has 2"),
-        (f"{NARROW}, run: 'files=$(cat $PISTAGE_SPLIT); pytest $files && lint $files'", "whose only command"),
-        (f"{NARROW}, env: {{LIST: $PISTAGE_SPLIT}}, run: ./test.sh", "whose only command"),
-        (f"{NARROW}, command: [sh, -c, 'xargs ./test.sh <$PISTAGE_SPLIT']", "whose only command"),
-        (f"{NARROW}, run: 'xargs pytest <$PISTAGE_SPLIT', on: {{retry: 1, reentry: ./lint.sh}}", "with 'reentry'"),
+        ("split: {files: t, jobs: 2, retry: some}, run: x", "split.retry"),
     ],
     ids=lambda text: text[:40],
 )
 def test_a_split_that_could_omit_tests_is_an_error(keys: str, message: str) -> None:
     assert message in errors_at(a_commit(text_of(keys)))[0].message
+
+
+def test_retry_is_accepted_without_an_effect() -> None:
+    splits = (SPLIT, SPLIT.replace("}", ", retry: failed}"))
+    plain, with_key = (plan_at(a_commit(text_of(f"{split}, run: make test"))) for split in splits)
+    assert with_key == plain
 
 
 def test_split_in_a_called_file_is_an_error() -> None:

@@ -1,13 +1,10 @@
-"""Tests of attributing JUnit results to files. The attributes are those of pytest, jest-junit and gotestsum."""
-
-from random import Random
+"""`ShareResults` of 0.5.0 keeps its results for programs that import it."""
 
 import pytest
-
-from pistage.core.plans.splits import UNMEASURED, Rerun, Share, ShareReport, Split
-from pistage.core.splitting.attribution import FileIndex
 from pistage.core.splitting.runner_summaries import RunnerSummary
 from pistage.core.splitting.share_results import ShareResults
+
+from pistage.core.plans.splits import UNMEASURED, Rerun, Share, ShareReport, Split
 
 PYTHON = ("tests/test_a.py", "tests/test_b.py")
 
@@ -36,36 +33,6 @@ def read(
 
 def of_pytest(*cases: str) -> str:
     return f'<testsuite name="pytest" time="{len(cases)}">{"".join(cases)}</testsuite>'
-
-
-@pytest.mark.parametrize(
-    ("name", "unit"),
-    [
-        ("tests.test_a.TestInner.TestNested", "tests/test_a.py"),
-        ("test_only", "api/tests/test_only.py"),
-        ("api.tests.test_a", "api/tests/test_a.py"),
-        ("test_a", None),
-        ("/workspace/src/cart.test.js", "src/cart.test.js"),
-        ("src/cart.test.ts", "src/cart.test.ts"),
-        ("com.shop.CartTest$Empty", "src/test/java/com/shop/CartTest.java"),
-        ("cart adds an item", None),
-        ("", None),
-    ],
-)
-def test_a_name_finds_its_file_unless_it_is_ambiguous(name: str, unit: str | None) -> None:
-    units = ["tests/test_a.py", "api/tests/test_a.py", "api/tests/test_only.py", "src/cart.test.js", "src/cart.test.ts"]
-    units.append("src/test/java/com/shop/CartTest.java")
-    assert FileIndex(units, is_by_directory=False).find(name) == (unit and units.index(unit))
-
-
-def test_random_modules_and_packages_find_their_own_unit() -> None:
-    for rng in map(Random, range(200)):
-        paths = sorted({"/".join(rng.choices("abc", k=rng.randint(1, 4))) for _ in range(12)})
-        files = FileIndex([f"{path}/test_x.py" for path in paths], is_by_directory=False)
-        packages = FileIndex([*paths, "."], is_by_directory=True)
-        for at, path in enumerate(paths):
-            assert files.find(f"{path.replace('/', '.')}.test_x.TestY") == packages.find(f"example.com/m/{path}") == at
-        assert packages.find("example.com/m") == len(paths)
 
 
 def test_go_and_jest_are_timed_by_their_suites() -> None:

@@ -3,7 +3,6 @@
 from random import Random
 
 import pytest
-
 from pistage.core.splitting.runner_summaries import RunnerOutput, RunnerSummary
 
 HEADING = "=========== short test summary info ============\nFAILED test_0.py::test_b - assert 0\n"

@@ -3,7 +3,6 @@
 from random import Random
 
 import pytest
-
 from pistage.core.splitting.runner_commands import is_runner_command
 
 LIST = '"$PISTAGE_SPLIT"'

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from pistage.core.plans.splits import UNMEASURED, FileCounts, Rerun, ShareReport, Split
 from pistage.core.reports.junit import FAILURES_MAX, JUnitResults, ReportedTest, seconds_in
 from pistage.core.splitting.attribution import FileIndex
-from pistage.core.splitting.runner_summaries import RunnerSummary
+from pistage.former.splitting.runner_summaries import RunnerSummary
 
 
 class ShareResults:

@@ -1,6 +1,7 @@
 """Tests that a master catches up from one snapshot under load, and that replacing its state survives interruptions."""
 
 import asyncio
+import glob
 import itertools
 import random
 import sqlite3
@@ -85,8 +86,8 @@ def once(work: Callable[[], Awaitable[object]]) -> Callable[[], Awaitable[None]]
     return run
 
 
-def kept_files(tmp_path: Path) -> list[Path]:
-    return list(tmp_path.glob("*/snapshots/log/*"))
+def kept_files(tmp_path: Path) -> list[str]:
+    return glob.glob("*/snapshots/log/*", root_dir=tmp_path)  # noqa: PTH207 - Path.glob fails during a removal
 
 
 async def test_transfer_that_outlasts_the_log_needs_one_snapshot(tmp_path: Path) -> None:

@@ -829,7 +829,7 @@ async def test_each_master_compacts_its_own_copy(tmp_path: Path, monkeypatch: py
 async def seal_all_there_is(group: replicas.Group, name: str) -> bool:
     """Compact a running attempt, which a real master never does. Return whether that succeeded."""
     store, directory = group.up[name].store, group.directory / name
-    plain, fresh = directory / replicas.RUN / replicas.ATTEMPT, directory / "fresh"
+    plain, fresh = directory / replicas.RUN / replicas.ATTEMPT, directory / f"fresh-{wire.new_id()}"
     seen = file_stamps(plain)
     try:
         streams = await store.streams(replicas.RUN, {replicas.ATTEMPT})

@@ -6,6 +6,7 @@ Conditions are decided during planning, unless they read runtime values.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 
 from pistage.core.definition.document.fields import wrong_kind
@@ -15,8 +16,8 @@ from pistage.core.definition.readers.runtime_expressions import as_when
 from pistage.core.definition.templates.rendering import Renderer, SpecialValues
 from pistage.core.definition.templates.runtime_expressions import RuntimeString
 from pistage.core.definition.templates.scope import Scope
-from pistage.core.definition.templates.template import is_template
-from pistage.core.definition.templates.values import Expression, Value, is_truthy
+from pistage.core.definition.templates.template import is_template, value_of_expression
+from pistage.core.definition.templates.values import Expression, TemplateError, Value, is_truthy
 from pistage.core.plans.plan import When
 from pistage.core.values.nodes import ListNode, Node, ScalarNode, is_true, shortened
 from pistage.core.values.scalars import ScalarKind
@@ -108,8 +109,9 @@ def decide_when(
     result = (evaluate_when_list if may_be_list else evaluate_when)(node, scope, renderer, report)
     is_keyword = isinstance(node, ScalarNode) and node.text in _WORDS
     may_skip = result.skip_reason is not None or result.late is not None or result.when is When.FAILURE
-    if may_skip and not is_keyword and not scope.is_skipped:
-        renderer.skips_by_git |= renderer.reads_git(node, scope, is_condition=True)
+    if may_skip and not is_keyword and not scope.is_skipped and renderer.reads_git(node, scope, is_condition=True):
+        condition = node.items[-1] if isinstance(node, ListNode) else node
+        renderer.skips_by_git |= not _is_false_without_git(condition, scope, renderer)
     return result
 
 
@@ -129,6 +131,23 @@ def evaluate_effects(node: Node | None, scope: Scope, renderer: Renderer, report
         report.warn(node, "bad-effects", message, "write effects: true, or a condition such as effects: .push")
         return True
     return result.skip_reason is None
+
+
+def _is_false_without_git(node: Node | None, scope: Scope, renderer: Renderer) -> bool:
+    """Return whether a condition is `a and b …` with a false operand that reads only ordinary parameters."""
+    from pistage.core.definition.templates.expressions import conjuncts_of  # noqa: PLC0415 - Jinja2 takes long to import
+
+    segments = renderer.segments_of(node.text.strip()) if isinstance(node, ScalarNode) else ()
+    if len(segments) != 1 or not isinstance(segments[0], Expression):
+        return False
+    for operand in conjuncts_of(segments[0]):
+        names = operand.names | operand.guarded
+        if not scope.reads_git(names) and not scope.late_names_in(names):
+            with suppress(TemplateError):  # an earlier operand guards this one
+                value = value_of_expression(operand, scope.values, renderer.fuel)
+                if not is_truthy(value):
+                    return True
+    return False
 
 
 def _check_its_meaning(node: ScalarNode, scope: Scope, renderer: Renderer, report: DocumentReport) -> None:

@@ -78,6 +78,16 @@ def parse_expression(source: str, fuel: Fuel) -> Expression:
     return Expression(tree, _names(tree), _guarded(tree))
 
 
+def conjuncts_of(expression: Expression) -> Iterator[Expression]:
+    """Yield the operands of `a and b and c`, or the whole expression if it has another form."""
+    waiting = [expression.tree]
+    while waiting:
+        if isinstance(tree := waiting.pop(), nodes.And):
+            waiting += (tree.right, tree.left)
+        else:
+            yield Expression(tree, _names(tree), _guarded(tree))
+
+
 def paths_of(names: Collection[str], tree: nodes.Node) -> Iterator[tuple[str, ...]]:
     """Yield each reference that an expression makes to one of the parameters in `names`, as a tuple.
 

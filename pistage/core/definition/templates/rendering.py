@@ -451,8 +451,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
             return False
         texts = (one.text for one in walk_nodes(node) if isinstance(one, ScalarNode) and one.kind is ScalarKind.TEXT)
         templates = map(_in_braces, texts) if is_condition else filter(is_template, texts)
-        names = (name for text in templates for name in self.names_in(text))
-        return any(scope.entries[name].is_from_git for name in names if name in scope.entries)
+        return scope.reads_git(name for text in templates for name in self.names_in(text))
 
     def segments_of(self, condition: str) -> Sequence[Segment]:
         """Parse a `when` condition, written with or without `{{ }}`, into its expressions and literal text.

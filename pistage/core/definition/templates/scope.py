@@ -103,6 +103,10 @@ class Scope(Frozen, kw_only=False):
         entry = self.entries.get(name)
         return self.late is not None and name in LATE_NAMES if entry is None else isinstance(entry.value, RuntimeString)
 
+    def reads_git(self, names: Iterable[str]) -> bool:
+        """Return whether one of `names` is the Git context, or a parameter that is derived from it."""
+        return any(self.entries[name].is_from_git for name in names if name in self.entries)
+
     def secret_names_in(self, names: Iterable[str]) -> frozenset[str]:
         """Return those of `names` that are secret parameters, whose values must not appear in a plan."""
         return frozenset(name for name in names if name in self.secret or self.has_secret(name))

@@ -1,6 +1,6 @@
 """Detects a local run in which no step ran and no task result was reused.
 
-Such a run fails if a missing secret or the Git context skipped a step, because a push could give another result.
+Such a run fails if a missing secret or the Git context may have skipped a step, which a push could run.
 """
 
 from __future__ import annotations

@@ -429,6 +429,11 @@ class Task(Frozen):
         return self.names_env or self.checkout is not None
 
     @property
+    def has_files(self) -> bool:
+        """Return whether the agent copies files into or out of the workspace, which needs the first step's image."""
+        return self.checkout is not None or bool(self.files or self.artifacts)
+
+    @property
     def has_build(self) -> bool:
         """Return whether the task has a `build` step that is not skipped."""
         return any(step.build is not None and step.skip_reason is None for step in self.steps())

@@ -178,6 +178,10 @@ def _resolved(
     if "" in skipped:
         return ResolvedTask(skip_reason=skipped[""])
     running = [step for step in task.steps() if step.id not in skipped]
+    if not running and task.has_files and (first := next(task.steps(), None)):
+        is_late = any(one.kind is LateKind.IMAGE and one.at == first.context for one in task.late)
+        if is_late or task.context_of(first).image.startswith("<"):  # no container could handle the files
+            return ResolvedTask(skip_reason=skipped[first.id])
     contexts, is_shared = {step.context for step in running}, any(step.shares_parameters for step in running)
     values: list[str] = []
     constraints: list[Constraint] = []

@@ -307,7 +307,16 @@ def _task(
     )
     task = with_engine(task, expanded.settings.workspace, use.definition.report, group.node)
     _check_containers(task, group, expanded.image, expander.renderer, use.definition.report)
-    return _with_files(task, group, expander, use.definition.report, builder)
+    task = _with_files(task, group, expander, use.definition.report, builder)
+    return _skipped_without_an_image(task) if expander.renderer.is_strict else task
+
+
+def _skipped_without_an_image(task: Task) -> Task:
+    """Skip a task whose steps are all skipped, if the image in which it would handle its files is a placeholder."""
+    unknown = {one.id for one in task.contexts if one.image.startswith("<")}
+    if task.skip_reason or not (unknown and task.has_files) or (first := task.first_step()).context not in unknown:
+        return task
+    return replace(task, skip_reason=first.skip_reason, late=()) if first.skip_reason else task
 
 
 def _with_files(

@@ -56,6 +56,25 @@ def test_a_runtime_image_is_checked_only_in_the_jobs_that_use_it(when: object) -
     assert [any(problems_of(job)) for job in jobs] == [bool(when), False]
 
 
+@pytest.mark.parametrize("has_files", [False, True])
+@pytest.mark.parametrize(
+    ("steps", "has_image"),
+    [
+        ("{when: false, image: '{{ .absent }}', run: x}", False),
+        ("{when: .matrix.a == 2, image: '{{ .matrix.a }}', run: x}", False),
+        ("{when: false, image: '{{ .absent }}', run: x}, {when: .matrix.a == 2, image: alpine, run: x}", False),
+        ("{when: false, image: '{{ .absent }}', run: x}, {image: alpine, run: x}", True),
+        ("{when: false, image: alpine, run: x}", True),
+    ],
+)
+def test_a_task_is_skipped_if_no_step_runs_and_no_image_can_hold_its_files(
+    steps: str, has_image: bool, has_files: bool
+) -> None:
+    artifacts = "artifacts: {out: out}, " * has_files
+    task = only_task(f"name: a\ntasks: {{a: {{matrix: {{a: [1]}}, {artifacts}steps: [{steps}]}}}}")
+    assert bool(task.skip_reason or resolve_task(task, []).skip_reason) is (has_files and not has_image)
+
+
 @pytest.mark.parametrize(
     ("task", "is_external"),
     [

@@ -64,7 +64,7 @@ class AttemptShare:
             raise ExecutionError(FailureClass.FAILURE, f"{reason}: {hint}")
         name = _NAME if self._task.reuse else f".git/{_NAME}"  # `git status` stays clean
         text = lines_of(split, split.share.files).encode()
-        await tree.write([BundleEntry(path=name, size=len(text), mtime_ns=time.time_ns())], _chunks([text]))
+        await tree.write([BundleEntry(path=name, size=len(text), mtime_ns=time.time_ns())], _as_stream(text))
         prepared = _Prepared(
             path=f"{tree.names[-1] if self._is_on_host else WORKSPACE}/{name}",
             files="\0".join(files).encode(errors="surrogateescape").decode("latin-1"),
@@ -111,6 +111,5 @@ def _prepared_in(entry: JournalEntry) -> _Prepared | None:
     return None if note is None else codec.from_plain(_Prepared, note)
 
 
-async def _chunks(texts: Sequence[bytes]) -> AsyncIterator[bytes]:
-    for text in texts:
-        yield text
+async def _as_stream(text: bytes) -> AsyncIterator[bytes]:
+    yield text

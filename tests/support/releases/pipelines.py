@@ -70,13 +70,14 @@ cat seen >"$PISTAGE_OUTPUTS/seen"; echo alpine >"$PISTAGE_OUTPUTS/image"; seq 2 
 
 
 class GeneratedCase:
-    """The pipeline of a seed, and facts about it. One seed in three has a parameter that turns everything off."""
+    """The pipeline of a seed, and facts about it. One seed in ten has a parameter that turns everything off."""
 
     def __init__(self, seed: int) -> None:
         self._rng = Random(seed)
-        self._parameters: dict[str, Any] = {"enabled": True, "disabled": False, "full": seed % 3 != 2}
+        self._parameters: dict[str, Any] = {"enabled": True, "disabled": False, "full": seed % 10 != 3}
         self.runs_nothing = not self._parameters["full"]
-        self.has_invalid_skipped_image = seed % 3 == 1
+        self.has_invalid_skipped_image = seed % 10 == 2
+        self.is_in_working_tree = seed % 2 == 1 and seed % 20 != 13
         first = self._task([self._true()], [self._false()]) | {"when": ".full"}
         second = self._task([".matrix.n == '1'", self._true()], [".matrix.n == '3'", self._false()]) | {
             "needs": ["first", "unused"],

@@ -11,6 +11,7 @@ import yaml
 from pistage.core.definition.keys.levels import GROUP, STEP
 from tests.support import nightly
 from tests.support.e2e.upgrade.releases import LAST_RELEASE, RELEASE_0_4
+from tests.support.git.server import WorkingTree
 from tests.support.program import PISTAGE
 from tests.support.releases.corrections import CORRECTIONS
 from tests.support.releases.pipelines import OTHER_KEYS, STEP_SETTINGS, TASK_SETTINGS, GeneratedCase
@@ -39,10 +40,15 @@ def servers(commands: dict[str, Path], tmp_path_factory: pytest.TempPathFactory)
         }
 
 
-@pytest.mark.parametrize("seed", range(nightly.seeds(3, 50)))
+@pytest.mark.parametrize("seed", range(nightly.seeds(4, 50)))
 async def test_generated_pipeline_keeps_its_result(servers: dict[str, DevServer], tmp_path: Path, seed: int) -> None:
     case, file = GeneratedCase(seed), tmp_path / "pipeline.yaml"
-    file.write_text(yaml.safe_dump(case.document, sort_keys=False))
+    text = yaml.safe_dump(case.document, sort_keys=False)
+    if case.is_in_working_tree:
+        (tree := WorkingTree(tmp_path / "tree")).commit({".pistage/ci.yaml": f"on: push\n{text}"})
+        file = tree.directory / ".pistage/ci.yaml"
+    else:
+        file.write_text(text)
     results = dict(zip(servers, await asyncio.gather(*(one.run(file) for one in servers.values())), strict=True))
     current = results.pop("current")
     assert sum(key.startswith("file ") for key in current) == (0 if case.runs_nothing else 3)

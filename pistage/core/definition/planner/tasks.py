@@ -252,18 +252,7 @@ def _task(
     expander: Expander, use: CallSite, group: TaskSource, needed: Sequence[TaskSource], when: When | None
 ) -> Task:
     use = _in_group(use, group, needed)
-    builder = TaskBuilder(
-        expander.budget,
-        name=group.name,
-        outputs=frozenset(one.name for one in group.outputs),
-        artifacts=names_of_artifacts(group.artifacts),
-        has_reports=group.reports is not None,
-        has_reuse=group.reuse is not None,
-        parameter_names=parameter_names(group.reuse, use.scope, use.definition.report),
-        checkout=_checkout(use.definition, group, expander.library),
-        retry=Retry() if use.definition.events is None else WITHOUT_FAILURES,
-        takes_matrix=bool(group.has_matrix_of_action),
-    )
+    builder = _builder_of(expander, use, group)
     expanded = expander.group(use, group, builder)
     if builder.todos:  # without dependencies, conditions or `may_fail`, so that nothing can delay or hide the failure
         return Task(name=group.name, body=SequenceBlock(children=()), contexts=(), refusal=builder.todos[0])
@@ -309,6 +298,21 @@ def _task(
     _check_containers(task, group, expanded.image, expander.renderer, use.definition.report)
     task = _with_files(task, group, expander, use.definition.report, builder)
     return _skipped_without_an_image(task) if expander.renderer.is_strict else task
+
+
+def _builder_of(expander: Expander, use: CallSite, group: TaskSource) -> TaskBuilder:
+    return TaskBuilder(
+        expander.budget,
+        name=group.name,
+        outputs=frozenset(one.name for one in group.outputs),
+        artifacts=names_of_artifacts(group.artifacts),
+        has_reports=group.reports is not None,
+        has_reuse=group.reuse is not None,
+        parameter_names=parameter_names(group.reuse, use.scope, use.definition.report),
+        checkout=_checkout(use.definition, group, expander.library),
+        retry=Retry() if use.definition.events is None else WITHOUT_FAILURES,
+        takes_matrix=bool(group.has_matrix_of_action),
+    )
 
 
 def _skipped_without_an_image(task: Task) -> Task:

@@ -46,6 +46,7 @@ _FEATURES: Final = {
     Feature.LFS: "Git LFS",
     Feature.REUSE: "the key reuse",
     Feature.SPLIT: "the key split",
+    Feature.STRICT_FILES: "reports.strict, cache.fallback and $PISTAGE_SPLIT_RELATIVE",
     Feature.TAGS: "the key pull",
     Feature.BUILD: "image builds",
     Feature.UNTRUSTED_BUILD: "image builds in untrusted runs",
@@ -254,6 +255,8 @@ def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912 - one branch
         yield Feature.MATRIX
     if task.artifacts or task.files or task.reports or any(step.cache for step in task.steps()):
         yield Feature.FILES
+    if task.has_strict_files or (task.split and task.split.names_relative):
+        yield Feature.STRICT_FILES
     if any(one.keeps_paths for one in task.files):
         yield Feature.ORIGINAL_PATHS
     if any(step.is_plugin for step in task.steps()):

@@ -103,6 +103,7 @@ class Feature(StrEnum):
     SPLIT = "split"  # the key `split`
     CLOSED = "closed"  # the Git context of a run for a closed pull request, and the key `retires`
     MASKS_AND_SUMMARIES = "masks_and_summaries"  # `::add-mask::` and $PISTAGE_SUMMARY
+    STRICT_FILES = "strict_files"  # `reports.strict`, `cache.fallback` and $PISTAGE_SPLIT_RELATIVE
     BUILD = "build"  # requires the setting `allow_build`
     UNTRUSTED_BUILD = "untrusted_build"  # requires the setting `allow_untrusted_build`
     DOCKER = "docker"  # requires the setting `allow_docker`

@@ -19,6 +19,7 @@ from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
 from pistage.agent.files.chunking import block_lengths
 from pistage.agent.files.transfers import FileTransfers, StoredBundle
 from pistage.agent.journal.entries import JournalEntry
+from pistage.agent.runtimes.common.containers import WORKSPACE
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
 from pistage.agent.runtimes.common.file_trees import ContentChunk, FileTree, display_path, fingerprint_of
 from pistage.agent.runtimes.common.linked_paths import LinkedTree, named_by, way_to
@@ -34,6 +35,7 @@ from pistage.wire.bundles import BundleEntry, FileKind
 from pistage.wire.stored_files import CacheRequest, UploadRequest
 
 _NOTE: Final = "cache:"  # journal key prefix: the state of a step's cache before the step ran
+_REPORTS: Final = "cached-reports:"  # journal key prefix: the reports that a step's cache has restored
 _HOME: Final = "~"
 _PATHS_DIGEST_CHARS: Final = 16
 
@@ -49,6 +51,18 @@ class _Before(Frozen, kw_only=False):
     stored: StoredBundle | None = None
     is_exact: bool = False
     seen: str = ""  # the fingerprint of the restored files
+
+
+def cache_variables(entry: JournalEntry, step: Step) -> dict[str, str]:
+    """Return $PISTAGE_CACHE_HIT for a step with a cache."""
+    before = _before_in(entry, step)
+    return {} if step.cache is None else {"PISTAGE_CACHE_HIT": "true" if before and before.is_exact else "false"}
+
+
+def restored_among(entry: JournalEntry, reports: Sequence[BundleEntry]) -> set[str]:
+    """Return the paths of the `reports` that a cache has restored, and that no step has written since."""
+    restored = {stamp for _, stamps in entry.notes(_REPORTS) for stamp in stamps}
+    return {one.path for one in reports if _stamp_of(one) in restored}
 
 
 class StepCaches:
@@ -78,12 +92,14 @@ class StepCaches:
         places: _Places | None = None
         try:
             places = await _Places.of(self._entry.assign, step, await self._executor.files_of(step), home)
-            before = _Before(f"{places.digest}:{await places.hash_of(step.cache.files)}")
+            before = _Before(f"{places.digest}:{await places.hash_of(step.cache)}")
             wanted = CacheRequest(**self._about, key=step.cache.key, files_hash=before.files_hash)
-            if (found := await self._transfers.cache(wanted)) is not None:
+            found = await self._transfers.cache(wanted)
+            if found is not None and (found.is_exact or not step.cache.is_exact_only):
                 with suppress(_OtherPathsError):
                     stored = await self._transfers.put(found.bundle, places, placed=places.located, is_kept=True)
                     before = replace(before, stored=stored, is_exact=found.is_exact, seen=places.written)
+                    await self._note_reports(step, places.restored)
         except ExecutionError as error:
             self._remarks.add(f"the cache {step.cache.key} was not restored: {error.reason}")
             if places is not None and places.is_writing:  # a truncated file must not reach other runs
@@ -93,7 +109,7 @@ class StepCaches:
 
     def note_of(self, step: Step) -> str:
         """Return a user-facing note on the cache hit or miss, or "" if the step has no cache."""
-        before = self._before(step)
+        before = _before_in(self._entry, step)
         if step.cache is None or before is None:
             return ""
         if before.stored is None:
@@ -103,7 +119,7 @@ class StepCaches:
 
     async def store(self, step: Step, home: str = "") -> None:
         """Store the step's cache if the step changed it. Call this after the step has succeeded."""
-        before = self._before(step)
+        before = _before_in(self._entry, step)
         if step.cache is None or before is None:
             return
         try:
@@ -125,13 +141,14 @@ class StepCaches:
                 f"the cache {cache.key} was not stored: there is no file at {abbreviate_names(cache.paths)}"
             )
             return
-        # Files that are reached through a symbolic link turn out to be unchanged only now. After a partial hit, the
-        # contents are always read: another version of a package can have the same sizes and fixed times.
+        # Files that are reached through a symbolic link turn out to be unchanged only now.
         if before.is_exact and await run_in_thread(fingerprint_of, entries) == before.seen:
             return
         size = sum(entry.size for entry in files)
         await self._transfers.announce(UploadRequest(**self._about, size=size, files=len(files)))
         stored = await self._transfers.send(places, entries, named=places.named, is_kept=True, is_cut_by_path=True)
+        if before.is_exact and stored == before.stored:  # only change times differ, as after a hard link
+            return
         await self._report(
             CacheStored(
                 **self._about,
@@ -144,16 +161,27 @@ class StepCaches:
             )
         )
 
-    def _before(self, step: Step) -> _Before | None:
-        if (known := self._entry.read(_NOTE + step.id)) is None:
-            return None
-        files_hash, *stored, is_exact, seen = known
-        return _Before(files_hash, StoredBundle(*stored) if seen else None, is_exact, seen)
+    async def _note_reports(self, step: Step, restored: Sequence[BundleEntry]) -> None:
+        if (asked := self._entry.assign.task.reports) is not None:
+            wanted = Selection(posixpath.normpath(f"{WORKSPACE}/{one}")[1:] for one in (*asked.junit, *asked.coverage))
+            if stamps := await run_in_thread(lambda: [_stamp_of(one) for one in restored if wanted.takes(one.path)]):
+                self._entry.write(_REPORTS + step.id, stamps)
 
     def _note(self, step: Step, before: _Before) -> None:
         stored = before.stored or StoredBundle("", 0, 0)
         about = [before.files_hash, stored.name, stored.files, stored.size, before.is_exact, before.seen]
         self._entry.write(_NOTE + step.id, about)
+
+
+def _before_in(entry: JournalEntry, step: Step) -> _Before | None:
+    if (known := entry.read(_NOTE + step.id)) is None:
+        return None
+    files_hash, *stored, is_exact, seen = known
+    return _Before(files_hash, StoredBundle(*stored) if seen else None, is_exact, seen)
+
+
+def _stamp_of(file: BundleEntry) -> str:
+    return f"{file.size} {file.mtime_ns} {posixpath.basename(file.path)!a}"
 
 
 class _OtherPathsError(Exception):
@@ -171,6 +199,7 @@ class _Places(LinkedTree):
         assert step.cache is not None, "the step must have a cache"
         #: The fingerprint of the files that `write` has restored.
         self.written = ""
+        self.restored: Sequence[BundleEntry] = ()
         self.is_writing = False  # stays true if `write` fails
         self._workdir = step.workdir
         self._home = home.strip("/")
@@ -183,6 +212,7 @@ class _Places(LinkedTree):
             {posixpath.normpath(path if path.startswith(f"{_HOME}/") else self._absolute(path)) for path in paths}
         )
         meant += [f"!{pattern}" for pattern in left_out]
+        meant += ["\0exact"] * step.cache.is_exact_only  # any other cache may have grown from a partial hit
         #: Distinguishes caches that have the same key but different paths.
         self.digest = hashlib.sha256(pack_value([_bytes(path) for path in meant])).hexdigest()[:_PATHS_DIGEST_CHARS]
 
@@ -226,13 +256,12 @@ class _Places(LinkedTree):
         if self._mounts.targets:
             await run_in_thread(self._refuse_to_replace_mounts, entries)
         self.is_writing = True
-        await run_concurrently(super().write(entries, contents), self._record(entries))
-        self.is_writing = False
-        if self.keeps_files:  # the files that were kept differ from `entries`, although no step has changed them
-            await self._record(await self.all())
-
-    async def _record(self, entries: Sequence[BundleEntry]) -> None:
-        self.written = await run_in_thread(fingerprint_of, entries)
+        await super().write(entries, contents)
+        self.is_writing, self.restored = False, entries
+        # Only a listing has the change times. Files that earlier steps have added count as changes, except on the host.
+        paths = {entry.path for entry in entries}
+        listed = (entry for entry in await self.all() if self.keeps_files or entry.path in paths)
+        self.written = await run_in_thread(fingerprint_of, listed)
 
     def _check(self, entries: Sequence[BundleEntry]) -> None:
         if not all(self.selection.takes(entry.path) for entry in entries):
@@ -260,12 +289,14 @@ class _Places(LinkedTree):
         """
         return f"{self._home}/{path[len(_HOME) + 1 :]}".strip("/") if path.startswith(f"{_HOME}/") else path
 
-    async def hash_of(self, patterns: Sequence[str]) -> str:
-        """Hash the names and contents of the files that match `patterns`. Return "" if there are no patterns."""
-        if not patterns:
+    async def hash_of(self, cache: Cache) -> str:
+        """Hash the names and contents of the cache's `files`. Return "" if it has no such key."""
+        if not (patterns := cache.files):
             return ""
         found = await self.find(Selection(map(self._absolute, patterns)))
         files = [entry for entry in found.entries if entry.kind is FileKind.FILE]
+        if cache.is_exact_only and not files:  # every hit would be exact
+            raise ExecutionError(FailureClass.FAILURE, f"cache.files matches no file: {abbreviate_names(patterns)}")
         names = [[_bytes(self.named(file.path)), file.size] for file in files]
         digest = hashlib.sha256(pack_value(names))
         async with aclosing(self.read(files, list(block_lengths(file.size for file in files)))) as contents:

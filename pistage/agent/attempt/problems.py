@@ -2,37 +2,33 @@
 
 from __future__ import annotations
 
-import asyncio
 import glob
 import json
-import posixpath
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from typing import Any, Final
 
+from pistage.agent.attempt.source_paths import SEARCH_S, patterns_for, search_sources
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.masking import Masks
 from pistage.agent.logs.workflow_commands import SEVERITIES, CommandLine, parse_command
 from pistage.agent.runtimes.common.containers import WORKSPACE
-from pistage.agent.runtimes.common.contract import ExecutionError, Executor
+from pistage.agent.runtimes.common.contract import Executor
 from pistage.core import limits
-from pistage.core.paths.selection import Selection, leaves
+from pistage.core.paths.selection import leaves
 from pistage.core.plans.plan import Step, Task
-from pistage.core.reports.failure_places import PATH_CHARS_MAX, FailurePlace
+from pistage.core.reports.failure_places import PATH_CHARS_MAX
 from pistage.core.reports.junit import FailedTest
+from pistage.core.reports.source_paths import SourcePaths, ToolPath
 from pistage.core.values.plaintext import to_plain_text
 from pistage.core.values.text import truncate_end
 from pistage.value import replace
-from pistage.wire.bundles import FileKind
 
 _NOTE: Final = "annotations:"  # journal key prefix, plus a step id
 _MESSAGE_CHARS_MAX: Final = 2_000
 _TITLE_CHARS_MAX: Final = 200
 _LINE_NUMBER: Final = re.compile(r"[1-9][0-9]{0,8}")
-_WITHIN_S: Final = 10.0  # time limit for a search of the workspace, which delays the attempt's result
-_NOT_SOURCES: Final = ("**/.git", "**/node_modules", "**/site-packages")
 
 _Annotation = dict[str, Any]
 
@@ -93,18 +89,13 @@ async def with_annotations(report: str, entry: JournalEntry, executor: Executor)
     items = _fitted(item for note in notes for item in note["items"])
     workdirs = {step.id: step.workdir for step in entry.assign.task.steps()}
     # A relative path may start at the step's working directory or, as on GitHub, at the root of the repository.
-    has_files = entry.assign.task.shares_workspace and any(item["file"] for item in items)
-    roots = await _workspace_paths(executor) if has_files else (WORKSPACE,)
-    paths = [
-        (_relative(one["file"], roots), _relative(posixpath.join(workdirs[one["step"]], one["file"]), roots))
-        for one in items
-    ]
-    doubtful = {near for one, (plain, near) in zip(items, paths, strict=True) if one["file"] and near != plain}
-    found = await _files(executor, [glob.escape(path) for path in doubtful if has_files and not leaves(path)]) or ()
-    items = [
-        one | {"file": one["file"] and (near if near in found else plain)}
-        for one, (plain, near) in zip(items, paths, strict=True)
-    ]
+    sources = SourcePaths([WORKSPACE])
+    if entry.assign.task.shares_workspace and (named := [one for one in items if one["file"]]):
+        near = {
+            sources.relative(workdirs[one["step"]], one["file"]) for one in named if workdirs[one["step"]] != WORKSPACE
+        }
+        sources = await search_sources(executor, [glob.escape(path) for path in near if not leaves(path)]) or sources
+    items = [one | {"file": one["file"] and sources.in_directory(workdirs[one["step"]], one["file"])} for one in items]
     annotations = {"annotations": {"items": items, "count": count}}
     return json.dumps(json.loads(report or "{}") | annotations, ensure_ascii=False)
 
@@ -113,34 +104,17 @@ async def locate_failures(
     failures: Sequence[FailedTest], task: Task, executor: Executor, warn: Callable[[str], None]
 ) -> list[FailedTest]:
     """Make the places of failed tests relative to the workspace, and remove those that are ambiguous."""
-    places = {one.place for one in failures if one.place is not None}
-    roots = await _workspace_paths(executor) if places else ()
-    relative = {_relative(place.file, ()) for place in places}
-    found = await _files(executor, [f"**/{glob.escape(path)}" for path in relative if not leaves(path)])
-    if found is None:
-        warn(f"failed tests may lack their file: searching the workspace failed or took over {_WITHIN_S:g} s")
-    workdirs = {_relative(step.workdir, roots) for step in task.steps()} - {"."}
-
-    def located(place: FailurePlace) -> FailurePlace | None:
-        if leaves(place.file):
-            return replace(place, file=_relative(place.file, roots))
-        file = None if found is None else _file_of(place, found, workdirs)
-        return None if file is None else replace(place, file=file)
-
-    return [replace(one, place=one.place and located(one.place)) for one in failures]
-
-
-def _file_of(place: FailurePlace, files: Iterable[str], workdirs: set[str]) -> str | None:
-    """Choose the file that a relative path means. The step may have run its tests in any directory."""
-    path = posixpath.normpath(place.file)
-    matches = [file for file in files if f"/{file}".endswith(f"/{path}")]
-    if not matches:
-        return path if place.package is None else None
-    if len(matches) > 1 and place.package is not None:
-        matches = [file for file in matches if f"/{place.package}".endswith(f"/{posixpath.dirname(file)}")]
-    elif len(matches) > 1:
-        matches = [file for file in matches if file.removesuffix(f"/{path}") in workdirs]
-    return matches[0] if len(matches) == 1 else None
+    paths = [ToolPath(one.place.file, one.report, package=one.place.package) if one.place else None for one in failures]
+    if not any(paths):
+        return list(failures)
+    sources = await search_sources(executor, patterns_for(filter(None, paths)), [one.workdir for one in task.steps()])
+    if sources is None:
+        warn(f"failed tests may lack their file: searching the workspace failed or took over {SEARCH_S:g} s")
+    files = (sources.resolve(path) if sources and path else None for path in paths)
+    return [
+        replace(one, place=replace(one.place, file=file) if one.place and file else None)
+        for one, file in zip(failures, files, strict=True)
+    ]
 
 
 def _fitted(items: Iterable[_Annotation]) -> list[_Annotation]:
@@ -150,28 +124,3 @@ def _fitted(items: Iterable[_Annotation]) -> list[_Annotation]:
         if (size := size + len(json.dumps(item, ensure_ascii=False).encode())) <= limits.ANNOTATIONS_BYTES_MAX:
             kept.append(item)
     return kept
-
-
-def _relative(path: str, roots: Sequence[str]) -> str:
-    """Normalize `path`, and make it relative if it is inside one of `roots`."""
-    path = posixpath.normpath(path)
-    return next((posixpath.relpath(path, root) for root in roots if f"{path}/".startswith(f"{root}/")), path)
-
-
-async def _workspace_paths(executor: Executor) -> Sequence[str]:
-    """Return the absolute paths under which steps see the workspace, longest first."""
-    with suppress(ExecutionError, TimeoutError):
-        async with asyncio.timeout(_WITHIN_S):
-            return sorted((await executor.workspace()).names, key=len, reverse=True)
-    return (WORKSPACE,)
-
-
-async def _files(executor: Executor, patterns: Sequence[str]) -> set[str] | None:
-    """Return the workspace's files that match `patterns`, or None if the search fails."""
-    if not patterns:
-        return set()
-    with suppress(ExecutionError, TimeoutError):
-        async with asyncio.timeout(_WITHIN_S):
-            found = await (await executor.workspace()).find(Selection(patterns, _NOT_SOURCES))
-            return {entry.path for entry in found.entries if entry.kind is FileKind.FILE}
-    return None

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
+from itertools import starmap
 from typing import Final, Protocol
 
+from pistage.agent.attempt import results
+from pistage.agent.attempt.caches import restored_among
 from pistage.agent.attempt.masked_events import masked_summary
 from pistage.agent.attempt.problems import locate_failures, with_annotations
 from pistage.agent.attempt.shares import AttemptShare
+from pistage.agent.attempt.source_paths import patterns_for, search_sources
 from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.masking import Masks
@@ -19,11 +23,15 @@ from pistage.core import limits
 from pistage.core.attempt_events import StepStarted
 from pistage.core.model import Result, State
 from pistage.core.paths.selection import Selection
+from pistage.core.plans.plan import FailureClass
 from pistage.core.plans.splits import ShareReport
 from pistage.core.reports import CoverageReport, JUnitResults, ReportError, summary_of
 from pistage.core.reports.cleaning import ReportCleaner
+from pistage.core.reports.contradictions import Contradiction, ContradictionCode, contradiction_of, contradiction_text
+from pistage.core.splitting.timings import ShareTimings
 from pistage.wire.bundles import BundleEntry, FileKind
 
+_NEEDS_RESULTS: Final = "remove `strict` if the task may run no tests"
 _PIECE_BYTES: Final = 1 << 20
 _WITHIN_S: Final = 60.0  # time limit for reading all reports, which delays the attempt's result
 
@@ -36,11 +44,11 @@ class _Reader(Protocol):
 class _Reports(Protocol):
     is_incomplete: bool
 
-    def reader(self) -> _Reader: ...
+    def reader(self, path: str = "", written_ns: int = 0) -> _Reader: ...
 
 
 class ReportFiles:
-    """Reads the report files of one attempt. An unreadable report causes a warning and never fails the attempt."""
+    """Reads the report files of one attempt. Problems with them are warnings, unless `strict` is set."""
 
     def __init__(
         self, entry: JournalEntry, executor: Executor, remarks: AttemptWarnings, share: AttemptShare | None = None
@@ -51,6 +59,16 @@ class ReportFiles:
         self._remarks = remarks
         self._share = share
         self.of_share: ShareReport | None = None  # set by `summary` for a job with `split`
+        self.contradictions: dict[str, Contradiction] = {}  # set by `summary` after a success
+        self._cached: set[str] = set()  # reports that came from a cache
+        self._unread: list[str] = []  # why test reports are missing
+
+    def checked(self, result: Result) -> Result:
+        """Return `result`, or a failure if `strict` reports do not support its success. Call this after `summary`."""
+        objections = [*starmap(contradiction_text, self.contradictions.items()), *self._unread]
+        if objections and result.state is State.SUCCEEDED and self._asked and self._asked.is_strict:
+            return results.failed(FailureClass.FAILURE, f"reports.strict: {'; '.join(objections)}")
+        return result
 
     async def summary(self, result: Result, masks: Masks | None = None) -> str:
         """Return the annotations of the steps and a summary of their test and coverage reports, as JSON.
@@ -67,48 +85,88 @@ class ReportFiles:
     async def _of_files(self, result: Result) -> str:
         if self._asked is None:
             return ""
-        by_file = self._share and self._share.collector()
+        by_file = self._share.collector() if self._share else None
         tests, coverage, notes = by_file.tests if by_file else JUnitResults(), CoverageReport(), list[str]()
         tests.is_incomplete, coverage.is_incomplete = bool(self._asked.junit), bool(self._asked.coverage)
         try:
             async with asyncio.timeout(_WITHIN_S):
                 tree = LinkedTree(await self._executor.workspace())
-                notes += await _read(tree, self._asked.junit, tests)
-                if self._asked.junit and not (tests.count or notes):
+                notes += await self._read(tree, self._asked.junit, tests)
+                if self._asked.junit and not (tests.count or notes or self._cached):
                     tests.is_incomplete = True
                     notes.append("the test reports have no <testcase>: no test was run")
-                notes += await _read(tree, self._asked.coverage, coverage)
+                notes += await self._read(tree, self._asked.coverage, coverage)
         except TimeoutError:
             notes.append(f"reports could not be read completely within {_WITHIN_S:g} s")
         except ExecutionError as error:
             notes.append(f"reports could not be read: {error.reason}")
-        for note in notes:
+        self._unread = [*notes, _NEEDS_RESULTS] if tests.is_incomplete and notes else []
+        await asyncio.to_thread(tests.merge_reruns)
+        notes += await self._merge_sources(coverage)
+        found = self._contradictions_in(tests, by_file, is_strict=self._asked.is_strict)
+        if result.state is State.SUCCEEDED:
+            self.contradictions = found
+        elif cached := found.get(ContradictionCode.CACHED_REPORTS):
+            notes.append(contradiction_text(ContradictionCode.CACHED_REPORTS, cached))
+        warnings = {} if self._asked.is_strict else self.contradictions  # otherwise the result's reason has them
+        for note in (*starmap(contradiction_text, warnings.items()), *notes):
             self._remarks.add(note)
         if self._share and by_file:
             self.of_share = await self._share.report(by_file, result) if self._asked.junit else None
             coverage.is_incomplete |= by_file.is_partial
         task = self._entry.assign.task
         tests.failures = await locate_failures(tests.failures, task, self._executor, self._remarks.add)
-        return await asyncio.to_thread(summary_of, tests, coverage, notes, by_file.share if by_file else None)
+        return await asyncio.to_thread(summary_of, tests, coverage, notes, by_file.share if by_file else None, warnings)
 
+    async def _read(self, tree: FileTree, patterns: Sequence[str], reports: _Reports) -> list[str]:
+        """Add the data of the reports that match `patterns` to `reports`, except those that came from a cache.
 
-async def _read(tree: FileTree, patterns: Sequence[str], reports: _Reports) -> list[str]:
-    """Parse the test or coverage report files that match `patterns`, and add their data to `reports`.
-
-    Return a message for each problem, such as a missing or malformed file. Any problem marks `reports` as incomplete.
-    """
-    if not patterns:
-        return []
-    found = await tree.find(Selection(patterns))
-    files = [entry for entry in found.entries if entry.kind is FileKind.FILE]
-    missing = [
-        display_path(one) for one in patterns if not any(map(Selection([one]).takes, (file.path for file in files)))
-    ]
-    notes = [f"there is no report at {abbreviate_names(missing)}"] if missing else []
-    if not files:
+        Return a message for each problem, such as a missing or malformed file. Any problem marks `reports` incomplete.
+        """
+        if not patterns:
+            return []
+        found = await tree.find(Selection(patterns))
+        files = [entry for entry in found.entries if entry.kind is FileKind.FILE]
+        paths = [file.path for file in files]
+        missing = [display_path(one) for one in patterns if not any(map(Selection([one]).takes, paths))]
+        notes = [f"there is no report at {abbreviate_names(missing)}"] if missing else []
+        if files and (links := [display_path(entry.path) for entry in found.entries if entry.kind is FileKind.LINK]):
+            notes.append(f"links to reports are not followed: {abbreviate_names(links)}")
+        self._cached |= (cached := restored_among(self._entry, files))
+        if written := [file for file in files if file.path not in cached]:
+            notes += await _parse(tree, written, reports)
+        reports.is_incomplete = bool(notes or cached)
         return notes
-    if links := [display_path(entry.path) for entry in found.entries if entry.kind is FileKind.LINK]:
-        notes.append(f"links to reports are not followed: {abbreviate_names(links)}")
+
+    async def _merge_sources(self, coverage: CoverageReport) -> list[str]:
+        """Merge the coverage of each source file that several reports have. Return a message if that is impossible."""
+        if not (namesakes := await asyncio.to_thread(coverage.namesakes)):
+            return []
+        workdirs = [step.workdir for step in self._entry.assign.task.steps()]
+        sources = await search_sources(self._executor, patterns_for(namesakes), workdirs)
+        unknown = await asyncio.to_thread(coverage.merge_files, sources.resolve if sources else lambda _: None)
+        if not unknown:
+            return []
+        coverage.is_incomplete = True
+        hint = "write each report below its package" if sources else "searching the workspace failed"
+        return [f"coverage counts {abbreviate_names(unknown)} once for each report, whose base is unknown: {hint}"]
+
+    def _contradictions_in(
+        self, tests: JUnitResults, by_file: ShareTimings | None, *, is_strict: bool
+    ) -> dict[str, Contradiction]:
+        has_tests = tests.count or tests.is_incomplete
+        silent = by_file.files_without_results(is_strict=is_strict) if by_file and has_tests else []
+        found = {
+            ContradictionCode.FAILED_TESTS: contradiction_of([one.name for one in tests.failures], tests.failed),
+            ContradictionCode.FILES_WITHOUT_RESULTS: contradiction_of(silent),
+            ContradictionCode.CACHED_REPORTS: contradiction_of(sorted(map(display_path, self._cached))),
+        }
+        return {code: one for code, one in found.items() if one["count"]}
+
+
+async def _parse(tree: FileTree, files: Sequence[BundleEntry], reports: _Reports) -> list[str]:
+    """Add the data of `files` to `reports`, and return a message for each problem."""
+    notes = []
     kept = list(_within_limits(files))
     if len(kept) < len(files):
         most = f"{limits.REPORT_FILES_MAX} files and {limits.REPORT_FILES_BYTES_MAX >> 20} MiB"
@@ -116,7 +174,7 @@ async def _read(tree: FileTree, patterns: Sequence[str], reports: _Reports) -> l
     contents = tree.read(kept, [length for file in kept for length in _lengths(file.size)])
     try:
         for file in kept:
-            reader, cleaner, problem = reports.reader(), ReportCleaner(), ""
+            reader, cleaner, problem = reports.reader(file.path, file.mtime_ns), ReportCleaner(), ""
             for _ in _lengths(file.size):
                 data = bytes(await anext(contents))
                 problem = problem or await asyncio.to_thread(_fed, reader, cleaner, data)
@@ -124,7 +182,6 @@ async def _read(tree: FileTree, patterns: Sequence[str], reports: _Reports) -> l
             notes += [f"the report {display_path(file.path)} {problem}"] if problem else []
     finally:
         await contents.aclose()
-    reports.is_incomplete = bool(notes)
     return notes
 
 

@@ -287,7 +287,7 @@ class Runner:
             with self._phases.timed(Phase.UPLOADS):
                 result, outputs = await self._outputs.with_values(await self._share.checked(result))
                 reports = await self._reports.summary(result)
-                result = await self._files.store(result)
+                result = await self._files.store(self._reports.checked(result))
             # After a success only idle containers are left, so they can be removed after the result is reported. After
             # any other result a retry may start immediately, so this attempt's resources must be removed first. A lost
             # attempt is the exception, since its engine may be unavailable: its resources are removed later. The
@@ -296,6 +296,7 @@ class Runner:
             if result.state is not State.SUCCEEDED and can_be_proven_gone:
                 with self._phases.timed(Phase.CLEANUP):
                     await self._remove()
+            is_reusable = result.state is State.SUCCEEDED and not self._reports.contradictions
             await self._report(
                 Finished(
                     at=now_ms(),
@@ -307,7 +308,7 @@ class Runner:
                     share=self._reports.of_share,
                     summary=await attempt_summary(self._entry, self._masks),
                     notes=self._remarks.of_run(),
-                    observed=await self._inputs.end() if result.state is State.SUCCEEDED else None,
+                    observed=await self._inputs.end() if is_reusable else None,
                     is_returned=result.failure in self._returns and not self._steps.has_begun(self._assign.task.body),
                 )
             )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import posixpath
 import time
 from collections.abc import AsyncIterator, Sequence
 from typing import Final
@@ -17,8 +18,8 @@ from pistage.core import codec
 from pistage.core.model import Result, State
 from pistage.core.paths.filters import NOT
 from pistage.core.paths.selection import Selection
-from pistage.core.plans.plan import FailureClass, Step
-from pistage.core.plans.splits import SPLIT_VARIABLE, ShareReport, Split
+from pistage.core.plans.plan import FailureClass, Step, Task
+from pistage.core.plans.splits import RELATIVE_SPLIT_VARIABLE, SPLIT_VARIABLE, ShareReport, Split
 from pistage.core.splitting.partition import lines_of, listing_of, matching_files
 from pistage.core.splitting.timings import ShareTimings
 from pistage.value import Frozen
@@ -39,10 +40,11 @@ class _Prepared(Frozen):
 
 
 def share_variables(entry: JournalEntry, step: Step) -> dict[str, str]:
-    """Return $PISTAGE_SPLIT for a step, or nothing if its task has no `split`."""
+    """Return $PISTAGE_SPLIT and $PISTAGE_SPLIT_RELATIVE for a step, or nothing if its task has no `split`."""
     if entry.assign.task.split is None or (prepared := _prepared_in(entry)) is None:
         return {}
-    return {SPLIT_VARIABLE: prepared.path}
+    relative = prepared.path + _suffixes(entry.assign.task)[step.workdir]
+    return {SPLIT_VARIABLE: prepared.path, RELATIVE_SPLIT_VARIABLE: relative}
 
 
 class AttemptShare:
@@ -63,8 +65,11 @@ class AttemptShare:
             hint = "start a new run if the working tree has changed; exclude artifacts and submodules with '!'"
             raise ExecutionError(FailureClass.FAILURE, f"{reason}: {hint}")
         name = _NAME if self._task.reuse else f".git/{_NAME}"  # `git status` stays clean
-        text = lines_of(split, split.share.files).encode()
-        await tree.write([BundleEntry(path=name, size=len(text), mtime_ns=time.time_ns())], _as_stream(text))
+        for workdir, suffix in _suffixes(self._task).items():
+            paths = (posixpath.relpath(f"{WORKSPACE}/{one}", workdir) for one in split.share.files)
+            text = lines_of(split, paths).encode()
+            file = BundleEntry(path=name + suffix, size=len(text), mtime_ns=time.time_ns())
+            await tree.write([file], _as_stream(text))
         prepared = _Prepared(
             path=f"{tree.names[-1] if self._is_on_host else WORKSPACE}/{name}",
             files="\0".join(files).encode(errors="surrogateescape").decode("latin-1"),
@@ -93,7 +98,7 @@ class AttemptShare:
         """Return a collector for the durations of the attempt's files, or None without `split`."""
         if self._task.split is None or _prepared_in(self._entry) is None:
             return None
-        return ShareTimings(self._task.split)
+        return ShareTimings(self._task.split, {posixpath.relpath(one.workdir, WORKSPACE) for one in self._task.steps()})
 
     async def report(self, found: ShareTimings, result: Result) -> ShareReport:
         """Conclude `found` once the reports have been read."""
@@ -103,7 +108,12 @@ class AttemptShare:
         wanted = ["**"] if split.patterns[0].startswith(NOT) else [one for one in split.patterns if one[0] != NOT]
         found = await (await self._executor.workspace()).find(Selection(wanted, omitted))
         paths = (one.path for one in found.entries if one.kind is not FileKind.DIRECTORY)
-        return await asyncio.to_thread(matching_files, split, (one for one in paths if one != _NAME))
+        return await asyncio.to_thread(matching_files, split, (one for one in paths if not one.startswith(_NAME)))
+
+
+def _suffixes(task: Task) -> dict[str, str]:
+    """Return for each working directory the suffix of the file that lists the share from there."""
+    return {step.workdir: f"-{step.id}" for step in task.steps()} | {WORKSPACE: ""}
 
 
 def _prepared_in(entry: JournalEntry) -> _Prepared | None:

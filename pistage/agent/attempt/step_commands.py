@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pistage.agent.attempt import checkout, env_vars
 from pistage.agent.attempt.builds import PreparedBuild, prepare_build
+from pistage.agent.attempt.caches import cache_variables
 from pistage.agent.attempt.compat import script_of
 from pistage.agent.attempt.env_files import ExportedVariables
 from pistage.agent.attempt.holds import AttemptHolds
@@ -89,5 +90,6 @@ class StepCommands:
             handed=self._variables.for_step(step),
             has_several_users=checkout.users_in(self._entry) is not StepUsers.NOBODY,
         )
-        env = {**env, **share_variables(self._entry, step), **self._secrets.variables(step)}
+        env = {**env, **share_variables(self._entry, step), **cache_variables(self._entry, step)}
+        env |= self._secrets.variables(step)
         return dict(with_inner_secrets(env, is_plugin=step.is_plugin))

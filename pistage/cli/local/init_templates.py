@@ -119,7 +119,7 @@ def _lines_of(starter: StarterTask) -> Iterator[str]:
     if recipe.shell:
         yield f"  shell: {recipe.shell}"
     if recipe.reports:
-        yield f"  reports: {{{recipe.reports}}}"
+        yield f"  reports: {{{recipe.reports}, strict: true}}"
     yield "  steps:"
     files = ", ".join((starter.marker, *recipe.locks))
     for name, commands, cached in (

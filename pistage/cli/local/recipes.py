@@ -86,7 +86,7 @@ def node(read: Read, *, tool: str = "npm") -> Recipe:
     if re.match(r"\s*(\w+=\S* +)*vitest(\s|$)", last):
         test = f"{with_options} --reporter=default --reporter=junit --outputFile=junit.xml"
     elif re.match(r"\s*(\w+=\S* +)*jest(\s|$)", last) and "jest-junit" in table_at(package, "devDependencies"):
-        test = f"{with_options} --reporters=default --reporters=jest-junit"
+        test = f"JEST_JUNIT_OUTPUT_FILE=junit.xml {with_options} --reporters=default --reporters=jest-junit"
     elif re.match(r"\s*node .*--test(\s|$)", last) and version >= 20:
         test = f"NODE_OPTIONS='{_NODE_SPEC} {_NODE_JUNIT}' {test}"
     return replace(recipe, test=(test,), reports=_REPORT if "junit" in test else "")

@@ -23,13 +23,14 @@ def lines_of_task(task: Mapping[str, Any]) -> Iterator[str]:
     reports = task.get("reports") or {}
     for key in ("junit", "coverage"):
         if reports.get(key):
-            yield f"reads {key} of {', '.join(reports[key])}"
+            yield f"reads {key} of {', '.join(reports[key])}{' (strict)' if reports.get('is_strict') else ''}"
 
 
 def lines_of_step(step: Mapping[str, Any]) -> Iterator[str]:
     """Yield lines about a step's cache and plugin settings."""
     if (cache := step.get("cache")) is not None:
         files = f" with the content of {', '.join(cache['files'])}" if cache["files"] else ""
+        files += ", without fallback" if cache.get("is_exact_only") else ""
         yield f"cache {', '.join(cache['paths'])} (key {cache['key']}{files})"
     if step.get("is_plugin"):
         yield from (f"{name} = {value}" for name, value in step["env"].items() if name.startswith("PLUGIN_"))

@@ -17,7 +17,7 @@ from pistage.core.field_versions import versions_in
 #: The command version of the first release. A cluster stays at this version as long as any of its masters does.
 FIRST: Final = 1
 #: The newest version.
-NEWEST: Final = 6
+NEWEST: Final = 7
 #: From this version on, tasks can wait for approvals.
 APPROVALS_SINCE: Final = 4
 #: From this version on, runs of different external contributors are isolated, as are the caches of registered actions.
@@ -91,6 +91,8 @@ PHASES_SINCE: Final = 6
 SPLITS_SINCE: Final = 6
 #: From this version on, closing a pull request can start runs, and tasks can retire environments.
 CLOSED_PULL_REQUESTS_SINCE: Final = 6
+#: From this version on, the state digest covers the code of a rejected command, and not its message.
+ERROR_CODES_SINCE: Final = 7
 #: The version that introduced each command type, for types added after the first version.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

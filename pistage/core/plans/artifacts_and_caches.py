@@ -53,7 +53,8 @@ class Cache(Frozen):
     """A step's `cache` setting: files that are saved after the step and restored before it in later runs.
 
     `paths` selects the files to cache. `files` selects the files, such as lock files, whose hash identifies the cache
-    together with `key`. If no saved cache has that hash, the newest cache with the same key is restored.
+    together with `key`. If no saved cache has that hash, the newest cache with the same key is restored, unless
+    `is_exact_only` is set.
 
     `paths` and `files` are globs, either absolute or relative to the step's working directory.
 
@@ -65,6 +66,7 @@ class Cache(Frozen):
     key: str
     files: tuple[str, ...] = ()
     spans_task: Annotated[bool, Since(6)] = False
+    is_exact_only: Annotated[bool, Since(7)] = False  # `fallback: false`
 
 
 class ReportPaths(Frozen):
@@ -72,3 +74,4 @@ class ReportPaths(Frozen):
 
     junit: tuple[str, ...] = ()
     coverage: tuple[str, ...] = ()
+    is_strict: Annotated[bool, Since(7)] = False  # reports that do not support a success fail the attempt

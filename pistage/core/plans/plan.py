@@ -434,6 +434,12 @@ class Task(Frozen):
         return self.checkout is not None or bool(self.files or self.artifacts)
 
     @property
+    def has_strict_files(self) -> bool:
+        """Return whether the task has `reports.strict`, or a cache without `fallback`."""
+        has_exact_cache = any(step.cache and step.cache.is_exact_only for step in self.steps())
+        return has_exact_cache or (self.reports is not None and self.reports.is_strict)
+
+    @property
     def has_build(self) -> bool:
         """Return whether the task has a `build` step that is not skipped."""
         return any(step.build is not None and step.skip_reason is None for step in self.steps())

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from pistage.core import codec
-from pistage.core.plans.artifacts_and_caches import Cache, ReportPaths
+from pistage.core.plans.artifacts_and_caches import Cache
 from pistage.core.plans.plan import Block, Node, Parameter, Service, Step, Task
 from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.service_steps import service_step
@@ -53,8 +53,10 @@ def with_runtime_values(task: Task, values: Sequence[str]) -> Task:
             for one in task.artifacts
         ),
         reports=task.reports
-        and ReportPaths(
-            junit=_patterns(task.reports.junit, "", known), coverage=_patterns(task.reports.coverage, "", known)
+        and replace(
+            task.reports,
+            junit=_patterns(task.reports.junit, "", known),
+            coverage=_patterns(task.reports.coverage, "", known),
         ),
         body=_block(task.body, known),
     )

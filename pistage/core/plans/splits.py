@@ -7,10 +7,13 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from pistage.core import limits
+from pistage.core.field_versions import Since
 from pistage.value import Frozen
 
 #: The variable with the path of the file that lists a job's share.
 SPLIT_VARIABLE: Final = "PISTAGE_SPLIT"
+#: The same, with paths that are relative to the step's working directory.
+RELATIVE_SPLIT_VARIABLE: Final = "PISTAGE_SPLIT_RELATIVE"
 #: The name under which a job's number, from 1, is among its matrix values.
 SPLIT_NUMBER: Final = "split"
 #: Stands for the duration of a file that was not measured.
@@ -35,6 +38,7 @@ class Split(Frozen):
     patterns: tuple[str, ...]
     is_by_directory: bool = False
     retried_step: str = ""  # only in plans of 0.5.0, and ignored
+    names_relative: Annotated[bool, Since(7)] = False  # a step mentions $PISTAGE_SPLIT_RELATIVE
     share: Share | None = None  # set in the resolved task of a job
 
 

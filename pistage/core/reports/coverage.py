@@ -1,14 +1,19 @@
 """Parsers for code coverage reports: Cobertura, JaCoCo, Clover, lcov and Go cover profiles.
 
-Several reports are merged: a line is covered if any report marks it as covered. Go counts statements instead of lines.
+Several reports are merged: a line of a file is covered if any report marks it as covered.
+Go counts statements instead of lines.
 """
 
 from __future__ import annotations
 
+import posixpath
 import re
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 
+from pistage.core.reports.failure_places import PATH_CHARS_MAX
+from pistage.core.reports.source_paths import ToolPath
 from pistage.core.reports.xml_events import ReportError, XmlEvents
 from pistage.core.values.text import truncate_end
 
@@ -16,7 +21,8 @@ _LINE_MAX: Final = 10_000_000  # highest line number; no source file is this lon
 _MARKS_BYTES_MAX: Final = 64 << 20  # total for all source files, at one byte per line
 _BLOCKS_MAX: Final = 500_000  # code blocks in Go profiles
 _TEXT_LINE_BYTES_MAX: Final = 1 << 16
-_KNOWN, _COVERED = 1, 2
+_BASES_MAX: Final = 100  # <source> elements of a report
+_KNOWN, _COVERED = 0b01, 0b11  # so that marks merge with a bitwise or
 _GO: Final = re.compile(rb"(.+:\d+\.\d+,\d+\.\d+) (\d{1,9}) (\d{1,20})")
 _LCOV: Final = re.compile(rb"DA:(\d{1,8}),(-?\d{1,20})")
 
@@ -32,7 +38,9 @@ class CoverageReport:
     def __init__(self) -> None:
         self.is_incomplete = False  # a report is missing or was only partly read
         self.marked = 0  # how many times a line or block was recorded
-        self._marks: dict[str, bytearray] = {}  # by source file: a byte for each line
+        self.bases: tuple[str, ...] = ()  # the source directories that the current report states
+        self._path = ""  # of the current report
+        self._marks: dict[ToolPath, bytearray] = {}  # by source file: a byte for each line
         self._marks_bytes = 0
         self._blocks: dict[bytes, int] = {}  # statements per Go block, negative if the block was not run
 
@@ -49,16 +57,35 @@ class CoverageReport:
             count for count in self._blocks.values() if count > 0
         )
 
-    def reader(self) -> CoverageReader:
-        """Return a parser that adds one more report file to this result."""
+    def reader(self, path: str = "", written_ns: int = 0) -> CoverageReader:
+        """Return a parser that adds the report at `path`. Reports with different paths need `merge_files`."""
+        self._path, self.bases = path, ()
         return CoverageReader(self)
+
+    def namesakes(self) -> list[ToolPath]:
+        """Return the source files whose name occurs in several reports, and which may therefore be the same."""
+        reports = Counter(name for name, _ in {(posixpath.basename(one.path), one.report) for one in self._marks})
+        return [one for one in self._marks if reports[posixpath.basename(one.path)] > 1]
+
+    def merge_files(self, resolve: Callable[[ToolPath], str | None]) -> list[str]:
+        """Merge the namesakes that resolve to the same file. Return the unresolved paths, which stay separate."""
+        unresolved = set()
+        for named in self.namesakes():
+            if (path := resolve(named)) is None and not named.bases:
+                unresolved.add(named.path)
+                continue
+            file = ToolPath(named.path, bases=named.bases) if path is None else ToolPath(path)
+            marks, known = self._marks.pop(named), self._marks.get(file, b"")
+            merged = int.from_bytes(marks, "little") | int.from_bytes(known, "little")
+            self._marks[file] = bytearray(merged.to_bytes(max(len(marks), len(known)), "little"))
+        return sorted(unresolved)
 
     def mark(self, file: str, line: int, *, is_covered: bool) -> None:
         """Record an executable line of a source file, and whether it was covered."""
         if not 0 < line <= _LINE_MAX:
             return
         self.marked += 1
-        marks = self._marks.setdefault(file, bytearray())
+        marks = self._marks.setdefault(ToolPath(file, self._path, self.bases), bytearray())
         if line >= len(marks):
             more = line + 1 - len(marks)
             self._marks_bytes += more
@@ -133,7 +160,8 @@ class _Xml:
         self._report = report
         self._open: list[tuple[str, Mapping[str, str]]] = []
         self._file: str | None = None
-        self._events = XmlEvents(self._begin, self._end)
+        self._source = ""
+        self._events = XmlEvents(self._begin, self._end, self._write)
 
     def feed(self, data: bytes) -> None:
         self._events.feed(data)
@@ -157,8 +185,14 @@ class _Xml:
             case "class", ["coverage", below] if below != "project":
                 self._file = about.get("filename") or about.get("name", "")
 
-    def _end(self, _: str) -> None:
+    def _end(self, name: str) -> None:
         self._open.pop()
+        if name == "source":
+            self._report.bases, self._source = (*self._report.bases, self._source.strip())[:_BASES_MAX], ""
+
+    def _write(self, text: str) -> None:
+        if self._open[-1][0] == "source":
+            self._source = (self._source + text)[:PATH_CHARS_MAX]
 
     def _line(self, about: Mapping[str, str]) -> None:
         number = about.get("number") or about.get("nr") or about.get("num", "")

@@ -8,6 +8,7 @@ counts once; it has both a failure and an error or, with pytest, a separate elem
 from __future__ import annotations
 
 import heapq
+import posixpath
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -15,9 +16,10 @@ from math import isfinite
 from typing import Final
 
 from pistage.core.reports.failure_places import FailurePlace, place_of
+from pistage.core.reports.reruns import ReportOutcomes, reruns_in
 from pistage.core.reports.xml_events import ReportError, XmlEvents
 from pistage.core.values.text import truncate_end
-from pistage.value import Frozen, Mutable, field
+from pistage.value import Frozen, Mutable, field, replace
 
 SLOWEST_MAX: Final = 10
 FAILURES_MAX: Final = 100  # users read only a few; the others are just counted
@@ -49,13 +51,15 @@ _NOT_STARTED: Final = frozenset(
 _REPEATED: Final = frozenset({"flakyFailure", "flakyError"})
 
 
-class FailedTest(Frozen):
+class FailedTest(Frozen, not_compared="origin"):
     """A failed test, with its message and the start and end of its failure output."""
 
     name: str
     message: str = ""
     text: str = ""
     place: FailurePlace | None = None
+    report: str = ""  # the path of its report
+    origin: tuple[int, int] = (0, 0)  # the index of its report, and its identity
 
 
 class JUnitResults(Mutable, kw_only=False):
@@ -71,6 +75,8 @@ class JUnitResults(Mutable, kw_only=False):
     #: Receives the attributes of each suite, and its tests.
     on_suite: Callable[[Mapping[str, str], Sequence[ReportedTest]], None] | None = None
     _slowest: list[tuple[float, int, str]] = field(default_factory=list)
+    _outcomes: list[ReportOutcomes] = field(default_factory=lambda: [ReportOutcomes()])  # by report
+    _path: str = ""  # of the current report
 
     @property
     def count(self) -> int:
@@ -81,20 +87,43 @@ class JUnitResults(Mutable, kw_only=False):
         """Return the names and durations (in seconds) of the slowest tests, slowest first."""
         return [(name, time_s) for time_s, _, name in sorted(self._slowest, reverse=True)]
 
-    def reader(self) -> JUnitReader:
-        """Return a parser that adds one more report file to these results."""
+    @property
+    def outcomes(self) -> ReportOutcomes:
+        """Return the outcomes in the current report."""
+        return self._outcomes[-1]
+
+    def reader(self, path: str = "", written_ns: int = 0) -> JUnitReader:
+        """Return a parser that adds the report at `path` to these results."""
+        self._path = path
+        self._outcomes.append(ReportOutcomes(directory=posixpath.dirname(path), written_ns=written_ns))
         return JUnitReader(self)
+
+    def merge_reruns(self) -> None:
+        """Count a test once if one report repeats it from another. Call this once, after the last report."""
+        repeated, fixed = set(), set()
+        for test, first, again, has_passed in reruns_in(self._outcomes):
+            if has_passed:
+                self.passed -= 1
+                fixed.add((first, test))
+            else:
+                repeated.add((again, test))
+        self.passed, self.failed = self.passed + len(fixed), self.failed - len(fixed) - len(repeated)
+        self.flaky = [*self.flaky, *(one.name for one in self.failures if one.origin in fixed)][:FAILURES_MAX]
+        self.failures = [one for one in self.failures if one.origin not in fixed and one.origin not in repeated]
 
     def add(self, test: ReportedTest) -> None:
         """Add one test to the totals."""
         time_s = seconds_in(test.time)
         self.time_s += time_s
+        if test.identity and (test.has_failed or not test.is_skipped):
+            (self.outcomes.failed if test.has_failed else self.outcomes.passed).append(test.identity)
         if test.has_failed:
             self.failed += test.stands_for
             if len(self.failures) < FAILURES_MAX:
                 text = test.text.read()
                 place = place_of(text, group=test.group or test.name, file=test.file, line=test.line)
-                self.failures.append(FailedTest(name=test.name, message=test.message, text=text, place=place))
+                failure = FailedTest(name=test.name, message=test.message, text=text, place=place, report=self._path)
+                self.failures.append(replace(failure, origin=(len(self._outcomes) - 1, test.identity)))
         elif test.is_skipped:
             self.skipped += 1
         else:
@@ -157,6 +186,7 @@ class _Suite(Mutable, kw_only=False):
     about: Mapping[str, str]
     tests: list[ReportedTest] = field(default_factory=list)  # its direct tests that have not been counted yet
     shows_failure: bool = False  # contains a failure element, possibly in a nested suite
+    is_of_go: bool = False
 
     def number(self, key: str) -> int | None:
         """Return the count in the suite's attribute `key`, or None if it is missing or invalid."""
@@ -210,6 +240,7 @@ class JUnitReader:
         if self._may_be_empty is None:
             self._may_be_empty = name in _SUITES and not _Suite(about).number("tests")
             self._is_of_jest = about.get("name") == "jest tests"
+            self._reports.outcomes.suite = about.get("name", "")
         suite = self._suites[-1]
         if name in _SUITES:
             self._suites.append(_Suite(about))
@@ -221,6 +252,7 @@ class JUnitReader:
             self._hold(test := ReportedTest(name=_title(suite.about)))
             self._begin_in(test, name, about)
         suite.shows_failure |= name in _FAILED or name in _REPEATED
+        suite.is_of_go |= name == "property" and about.get("name") == "go.version"
 
     def _begin_in(self, test: ReportedTest, name: str, about: Mapping[str, str]) -> None:
         if name in _FAILED and not test.has_failed:  # only the first of several failures is shown
@@ -264,7 +296,7 @@ class JUnitReader:
         suite.shows_failure |= test.has_failed
 
     def _count(self, suite: _Suite) -> None:
-        tests = list(_tests_of(suite, is_of_jest=self._is_of_jest))
+        tests = list(_tests_of_go(suite) if suite.is_of_go else _tests_of(suite, is_of_jest=self._is_of_jest))
         for test in tests:
             self._reports.add(test)
         if self._reports.on_suite is not None:
@@ -297,11 +329,22 @@ def _tests_of(suite: _Suite, *, is_of_jest: bool) -> Iterator[ReportedTest]:
         if same and test.is_error and same[-1].has_failed and not same[-1].is_error and not same[-1].is_torn_down:
             same[-1].is_torn_down = True
             continue
-        test.is_repeated |= bool(same) and (has_tries or same[-1].has_failed)
         if same and has_tries and not (same[-1].has_failed and counts_failures):
             same.pop()
+            test.is_repeated = True
         same.append(test)
     return (test for same in by_name.values() for test in same)
+
+
+def _tests_of_go(suite: _Suite) -> Iterator[ReportedTest]:
+    """Yield the distinct tests of a Go package, whose report has an element for each rerun and each `-count`."""
+    tries: defaultdict[int, list[ReportedTest]] = defaultdict(list)
+    for test in suite.tests:
+        tries[test.identity].append(test)
+    for same in tries.values():
+        best = min(same, key=lambda one: (one.is_skipped, one.has_failed))
+        best.is_repeated = any(one.has_failed for one in same)
+        yield best
 
 
 def _test_of(about: Mapping[str, str], suite: _Suite) -> ReportedTest:

@@ -6,11 +6,12 @@ Its size is bounded because it is stored in the state of every master.
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from pistage.core import limits
 from pistage.core.plans.splits import Share
+from pistage.core.reports.contradictions import Contradiction
 from pistage.core.reports.coverage import CoverageReport
 from pistage.core.reports.junit import FailedTest, JUnitResults
 from pistage.core.values.text import truncate_end
@@ -21,7 +22,11 @@ _NOTE_CHARS_MAX: Final = 300
 
 
 def summary_of(
-    tests: JUnitResults, coverage: CoverageReport, notes: Sequence[str] = (), share: Share | None = None
+    tests: JUnitResults,
+    coverage: CoverageReport,
+    notes: Sequence[str] = (),
+    share: Share | None = None,
+    contradictions: Mapping[str, Contradiction] | None = None,
 ) -> str:
     """Return the JSON summary of the reports, or "" if it would be empty. `notes` describe unreadable reports."""
     summary: dict[str, Any] = {}
@@ -42,6 +47,8 @@ def summary_of(
         summary["coverage"] |= _INCOMPLETE if coverage.is_incomplete else {}
     if notes:
         summary["notes"] = [truncate_end(note, _NOTE_CHARS_MAX) for note in notes[:_NOTES_MAX]]
+    if contradictions:
+        summary["contradictions"] = contradictions
     if summary and share is not None:
         summary["split"] = {"title": share.title, "jobs": share.jobs}
     return _fitted(summary) if summary else ""

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from pistage.core import codec
+from pistage.core.plans.artifacts_and_caches import Cache, ReportPaths
 from pistage.core.plans.plan import Block, Context, ParallelBlock, Parameter, SequenceBlock, Service, Step, Task
 from pistage.core.plans.reuse import Reuse
 from pistage.core.plans.shared_parameters import with_shared_parameters
@@ -69,6 +70,8 @@ KEYED: Final[Mapping[type, Mapping[str, str]]] = {
 #: Lists whose items have their own labels. An empty list adds nothing to the key; otherwise adding its first item would
 #: count as two changes.
 _LISTS: Final = frozenset({"parameters", "services"})
+#: Fields that enter a key only if they are set, because released keys lack them.
+_ADDED: Final[Mapping[type, str]] = {Cache: "is_exact_only", ReportPaths: "is_strict"}
 #: The fields that no step can observe, with the reason.
 NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
     Task: {
@@ -86,6 +89,7 @@ NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
         "has_docker": "such a task cannot have `reuse`",
     },
     Step: {"build": "a task with a build cannot have `reuse`"},
+    Split: {"names_relative": "it only places tasks"},
     Reuse: {"is_fresh": "a fresh result replaces the earlier one"},
     Share: dict.fromkeys(("listing", "title", "jobs"), "it describes the other jobs"),
     Parameter: {"origin": "it is only for display"},
@@ -177,7 +181,14 @@ def _parts_of(value: Any, place: str) -> Iterator[tuple[str, object]]:
             elif items and type(items[0]) in KEYED:
                 yield from (part for one in items for part in _parts_of(one, place))
             elif (item != () or name not in _LISTS) and (item is not None or name != "split"):  # released keys lack it
-                yield named, (place, name, codec.to_plain(type(item), item))
+                yield named, (place, name, _plain(item))
+
+
+def _plain(item: object) -> object:
+    plain = codec.to_plain(type(item), item)
+    if (name := _ADDED.get(type(item))) and not plain[name]:
+        del plain[name]
+    return plain
 
 
 def _shape_of(block: Block) -> object:

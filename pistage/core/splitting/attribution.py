@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 
 _SEPARATORS: Final = re.compile(r"[/\\.$]|::")
@@ -21,13 +21,15 @@ _Words = tuple[str, ...]
 class FileIndex:
     """Finds the unit of a share that a class name, a suite name or a path refers to."""
 
-    def __init__(self, units: Sequence[str], *, is_by_directory: bool) -> None:
+    def __init__(self, units: Sequence[str], *, is_by_directory: bool, workdirs: Collection[str] = ()) -> None:
         self._whole: dict[_Words, set[int]] = {}
         self._endings: dict[_Words, set[int]] = {}  # for names that are relative to a subdirectory
         self._found: dict[str, int | None] = {}
-        self._root = units.index(".") if "." in units else None
+        self._root = next((at for at, unit in enumerate(units) if unit == "." or unit in workdirs), None)
         for at, unit in enumerate(units):
             stem = _words(unit if is_by_directory else posixpath.splitext(unit)[0])
+            for workdir in (one for one in workdirs if is_by_directory and unit.startswith(f"{one}/")):
+                self._whole.setdefault(_words(unit.removeprefix(workdir)), set()).add(at)  # a Go module's package
             for words in {stem, _words(unit)}:
                 self._whole.setdefault(words, set()).add(at)
                 for start in range(1, len(stem)):

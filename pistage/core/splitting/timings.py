@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from pistage.core.plans.splits import UNMEASURED, ShareReport, Split
 from pistage.core.reports.junit import JUnitResults, ReportedTest, seconds_in
@@ -12,17 +12,23 @@ from pistage.core.splitting.attribution import FileIndex
 class ShareTimings:
     """Adds up the durations by file while reports are read into `tests`. Call `conclude` after the last report."""
 
-    def __init__(self, split: Split) -> None:
+    def __init__(self, split: Split, workdirs: Collection[str] = ()) -> None:
         assert split.share is not None, "only a job has results"
         self.share = split.share
         self.tests = JUnitResults(on_suite=self._add_suite)
-        self._index = FileIndex(split.share.files, is_by_directory=split.is_by_directory)
+        self._index = FileIndex(split.share.files, is_by_directory=split.is_by_directory, workdirs=workdirs)
+        self._is_by_directory = split.is_by_directory
         self._time_s: dict[int | None, float] = {}  # by the index of the file; None for tests of no known file
 
     @property
     def is_partial(self) -> bool:
         """Return whether the job has only some of the task's files."""
         return self.share.jobs > 1
+
+    def files_without_results(self, *, is_strict: bool) -> list[str]:
+        """Return the files that no test belongs to. Unless `is_strict`, a test of no known file may belong to any."""
+        missing = [file for at, file in enumerate(self.share.files) if at not in self._time_s]
+        return missing if is_strict or None not in self._time_s else []
 
     def conclude(self, *, has_passed: bool) -> ShareReport:
         """Return the report for the masters. If the job passed and every test has a file, other files take no time."""
@@ -39,6 +45,8 @@ class ShareTimings:
             names = (test.file, suite.get("file", ""), test.group or test.name, suite.get("name", ""))
             owner = next((at for at in map(self._index.find, names) if at is not None), None)
             times_s[owner] = times_s.get(owner, 0.0) + seconds_in(test.time)
+        if self._is_by_directory and not tests and (owner := self._index.find(suite.get("name", ""))) is not None:
+            times_s[owner] = 0.0  # build tags may exclude all tests of a package
         if len(times_s) == 1:  # a suite's own time includes its setup, and counts parallel tests and subtests once
             times_s = {owner: seconds_in(suite.get("time", "")) or time_s for owner, time_s in times_s.items()}
         for owner, time_s in times_s.items():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 _JOINERS: Final = "\u200c\u200d"  # not printable, but Persian words and emoji need them
@@ -16,3 +17,9 @@ def short_line(text: str, chars_max: int) -> str:
     line = " ".join("".join(char if char.isprintable() or char in _JOINERS else " " for char in start).split())
     is_whole = len(line) <= chars_max and len(start) >= len(text.strip())
     return line if is_whole else line[: chars_max - 1] + "…"
+
+
+def counted_names(count: int, noun: str, names: Sequence[str]) -> str:
+    """Format a count with the first names, as in "5 tests (a, b, …)"."""
+    named = f" ({', '.join(names)}{', …' * (count > len(names))})" if names else ""
+    return f"{count:,} {noun}{'s' * (count != 1)}{named}"

@@ -70,12 +70,16 @@ class FileTree(Protocol):
 
 
 def fingerprint_of(entries: Iterable[BundleEntry]) -> str:
-    """Hash the paths, modes, sizes and times of files, and the targets of links. Directories are ignored."""
+    """Hash the paths, modes, sizes and times of files, and the targets of links. Directories are ignored.
+
+    A listed file also has its change time, which reveals an edit that keeps the size and the modification time.
+    """
     return fingerprint_of_lines(
         [
             f"{one.path}\0\0{one.target}"
             if one.kind is FileKind.LINK
             else "%s\0%03x %x %x %x" % (one.path, one.mode, one.size, *divmod(one.mtime_ns, 1_000_000_000))  # noqa: UP031 - faster
+            + (f" {one.inode.ctime_s:x},{one.inode.ctime_fraction_ns:x}" if one.inode else "")
             for one in entries
             if one.kind is not FileKind.DIRECTORY
         ]

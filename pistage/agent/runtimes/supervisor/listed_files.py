@@ -223,8 +223,10 @@ def _entries_in(rows: Iterable[_Row]) -> list[BundleEntry]:
 def _fingerprint_lines(rows: Iterable[_Row]) -> list[str]:
     """Return the lines that `fingerprint_of` hashes for these files, without converting their numbers."""
     return [
-        f"{path}\0\0{target}" if is_link else f"{path}\0{mode[1:]} {size} {seconds} {nanoseconds}"
-        for path, (mode, is_link, size, seconds, nanoseconds, _, _, target, _) in rows
+        f"{path}\0\0{target}"
+        if is_link
+        else f"{path}\0{mode[1:]} {size} {seconds} {nanoseconds}{inode and ' '}{inode.split(',', 3)[-1]}"
+        for path, (mode, is_link, size, seconds, nanoseconds, inode, _, target, _) in rows
         if is_link or mode[0] == "8"
     ]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
 from typing import Final
 
@@ -37,6 +37,7 @@ from pistage.value import Frozen
 FOREVER: Final = "forever"
 #: Keys whose values may be runtime expressions. `key` is the key of a `cache`.
 _LATE: Final = ("paths", "exclude", "files", "key")
+_INSTALLED_TREE: Final = re.compile(r"(?:^|/)(?:\.?venv|\.tox|node_modules|site-packages)[/*]*$")
 _SOURCE: Final = "write it as TASK.ARTIFACT, for example dist/: build.dist"
 
 
@@ -99,6 +100,13 @@ REPORTS: Final = level_of(
         _PATHS,
         example="coverage.xml",
     ),
+    KeySpec(
+        "strict",
+        "Whether the task fails if its reports contradict its success, or a test report is missing.",
+        schemas.boolean(),
+        default=False,
+        example=True,
+    ),
 )
 CACHE: Final = level_of(
     "a cache",
@@ -110,6 +118,13 @@ CACHE: Final = level_of(
     ),
     KeySpec("key", "The name of the cache.", schemas.word(), example="npm"),
     KeySpec("files", "Files whose contents select the cache.", _ANYWHERE, example=["package-lock.json"]),
+    KeySpec(
+        "fallback",
+        "Whether to restore the newest cache with the same key if none matches `files`.",
+        schemas.boolean(),
+        default=True,
+        example=False,
+    ),
     KeySpec(
         "save",
         "When to save the cache: after the step or the task.",
@@ -219,7 +234,20 @@ class FilesReader(Frozen, kw_only=False):
         paths = self._patterns(cache.get("paths"), "cache.paths", may_be_anywhere=True)
         files = self._patterns(cache.get("files"), "cache.files", may_be_anywhere=True)
         span = choice_field(self.report, cache.get("save"), "cache.save", CacheSpan)
-        return Cache(paths=paths, key=key or "", files=files, spans_task=span is CacheSpan.TASK)
+        is_exact_only, spans_task = not self._has_fallback(cache, paths), span is CacheSpan.TASK
+        return Cache(paths=paths, key=key or "", files=files, spans_task=spans_task, is_exact_only=is_exact_only)
+
+    def _has_fallback(self, cache: MapNode, paths: Iterable[str]) -> bool:
+        if (node := cache.get("fallback")) is None:
+            if path := next(filter(_INSTALLED_TREE.search, paths), None):
+                message = f"an older cache of '{shortened(path)}' can bring back a dependency that was removed"
+                hint = "add 'fallback: false' with the lock file in 'files', or 'fallback: true' if the step prunes it"
+                self.report.warn(cache.keys["paths"], "cache-fallback", message, hint)
+            return True
+        has_fallback = boolean_field(self.report, node, "cache.fallback")
+        if not has_fallback and cache.get("files") is None:
+            self.report.warn(node, "no-effect", "without 'files', every hit is exact", "name the lock file in 'files'")
+        return has_fallback
 
     # --- task keys ---
 
@@ -283,11 +311,14 @@ class FilesReader(Frozen, kw_only=False):
         if mapping is None:
             return None
         check_keys(self.report, mapping, REPORTS)
-        mapping = self._rendered(mapping, tuple(REPORTS.keys))
+        mapping = self._rendered(mapping, ("junit", "coverage"))
         junit, coverage = (
             _plain(self._patterns(mapping.get(key), f"reports.{key}"), late) for key in ("junit", "coverage")
         )
-        return ReportPaths(junit=junit, coverage=coverage) if junit or coverage else None
+        is_strict = boolean_field(self.report, mapping.get("strict"), "reports.strict")
+        if is_strict and mapping.get("junit") is None and mapping.get("coverage") is None:
+            self.report.error(mapping, "empty", "reports.strict has no report to check", "add junit: junit.xml")
+        return ReportPaths(junit=junit, coverage=coverage, is_strict=is_strict) if junit or coverage else None
 
     def _files(self, node: Node | None, needed: Mapping[str, frozenset[str]]) -> tuple[FilesFrom, ...]:
         if isinstance(node, ListNode):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import posixpath
+import re
 from enum import StrEnum
 from typing import Final
 
@@ -12,9 +14,10 @@ from pistage.core.definition.document.fields import check_keys, choice_field, co
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.repository.filters import patterns_schema, task_paths_field
 from pistage.core.paths.matrix_values import has_matrix_values
+from pistage.core.plans.env_files import texts_in
 from pistage.core.plans.plan import Task
 from pistage.core.plans.runtime_expressions import LateKind, LateText, LateValue, Matrix
-from pistage.core.plans.splits import SPLIT_NUMBER, Split
+from pistage.core.plans.splits import RELATIVE_SPLIT_VARIABLE, SPLIT_NUMBER, SPLIT_VARIABLE, Split
 from pistage.core.values.nodes import MapNode, Node
 from pistage.core.values.parameters import loads
 from pistage.value import replace
@@ -51,6 +54,7 @@ SPLIT: Final = level_of(
         example="failed",
     ),
 )
+_NAMES_SPLIT: Final = re.compile(rf"\b{SPLIT_VARIABLE}\b")
 _EXAMPLE: Final = "for example, write split: {files: 'tests/**/test_*.py', jobs: 4}"
 
 
@@ -84,14 +88,19 @@ def with_split(task: Task, node: Node | None, matrix: Matrix, report: DocumentRe
         report.error(node, "bad-split", "a task with 'deploys' cannot have 'split'", "run the tests in another task")
     if any(SPLIT_NUMBER in names for names in (dict(matrix.lists), *loads(matrix.include))):
         report.error(node, "bad-split", f"'split' adds the matrix value '{SPLIT_NUMBER}'", "rename that of the matrix")
+    for step in task.steps():
+        if posixpath.normpath(step.workdir) != "/workspace" and any(map(_NAMES_SPLIT.search, texts_in(step))):
+            message = f"step {step.id} has a 'workdir', but the paths in ${SPLIT_VARIABLE} start at the workspace"
+            report.warn(node, "split-workdir", message, f"read ${RELATIVE_SPLIT_VARIABLE} instead")
     if files is None or jobs is None:
         return task
     per_job = [one for one in dict.fromkeys(files.patterns) if has_matrix_values([one])]
     late = [LateValue(kind=LateKind.CHECKOUT_PATTERN, name=one, text=LateText(template=one)) for one in per_job]
     late.append(LateValue(kind=LateKind.SHARE, text=LateText(template="")))
+    names_relative = any(RELATIVE_SPLIT_VARIABLE in text for step in task.steps() for text in texts_in(step))
     return replace(
         task,
-        split=Split(patterns=files.patterns, is_by_directory=unit is _Unit.DIRECTORY),
+        split=Split(patterns=files.patterns, is_by_directory=unit is _Unit.DIRECTORY, names_relative=names_relative),
         matrix=replace(matrix, split_jobs=jobs),
         late=() if task.skip_reason else (*task.late, *late),
     )

@@ -110,12 +110,32 @@ async def test_cache_is_not_saved_after_a_restore_that_failed_while_writing(
     assert master.files.contents(bundle) == {"workspace/one": b"whole\n"}
 
 
-async def test_edit_that_keeps_size_and_time_is_saved_only_together_with_another_change(
-    master: FakeMaster, start_agent: StartAgent
-) -> None:
+async def test_edit_that_keeps_size_and_time_is_saved(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("host")
     saved = []
     for text in ("printf 1 >a", "printf 2 >a", "printf 3 >a; printf 3 >b"):
         await master.run(task(script(f"{text}; touch -t 198510260815 a", cache=Cache(paths=("a", "b"), key="k"))))
         saved += [list(master.files.contents(bundle).values()) for bundle in master.files.caches.values()]
-    assert saved == [[b"1"], [b"1"], [b"3", b"3"]]  # each is a state that a step has left, never a mixture
+    assert saved == [[b"1"], [b"2"], [b"3", b"3"]]  # each is a state that a step has left, never a mixture
+
+
+async def test_without_fallback_a_removed_dependency_is_gone(master: FakeMaster, start_agent: StartAgent) -> None:
+    await start_agent("host")
+    for lock, is_exact_only, expected in (
+        ("a b", False, "false a b"),
+        ("a", False, "false a b"),
+        ("a", True, "false a"),
+        ("a", True, "true a"),
+        ("c", True, "false c"),
+    ):
+        cache = Cache(paths=("env",), key="k", files=("lock",), is_exact_only=is_exact_only)
+        install = script("mkdir -p env; cd env; touch $(cat ../lock); echo $PISTAGE_CACHE_HIT *", id="2", cache=cache)
+        end = await master.run(task(script(f"echo {lock} >lock"), install))
+        assert master.stdout(end.attempt_id, "2").decode().strip() == expected
+
+
+async def test_without_fallback_a_misspelled_lock_file_is_noted(master: FakeMaster, start_agent: StartAgent) -> None:
+    await start_agent("host")
+    cache = Cache(paths=("env",), key="k", files=("lokc",), is_exact_only=True)
+    [note] = (await master.run(task(script("echo 1 >env", cache=cache)))).notes
+    assert (note.endswith("cache.files matches no file: lokc"), master.files.caches) == (True, {})

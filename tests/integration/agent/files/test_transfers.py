@@ -284,5 +284,5 @@ async def test_cache_of_many_blocks_is_restored_on_another_agent(transfers: File
     stored = await transfers.send(tree, (await tree.find(ALL)).entries, is_cut_by_path=True)
     await transfers.put(stored.name, other := tree_of(tmp_path / "two"), is_kept=True)
     assert {path.name: path.read_bytes() for path in (tmp_path / "two").iterdir()} == texts
-    assert await other.fingerprint(ALL) == await tree.fingerprint(ALL)
+    assert (await other.find(ALL)).entries == (await tree.find(ALL)).entries
     assert len(list((tmp_path / "kept").iterdir())) > 16

@@ -47,7 +47,7 @@ CHOICES = [
     (package("jest"), "npm run test"),
     (
         package("TZ=UTC jest", devDependencies={"jest-junit": "16"}) | {"yarn.lock": ""},
-        "yarn run test --reporters=default --reporters=jest-junit",
+        "JEST_JUNIT_OUTPUT_FILE=junit.xml yarn run test --reporters=default --reporters=jest-junit",
     ),
     ({"package.json": '{"scripts": {"build": "tsc"}}', "pnpm-lock.yaml": ""}, "pnpm run build"),
     ({"Gemfile": "", ".rspec": ""}, "bundle exec rspec"),

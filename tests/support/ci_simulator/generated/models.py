@@ -150,13 +150,14 @@ class GeneratedTask(TaskModel):
                 "retry": "failed" if self.reruns_failed else "all",
             }
             keys["steps"][0]["run"] = f"{RUNNER}{keys['steps'][0]['run']}"
-        keys["reports"] = self.has_reports and {"junit": "junit.xml"}
+        keys["reports"] = self.has_reports and {"junit": "junit.xml", "strict": self.is_matrix}
         retry = {} if self.retries is None else {"retry": self.retries}
         return _present(keys) | retry | ({} if self.has_checkout else {"checkout": False})
 
     def _written_step(self, step: GeneratedStep) -> Document:
         words = self.arguments_of(step)
         cache = {"paths": ["cache"], "key": "tools-{{ .matrix.n }}" if self.is_matrix else "tools-"}
+        cache |= {"files": ["lock"], "fallback": False} if self.has_reports else {}
         work = {"dep": f"./{ACTION}", "with": {"words": words}} if step.calls_action else {"run": words}
         if self.is_build(step):
             stamp = self.stamp_of and _output(self.stamp_of, "stamp")

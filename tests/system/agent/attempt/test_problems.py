@@ -190,7 +190,7 @@ async def test_a_test_file_is_found_in_the_workspace_unless_it_is_ambiguous(
     cases = (
         f'<testcase classname="{key}" name="t"><failure>{one}</failure></testcase>' for key, one in failures.items()
     )
-    text = f"""mkdir -p a b src/com/x; touch a/x_test.go b/x_test.go src/com/x/T.java test_x.py a/test_x.py
+    text = f"""mkdir -p a b src/com/x; touch a/x_test.go b/x_test.go src/com/x/T.java b/test_x.py a/test_x.py
 echo '<testsuite>{"".join(cases)}</testsuite>' >junit.xml"""
     end = await master.run(task(script(text), **WITH_REPORT))
     assert places_of(end) == [("b/x_test.go", 3), (None, None), ("src/com/x/T.java", 4), (None, None)]
@@ -199,11 +199,12 @@ echo '<testsuite>{"".join(cases)}</testsuite>' >junit.xml"""
 async def test_a_search_for_test_files_that_times_out_leaves_a_warning(
     master: FakeMaster, start_agent: StartAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pistage.agent.attempt.problems._WITHIN_S", 0)
+    for module in ("problems", "source_paths"):
+        monkeypatch.setattr(f"pistage.agent.attempt.{module}.SEARCH_S", 0)
     await start_agent("host")
     case = '<testcase classname="test_x" name="t"><failure>test_x.py:5: AssertionError</failure></testcase>'
     end = await master.run(
-        task(script(f"touch test_x.py; echo '<testsuite>{case}</testsuite>' >junit.xml"), **WITH_REPORT)
+        task(script(f"touch test_x.py; echo '<testsuite>{case}</testsuite>' >junit.xml; false"), **WITH_REPORT)
     )
     assert places_of(end) == [(None, None)]
     assert end.notes == ("a task: failed tests may lack their file: searching the workspace failed or took over 0 s",)

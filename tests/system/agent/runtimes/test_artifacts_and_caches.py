@@ -185,7 +185,8 @@ async def test_secrets_are_masked_in_decoded_reports_and_file_names(master: Fake
     summary = json.loads(end.reports)
     assert summary["failures"] == [{"name": "***", "message": f"{'x' * 490}***…", "text": ""}]
     assert summary["tests"] == {"passed": 0, "failed": 1, "skipped": 0, "time_s": 0.0}
-    assert [note[-8:] for note in end.notes] == ["kept/***"]
+    assert "1 test (***) failed" in end.notes[0]
+    assert [note[-8:] for note in end.notes[1:]] == ["kept/***"]
 
 
 @pytest.mark.by_day("host")

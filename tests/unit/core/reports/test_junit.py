@@ -120,7 +120,7 @@ def suite(about: str, tests: str) -> str:
         ("name='pytest' tests='2'", "a a", (2, 0, 0), []),  # the test was selected twice
         ("name='renamed' tests='1' errors='1'", "a a:error", (0, 1, 0), []),
         ("tests='1' failures='0'", "a:failure a", (1, 0, 0), ["a"]),
-        ("tests='3' failures='1'", "a:failure b a", (2, 1, 0), ["a"]),  # gotestsum counts each try
+        ("tests='3' failures='1'", "a:failure b a", (2, 1, 0), []),  # two tests with one name
         ("tests='2'", "a a", (2, 0, 0), []),  # Maven's repeated tests
         ("tests='1' failures='1'", "a a b:failure", (2, 1, 0), []),  # Maven's count after a rerun
         ("", "a a:failure", (1, 1, 0), []),

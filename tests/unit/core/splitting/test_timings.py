@@ -71,3 +71,15 @@ def test_a_file_without_tests_takes_no_time_only_after_a_pass_with_a_complete_re
 def test_a_report_without_file_names_gives_no_timings() -> None:
     timings = parsed(("a.test.js",), suite("cart", 3, 'classname="cart adds"'))
     assert timings.conclude(has_passed=True).times_ms == (UNMEASURED,)
+
+
+def test_packages_of_a_module_in_the_workdir_are_found() -> None:
+    index = FileIndex(["backend/db", "backend"], is_by_directory=True, workdirs={"backend"})
+    assert [index.find(name) for name in ("example.com/shop/db", "example.com/shop")] == [0, 1]
+
+
+def test_files_without_results_are_named_if_that_is_known_or_strict() -> None:
+    go = parsed(("tagged", "missed"), suite("m/tagged", 0), is_go=True)
+    assert go.files_without_results(is_strict=False) == ["missed"]
+    jest = parsed(("a.test.js",), suite("cart", 3, 'classname="cart adds"'))
+    assert [jest.files_without_results(is_strict=one) for one in (False, True)] == [[], ["a.test.js"]]

@@ -70,6 +70,6 @@ async def test_listing_is_parsed_wherever_it_is_split(seed: int, monkeypatch: py
     tree = RecordedTree(listed, rng)
     found = await tree.find(everything)
     assert (found.entries, found.others) == (entries, ["pipe"])
-    assert await tree.fingerprint(everything) == fingerprint_of(entries)
+    assert await tree.fingerprint(everything) == fingerprint_of(found.entries)
     with pytest.raises(ConnectionError, match="cut off"):
         await RecordedTree(listed[: rng.randrange(len(listed))], rng).fingerprint(everything)

@@ -223,13 +223,15 @@ async def test_written_files_keep_their_content_and_metadata(room: Room, tmp_pat
     assert await room.run("cat in/app") == "again"
 
 
-async def test_fingerprint_equals_that_of_the_written_entries_until_a_file_changes(room: Room) -> None:
+async def test_fingerprint_equals_that_of_the_listed_entries_until_a_file_changes(room: Room) -> None:
     tree, selection = await room.executor.workspace(), Selection(["in/*"], ["in/ignored"])
     await tree.write(ENTRIES, pieces(b"hello!\n"))
+    listed = (await tree.find(selection)).entries
     await room.run("touch in/ignored in/gone; rm in/gone")
     seen = [await tree.fingerprint(selection)]
-    assert seen == [fingerprint_of(ENTRIES)]
-    for change in ("chmod 700 in/app", "touch in/app", "mv in/app in/other", "ln -s other in/link"):
+    assert seen == [fingerprint_of(listed)]
+    disguised = "touch -r in/app in/ignored; printf jello >in/app; touch -r in/ignored in/app"
+    for change in (disguised, "chmod 700 in/app", "touch in/app", "mv in/app in/other", "ln -s other in/link"):
         await room.run(change)
         seen.append(await tree.fingerprint(selection))
     assert len(set(seen)) == len(seen)

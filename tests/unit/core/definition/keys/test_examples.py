@@ -41,6 +41,8 @@ BESIDE: dict[str, dict[str, Any]] = {
     "inputs": {"on": {"manual": True}, "tasks": {"test": {"run": 'echo "$PISTAGE_PARAM_TARGET"'}}},
     "onSuccess": {"onFailure": True},
     "artifacts.resume": {"every": "10m"},
+    "cache.fallback": {"files": "uv.lock"},
+    "reports.strict": {"junit": "junit.xml"},
     "build.push": {"tags": "shop"},
     "inputs.items": {"type": "list"},
     "matrix.include": MATRIX,

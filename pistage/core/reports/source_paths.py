@@ -1,0 +1,82 @@
+"""Translates the paths that tools write, in coverage, test reports and annotations, to paths in the workspace."""
+
+from __future__ import annotations
+
+import posixpath
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+
+from pistage.core.paths.selection import leaves
+from pistage.value import Frozen
+
+
+class ToolPath(Frozen, kw_only=False):
+    """A path as a tool wrote it, with what is known about its base."""
+
+    path: str
+    report: str = ""  # the path of the report in the workspace
+    bases: tuple[str, ...] = ()  # the directories that the report states
+    package: str | None = None  # of a Go or JVM test, as a path
+
+
+class SourcePaths:
+    """Resolves paths among the workspace's `files`. `roots` are the workspace's absolute paths, longest first."""
+
+    def __init__(self, roots: Sequence[str], workdirs: Iterable[str] = (), files: Iterable[str] = ()) -> None:
+        self._roots, self._files = roots, set(files)
+        self._workdirs = {self.relative(one) for one in workdirs}
+        self._by_ending: defaultdict[str, list[str]] = defaultdict(list)
+        for file in self._files:
+            parts = file.split("/")
+            for start in range(len(parts)):
+                self._by_ending["/".join(parts[start:])].append(file)
+
+    def relative(self, *parts: str) -> str:
+        """Join and normalize a path, and make it relative if it is inside the workspace."""
+        path = posixpath.normpath(posixpath.join(*parts))
+        return next((posixpath.relpath(path, root) for root in self._roots if f"{path}/".startswith(f"{root}/")), path)
+
+    def in_directory(self, base: str, path: str) -> str:
+        """Resolve a path from `base` if the file exists there, and otherwise from the workspace."""
+        return near if (near := self.relative(base, path)) in self._files else self.relative(path)
+
+    def resolve(self, named: ToolPath) -> str | None:
+        """Return the path in the workspace, or None if it is unknown which file is meant.
+
+        The base is what the report states, else the `workdir` of all steps, else the report's nearest ancestor that
+        contains the file. An ancestor inside that `workdir` precedes it. A path that matches no file stays as it is.
+        """
+        if named.path.startswith("/"):
+            return self.relative(named.path)
+        directories = named.report.split("/")[:-1]
+        ancestors = ["/".join(directories[:end]) for end in range(len(directories), 0, -1)]
+        workdirs = sorted(self._workdirs - {"."})
+        common = workdirs if len(self._workdirs) == 1 else []
+        nearest = [
+            *(one for one in ancestors for workdir in common if one.startswith(f"{workdir}/")),
+            *common,
+            *ancestors,
+        ]
+        matches = self._by_ending.get(path := posixpath.normpath(named.path), [])
+        if named.package is not None:
+            return _in_package(matches, named.package, nearest)
+        for bases in (named.bases, *([one] for one in nearest), workdirs, ["."]):
+            if found := {self.relative(base, path) for base in bases} & self._files:
+                return _only(list(found))
+        if matches:
+            return _in_package(matches, None, nearest)
+        stated = self.relative(*named.bases[:1], path)
+        return path if leaves(stated) else stated
+
+
+def _in_package(matches: Sequence[str], package: str | None, bases: Sequence[str]) -> str | None:
+    """Choose among the files below the first base that has any, by the end of the package's name."""
+    for prefix in (*(f"{base}/" for base in bases), ""):
+        if below := [file for file in matches if file.startswith(prefix)]:
+            named = [one for one in below if f"/{package}".endswith(f"/{posixpath.dirname(one[len(prefix) :])}")]
+            return _only(below) or (_only(named) if package else None)
+    return None
+
+
+def _only(files: Sequence[str]) -> str | None:
+    return files[0] if len(files) == 1 else None

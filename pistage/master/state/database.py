@@ -23,6 +23,7 @@ from typing import Any
 from pistage import platforms, raft
 from pistage.core import limits, machine
 from pistage.core.commands import AuditEntry, Command, TurnBack
+from pistage.core.commands.versions import ERROR_CODES_SINCE
 from pistage.core.machine import Outcome, Subject
 from pistage.errors import PistageError
 from pistage.master.state import unpacked_runs
@@ -255,7 +256,8 @@ class StateDatabase:
                 machine.delete_former_masters(self._db, raft.Membership.decode(entry.payload).members)
             case raft.EntryKind.NOOP:
                 pass
-        digest = _digest(position.digest, entry, outcome)
+        has_message = outcome.error is not None and machine.command_version(self._db) < ERROR_CODES_SINCE
+        digest = _digest(position.digest, entry, outcome, has_message=has_message)
         position = machine.Position(index=entry.index, term=entry.term, digest=digest, at=at, membership=membership)
         return position, outcome
 
@@ -357,14 +359,14 @@ def _command_in(entry: raft.Entry) -> tuple[Command, AuditEntry | None]:
         raise RuntimeError(f"entry {entry.index} holds a command that this version does not know: {error}") from None
 
 
-def _digest(before: bytes, entry: raft.Entry, outcome: Outcome) -> bytes:
+def _digest(before: bytes, entry: raft.Entry, outcome: Outcome, *, has_message: bool) -> bytes:
     """Return the state digest after applying a Raft entry: a hash of the previous digest (`before`), the entry and its
     outcome.
 
     All masters must compute the same digest at a given log index, so a difference reveals that their states have
     diverged.
     """
-    result = [dict(outcome.value), outcome.error and [outcome.error.code, outcome.error.message]]
+    result = [dict(outcome.value), outcome.error and [outcome.error.code, outcome.error.message * has_message]]
     head = b"%d.%d." % (entry.index, entry.term)
     encoded = _DIGESTED.encode(result).encode()
     return blake2b(b"".join((before, head, entry.payload, encoded)), digest_size=16).digest()

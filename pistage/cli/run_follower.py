@@ -19,7 +19,7 @@ from pistage.core.backoff import BackoffDelay
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
-    from pistage.api_types.runs import Task
+    from pistage.api_types.runs import Step, Task
     from pistage.cli.screen.script import ScriptScreen
     from pistage.client import Client, Run
     from pistage.client.workers import SendResult, Workers
@@ -103,8 +103,7 @@ async def show_until_finished(
 async def _print_last_words(client: Client, run: Run) -> None:
     """Print the last log lines of failed steps, because the live view has overwritten them."""
     for task in [task for task in run.get("tasks") or [] if task["state"] in {"failed", "lost"}][:_TASKS_QUOTED_MAX]:
-        last = (task.get("attempts") or [{}])[-1]
-        for step in [step for step in last.get("steps") or [] if step["state"] in {"failed", "lost"}][:1]:
+        if step := failed_step_in(task):
             selection = Selection(task=task["name"], step=step["id"])
             lines = client.follow_lines(run["id"], selection, tail=_LINES_QUOTED, is_followed=False)
             shown = []
@@ -262,6 +261,15 @@ def exit_code(run: Run) -> int:
     return EXIT_CODES.get(run["state"], 1)
 
 
+def failed_step_in(task: Task) -> Step | None:
+    """Return the step that failed a task's last attempt. Before 0.6.0, masters do not say which of several it was."""
+    last = (task.get("attempts") or [{}])[-1]
+    failed = [step for step in last.get("steps") or [] if step["state"] in {"failed", "lost"}]
+    return next(
+        (one for one in failed if one["state"] == "lost" or last.get("failed_step", one["id"]) == one["id"]), None
+    )
+
+
 def _ran_nothing(run: Run) -> bool:
     tasks = run.get("tasks") or []
     matrices = {task.get("leg_of") for task in tasks}
@@ -277,10 +285,9 @@ def _failures(run: Run) -> list[str]:
     lines = []
     for task in run.get("tasks") or []:
         if task["state"] in {"failed", "lost"}:
-            last = (task.get("attempts") or [{}])[-1]
-            failed = [step for step in last.get("steps") or [] if step["state"] in {"failed", "lost"}]
-            step = f"/{failed[0]['name']}" if failed else ""
-            reason = (failed[0].get("reason") if failed else "") or task.get("reason") or task["state"]
+            failed = failed_step_in(task)
+            step = f"/{failed['name']}" if failed else ""
+            reason = (failed.get("reason") if failed else "") or task.get("reason") or task["state"]
             lines.append(f"{task['name']}{step}: {reason}")
     return lines
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from pistage.cli.local.home import LocalDataDir
 from pistage.cli.local.tree_paths import relative_path
 from pistage.cli.local.working_tree import for_file, read_tree, reason_to_leave_out, with_name
 from pistage.cli.screen import stdio, terminal
+from pistage.cli.simulated_events import EventChoice
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
 from pistage.core.repositories.commits import DIRECTORY, Commit
@@ -26,9 +27,12 @@ class TreeFiles:
 
     commits: dict[str, Commit]
     config: Config[ClientConfig]
+    choice: EventChoice = field(default_factory=EventChoice)
 
 
-def chosen_files(top: Path, named: str | None, config: Config[ClientConfig], *, has_options: bool) -> TreeFiles:
+def chosen_files(
+    top: Path, named: str | None, config: Config[ClientConfig], *, has_options: bool, choice: EventChoice | None = None
+) -> TreeFiles:
     """Select which pipeline files of a local working tree to run.
 
     `named` is the file that the user specified, if any. Without `named`, select the files that a push or a pull request
@@ -37,8 +41,13 @@ def chosen_files(top: Path, named: str | None, config: Config[ClientConfig], *, 
     Raises PistageError `usage` if no file is selected. `has_options` means that the user gave an option that applies to
     a single file, such as `--with`. Selecting several files is then an error too.
     """
-    here = _of_this_machine(config)
-    tree = with_name(read_tree(top, named), LocalDataDir(here.settings.data_dir).agent_dir)
+    choice = choice or EventChoice()
+    here, named = _of_this_machine(config, is_like_run=choice.run is not None), named or choice.file
+    if named and named == choice.file and not (top / named).is_file():
+        raise PistageError(
+            Code.NOT_FOUND, f"--like: this working tree has no {named!r}", hint="check out the run's commit"
+        )
+    tree = choice.applied_to(with_name(read_tree(top, named), LocalDataDir(here.settings.data_dir).agent_dir))
     commits = {shown_path(top, file): for_file(tree, file) for file in ([named] if named else tree.pipelines)}
     _say(_about(tree, config))
     for file, commit in () if named else list(commits.items()):
@@ -46,12 +55,13 @@ def chosen_files(top: Path, named: str | None, config: Config[ClientConfig], *, 
             _say(f"skipped {file}: {reason}")
             del commits[file]
     if not commits:
-        message = f"no file in {DIRECTORY}/ would be started by a push of this branch, or by its pull request"
+        cause = tree.git.simulated or "a push of this branch, or by its pull request"
+        message = f"no file in {DIRECTORY}/ would be started by {cause}"
         raise PistageError(Code.USAGE, message, hint="name a FILE to run it regardless of its 'on'")
     if has_options and len(commits) > 1:
         message = f"--only, --with, --with-file and --from apply to one file, but there are {len(commits)}"
         raise PistageError(Code.USAGE, message, hint=f"name one of {', '.join(commits)}")
-    return TreeFiles(commits, here)
+    return TreeFiles(commits, here, choice)
 
 
 def shown_path(top: Path, file: str) -> str:
@@ -59,10 +69,12 @@ def shown_path(top: Path, file: str) -> str:
     return relative_path(top / file)
 
 
-def _of_this_machine(config: Config[ClientConfig]) -> Config[ClientConfig]:
+def _of_this_machine(config: Config[ClientConfig], *, is_like_run: bool) -> Config[ClientConfig]:
     settings = config.settings
     if not settings.server:
         return config
+    if is_like_run:  # the server and the project are those of the earlier run
+        return Config(ClientConfig(data_dir=settings.data_dir))
     if config.origins.get("server") == "flag":
         raise PistageError(
             Code.USAGE,
@@ -80,7 +92,8 @@ def _about(tree: Commit, config: Config[ClientConfig]) -> str:
     on = f"branch {git.branch}" if git.branch else "no branch"
     at = f"{git.commit[:_SHORT_COMMIT_CHARS]} with its uncommitted files" if git.commit else "no commit yet"
     where = f", not on {config.settings.server[0]}" if config.settings.server else ""
-    conditions = f"conditions see .git.branch == '{git.branch}' and .git.event == 'local'; 'paths' are not checked"
+    seen = f"the event {git.simulated}" if git.simulated else f".git.branch == '{git.branch}' and .git.event == 'local'"
+    conditions = f"conditions see {seen}; 'paths' are not checked"
     return f"working tree {git.directory}: {on}, {at}\non this machine{where}: {conditions}"
 
 

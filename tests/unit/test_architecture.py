@@ -95,6 +95,7 @@ _CLI_SHARED = {
     "permissive_defaults",
     "references",
     "run_follower",
+    "simulated_events",
     "working_tree_runs",
 }
 INSIDE: dict[str, dict[str, set[str]]] = {

@@ -62,7 +62,7 @@ def step_environment(
     known |= {} if is_reusable else _of_run(assign, agent, own, has_several_users=has_several_users)
     known |= _of_date(assign)
     if step.compat is not None:
-        theirs = compat_variables(step.compat, assign.git, known).items()
+        theirs = compat_variables(step.compat, assign.git and assign.git.as_seen, known).items()
         own = {name: text for name, text in theirs if not (is_reusable and is_fact_of_run(step.compat, name))} | own
         known.pop("CI", None)  # GitHub Actions and GitLab CI let a pipeline override CI
     return environment_of(replace(step, env=own)) | known
@@ -81,7 +81,7 @@ def _of_run(assign: Assign, agent: str, own: Mapping[str, str], *, has_several_u
     if assign.run_url:
         known["PISTAGE_RUN_URL"] = assign.run_url
     if assign.git is not None:
-        known |= git_variables(assign.git)
+        known |= git_variables(assign.git.as_seen)
     if assign.task.checkout is not None:
         # A working tree already has the LFS contents.
         is_local = assign.git is not None and assign.git.event is GitEvent.LOCAL
@@ -119,7 +119,7 @@ def _of_plugin(assign: Assign, step: Step, now_ms: int, *, has_failed: bool) -> 
         is_scheduled=assign.scheduled_at is not None,
         has_failed=has_failed or assign.task.when is When.FAILURE,
         run_url=assign.run_url,
-        git=assign.git,
+        git=assign.git and assign.git.as_seen,
     )
     variables = plugin_variables(facts, {parameter.name: parameter.value for parameter in step.parameters})
     return {name: text for name, text in variables.items() if assign.task.reuse is None or name in OF_STEPS}

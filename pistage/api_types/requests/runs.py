@@ -67,6 +67,7 @@ class WorkingTreeBody(Body):
     default_branch: _GitName = ""
     message: Annotated[str, Meta(max_length=limits.COMMIT_MESSAGE_CHARS_MAX)] = ""
     author: Annotated[str, Meta(max_length=limits.COMMIT_MESSAGE_CHARS_MAX)] = ""
+    simulated: Annotated[str, Meta(max_length=20_000)] = ""  # JSON: the event that templates and variables see
 
 
 class SubmissionBody(RunSource):

@@ -16,6 +16,7 @@ from pistage.cli.arguments.wildcards import expand_wildcards
 from pistage.cli.local.home import LocalDataDir
 from pistage.cli.local.tree_paths import require_tree_root, tree_of
 from pistage.cli.screen import artifacts_and_caches, findings, stdio, terminal
+from pistage.cli.simulated_events import EventChoice, choose_event, event_options
 from pistage.core.values.parameters import read_parameters
 from pistage.core.wording import displayed
 from pistage.errors import PistageError
@@ -43,14 +44,27 @@ _LATER: Final = "  (evaluated at run time)"
     Exits with 2 for errors, and with 0 if there are only warnings. If the syntax had to be repaired, the repaired text
     is printed. Actions are looked up in --actions, or else in the configured cluster or a running `pistage dev`. An
     unknown action is a warning, and so is an approver that this cluster does not know.
+
+    A file in .pistage/ is also planned for each event in its `on`. What an event would reject is a warning, and so is
+    a condition that is false for all of them.
     """,
 )
 @click.argument("files", nargs=-1, metavar="[FILE]...", callback=expand_wildcards)
 @click.option("--actions", type=_DIRECTORY, metavar="DIR", help="Directory with the actions that the files use.")
+@event_options
 @stdio.format_option("table", "json", "yaml", "name")
 @options.client_options
-def lint_verb(*, files: tuple[str, ...], actions: Path | None, fmt: str, config: Config[ClientConfig]) -> int:
+def lint_verb(
+    *,
+    files: tuple[str, ...],
+    actions: Path | None,
+    fmt: str,
+    config: Config[ClientConfig],
+    event: str | None = None,
+    like: str | None = None,
+) -> int:
     files = files or _files_of_tree()
+    choice = choose_event(event, like, config, is_in_tree=not (event or like) or all(map(tree_of, files)))
     look_up = pipeline_files.local_actions(actions)
     if actions is None:
         from pistage.cli.cluster_actions import approver_warnings, with_cluster_actions
@@ -58,7 +72,7 @@ def lint_verb(*, files: tuple[str, ...], actions: Path | None, fmt: str, config:
         look_up = with_cluster_actions(config, look_up)
     reports = []
     for file in files:
-        reports.append(_report(file, checked := _checked(file, look_up, is_alone=len(files) == 1)))
+        reports.append(_report(file, checked := _checked(file, look_up, choice, is_alone=len(files) == 1)))
         if actions is None:
             reports[-1]["findings"] += approver_warnings(config, checked.approvers)
     if fmt == "table":
@@ -95,7 +109,7 @@ def _commit_with(file: str) -> Commit | None:
     return for_file(read_tree(*tree), tree[1])
 
 
-def _checked(file: str, actions: Actions, *, is_alone: bool) -> Lint:
+def _checked(file: str, actions: Actions, choice: EventChoice, *, is_alone: bool) -> Lint:
     """Lint one file.
 
     Unless it is the only file (`is_alone`), a read error becomes a diagnostic, so that the remaining files are still
@@ -103,14 +117,27 @@ def _checked(file: str, actions: Actions, *, is_alone: bool) -> Lint:
     """
     from pistage.core.definition import Finding, Lint, lint_pipeline
     from pistage.importers.diagnostics import check_import
+    from pistage.value import replace
 
     try:
-        return lint_pipeline(read_text(file), actions=actions, commit=_commit_with(file), check_import=check_import)
+        text, commit = read_text(file), _commit_with(file)
+        checked = lint_pipeline(text, actions=actions, commit=commit, check_import=check_import)
     except PistageError as error:
         if is_alone:
             raise
         finding = Finding(severity="error", code="unreadable", message=error.message, hint=error.hint, line=0, column=0)
         return Lint(findings=(finding,), is_read=False)
+    if commit is None:
+        return checked
+    from pistage.cli.local.working_tree import reason_to_leave_out
+    from pistage.core.definition.planner.event_checks import event_warnings
+
+    commit = choice.applied_to(commit)
+    if commit.git.simulated and (reason := reason_to_leave_out(commit)):
+        stdio.print_message(terminal.one_line(f"{file}: not planned for {commit.git.simulated}: {reason}"))
+        return checked
+    warnings = event_warnings(checked, commit, actions, now_ms=time.time_ns() // 1_000_000)
+    return replace(checked, findings=(*checked.findings, *warnings))
 
 
 def _report(file: str, checked: Lint) -> dict[str, Any]:
@@ -172,6 +199,7 @@ def schema_verb(fmt: str) -> None:
 @click.argument("target", metavar="[FILE|ACTION]", required=False, shell_complete=completion.complete_definition)
 @options.submission_options
 @click.option("--actions", type=_DIRECTORY, metavar="DIR", help="Look up actions in this directory, not in a cluster.")
+@event_options
 @stdio.format_option("table", "json", "yaml", "name")
 @options.client_options
 def plan_verb(
@@ -183,9 +211,13 @@ def plan_verb(
     actions: Path | None,
     fmt: str,
     config: Config[ClientConfig],
+    event: str | None = None,
+    like: str | None = None,
 ) -> int:
     given = pipeline_files.parameters(pairs, with_files)
-    if (tree := tree_of(target)) is None:
+    tree = tree_of(target)
+    choice = choose_event(event, like, config, is_in_tree=tree is not None)
+    if tree is None:
         assert target is not None, "without a target, tree_of returns a tree or raises"
         body = pipeline_files.submission(target, parameters=given, start_node=start_node)
         results = {target: _plan(target, body, config, actions, fmt)}
@@ -193,7 +225,7 @@ def plan_verb(
         from pistage.cli.local.working_tree import body_of
         from pistage.cli.working_tree_runs import chosen_files
 
-        files = chosen_files(*tree, config, has_options=bool(given or start_node))
+        files = chosen_files(*tree, config, has_options=bool(given or start_node), choice=choice)
         more = pipeline_files.inputs_of(given, start_node)
         results = {
             file: _plan(file, body_of(commit) | more, files.config, actions, fmt, commit=commit)

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from pistage.config.local_mounts import tree_name
-from pistage.core import limits
-from pistage.core.definition.source.event_matching import reason_for_no_run
-from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
+from pistage.core import codec, limits
+from pistage.core.definition.source.event_matching import has_schedule, reason_for_no_run
+from pistage.core.plans.git import GitEvent, GitFacts, PullRequest, SimulatedEvent
 from pistage.core.repositories.commits import DIRECTORY, ENDINGS, IS_A_LINK, Commit, check_file_limits, unreadable
 from pistage.core.values.text import NoTextError, decode_text
 from pistage.errors import Code, PistageError
@@ -77,10 +77,15 @@ def for_file(commit: Commit, file: str) -> Commit:
 def reason_to_leave_out(commit: Commit) -> str | None:
     """Return the reason to skip the pipeline file `commit.git.file` in a local run, or None to run it.
 
-    A file is skipped if neither a push of the current branch nor a pull request from it would trigger the file.
+    A file is skipped if neither a push of the current branch nor a pull request from it would trigger the file, or if
+    the simulated event would not.
     """
     # Ignore a [skip ci] in the last commit's message, which is not about the working tree.
     git = replace(commit.git, message="")
+    if git.simulated is not None and git.simulated.event is GitEvent.SCHEDULE:
+        return None if has_schedule(commit.files[git.file]) else "it has no 'schedule'"
+    if git.simulated is not None and git.simulated.event is not GitEvent.LOCAL:
+        return reason_for_no_run(replace(commit, git=git.as_seen))
     about = PullRequest(number=0, branch=git.branch, base=git.default_branch or git.branch or "HEAD")
     push = replace(git, event=GitEvent.PUSH, branch=git.branch or "HEAD")
     if reason_for_no_run(replace(commit, git=replace(git, event=GitEvent.PULL_REQUEST, pull_request=about))) is None:
@@ -98,6 +103,7 @@ def body_of(commit: Commit) -> dict[str, Any]:
     texts = {path: _text_of(content) for path, content in commit.files.items() if path != git.file}
     facts = {"commit": git.commit, "branch": git.branch, "default_branch": git.default_branch, "tree": git.tree}
     facts |= {"directory": git.directory, "file": git.file, "message": git.message, "author": git.author}
+    facts |= {"simulated": codec.to_json(SimulatedEvent, git.simulated)} if git.simulated else {}
     return {"definition": decoded(commit.files[git.file], git.file), "working_tree": {**facts, "files": texts}}
 
 

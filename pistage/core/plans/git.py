@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from enum import StrEnum
+from pathlib import PurePath
 from typing import Annotated, Final
 
 from pistage.core.field_versions import Since
-from pistage.value import Frozen
+from pistage.value import Frozen, asdict, replace
 
 BRANCHES: Final = "refs/heads/"
 TAGS: Final = "refs/tags/"
@@ -54,6 +56,35 @@ class PullRequest(Frozen):
         return f"{PULL_REQUESTS}{self.number}"
 
 
+class SimulatedEvent(Frozen):
+    """What the templates and variables of a local run see instead of the event `local`. It grants no permission."""
+
+    event: GitEvent
+    branch: str = ""
+    tag: str = ""
+    pull_request: PullRequest | None = None
+    default_branch: str = ""
+    repository: str = ""
+    sender: str = ""
+    url: str = ""
+    queue_branch: str = ""
+
+    @staticmethod
+    def of(event: GitEvent, name: str, tree: GitFacts) -> SimulatedEvent:
+        """Describe an event of a working tree. `name` is the branch, the tag or a pull request's base, or ""."""
+        repository = "local/" + ("-".join(re.findall("[a-z0-9]+", PurePath(tree.directory).name.lower())) or "tree")
+        known = SimulatedEvent(event=event, default_branch=tree.default_branch, repository=repository)
+        if event not in {GitEvent.PULL_REQUEST, GitEvent.PULL_REQUEST_CLOSED}:
+            return replace(known, tag=name) if event is GitEvent.TAG else replace(known, branch=name or tree.branch)
+        branch, title = tree.branch or "HEAD", tree.message.partition("\n")[0]
+        about = PullRequest(number=1, branch=branch, base=name or tree.default_branch, is_fork=False, title=title)
+        return replace(known, pull_request=about)
+
+    def __str__(self) -> str:
+        name = self.branch or self.tag or (self.pull_request.base if self.pull_request else "")
+        return f"{self.event}:{name}".removesuffix(":")
+
+
 class GitFacts(Frozen):
     """The Git context of a run: its repository, ref, commit and event.
 
@@ -83,6 +114,12 @@ class GitFacts(Frozen):
     is_marked_untrusted: Annotated[bool, Since(5)] = (
         False  # the repository's settings mark this branch or author as untrusted
     )
+    simulated: Annotated[SimulatedEvent | None, Since(7)] = None  # only for a working tree
+
+    @property
+    def as_seen(self) -> GitFacts:
+        """Return the context for templates and variables, with the simulated event if there is one."""
+        return self if self.simulated is None else replace(self, **asdict(self.simulated))
 
     @property
     def ref(self) -> str:

@@ -20,7 +20,7 @@ from typing import Any, Protocol, TypeVar
 
 from pistage.api_types.common import Finding as FindingAnswer
 from pistage.api_types.requests.runs import SubmissionBody, WorkingTreeBody
-from pistage.core import limits
+from pistage.core import codec, limits
 from pistage.core.bounded_cache import BoundedCache
 from pistage.core.definition import (
     Actions,
@@ -39,7 +39,7 @@ from pistage.core.definition import (
 from pistage.core.definition.document.names import with_plain_spaces
 from pistage.core.definition.planner.local_runs import with_only
 from pistage.core.notices import without_events
-from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.plans.git import GitEvent, GitFacts, SimulatedEvent
 from pistage.core.plans.languages import DEFAULTS, Language
 from pistage.core.plans.plan import PROVIDER_TOKEN, Mount, Plan
 from pistage.core.plans.scheduled_time import ScheduledTime
@@ -238,7 +238,12 @@ def _commit_of(tree: WorkingTreeBody, definition: str | None) -> Commit:
         raise PistageError(Code.INVALID, f"working_tree requires a pipeline file in {DIRECTORY}/")
     files = {path: text.encode() for path, text in {**tree.files, tree.file: definition}.items()}
     check_file_limits({path: len(content) for path, content in files.items()})
-    return Commit(git=GitFacts(repository="", event=GitEvent.LOCAL, **tree.model_dump(exclude={"files"})), files=files)
+    if (simulated := codec.from_json_or_none(SimulatedEvent, tree.simulated)) is None and tree.simulated:
+        raise PistageError(
+            Code.INVALID, "working_tree.simulated is not an event", hint='send {"event": "push"} as text'
+        )
+    facts = tree.model_dump(exclude={"files", "simulated"})
+    return Commit(git=GitFacts(repository="", event=GitEvent.LOCAL, simulated=simulated, **facts), files=files)
 
 
 #: Takes a project, a plan and its tasks' `paths`, and returns a plan in which tasks with stale patterns fail.

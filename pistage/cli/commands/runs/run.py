@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -20,6 +21,7 @@ from pistage.cli.local.system import refuse_unless_local_runs
 from pistage.cli.local.tree_paths import tree_of
 from pistage.cli.process import signals
 from pistage.cli.screen import findings, stdio, terminal
+from pistage.cli.simulated_events import choose_event, confirm_effects, event_options
 from pistage.client import Triggers
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -63,6 +65,10 @@ _DECLINED = 3  # the same exit code as for a cancelled run
     help="Run only this task, or matrix job such as test:3.12, and the tasks that it needs; repeatable.",
 )
 @options.ref_options
+@event_options
+@click.option(
+    "--yes", "is_confirmed", is_flag=True, help="Let a simulated event deploy and use secrets without asking."
+)
 @click.option("--now", "is_now", is_flag=True, help="Run now, even if the pipeline has a schedule or `after`.")
 @click.option(
     "--mount",
@@ -86,6 +92,9 @@ def run_verb(
     with_files: tuple[Path, ...],
     start_node: str | None,
     only: tuple[str, ...] = (),
+    event: str | None = None,
+    like: str | None = None,
+    is_confirmed: bool = False,
     is_now: bool,
     mounts: tuple[dict[str, object], ...],
     is_untrusted: bool = False,
@@ -102,35 +111,41 @@ def run_verb(
 
         start_logging(verbose, quiet=True)
     given, follow = pipeline_files.parameters(pairs, with_files), follow.in_format(fmt)
-    more = pipeline_files.inputs_of(given, start_node, mounts) | ({"untrusted": True} if is_untrusted else {})
+    more = pipeline_files.inputs_of(given, start_node, mounts)
     more |= {"hold_s": hold_s} if hold_s else {}
-    more |= {"fresh": True} if is_fresh else {}
+    more |= {"fresh": True} if is_fresh or like else {}
     more |= {"only": list(only)} if only else {}
-    if chosen := {key: value for key, value in ref.items() if value is not None}:
+    chosen = {key: value for key, value in ref.items() if value is not None}
+    tree = None if chosen else tree_of(target)
+    choice = choose_event(event, like, config, is_in_tree=tree is not None)
+    more |= {"untrusted": True} if is_untrusted or (choice.run and choice.run.get("is_untrusted")) else {}
+    if chosen:
         from pistage.cli.commands.repositories.manual_runs import run_and_follow
 
         return signals.run(run_and_follow(config, target or "", more | chosen, follow))
-    if (tree := tree_of(target)) is not None:
+    if tree is not None:
         from pistage.cli.working_tree_runs import chosen_files
 
         refuse_unless_local_runs(
             "the files in .pistage/ run on this machine, which needs",
             otherwise="push the branch, and run it on the cluster: pistage run REPOSITORY/PIPELINE --branch BRANCH",
         )
-        files = chosen_files(*tree, config, has_options=bool(given or start_node or only))
-        hint = " (with --server '')" if config.settings.server else ""
-        follow = replace(follow, server_hint=hint)
-        if target is not None or follow.report is None:
-            return signals.run(_run_tree(tree[0], files, more, follow))
-        runs: list[Run] = []
-        code = signals.run(_run_tree(tree[0], files, more, replace(follow, report=runs.append)))
-        stdio.print_value(runs, fmt=fmt)
-        return code
+        files = chosen_files(*tree, config, has_options=bool(given or start_node or only), choice=choice)
+        follow = replace(follow, server_hint=" (with --server '')" if config.settings.server else "")
+        start = partial(_run_tree, tree[0], files, more, must_ask=bool(event or like) and not is_confirmed)
+        return _as_list(start, follow, fmt) if target is None and follow.report else signals.run(start(follow))
     assert target is not None, "without a target, tree_of returns a tree or raises"
     body = pipeline_files.submission(target, parameters={}, start_node=None) | more
     again = _at_once(target, pairs, with_files, start_node, mounts)
     is_now = is_now or is_untrusted or is_fresh or bool(hold_s or only)
     return signals.run(_run(config, target, body, follow, is_now=is_now, again=again, fmt=fmt))
+
+
+def _as_list(start: Callable[[FollowOptions], Coroutine[Any, Any, int]], follow: FollowOptions, fmt: str) -> int:
+    runs: list[Run] = []
+    code = signals.run(start(replace(follow, report=runs.append)))
+    stdio.print_value(runs, fmt=fmt)
+    return code
 
 
 def _at_once(
@@ -236,13 +251,13 @@ async def _submit(client: Client, body: dict[str, Any], again: str) -> Run | Tri
     return await client.submit(body)
 
 
-async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: FollowOptions) -> int:
+async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: FollowOptions, *, must_ask: bool) -> int:
     """Run the pipeline files in sequence, continuing after failures. Return the first nonzero exit code, or 0."""
     from pistage.cli.foreground import follow_or_detach
     from pistage.cli.local.working_tree import body_of, with_name
 
     open_paths = [one["source"] for one in more.get("mounts", ())]
-    codes = {}
+    codes, lacks_secrets = {}, False
     async with connect(
         files.config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
     ) as connection:
@@ -251,21 +266,38 @@ async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: F
             agent_dir := LocalDataDir(files.config.settings.data_dir).agent_dir, top
         )  # this also settles the working tree's name, which `with_name` reads below
         bodies = {file: body_of(with_name(commit, agent_dir)) | more for file, commit in files.commits.items()}
-        for file, body in bodies.items() if len(bodies) > 1 else ():  # validate all files before starting any
+        for file, body in bodies.items() if len(bodies) > 1 or must_ask else ():  # check all before starting any
             with pipeline_files.naming_file_in_errors(file):
-                await connection.client.plan(body)
+                planned = await connection.client.plan(body)
+            if must_ask:
+                confirm_effects(planned["plan"])
         for file, body in bodies.items():
             with pipeline_files.naming_file_in_errors(file):
                 run = await connection.client.submit_run(body)
             for finding in run.get("warnings") or []:
                 stdio.print_message(findings.line(finding, file), fg="yellow")
+                lacks_secrets |= finding["code"] == "no-secret"
             codes[file] = await follow_or_detach(connection, run, follow)
+            if files.choice.run is not None and not codes[file]:
+                codes[file] = _check_reproduction(
+                    files, await connection.client.fetch_run(run["id"]), more.get("only", ())
+                )
     failed = [file for file, code in codes.items() if code]
     if failed and len(codes) > 1:
         stdio.print_message(
             terminal.one_line(f"{len(failed)} of {len(codes)} did not succeed: {', '.join(failed)}"), fg="red"
         )
+    if lacks_secrets:
+        stdio.print_message("incomplete: steps that need a missing secret were skipped; see the warnings", fg="yellow")
     return codes[failed[0]] if failed else 0
+
+
+def _check_reproduction(files: TreeFiles, run: Run, only: Sequence[str]) -> int:
+    """Return the exit code 1 if the run has passed without a step that failed in the run of `--like`."""
+    if run["state"] != "succeeded" or not (skipped := list(files.choice.skipped_failures(run, only))):
+        return 0
+    stdio.print_message(terminal.one_line(f"not reproduced: {', '.join(skipped)} did not run here"), fg="red")
+    return 1
 
 
 def _check_options(connection: Connection, follow: FollowOptions) -> None:

@@ -86,7 +86,7 @@ from pistage.core.plans.transforms import with_exposed_secrets, without_caches
 from pistage.core.repositories.commits import DIRECTORY, Commit
 from pistage.core.trigger_settings import After
 from pistage.core.values.documents import read_tree
-from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, MapNode, SourcePosition, shortened
+from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, MapNode, ScalarNode, SourcePosition, shortened
 from pistage.value import Frozen, Hidden, field, replace
 
 _WRONG_TYPE = re.compile(" must be (?:an?|true or false)[ ,]")
@@ -127,6 +127,7 @@ class Lint(Frozen):
     schedules: Schedules = field(default_factory=dict)
     afters: tuple[After, ...] = ()
     events: Events | None = None
+    conditions: tuple[ScalarNode, ...] = ()  # the values of `when` in the file itself
 
     @property
     def errors(self) -> tuple[Finding, ...]:
@@ -242,6 +243,10 @@ def lint_pipeline(
         for finding in (one for one in started.lint_report.errors if one.code == "free-text"):
             message = f"a start that gives free text to an input will be rejected: {finding.message}"
             lint_report.add(replace(finding, severity="warning", message=message))
+    return _lint_of(planner)
+
+
+def _lint_of(planner: _Planner) -> Lint:
     document = planner.document
     return Lint(
         findings=planner.lint_report.findings,
@@ -258,6 +263,7 @@ def lint_pipeline(
         schedules=planner.schedules,
         afters=planner.afters,
         events=planner.events,
+        conditions=tuple(planner.renderer.conditions.values()),
     )
 
 

@@ -107,10 +107,12 @@ def decide_when(
 ) -> ConditionResult:
     """Evaluate the `when` of a file, task or step, and note in `renderer` if the Git context may cause a skip."""
     result = (evaluate_when_list if may_be_list else evaluate_when)(node, scope, renderer, report)
+    condition = node.items[-1] if isinstance(node, ListNode) and node.items else node
+    if isinstance(condition, ScalarNode) and report.action is None:
+        renderer.conditions[condition.line, condition.column] = condition
     is_keyword = isinstance(node, ScalarNode) and node.text in _WORDS
     may_skip = result.skip_reason is not None or result.late is not None or result.when is When.FAILURE
     if may_skip and not is_keyword and not scope.is_skipped and renderer.reads_git(node, scope, is_condition=True):
-        condition = node.items[-1] if isinstance(node, ListNode) else node
         renderer.skips_by_git |= not _is_false_without_git(condition, scope, renderer)
     return result
 

@@ -37,7 +37,7 @@ def git_parameter(git: GitFacts | None) -> ScopedParameter:
 
     No `with` key can override it. If `git` is None, as in lint, its value is marked as unknown.
     """
-    values = {} if git is None else _values_of(git)
+    values = {} if git is None else _values_of(git.as_seen)
     return ScopedParameter(values, _ORIGIN, is_binding=True, is_unknown=git is None, is_from_git=True)
 
 

@@ -133,6 +133,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
     time: ScheduledTime | None = None  # the logical date; None in lint
     is_dated: bool = False  # a file may have read the logical date
     skips_by_git: bool = False  # a condition or a matrix that reads the Git context may skip steps
+    conditions: dict[object, ScalarNode] = field(default_factory=dict)  # the root file's values of `when`, by position
     takes_text: bool = False  # a later start can give the file free text
     assumes_text: bool = False  # in lint: check the file as if a start had given it free text
     _reads_time: dict[int, bool] = field(default_factory=dict)  # keyed by the identity of a file's root node

@@ -219,3 +219,27 @@ def test_pipelines_outside_a_sparse_checkout_are_reported(tree: WorkingTree, cap
     tree.git("sparse-checkout", "set", "web")
     assert execute(["plan"]) != 0
     assert "git sparse-checkout add .pistage" in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("tree")
+@pytest.mark.parametrize(("event", "name"), [("push:live", "a"), ("tag:v1", "b"), ("pull_request", "c")])
+def test_an_event_selects_the_files_that_it_would_start(capsys: Captured, event: str, name: str) -> None:
+    for one, on in {"a": "{push: live}", "b": "{tag: 'v*'}", "c": "pull_request"}.items():
+        write(one, on)
+    assert execute(["plan", "--event", event, "-o", "json"]) == 0
+    assert [one["file"] for one in json.loads(capsys.readouterr().out)] == [f".pistage/{name}.yaml"]
+
+
+@pytest.mark.usefixtures("tree")
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("lint --event pr", "the events are push, tag"),
+        ("plan --event tag", "write --event tag:NAME"),
+        ("plan --event push --like CI", "omit one of them"),
+        ("run other.yaml --event push", "only to files in .pistage/"),
+    ],
+)
+def test_an_unusable_event_is_refused(capsys: Captured, words: str, message: str) -> None:
+    write("ci", "push")
+    assert (execute(words.split()), message in capsys.readouterr().err) == (2, True)

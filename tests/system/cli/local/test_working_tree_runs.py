@@ -94,3 +94,11 @@ tasks:
     said = await call(tmp_path, tree.directory, "run", "--runtime", "host", code=1)
     assert said.count("got t/committed t/untracked") == 1
     assert "are not those that were divided" in said
+
+
+async def test_a_simulated_event_uses_a_secret_only_after_confirmation(tmp_path: Path) -> None:
+    (tree := WorkingTree(tmp_path / "tree")).commit({"a.txt": "", ".pistage/ci.yaml": CI})
+    words = ("run", "--event", "push:main", "--runtime", "host")
+    await call(tmp_path, tree.directory, "secret", "set", "deploy-key", stdin=b"0123456789")
+    assert "use this machine's secrets: deploy" in await call(tmp_path, tree.directory, *words, code=2)
+    assert "deployed with 10 characters" in await call(tmp_path, tree.directory, *words, "--yes")

@@ -1,0 +1,115 @@
+"""The options `--event` and `--like`, which give a working tree the context of an event."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from pistage.cli.screen import terminal
+from pistage.errors import Code, PistageError
+
+if TYPE_CHECKING:
+    from pistage.api_types.runs import Step
+    from pistage.client import Client, Run
+    from pistage.config.client import ClientConfig
+    from pistage.config.layers import Config
+    from pistage.core.plans.git import SimulatedEvent
+    from pistage.core.repositories.commits import Commit
+
+
+def event_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Add `--event` and `--like` to a command."""
+    like = click.option("--like", metavar="RUN", help="Use the event, branch, tag and pull request of an earlier run.")
+    text = "Simulate an event for the files in .pistage/, such as push:main, tag:v1.0 or pull_request."
+    return click.option("--event", metavar="EVENT[:NAME]", help=text)(like(function))
+
+
+@dataclass(frozen=True, slots=True)
+class EventChoice:
+    """The value of `--event`, or the run that `--like` names with its context and pipeline file."""
+
+    event: str | None = None
+    run: Run | None = None
+    context: SimulatedEvent | None = None
+    file: str | None = None
+
+    def applied_to(self, commit: Commit) -> Commit:
+        """Return the working tree `commit` with the chosen event. Raises PistageError `usage`."""
+        from pistage.core.plans.git import GitEvent, SimulatedEvent
+        from pistage.value import replace
+
+        simulated = self.context
+        if self.event is not None:
+            kind, _, name = self.event.partition(":")
+            if kind not in set(GitEvent):
+                hint = f"the events are {', '.join(GitEvent)}"
+                raise PistageError(Code.USAGE, f"--event: there is no event {kind[:100]!r}", hint=hint)
+            simulated = SimulatedEvent.of(GitEvent(kind), name, commit.git)
+            if not (simulated.branch or simulated.tag or simulated.pull_request):
+                raise PistageError(Code.USAGE, f"--event {kind} needs a name", hint=f"write --event {kind}:NAME")
+        return replace(commit, git=replace(commit.git, simulated=simulated))
+
+    def skipped_failures(self, run: Run, only: Sequence[str]) -> Iterator[str]:
+        """Describe each step that failed in the earlier run and that `run` has skipped, among the tasks of `only`."""
+        from pistage.cli.run_follower import failed_step_in
+
+        is_same_file = (run["git"] or {}).get("file") == self.file
+        for task in self.run["tasks"] if self.run and is_same_file else ():
+            if (step := failed_step_in(task)) is None or (only and {task["name"], task.get("leg_of")}.isdisjoint(only)):
+                continue
+            attempts = (one for again in run["tasks"] if again["name"] == task["name"] for one in again["attempts"])
+            if not _has_started(step, [one for attempt in attempts for one in attempt["steps"]]):
+                yield f"step {step['id']} of task {task['name']!r}"
+
+
+def confirm_effects(plan: Mapping[str, Any]) -> None:
+    """Ask before a simulated event deploys or uses a secret, which conditions on the event may be meant to prevent."""
+    names = [
+        one["name"] for one in plan["tasks"] if not one["skip_reason"] and (one["deploys"] or _has_secrets(one["body"]))
+    ]
+    if names and plan["git"]["simulated"]["event"] != "local":
+        message = terminal.one_line(
+            f"with this event, tasks would deploy or use this machine's secrets: {', '.join(names)}"
+        )
+        if not (terminal.is_interactive() and terminal.confirms(f"{message}. Continue?")):
+            raise PistageError(Code.USAGE, message, hint="choose other tasks with --only, or confirm with --yes")
+
+
+def choose_event(event: str | None, like: str | None, config: Config[ClientConfig], *, is_in_tree: bool) -> EventChoice:
+    """Check the two options, and fetch the run that `like` names. Raises PistageError."""
+    if event is not None and like is not None:
+        raise PistageError(Code.USAGE, "--event and --like both choose the event", hint="omit one of them")
+    if (event is not None or like is not None) and not is_in_tree:
+        message = "--event and --like apply only to files in .pistage/ of a Git working tree"
+        raise PistageError(Code.USAGE, message, hint="name such a file, and omit --branch, --tag and --commit")
+    if like is None:
+        return EventChoice(event)
+    from pistage.cli.connection import call_cluster
+
+    return call_cluster(config, lambda client: _fetch_choice(client, like))
+
+
+async def _fetch_choice(client: Client, like: str) -> EventChoice:
+    from pistage.cli import references
+    from pistage.core import codec
+    from pistage.core.plans.git import SimulatedEvent
+
+    run = await references.with_run(client.fetch_run, like, is_reading=True)
+    if (git := (await client.fetch_plan(run["id"])).get("git")) is None:
+        raise PistageError(Code.USAGE, f"--like: {references.title_of(run)} has no commit", hint="use --event")
+    return EventChoice(run=run, context=codec.from_plain(SimulatedEvent, git.get("simulated") or git), file=git["file"])
+
+
+def _has_started(step: Step, steps: Sequence[Step]) -> bool:
+    """Find `step` among those of another run. An edit of the file may have changed its position or its name."""
+    named = [one for one in steps if one["name"] == step["name"]]
+    return any(one["started_at"] for one in [one for one in named or steps if one["id"] == step["id"]] or named)
+
+
+def _has_secrets(node: Mapping[str, Any]) -> bool:
+    if "children" in node:
+        return any(map(_has_secrets, node["children"]))
+    return bool(node["secrets"]) and not node["skip_reason"]

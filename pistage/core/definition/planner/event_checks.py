@@ -1,0 +1,128 @@
+"""Plans a repository's pipeline file for the events in its `on`, to find what they would reject or can never run."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Final
+
+from jinja2 import nodes
+
+from pistage.core import codec
+from pistage.core.definition.document.findings import Finding, LintReport
+from pistage.core.definition.planner.planning import Lint, build_plan
+from pistage.core.definition.repository.events import Events
+from pistage.core.definition.source.library import Actions
+from pistage.core.definition.templates.expressions import conjuncts_of, paths_of, walk
+from pistage.core.definition.templates.git_values import GIT, git_parameter
+from pistage.core.definition.templates.rendering import Renderer
+from pistage.core.definition.templates.template import value_of_expression
+from pistage.core.definition.templates.values import Expression, TemplateError, is_truthy
+from pistage.core.paths.filters import NOT
+from pistage.core.plans.git import GitEvent, GitFacts, SimulatedEvent
+from pistage.core.repositories.commits import Commit
+from pistage.core.values.nodes import ScalarNode, shortened
+from pistage.errors import PistageError
+from pistage.value import Frozen, replace
+
+_WILDCARD: Final = re.compile(r"\*+|\?|\[(?:!|(.))[^\]]*\]")
+_PLANS_MAX: Final = 5  # for each kind of event
+_OF_REF: Final = frozenset({"branch", "tag", "ref"})
+#: The fields of `.git` that are empty in every event of a kind.
+_EMPTY: Final = {
+    GitEvent.PUSH: {"tag"},
+    GitEvent.TAG: {"branch", "pull_request"},
+    GitEvent.PULL_REQUEST: {"branch", "tag"},
+}
+_NO_PARAMETERS: Final = (
+    "an event has no parameters: set a default in 'with', read Git's values as in .git.branch, declare secrets in "
+    "'secrets', or write {% raw %}…{% endraw %} around literal braces"
+)
+
+
+class _Sample(Frozen, kw_only=False):
+    """An event that stands for one pattern in `on`. The fields `certain` of `.git` are the same for the others."""
+
+    event: SimulatedEvent
+    certain: frozenset[str]
+    name: str
+
+
+def event_warnings(checked: Lint, commit: Commit, actions: Actions, *, now_ms: int) -> list[Finding]:
+    """Return further warnings for the linted file of `commit`. Its simulated event, if any, replaces those in `on`."""
+    if checked.errors:
+        return []
+    git = replace(commit.git, commit=commit.git.commit or "0" * 40)
+    filters = checked.events.filters if checked.events and git.simulated is None else {}
+    samples = {kind: list(_samples_of(checked.events, kind, git)) for kind in filters if checked.events}
+    planned = [git.simulated] if git.simulated else []
+    for kind in (one for one in samples if one is not GitEvent.MANUAL):  # a manual run can have parameters
+        planned += [one.event for one in samples[kind] if filters[kind].takes(one.name)][:_PLANS_MAX]
+    found: dict[object, Finding] = {}
+    for event in () if checked.actions_missing else planned:
+        for one in _rejections(replace(commit, git=replace(git, simulated=event)), actions, now_ms):
+            message = f"the event {event} would be rejected: {one.message}"
+            hint = _NO_PARAMETERS if one.code == "missing-parameter" else one.hint
+            found.setdefault(
+                (one.action, one.path, one.code), replace(one, severity="warning", message=message, hint=hint)
+            )
+    events = [one for some in samples.values() for one in some]
+    if events and checked.schedules:
+        events.append(_any(GitEvent.SCHEDULE))
+    return [*found.values(), *_never_true(checked.conditions if events else (), events, git)]
+
+
+def _any(kind: GitEvent) -> _Sample:
+    return _Sample(SimulatedEvent(event=kind), frozenset({"event"}), "")
+
+
+def _samples_of(events: Events, kind: GitEvent, git: GitFacts) -> Iterator[_Sample]:
+    patterns = events.filters[kind].patterns
+    for pattern in ["**"] if patterns[0].startswith(NOT) else [one for one in patterns if not one.startswith(NOT)]:
+        usual = "v1.0.0" if kind is GitEvent.TAG else git.default_branch
+        name = usual if pattern == "**" else _WILDCARD.sub(_example_of, pattern)
+        has_ref = kind in {GitEvent.PUSH, GitEvent.TAG} and not _WILDCARD.search(pattern)
+        certain = frozenset({"event", *_EMPTY.get(kind, ()), *(_OF_REF if has_ref else ())})
+        yield _Sample(SimulatedEvent.of(kind, name, git), certain, name)
+
+
+def _example_of(wildcard: re.Match[str]) -> str:
+    return "1.0.0" if wildcard[0].startswith("*") else wildcard[1] or "1"
+
+
+def _rejections(commit: Commit, actions: Actions, now_ms: int) -> list[Finding]:
+    try:
+        build_plan(commit.files[commit.git.file], actions=actions, commit=commit, now_ms=now_ms)
+    except PistageError as refusal:
+        findings: list[Finding] = codec.from_plain(list[Finding], refusal.details["findings"])
+        return [one for one in findings if one.severity == "error"]
+    return []
+
+
+def _never_true(conditions: Sequence[ScalarNode], events: Sequence[_Sample], git: GitFacts) -> Sequence[Finding]:
+    report, renderer = LintReport(), Renderer(True)
+    for node in conditions:
+        segments = renderer.segments_of(node.text.strip())
+        if len(segments) != 1 or not isinstance(condition := segments[0], Expression):
+            continue
+        is_about_event = set(paths_of({GIT}, condition.tree)) == {(GIT, "event")}
+        is_about_event |= nodes.Const(GitEvent.LOCAL.value) in walk(condition.tree)
+        is_for_local_runs = is_about_event and not _is_false(condition, _any(GitEvent.LOCAL), git, renderer)
+        if not is_for_local_runs and all(_is_false(condition, one, git, renderer) for one in events):
+            message = f"the condition {shortened(node.text)} is false for every event in 'on'"
+            hint = "add the branch, tag or event to 'on'; the branch of a pull request is .git.pull_request.branch"
+            report.for_document().warn(node, "never-runs", message, hint)
+    return report.findings
+
+
+def _is_false(condition: Expression, sample: _Sample, git: GitFacts, renderer: Renderer) -> bool:
+    """Return whether an operand of `a and b …` is false, and reads only what is certain in `sample`."""
+    values = {GIT: git_parameter(replace(git, simulated=sample.event)).value}
+    for operand in conjuncts_of(condition):
+        read = {"".join(path[1:2]) for path in paths_of({GIT}, operand.tree)}
+        if operand.names | operand.guarded == {GIT} and read <= sample.certain:
+            with suppress(TemplateError):
+                if not is_truthy(value_of_expression(operand, values, renderer.fuel)):
+                    return True
+    return False

@@ -8,6 +8,7 @@ from pistage.api_types.approvals import Approval
 from pistage.api_types.common import Finding, RunCaption
 from pistage.api_types.explanations import AttemptHead, ExplainedTask, TaskReuse
 from pistage.api_types.holds import Hold
+from pistage.api_types.problems import Problem
 from pistage.api_types.shells import Debugged
 
 
@@ -142,6 +143,7 @@ class Attempt(AttemptHead, total=False):
     id: str
     runtime: str
     images: list[AttemptImage]
+    failed_step: str | None  # the id of the step that failed the attempt
     fence: int
     assigned_at: str | None
     steps: list[Step]
@@ -255,6 +257,7 @@ class Why(RunHead, total=False):
     tasks: list[ExplainedTask]
     notices: NotRequired[list[NoticeOfRun]]
     warnings: NotRequired[list[Finding]]
+    contradictions: NotRequired[list[Problem]]  # what reports hold against tasks that succeeded
     more: int
     applied_index: int
 

@@ -43,6 +43,8 @@ from pistage.master.api.context import ApiContext
 from pistage.master.api.declaration import Route
 from pistage.master.api.feed.cluster_feed import ClusterFeed
 from pistage.master.api.files.signed_urls import FileTickets
+from pistage.master.api.logs.excerpts import load_excerpt
+from pistage.master.api.logs.live_run import OutputContext
 from pistage.master.api.logs.response import ReaderResources
 from pistage.master.api.routes import routes_of, served
 from pistage.master.api.runs.scripts import languages_of
@@ -70,6 +72,7 @@ from pistage.master.logs.store import OutputStore
 from pistage.master.logs.writer import OutputLimits
 from pistage.master.planning.planner import Planner
 from pistage.master.planning.runtime_expressions import RuntimeExpressionResolver
+from pistage.master.repositories.comment_details import CommentSources, LoadExcerpt
 from pistage.master.repositories.deployer import Deployer
 from pistage.master.repositories.polling import PollContext
 from pistage.master.repositories.provider_tokens import ProviderTokenIssuer
@@ -376,7 +379,14 @@ class Master:
         }
 
     def _trigger_parts(
-        self, stack: AsyncExitStack, replica: Replica, planner: Planner, secrets: SecretStore, directory: Directory
+        self,
+        stack: AsyncExitStack,
+        replica: Replica,
+        planner: Planner,
+        secrets: SecretStore,
+        directory: Directory,
+        *,
+        excerpt: LoadExcerpt,
     ) -> _TriggerParts:
         settings = self._settings
         refuse_full_disk = partial(refuse_unless_space, settings)
@@ -391,7 +401,7 @@ class Master:
             refuse_unless_space=refuse_full_disk,
         )
         planner.check_paths_with(partial(check_paths, looks))
-        watcher = Watcher(looks, StatusPoster(replica, remotes, self._url_of_run))
+        watcher = Watcher(looks, StatusPoster(replica, remotes, self._url_of_run, CommentSources(looks, excerpt)))
         return {
             "cron_trigger": CronTrigger(
                 replica, planner, refuse_unless_space=refuse_full_disk, refresh=watcher.refresh
@@ -435,6 +445,8 @@ class Master:
         credentials, given_values = Credentials(replica, secrets), SecretInputStore(replica, secrets)
         directory = (access := self._access_parts(replica, peers, clock))["directory"]
         planner = _planner(settings, replica, given_values, directory, is_personal=self._takes_working_trees)
+        readers = ReaderResources(logs, directory.is_lone)
+        excerpt = partial(load_excerpt, OutputContext(replica, output_store, replication), readers.files)
         return ApiContext(
             settings=settings,
             has_token=self._token is not None,
@@ -447,14 +459,12 @@ class Master:
             sessions=sessions,
             shell_relay=ShellRelay(replica, sessions, directory.is_lone),
             dispatcher=dispatcher,
-            failure_detector=FailureDetector(
-                replica, sessions, lease_s=settings.lease, retirement=Retirement(replica, sessions)
-            ),
+            failure_detector=_failure_detector(settings, replica, sessions),
             retention=OutputRetention(replica, clock.earliest_ms),
             cleanup=Cleanup(replica, sessions, clock.earliest_ms, lost_agents_kept_s=settings.lost_agents_kept),
             resolver=RuntimeExpressionResolver(replica),
             approval_timeouts=ApprovalTimeouts(replica, clock.earliest_ms),
-            **self._trigger_parts(stack, replica, planner, secrets, directory),
+            **self._trigger_parts(stack, replica, planner, secrets, directory, excerpt=excerpt),
             **access,
             secrets=secrets,
             id_tokens=self._id_token_signer(replica, secrets),
@@ -469,7 +479,7 @@ class Master:
             archiver=_archiver(settings, replica, output_store, replication),
             output_store=output_store,
             replication=replication,
-            readers=ReaderResources(logs, directory.is_lone),
+            readers=readers,
             files=files,
             planner=planner,
             **self._observer_parts(replica, clock, directory),
@@ -528,6 +538,10 @@ def _sessions(
         url_of_run=url_of_run,
         is_traced=bool(settings.traces_url),
     )
+
+
+def _failure_detector(settings: MasterConfig, replica: Replica, sessions: Sessions) -> FailureDetector:
+    return FailureDetector(replica, sessions, lease_s=settings.lease, retirement=Retirement(replica, sessions))
 
 
 def _archiver(settings: MasterConfig, replica: Replica, store: OutputStore, replication: OutputReplication) -> Archiver:

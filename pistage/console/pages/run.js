@@ -118,7 +118,8 @@ export function open(place, frame) {
       const { run, isGone } = reading
       if (!run) return h('p', { class: 'quiet' }, isGone ? ['Run not found. ', link(address('runs'), 'All runs')] : 'Loading …')
       const views = viewsOf(run)
-      const current = views.find(({ name }) => name === here.query.get('view')) ?? views[0]
+      const asked = here.query.get('view') === 'tests' ? 'problems' : here.query.get('view') // `tests` is in released links
+      const current = views.find(({ name }) => name === asked) ?? views[0]
       return h('div', { class: ['run-page', current.name === 'output' && 'is-filled'] },
         headOf(run, isGone, actionBar(run, actions)), tabsOf(views, current.name, show), current.view(run))
     },

@@ -16,7 +16,6 @@ import { commitFacts } from './commit.js'
 import { debuggedText } from './holds.js'
 import { parametersOf, stepsOf } from './plan.js'
 import { problemsOf } from './problems.js'
-import { reportsOf } from './reports.js'
 import { summariesOf } from './summaries.js'
 import { sentence } from './words.js'
 
@@ -27,7 +26,6 @@ export function aboutOf(frame, hrefOf) {
   let left = null // how far the run was when its artifacts and reports were fetched
   const answers = new Map() // path → its answer, or null until that has come
   const artifacts = artifactsOf(frame)
-  const reports = reportsOf(frame, hrefOf)
   const problems = problemsOf(frame, hrefOf)
   const summaries = summariesOf(frame)
   const opened = new Set() // names of tasks whose plan is shown, and null for the plan itself
@@ -51,7 +49,6 @@ export function aboutOf(frame, hrefOf) {
     left = ended
     if (ended === 'none') return
     artifacts.load(run).catch(miss)
-    reports.load(run).catch(miss)
     problems.load(run).catch(miss)
     summaries.load(run).catch(miss)
   }
@@ -73,7 +70,7 @@ export function aboutOf(frame, hrefOf) {
       may('viewer') && h('details', { key: 'plan', class: 'sheet', open: opened.has(null), on: { toggle: toggle(null) } }, h('summary', {}, 'Plan'),
         opened.has(null) && once(`/runs/${run.id}/plan`, ({ plan }) => planView(run, plan, opened, toggle))))
   }
-  const views = (run) => [problems.tab(), summaries.tab(), reports.tab(run), artifacts.tab(), {
+  const views = (run) => [problems.tab(), summaries.tab(), artifacts.tab(), {
     name: 'details', word: 'Details', mark: run.notes.length > 0 && badge(run.notes.length === 1 ? '1 note' : `${run.notes.length} notes`), view: details,
   }]
   return { load, views }

@@ -35,10 +35,10 @@ export function shownOf(tasks, query) {
 
 // What is held, what failed, what runs, or the last one that printed or began. Of several that failed, some may have
 // been allowed to, and others clean up after the one that the attempt names.
-function stepOfNote({ steps, reason }) {
+function stepOfNote({ steps, failed_step: cause }) {
   const is = (wanted) => steps.find(({ state }) => state === wanted)
   const failed = steps.filter(({ state }) => hasFailed(state))
-  return is('held') ?? failed.find(({ id }) => id === /^step (\d+)/.exec(reason)?.[1]) ?? is('running') ?? failed[0]
+  return is('held') ?? failed.find(({ id }) => id === cause) ?? is('running') ?? failed[0]
     ?? steps.findLast(hasPrinted) ?? steps.findLast(({ started_at: at }) => at)
 }
 

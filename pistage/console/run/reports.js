@@ -2,7 +2,6 @@
 
 import { get } from '../api.js'
 import { h } from '../dom.js'
-import { badge } from '../pieces.js'
 import { link } from '../router.js'
 import { stateMark } from '../states.js'
 import { duration } from '../time.js'
@@ -12,8 +11,8 @@ const SHOWN = 20 // entries of a list, until more are asked for
 const NAMED = 8 // tasks beside a test
 const SLOWEST = 10
 
-// `hrefOf({task, attempt})` is the address of the output of an attempt.
-export function reportsOf(frame, hrefOf) {
+// `hrefOf({task, attempt})` is the address of the output of an attempt. `about(test)` adds to a failed test.
+export function reportsOf(frame, hrefOf, about) {
   let items = []
   let known = null // the reports in order, and the `tasks` of the run by which they were sorted
   let turn = 0
@@ -40,14 +39,15 @@ export function reportsOf(frame, hrefOf) {
   const where = (isEarlier) => ({ task, attempt }) =>
     link(hrefOf({ task, attempt }), [h('bdi', {}, task), isEarlier && `, attempt ${attempt}`], { key: `${task} ${attempt}` })
 
-  function view(run) {
+  function sections(run, total) {
     const { last, earlier, failed, mended, flaky, slowest } = sortedFor(run)
+    const count = Math.max(total, failed.length)
     const unnamed = last.reduce((sum, { tests, failures = [] }) => sum + Math.max(0, (tests?.failed ?? 0) - failures.length), 0)
     const fold = (title, isThere, content) => isThere && h('details', { key: title, class: 'sheet' }, h('summary', {}, title), content)
-    return h('div', { key: 'tests', class: 'about' },
+    return [
       failed.length > 0 && h('section', { key: 'failed', class: 'sheet', 'aria-label': 'Failed tests' },
-        h('h2', {}, `${failed.length} ${failed.length === 1 ? 'test' : 'tests'} failed`),
-        some('failed', failed, (test, at) => failureView(test, where(false), at === 0)),
+        h('h2', {}, `${count} ${count === 1 ? 'test' : 'tests'} failed`),
+        some('failed', failed, (test, at) => failureView(test, where(false), at === 0, about)),
         unnamed > 0 && h('p', { class: 'quiet' }, `${unnamed} more failed. See the report files for the full list.`)),
       last.length > 0 && h('section', { key: 'counts', class: 'sheet' }, h('h2', {}, 'By task'), some('last', last, (report) => reportView(report, where(false)))),
       fold(`${flaky.length} flaky (failed, then passed on retry)`, flaky.length > 0, some('flaky', flaky, ([name, found]) =>
@@ -55,25 +55,20 @@ export function reportsOf(frame, hrefOf) {
       fold('Earlier attempts', earlier.length > 0, [
         some('earlier', earlier, (report) => reportView(report, where(true))),
         mended.length > 0 && h('h3', {}, 'Failed only in an earlier attempt'),
-        some('mended', mended, (test) => failureView(test, where(true), false)),
+        some('mended', mended, (test) => failureView(test, where(true), false, about)),
       ]),
       fold('Slowest tests', slowest.length > 0, slowest.map(({ name, time_s: seconds, task }) =>
-        h('p', { key: name, class: 'test' }, h('span', { class: 'figure quiet' }, duration(seconds * 1000)), h('bdi', {}, name), last.length > 1 && labels([{ task }])))))
+        h('p', { key: name, class: 'test' }, h('span', { class: 'figure quiet' }, duration(seconds * 1000)), h('bdi', {}, name), last.length > 1 && labels([{ task }])))),
+    ]
   }
-  return {
-    load,
-    tab(run) {
-      const count = items.length && sortedFor(run).failed.length
-      return items.length > 0 && { name: 'tests', word: 'Tests', mark: count > 0 && badge(`${count} failed`, 'failed'), view }
-    },
-  }
+  return { load, sections, exist: () => items.length > 0 }
 }
 
 // The reports of last attempts and of earlier ones, and their tests as [name, what each report says of it].
 function sorted(reports, tasks) {
   const newest = new Map(tasks.map(({ name, attempts }) => [name, attempts.at(-1)?.number ?? 0]))
   const { last = [], earlier = [] } = Object.groupBy(reports, ({ task, attempt }) => (attempt < newest.get(task) ? 'earlier' : 'last'))
-  const byTest = (list, of) => Map.groupBy(list.flatMap((report) => of(report).map((test) => ({ ...test, task: report.task, attempt: report.attempt }))), ({ name }) => name)
+  const byTest = (list, of) => Map.groupBy(list.flatMap((report) => of(report).map((test) => ({ ...test, task: report.task, attempt: report.attempt }))), ({ name, file }) => (file ? `${name}\n${file}` : name))
   const failuresIn = (list) => byTest(list, ({ failures = [] }) => failures)
   const failed = failuresIn(last)
   const longestFirst = (a, b) => b.time_s - a.time_s
@@ -106,13 +101,14 @@ function labels(found) {
 }
 
 // Where tasks say the same of a test, it stands once.
-function failureView([name, found], where, isOpen) {
+function failureView([key, found], where, isOpen, about) {
+  const [{ name }] = found
   const texts = [...Map.groupBy(found, ({ message, text }) => text || message || 'The report has no details.')]
-  return h('details', { key: `test ${name}`, class: 'failure', open: isOpen },
+  return h('details', { key: `test ${key}`, class: 'failure', open: isOpen },
     h('summary', {}, h('span', { class: 'test' }, h('bdi', {}, name), labels(found), found[0].message && h('span', { class: 'reason' }, found[0].message))),
     texts.map(([text, alike]) => [
       h('pre', { tabindex: 0 }, h('bdi', {}, text)),
-      h('p', { class: 'legs' }, h('span', { class: 'quiet' }, 'Logs:'), [...new Map(alike.map((one) => [`${one.task} ${one.attempt}`, one])).values()].map(where)),
+      h('p', { class: 'legs' }, about(alike[0]), h('span', { class: 'quiet' }, 'Logs:'), [...new Map(alike.map((one) => [`${one.task} ${one.attempt}`, one])).values()].map(where)),
     ]))
 }
 

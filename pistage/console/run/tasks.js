@@ -37,7 +37,7 @@ export function panel({ run, task, attempt, step, why, frame, actions, hrefOf, a
     approval,
     lines.length > 0 && h('div', { key: 'why', class: ['callout', 'why', hasFailed(task.state) && 'is-failure'], tabindex: 0 },
       lines.map((line) => h('p', {}, h('bdi', {}, line))),
-      task.tests?.failed > 0 && h('p', {}, link(hrefOf({ task: task.name, view: 'tests' }), `${task.tests.failed} ${task.tests.failed === 1 ? 'test' : 'tests'} failed`))),
+      task.tests?.failed > 0 && h('p', {}, link(hrefOf({ task: task.name, view: 'problems' }), `${task.tests.failed} ${task.tests.failed === 1 ? 'test' : 'tests'} failed`))),
     originView(task),
     decision && h('div', { key: 'decision', class: 'callout', tabindex: 0 }, decision),
     hasOutput ? output() : h('div', { key: 'related', class: 'related' }, facts([planned(task), ...related])))

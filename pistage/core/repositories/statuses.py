@@ -15,14 +15,12 @@ from pistage.core import limits
 from pistage.core.approvals import ApprovalState
 from pistage.core.model import State
 from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts
+from pistage.core.reports.failure_summary import failures_text
 from pistage.core.repositories.approval_gates import CheckedTask, check_without_gates
 from pistage.core.repositories.ref_rules import ref_text
-from pistage.core.values.lines import short_line
 from pistage.core.wording import displayed
 from pistage.value import Frozen, replace
 
-TESTS_NAMED_MAX: Final = 3
-_TEST_CHARS_MAX: Final = 60
 _PREFIX: Final = "Pistage"
 _PLACE_IN_FILE: Final = re.compile(r"\.pistage/[^\s:]+(:[0-9]+)?")
 
@@ -77,6 +75,9 @@ class RunStatusInputs(Frozen):
     failed_tests: int = 0
     failed_test_names: tuple[str, ...] = ()  # names of the first few failed tests
     warnings: int = 0  # number of warnings about the pipeline file
+    failed_tasks: int = 0
+    failed_task_names: tuple[str, ...] = ()
+    contradictions: tuple[str, ...] = ()  # what reports hold against tasks that succeeded
 
     def without_gates(self, tasks: Sequence[CheckedTask], failed_before: Collection[str]) -> RunStatusInputs:
         """Return a copy of these run details whose result ignores deployments that lack an approval.
@@ -219,10 +220,14 @@ def state_and_description(run: RunStatusInputs) -> tuple[StatusState, str]:
     truncate descriptions.
     """
     state, description = _standing(run)
-    if run.warnings:  # before the reason, because Git providers truncate descriptions
-        count = f"over {limits.RUN_WARNINGS_MAX}" if run.warnings > limits.RUN_WARNINGS_MAX else run.warnings
+    if run.contradictions and state is StatusState.SUCCESS and not run.is_untrusted:
+        description += f": {run.contradictions[0]}"
+    if warnings := run.warnings + len(
+        run.contradictions
+    ):  # before the reason, because Git providers truncate descriptions
+        count = f"over {limits.RUN_WARNINGS_MAX}" if warnings > limits.RUN_WARNINGS_MAX else warnings
         outcome, colon, reason = description.partition(": ")
-        description = f"{outcome} ({count} warning{'s' * (run.warnings != 1)}){colon}{reason}"
+        description = f"{outcome} ({count} warning{'s' * (warnings != 1)}){colon}{reason}"
     if run.is_debugged and state is StatusState.SUCCESS:
         state, description = StatusState.FAILURE, f"#{run.number} does not count as passed; retry the whole run"
     elif run.repeats_blind_skip and state is StatusState.SUCCESS:
@@ -250,21 +255,17 @@ def _standing(run: RunStatusInputs) -> tuple[StatusState, str]:
     said = _for_strangers(run.reason) if run.is_untrusted else " ".join(displayed(run.reason).split())
     if run.state is State.CANCELLED:
         return StatusState.CANCELLED, f"#{run.number} was cancelled: {said}".removesuffix(": ")
-    return StatusState.FAILURE, f"#{run.number} failed: {_failed_tests(run)}{said}"
+    return StatusState.FAILURE, f"#{run.number} failed: {_failures(run)}{said}"
 
 
-def _failed_tests(run: RunStatusInputs) -> str:
-    """Return the part of a commit status description that counts and names the run's failed tests, or "" if there are
-    none.
+def _failures(run: RunStatusInputs) -> str:
+    """Return the part of a commit status description that counts and names the failed tests and tasks, or "".
 
     It goes before the failure reason, because Git providers truncate descriptions. Untrusted runs always get "", so
     that an external contributor cannot publish text in the project's name.
     """
-    if run.is_untrusted or not run.failed_tests:
-        return ""
-    names = [short_line(name, _TEST_CHARS_MAX) for name in run.failed_test_names[:TESTS_NAMED_MAX]]
-    named = f" ({', '.join(names)}{', …' * (run.failed_tests > len(names))})" if names else ""
-    return f"{run.failed_tests:,} test{'s' * (run.failed_tests != 1)}{named}; "
+    text = failures_text(run.failed_tests, run.failed_test_names, run.failed_tasks, run.failed_task_names)
+    return f"{text}; " if text and not run.is_untrusted else ""
 
 
 def _for_strangers(reason: str) -> str:

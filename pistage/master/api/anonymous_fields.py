@@ -70,7 +70,8 @@ _TASK: Final = _only(
     steps=_steps,
     holds=_HOLD,
     attempts=_only(
-        f"id number agent_id agent_name is_returned runtime state failure exit_code fence assigned_at {_TIMES}",
+        f"""id number agent_id agent_name is_returned runtime state failure failed_step exit_code fence assigned_at
+        {_TIMES}""",
         _REASON | {"images": []},
         steps=_steps,
         holds=_HOLD,
@@ -119,7 +120,11 @@ _ROUTES: Final[dict[str, FieldFilter | None]] = {
     "statistics": _page_of(_PIPELINE),
     "statistics/{name}": _PIPELINE,
     "runs/{id}/tests": _page_of(_only("task attempt summary")),
-    "runs/{id}/problems": _only("omitted", items=_only("task step severity message title file line test url")),
+    "runs/{id}/problems": _only(
+        "omitted failed_tests failed_tasks",
+        items=_only("task step severity message title file line test url code same_as"),
+        tasks=_only("task attempt step may_fail has_errors", _REASON | {"step_name": None}),
+    ),
     "runs/{id}/summaries": _page_of(_only("task markdown is_truncated is_reused blocks")),
     "runs/{id}/artifacts": _page_of(_only("task name files size stored_at kept_until sha256")),
     "runs/{id}/artifacts/{task}/{artifact}": None,

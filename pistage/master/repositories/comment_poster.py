@@ -15,6 +15,7 @@ from pistage.core.commands import RecordComment
 from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRepository
 from pistage.errors import TRANSIENT_CODES
 from pistage.master.consensus.replica import Replica
+from pistage.master.repositories.comment_details import CommentSources
 from pistage.master.repositories.comment_text import comment_text
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.repositories.retries import problem_of, retry_delay_s
@@ -43,8 +44,14 @@ class CommentPoster:
     response, a new leader and a deleted comment need no special case.
     """
 
-    def __init__(self, replica: Replica, remotes: Remotes, url_of: Callable[[str, str], str]) -> None:
-        self._replica, self._remotes, self._url_of = replica, remotes, url_of
+    def __init__(
+        self,
+        replica: Replica,
+        remotes: Remotes,
+        url_of: Callable[[str, str], str],
+        sources: CommentSources | None = None,
+    ) -> None:
+        self._replica, self._remotes, self._url_of, self._sources = replica, remotes, url_of, sources
         self._last: dict[str, _LastPost] = {}  # by ref
 
     @property
@@ -124,6 +131,9 @@ class CommentPoster:
                 for run in comment.runs
                 if run.has_details
             }
+        for run in comment.runs:
+            if run.has_details and self._sources is not None:
+                details[run.id] = await self._sources.complete(details[run.id], repository, comment, run)
         marker = f"<!-- pistage {hashlib.sha256(owner.encode()).hexdigest()[:32]} -->"
         text = await asyncio.to_thread(comment_text, comment, details, partial(self._url_of, repository.project))
         return marker, f"{marker}\n\n{text}"

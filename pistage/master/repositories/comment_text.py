@@ -6,14 +6,14 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 from urllib.parse import quote
 
-from pistage.api_types.problems import Problem
+from pistage.api_types.problems import FailedTask, Problem, RunProblems
 from pistage.api_types.summaries import StepSummary
 from pistage.core import limits
 from pistage.core.markdown import inert_code_span, inert_markdown
 from pistage.core.model import State
 from pistage.core.plans.plan import PlanWarning
 from pistage.core.repositories.statuses import duration_text
-from pistage.core.values.lines import short_line
+from pistage.core.values.lines import counted_names, short_line
 from pistage.core.wording import displayed
 from pistage.master.state.queries.repositories.comment_queries import (
     CommentedRun,
@@ -23,6 +23,9 @@ from pistage.master.state.queries.repositories.comment_queries import (
 )
 
 _ITEMS_MAX: Final = 20  # of each list about a run
+_TASKS_NAMED_MAX: Final = 3  # for one test
+_UNFOLDED_LINES_MAX: Final = 30
+_UNFOLDED_CHARS_MAX: Final = 3_000
 _NAME_CHARS_MAX: Final = 150
 _MESSAGE_CHARS_MAX: Final = 300
 _OUTCOMES: Final = {
@@ -77,9 +80,12 @@ class _Text:
 
 
 def _add_details(text: _Text, details: RunDetails, base: str) -> None:
-    problems, coverage = details.problems["items"], details.coverage
-    omitted = details.problems["omitted"] + len(problems[_ITEMS_MAX:])
-    text.add_list([" ".join(_problem_parts(one)) for one in problems[:_ITEMS_MAX]], "Problems", omitted)
+    _add_problems(text, details.problems)
+    for task, lines in details.excerpts.items():
+        if lines:
+            log = inert_markdown("".join(f"    {line}\n" for line in lines))
+            text.add(f"**Log of** {_code(task)}\n\n{_folded('Last lines', log)}")
+    coverage = details.coverage
     text.add_list([_warning_item(one) for one in details.warnings], "Warnings about the pipeline file")
     shares = [_coverage_item(one, base) for one in coverage[:_ITEMS_MAX]]
     text.add_list(shares, "Line coverage", len(coverage[_ITEMS_MAX:]))
@@ -91,6 +97,21 @@ def _add_details(text: _Text, details: RunDetails, base: str) -> None:
         text.add(_summary_block(summary, (text.bytes_left - 2 * _size(_MORE)) // (len(summaries) - done)))
     if len(details.summaries) > len(summaries):
         text.add(_MORE)
+
+
+def _add_problems(text: _Text, problems: RunProblems) -> None:
+    failed = problems.get("tasks", [])
+    text.add_list(list(map(_task_item, failed)), "Failed tasks", problems.get("failed_tasks", 0) - len(failed))
+    tasks: dict[int, list[str]] = {}
+    for at, one in enumerate(problems["items"]):
+        tasks.setdefault(one.get("same_as", at), []).append(one["task"])
+    items = [" ".join(_problem_parts(problems["items"][at], tasks[at])) for at in list(tasks)[:_ITEMS_MAX]]
+    text.add_list(items, "Problems", problems["omitted"] + len(tasks) - len(items))
+
+
+def _task_item(task: FailedTask) -> str:
+    reason = task["reason"] and f": {_code(task['reason'], _MESSAGE_CHARS_MAX)}"
+    return f"{_code(task['task'])}{' (allowed to fail)' * task['may_fail']}{reason}"
 
 
 def _title(run: CommentedRun, url: str) -> str:
@@ -110,13 +131,15 @@ def _run_item(run: CommentedRun, url: str) -> str:
     return f"{icon} {_title(run, url)} {outcome}{reason}"
 
 
-def _problem_parts(problem: Problem) -> Iterator[str]:
+def _problem_parts(problem: Problem, tasks: list[str]) -> Iterator[str]:
     yield f"Failed test {_code(problem['test'])}" if problem["test"] else problem["severity"].capitalize()
     if problem["file"]:
         line = f":{problem['line']}" if problem["line"] else ""
         yield f"at {_link(_code(problem['file'][-_NAME_CHARS_MAX:] + line, _MESSAGE_CHARS_MAX), problem['url'])}"
     message = ": ".join(filter(None, (problem["title"], problem["message"])))
-    yield f"in task {_code(problem['task'])}" + (message and f": {_code(message, _MESSAGE_CHARS_MAX)}")
+    names = list(map(_code, tasks[:_TASKS_NAMED_MAX]))
+    where = f"task {names[0]}" if len(tasks) == 1 else counted_names(len(tasks), "task", names)
+    yield f"in {where}" + (message and f": {_code(message, _MESSAGE_CHARS_MAX)}")
 
 
 def _warning_item(warning: PlanWarning) -> str:
@@ -129,7 +152,7 @@ def _coverage_item(coverage: TaskCoverage, base: str) -> str:
     if coverage.base is None:
         return f"{text} (from part of the tests)" if coverage.is_partial else text
     change = round(coverage.percent - coverage.base, 1)
-    return f"{text} ({f'{change:+g} points' if change else 'unchanged'} against {_code(base)})"
+    return f"{text} ({f'{change:+g} points' if change else 'unchanged'} against the merge base with {_code(base)})"
 
 
 def _summary_block(summary: StepSummary, bytes_max: int) -> str:
@@ -139,10 +162,16 @@ def _summary_block(summary: StepSummary, bytes_max: int) -> str:
     is_cut = summary["is_truncated"] or source != summary["markdown"]
     while True:
         quoted = "> " + inert_markdown(source).replace("\n", "\n> ")
+        if quoted.count("\n") >= _UNFOLDED_LINES_MAX or len(quoted) > _UNFOLDED_CHARS_MAX:
+            quoted = _folded("Show the summary", quoted)
         block = "\n\n".join([title, quoted, *[_MORE] * is_cut])
         if _size(block) <= bytes_max or not source:
             return block
         source, is_cut = source[: max(0, int(0.9 * len(source) * bytes_max / _size(block)))], True
+
+
+def _folded(label: str, markdown: str) -> str:
+    return f"<details><summary>{label}</summary>\n\n{markdown}\n\n</details>"
 
 
 def _code(text: str, chars_max: int = _NAME_CHARS_MAX) -> str:

@@ -58,9 +58,10 @@ class CommitHistory:
 
         If the commit `other` is given, list the merge base of the two instead.
         """
-        if other is not None:
-            commit = await self._read(partial(MasterMirror.merge_base, commit=commit, other=other), commit, other)
-        return await self.list_files(commit)
+        return await self.list_files(commit if other is None else await self.merge_base(commit, other))
+
+    async def merge_base(self, commit: str, other: str) -> str:
+        return await self._read(partial(MasterMirror.merge_base, commit=commit, other=other), commit, other)
 
     async def changed_paths(self, since: str, commit: str) -> tuple[str, ...] | None:
         """Return the paths that differ between two commits, like `MasterMirror.changed_paths` but without fetching."""

@@ -21,6 +21,7 @@ from pistage.core.repositories.statuses import (
 )
 from pistage.errors import TRANSIENT_CODES, PistageError
 from pistage.master.consensus.replica import Replica
+from pistage.master.repositories.comment_details import CommentSources
 from pistage.master.repositories.comment_poster import CommentPoster
 from pistage.master.repositories.forges.http import ForgeRefusalError
 from pistage.master.repositories.remotes import Remotes
@@ -81,12 +82,18 @@ class StatusPoster:
     URL of a run's page, given its project and id.
     """
 
-    def __init__(self, replica: Replica, remotes: Remotes, url_of: Callable[[str, str], str]) -> None:
-        self._replica, self._remotes, self._url_of = replica, remotes, url_of
+    def __init__(
+        self,
+        replica: Replica,
+        remotes: Remotes,
+        url_of: Callable[[str, str], str],
+        sources: CommentSources | None = None,
+    ) -> None:
+        self._replica, self._remotes, self._url_of, self._sources = replica, remotes, url_of, sources
 
     def for_comments(self) -> CommentPoster:
         """Create the poster for the pull request comments of one repository."""
-        return CommentPoster(self._replica, self._remotes, self._url_of)
+        return CommentPoster(self._replica, self._remotes, self._url_of, self._sources)
 
     async def load(self, repository: StoredRepository) -> list[OpenStatus]:
         """Load the data of each run in the repository whose commit status may still have to be posted.

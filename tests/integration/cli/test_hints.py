@@ -154,7 +154,7 @@ def test_hint_never_suggests_giving_a_secret_to_untrusted_runs(shop: Shop) -> No
     manual = shop.refusal_of(a_push(event=GitEvent.MANUAL, is_marked_untrusted=True))
     fork = shop.refusal_of(FORK)
     assert "push a tag" in manual and "merge it" in fork
-    local_run = "pistage run .pistage/ci.yaml --only main --untrusted"  # reproduces the failure without secrets
+    local_run = "--only main --untrusted"  # reproduces the failure without secrets
     assert "--untrusted" not in (manual + fork).replace(local_run, "")
     assert not shop.refusal_of(a_push("", event=GitEvent.MANUAL, tag="v1"))
 

@@ -34,8 +34,10 @@ async def test_problems_are_listed_as_text_with_links_to_their_file_and_log(clus
     await page.goto(f"/runs/{run['id']}")
     await page.get_by_role("link", name="Problems 4").click()
     problems = page.locator(".problems > li")
-    await expect(problems.locator(".badge")).to_have_text(["failed test", "error", "warning", "notice"])
-    await expect(problems.locator("code")).to_have_text(["sum.test.js:7", "src/app.py:3", HOSTILE])
+    await expect(problems.locator(".badge")).to_have_text(["failed task", "error", "warning", "notice"])
+    await expect(problems.locator("code")).to_have_text(["src/app.py:3", HOSTILE])
+    tests = page.get_by_role("region", name="Failed tests")
+    await expect(tests.locator("h2, code")).to_have_text(["1 test failed", "sum.test.js:7"])
     await expect(page.get_by_role("link", name="src/app.py:3")).to_have_attribute(
         "href", "https://git.example.com/app.py#L3"
     )
@@ -45,3 +47,23 @@ async def test_problems_are_listed_as_text_with_links_to_their_file_and_log(clus
     assert await page.evaluate("document.documentElement.scrollWidth") <= 390
     await problems.nth(1).get_by_role("link", name="lint").click()
     await expect(page.locator(".log")).to_contain_text("3 files were checked")
+
+
+async def test_a_failed_task_offers_its_reproduction_and_clearing_the_caches(cluster: Served, page: Page) -> None:
+    async def with_a_commit(route: Route) -> None:
+        why = await (await route.fetch()).json()
+        why["tasks"][0]["failure"]["reproduce"] = ["pistage run --only test"]
+        why["tasks"][0]["failure"]["problems"][0]["default_branch"] = {"state": "failing", "branch": "main"}
+        await route.fulfill(json=why)
+
+    uses = {"test": USES["test"], "build": {"run": "echo 1 >made", "cache": {"paths": "made", "key": "k"}}}
+    run = await cluster.ended(json.dumps({"name": "Cached", "retry": 0, "uses": uses}))
+    await page.route("**/api/v1/runs/*/why*", with_a_commit)
+    await page.goto(f"/runs/{run['id']}?view=problems")
+    await page.get_by_text("Reproduce it locally").click()
+    await expect(page.get_by_text("pistage run --only test")).to_be_visible()
+    await expect(page.get_by_text("Also fails on main")).to_be_visible()
+    await page.get_by_role("button", name="Clear caches").click()
+    async with page.expect_response("**/api/v1/caches/*") as cleared:
+        await page.get_by_role("button", name="Clear all caches").click()
+    assert await (await cleared.value).json() == {"removed": 1}

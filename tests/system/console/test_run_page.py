@@ -285,7 +285,7 @@ async def test_failure_repeated_across_jobs_and_attempts_is_listed_once(page: Pa
     reports = [one for leg in legs for one in (_report(leg, 1, "tax", "shaky"), _report(leg, 2, "tax"))]
     tasks = [made_task("test", state="failed", attempts=[]), *map(_twice_failed, legs)]
     await show_run(page, made_run(tasks, "failed"), reports=reports)
-    await open_view(page, "Tests 1 failed")
+    await open_view(page, "Tests")
     failed = page.get_by_role("region", name="Failed tests")
     await expect(failed.locator("summary .label")).to_have_text(list(legs))
     await expect(page.locator("main pre:visible")).to_have_text(["in tax"])

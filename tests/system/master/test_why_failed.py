@@ -54,7 +54,8 @@ async def test_why_in_a_clone_gives_the_whole_answer(tmp_path: Path) -> None:
         first = await site.push(report("old", flaky="shaky") | {"log": log})
         assert on_main(await failure_of(first)) == {"old": ("unknown", None)}
         tree.git("switch", "-c", "topic")
-        commit = (await site.push(report("old", "new", "shaky"))).shown["git"]["commit"]
+        run = (await site.push(report("old", "new", "shaky"))).shown
+        commit = run["git"]["commit"]
         code, printed = await why(site, "--project", "default")
         assert code == 0, printed
         assert [line.strip() for line in printed.splitlines()[3:]] == [
@@ -72,7 +73,7 @@ async def test_why_in_a_clone_gives_the_whole_answer(tmp_path: Path) -> None:
             "reproduce it locally:",
             f"git fetch origin {commit}",
             f"git switch --detach {commit}",
-            "pistage run .pistage/ci.yaml --only test",
+            f"pistage run .pistage/ci.yaml --like {run['id']} --only test",
         ]
         [told] = json.loads((await why(site, "--json"))[1])
         failure = told["tasks"][0]["failure"]
@@ -159,3 +160,21 @@ async def test_no_command_is_suggested_after_a_failed_checkout(tmp_path: Path) -
         (api / "conf").symlink_to("../conf")
         [task] = (await (await site.push({"conf": ""})).get("why"))["tasks"]
         assert ("the link api/conf points to conf" in task["reason"], task["failure"]["reproduce"]) == (True, [])
+
+
+async def test_the_suggested_command_has_the_runs_event_and_fails_without_the_failed_step(tmp_path: Path) -> None:
+    step = "{when: .git.event == 'push', run: 'echo on $PISTAGE_GIT_EVENT $PISTAGE_GIT_BRANCH; false'}"
+    text = f"name: CI\non: push\ntasks: {{test: [{{run: 'true'}}, {step}]}}\n"
+    async with a_site(tmp_path, text) as site:
+        words = [*shlex.split((await failure_of(await site.push()))["reproduce"][-1])[1:], "--runtime", "host"]
+        environ = os.environ | {"PISTAGE_SERVER": site.watched.api.url, "PISTAGE_TOKEN": TOKEN}
+        environ["PISTAGE_DATA_DIR"] = str(tmp_path / "local")
+        (tree := site.watched.tree).git("switch", "--detach")
+        code, out, err = await program.call(words, environ, directory=tree.directory)
+        assert (code, b"on push main" in out) == (1, True), err
+        tree.commit({".pistage/ci.yaml": text.replace("{when:", "{secrets: {KEY: key}, when:")})
+        code, _, err = await program.call(words, environ, directory=tree.directory)
+        assert (code, [line.partition(b":")[0] for line in err.splitlines()[-2:]]) == (
+            1,
+            [b"not reproduced", b"incomplete"],
+        )

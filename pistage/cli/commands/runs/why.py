@@ -15,12 +15,14 @@ from pistage.cli.connection import call_cluster
 from pistage.cli.local.tree_paths import find_tree_root
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.cli.screen.approvals import approval_lines
-from pistage.cli.screen.failures import failure_lines, relevant_lines
+from pistage.cli.screen.failures import failure_lines
 from pistage.cli.screen.holds import AGENT_RECONNECT_NOTE, absent_agent, command_lines, held_text
+from pistage.cli.screen.problems import problem_lines
 from pistage.cli.screen.progress import RETRIES, format_background_wait, format_state, is_retried_by_default, shortened
 from pistage.client import Client, Gap, Selection
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
+from pistage.core.log_excerpts import LOG_LINES, relevant_lines
 from pistage.core.wording import actor_name
 from pistage.errors import Code, PistageError
 
@@ -28,7 +30,6 @@ if TYPE_CHECKING:
     from pistage.client import Why
 
 _NO_OBSTACLE = "suitable, the task is waiting for its turn"
-_LOG_LINES: Final = 300  # the end of a failed step's log that is searched for relevant lines
 _RUNS_MAX: Final = 10
 _LISTED_RUNS: Final = 500
 _GIT_S: Final = 60.0
@@ -108,7 +109,7 @@ async def _fetch_log(client: Client, run_id: str, selection: Selection) -> dict[
     lines: list[str] = []
     error, is_continued = None, False
     try:
-        async for line in client.follow_lines(run_id, selection, tail=_LOG_LINES, is_followed=False):
+        async for line in client.follow_lines(run_id, selection, tail=LOG_LINES, is_followed=False):
             if isinstance(line, Gap):
                 lines.append(f"[{line.text}]")
             elif not is_continued:
@@ -116,7 +117,7 @@ async def _fetch_log(client: Client, run_id: str, selection: Selection) -> dict[
             is_continued = not isinstance(line, Gap) and line.is_cut
     except PistageError as refusal:  # the rest of the explanation is useful without the log
         error = refusal.message
-    return {"log": relevant_lines(lines), "log_error": error}
+    return {"log": relevant_lines(map(terminal.clean, lines)), "log_error": error}
 
 
 def _lines(told: Why, *, is_of_task: bool) -> Iterator[str]:
@@ -125,6 +126,7 @@ def _lines(told: Why, *, is_of_task: bool) -> Iterator[str]:
     state = terminal.one_line(format_state(told["state"], "", told.get("reason") or ""))
     yield _coloured(f"{title}  {state}{again}", told)
     yield from map(with_project, findings.warning_lines(told))
+    yield from (f"  {line}" for line in problem_lines({"items": told.get("contradictions", [])}))
     for task in told["tasks"]:
         yield from _task_lines(task, title)
     if any(

@@ -108,6 +108,7 @@ def sample_notice(name: str, project: str, at: str) -> NoticeContent:
         "retried_by": None,
         "state": "failed",
         "is_fixed": False,
+        "problems": "",
         "url": "",
         "retry_of": None,
         "debugged": None,

@@ -29,6 +29,7 @@ def message_of(content: Mapping[str, Any]) -> ChatMessage:
 
 
 def _about(run: Mapping[str, Any]) -> Iterator[str]:
+    yield run.get("problems") or ""
     yield run.get("title", "")
     git, actor, trigger = run.get("git"), run.get("actor"), run.get("started_by") or {}
     is_pushed = git and git["event"] in _PUSHED

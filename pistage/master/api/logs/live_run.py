@@ -43,7 +43,7 @@ class LiveRunStatus(Frozen):
     is_stale: bool
     includes_kept: bool
     has_gaps: bool  # whether the response format can report gaps
-    sender: SlicedResponse
+    sender: SlicedResponse | None = None
 
     def news(self, run_id: str) -> asyncio.Event:
         return self.context.output_store.signals.changed(run_id)
@@ -77,6 +77,7 @@ class LiveRunStatus(Frozen):
                 selection.sources = sources
 
     async def wait(self, news: asyncio.Event) -> None:
+        assert self.sender is not None, "only a response follows a log"
         await self.sender.wait(news)
 
     async def lost(self, selection: StreamSelection, source: int) -> Sequence[tuple[FrameRecord, MissingOutput]]:

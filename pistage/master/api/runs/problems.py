@@ -17,7 +17,7 @@ class ProblemHandlers(ClientHandlers, kw_only=False):
 
     @Route("GET", "/api/v1/runs/{id}/problems", Permission.VISITOR, By.READ, answers={200: RunProblems})
     @summary("""List the failed tests and the annotations in the latest attempt of each task, errors first, with their
-    file and line. `omitted` counts those that exceeded a limit.""")
+    file and line. `omitted` counts those that exceeded a limit, and `tasks` lists the failed tasks.""")
     async def problems(self, request: web.Request) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             return http.answer(await run_problems(snapshot, await self.callers.run_of(request, snapshot)))

@@ -27,6 +27,7 @@ from pistage.master.api.views.failures import add_failures
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import hold_queries, reuse_queries, run_queries, task_queries
 from pistage.master.state.queries.approval_queries import with_shortage
+from pistage.master.state.queries.problem_queries import contradictions
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
@@ -60,8 +61,9 @@ class WhyHandlers(ClientHandlers, kw_only=False):
             await _name_runs(snapshot, tasks, head["project"])
             await add_failures(snapshot, head, tasks)
             warnings = await runs.warnings_of(snapshot, head)
+            contradicted = await contradictions(snapshot, run_id, name)
         shown = Why(tasks=tasks, more=len(chosen) - len(tasks), applied_index=head["applied_index"])
-        return http.answer({**runs.run_head(head), **shown, "warnings": warnings})
+        return http.answer({**runs.run_head(head), **shown, "warnings": warnings, "contradictions": contradicted})
 
     def _task(self, row: Row, facts: _RunFacts, in_background: list[str]) -> ExplainedTask:
         attempts = facts.attempts.get(row["position"], [])

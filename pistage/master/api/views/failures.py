@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from sqlite3 import Row
@@ -11,15 +10,17 @@ from typing import Any, Final, cast
 from pistage.api_types.artifacts import TestReport
 from pistage.api_types.explanations import DefaultBranchResult, ExplainedProblem, ExplainedTask, TaskFailure
 from pistage.core import codec
+from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.definition.planner.graph import all_upstream_of
 from pistage.core.definition.readers.captions import supplied_parameters
 from pistage.core.model import State
-from pistage.core.plans.plan import Plan, Step, Task
+from pistage.core.plans.plan import Plan, Task
 from pistage.core.plans.shared_parameters import plan_for_display
 from pistage.core.reports.comparison import counterparts, is_conclusive
 from pistage.core.reports.summary import shortened
 from pistage.master.api.views.statistics import flaky_runs
 from pistage.master.state.database import Snapshot
+from pistage.master.state.failed_steps import failed_step_of
 from pistage.master.state.queries import run_queries, statistics_queries, task_queries
 from pistage.master.state.queries.artifact_queries import test_reports
 from pistage.master.state.queries.problem_queries import run_problems
@@ -31,7 +32,6 @@ _TEXT_CHARS_MAX: Final = 1_000
 _COMMAND_CHARS_MAX: Final = 4_000
 _FLAKY_RUNS: Final = 20  # runs of the default branch that are searched for flaky tests
 _COMPARED_RUNS: Final = 3  # finished runs of the default branch that are searched for a report of the same task
-_BLAMED_STEP: Final = re.compile(r"step ([\w.]+)[ :]")
 
 _Summaries = Mapping[str, Mapping[str, Any]]  # the latest test summary of each task
 
@@ -51,7 +51,7 @@ async def add_failures(snapshot: Snapshot, head: Row, tasks: Sequence[ExplainedT
         [row] = await task_queries.tasks_to_show(snapshot, head["id"], task["name"])
         spec: Task = codec.from_json(Task, row["spec"])
         attempt = attempts[row["position"]][-1]
-        step = _failed_step(attempt, spec)
+        step = failed_step_of(spec, attempt, steps.get(attempt["id"], {}))
         problems, omitted = await _problems(snapshot, head["id"], task["name"], summaries, baseline)
         declared = row["leg_of"] or task["name"]
         only = declared if spec.split else task["name"]  # without the cluster's timings, a job would get other files
@@ -65,12 +65,6 @@ async def add_failures(snapshot: Snapshot, head: Row, tasks: Sequence[ExplainedT
             omitted=omitted,
             reproduce=_commands(plan, only, head) if has_run and not _deploys(plan, declared) else [],
         )
-
-
-def _failed_step(attempt: Row, spec: Task) -> Step | None:
-    """Return the step that the attempt's reason names. Other steps may have failed without failing the task."""
-    blamed = _BLAMED_STEP.match(attempt["reason"])
-    return next((step for step in spec.steps() if blamed and step.id == blamed[1]), None)
 
 
 class _ComparedRun(Frozen):
@@ -163,7 +157,9 @@ def _commands(plan: Plan, only: str, head: Row) -> list[str]:
     """Return the shell commands that run the task `only` in a clone of the run's repository."""
     if (git := plan.git) is None or not git.file:
         return []
-    words = ["pistage", "run", f"{git.directory}/{git.file}" if git.directory else git.file, "--only", only]
+    words = ["pistage", "run", f"{git.directory}/{git.file}" if git.directory else git.file, "--like", head["id"]]
+    words += ["--project", head["project"]] if head["project"] != DEFAULT_PROJECT else []
+    words += ["--server=", "--only", only] if git.directory else ["--only", only]
     for name, value in supplied_parameters(plan_for_display(plan).tasks).items():
         words += ["--with", f"{name}={value}"] if isinstance(value, str) else []
     command = shlex.join([*words, "--untrusted"] if head["is_untrusted"] else words)

@@ -45,6 +45,7 @@ from pistage.master.api.views.background_steps import background_steps
 from pistage.master.api.views.git import git_view
 from pistage.master.planning.planner import finding_view
 from pistage.master.state.database import Snapshot
+from pistage.master.state.failed_steps import failed_step_of
 from pistage.master.state.queries import (
     approval_queries,
     hold_queries,
@@ -313,8 +314,10 @@ def _planned_steps(spec: Task) -> list[PlannedStep]:
 
 def _attempt(row: Row, spec: Task, steps: dict[str, Row]) -> Attempt:
     usage = usage_by_step(spec, steps, row["state"])
+    failed = failed_step_of(spec, row, steps) if row["failure"] else None
     return {
         "id": row["id"],
+        "failed_step": failed.id if failed else None,
         **attempt_head(row),
         "runtime": row["runtime"],
         "images": [

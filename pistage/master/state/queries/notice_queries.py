@@ -15,10 +15,11 @@ from pistage.core.definition.templates.chats import format_at
 from pistage.core.definition.templates.notice_messages import APPROVAL_ASKED, RUN_ENDED, SCHEDULE_MISSED, NoticeContent
 from pistage.core.model import Trigger
 from pistage.core.notices import MissedTimes, Notify, Receiver
+from pistage.core.reports.failure_summary import failures_text
 from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries import actor_queries, approval_queries
+from pistage.master.state.queries import actor_queries, approval_queries, problem_queries
 from pistage.master.state.queries.history_queries import reads_details
 from pistage.master.state.queries.run_queries import CAPTION_COLUMNS, caption_view, debugged_view
 from pistage.master.state.timestamps import local_rfc3339, rfc3339
@@ -159,6 +160,7 @@ async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent
         run=head
         | {
             "reason": _printable(reason, limits.REASON_CHARS_MAX),
+            "problems": _printable(await _problems_text(snapshot, run_id), limits.REASON_CHARS_MAX),
             "is_fixed": bool(delivery["is_fixed"]),
             "debugged": debugged_view(run["debugged"]),
             "duration_s": run["duration_s"],
@@ -176,6 +178,15 @@ async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent
         ],
         tasks_left_out=count - len(rows),
     )
+
+
+async def _problems_text(snapshot: Snapshot, run_id: str) -> str:
+    counts = await problem_queries.failure_counts(snapshot, run_id)
+    failed = failures_text(counts.tests, counts.test_names, counts.tasks, counts.task_names)
+    warnings = (
+        f"warning: {one['task']}: {one['message']}" for one in await problem_queries.contradictions(snapshot, run_id)
+    )
+    return "; ".join(filter(None, (failed and f"failed: {failed}", *warnings)))
 
 
 def _told_of_missed(row: Row) -> NoticeContent:

@@ -1,39 +1,79 @@
-"""Queries for the problems of a run: annotations that steps printed, and failed tests."""
+"""The problems of a run, from which every view takes its failed tasks, failed tests, annotations and contradictions."""
 
 from __future__ import annotations
 
 import json
 import re
+from collections import Counter
 from sqlite3 import Row
 from typing import Any, Final
 
-from pistage.api_types.problems import Problem, RunProblems
-from pistage.core import limits
-from pistage.core.machine.runs.matrix import ORIGINAL_TASK
+from pistage.api_types.problems import FailedTask, Problem, RunProblems
+from pistage.core import codec, limits
+from pistage.core.machine.runs.matrix import ORIGINAL_TASK, SPEC
+from pistage.core.plans.plan import Task
+from pistage.core.reports.contradictions import Contradiction, contradiction_text
+from pistage.core.reports.failure_summary import NAMES_MAX
 from pistage.core.reports.junit import MESSAGE_CHARS_MAX
 from pistage.core.repositories.file_links import file_url
 from pistage.core.repositories.settings import ForgeKind
 from pistage.core.values.text import truncate_end
+from pistage.core.wording import displayed
 from pistage.master.state.database import Snapshot
+from pistage.master.state.failed_steps import failed_step_of
 from pistage.master.state.queries.history_queries import reads_details
+from pistage.value import Frozen
 
+_TASKS_MAX: Final = 20
+_LATEST_ATTEMPT: Final = f"""
+(SELECT id FROM attempt WHERE (attempt.run_id, attempt.position) = {ORIGINAL_TASK} ORDER BY number DESC LIMIT 1)
+"""
 _OF_LATEST_ATTEMPTS: Final = f"""
 FROM task CROSS JOIN test_report ON (test_report.run_id, test_report.position) = {ORIGINAL_TASK}
-AND test_report.attempt_id = (
-  SELECT id FROM attempt WHERE (attempt.run_id, attempt.position) = {ORIGINAL_TASK} ORDER BY number DESC LIMIT 1)
+AND test_report.attempt_id = {_LATEST_ATTEMPT}
 """
-_TOTAL: Final = f"""
-SELECT TOTAL(json_extract(summary, '$.tests.failed')) + TOTAL(json_extract(summary, '$.annotations.count'))
-{_OF_LATEST_ATTEMPTS} WHERE task.run_id = ?1 AND task.name = COALESCE(?2, task.name)
+#: Selects the tasks of the run ?1. ?2 is the name of one of them, or NULL. With ?3, they must have failed the run.
+_CHOSEN: Final = """
+task.run_id = ?1 AND task.name = COALESCE(?2, task.name)
+AND (NOT ?3 OR +task.state IN ('failed', 'lost') AND NOT COALESCE(task.may_fail, 0))
+"""
+_ANNOTATIONS: Final = (
+    f"SELECT TOTAL(json_extract(summary, '$.annotations.count')) {_OF_LATEST_ATTEMPTS} WHERE {_CHOSEN}"
+)
+# Tests of one task may share a name, and those beyond the limit of a summary have none.
+_DISTINCT_TESTS: Final = f"""
+SELECT TOTAL(count) FROM (
+  SELECT MAX(count) AS count FROM (
+    SELECT json_extract(item.value, '$.name', '$.file') AS test, COUNT(*) AS count {_OF_LATEST_ATTEMPTS}
+    CROSS JOIN json_each(summary, '$.failures') AS item WHERE {_CHOSEN} GROUP BY task.position, test) GROUP BY test
+  UNION ALL SELECT json_extract(summary, '$.tests.failed') - COALESCE(json_array_length(summary, '$.failures'), 0)
+  {_OF_LATEST_ATTEMPTS} WHERE {_CHOSEN})
 """
 _FIRST: Final = f"""
 SELECT task.name AS task, item.value AS item {_OF_LATEST_ATTEMPTS}
 CROSS JOIN json_each('["$.failures", "$.annotations.items"]') AS list
-CROSS JOIN json_each(summary, list.value) AS item WHERE task.run_id = ?1 AND task.name = COALESCE(?2, task.name)
+CROSS JOIN json_each(summary, list.value) AS item WHERE {_CHOSEN}
 ORDER BY CASE json_extract(item.value, '$.severity') WHEN 'notice' THEN 2 WHEN 'warning' THEN 1 ELSE 0 END,
   task.state != 'failed', task.position, list.key, item.key
 LIMIT {limits.RUN_PROBLEMS_MAX}
 """
+_CONTRADICTIONS: Final = f"""
+SELECT task.name, item.key, item.value {_OF_LATEST_ATTEMPTS} CROSS JOIN json_each(summary, '$.contradictions') AS item
+WHERE {_CHOSEN} ORDER BY task.position, item.key LIMIT {limits.RUN_PROBLEMS_MAX}
+"""
+# The failed jobs of a matrix stand for the matrix.
+_FAILED_TASKS: Final = f"""
+SELECT name, position, reason, may_fail FROM task WHERE {_CHOSEN} AND +state IN ('failed', 'lost')
+AND position NOT IN (SELECT leg_of FROM task WHERE run_id = ?1 AND leg_of IS NOT NULL AND +state IN ('failed', 'lost'))
+ORDER BY may_fail IS NOT NULL, position
+"""
+_FAILED_ATTEMPT: Final = f"""
+SELECT last.id, last.number, last.failure, last.exit_code, {SPEC} AS spec, (
+  SELECT json_extract(summary, '$.tests.failed') OR json_extract(summary, '$.annotations.items[0].severity') = 'error'
+  FROM test_report WHERE test_report.attempt_id = last.id) AS has_errors
+FROM task JOIN attempt AS last ON last.id = {_LATEST_ATTEMPT} WHERE task.run_id = ? AND task.position = ?
+"""
+_STEPS: Final = "SELECT id, state, failure, exit_code, finished_at FROM step WHERE attempt_id = ?"
 _COMMIT: Final = """
 SELECT json_extract(forge.spec, '$.kind') AS kind, json_extract(run.plan, '$.git.url') AS url, run.git_commit
 FROM run JOIN repository ON repository.id = run.repository_id
@@ -44,25 +84,97 @@ _VAGUE: Final = frozenset({"", "Failed"})  # the messages of Jest's and Go's rep
 _FRAMES: Final = re.compile(r"\n[ \t]+at ")
 
 
+class FailureCounts(Frozen):
+    """The tasks that have failed a run, and their distinct failed tests, each with the first names."""
+
+    tests: int
+    test_names: tuple[str, ...]
+    tasks: int
+    task_names: tuple[str, ...]
+
+
 @reads_details
 async def run_problems(snapshot: Snapshot, run_id: str, task: str | None = None) -> RunProblems:
     """Return the problems in the latest attempt of each task, or of `task`, and the number that exceed a limit.
 
-    Errors come first, then warnings, then notices. Within each severity, failed tasks come first.
+    Contradictions come first, then errors, warnings and notices. Within a severity, failed tasks come first.
     """
-    rows = await snapshot.rows(_FIRST, (run_id, task))
+    rows = await snapshot.rows(_FIRST, chosen := (run_id, task, False))
     commit = await snapshot.row(_COMMIT, (run_id,)) if rows else None
-    total = int(await snapshot.value(_TOTAL, (run_id, task)))
-    return {"items": [_problem(row, commit) for row in rows], "omitted": max(0, total - len(rows))}
+    items = [_problem(row["task"], json.loads(row["item"]), commit) for row in rows]
+    items = _distinct([*await contradictions(snapshot, run_id, task), *items])
+    tests = int(await snapshot.value(_DISTINCT_TESTS, chosen))
+    listed = len(rows) - sum("same_as" in one for one in items)
+    failed = await snapshot.rows(_FAILED_TASKS, chosen)
+    return {
+        "items": items,
+        "omitted": max(0, tests + int(await snapshot.value(_ANNOTATIONS, chosen)) - listed),
+        "failed_tests": tests,
+        "tasks": [await _failed_task(snapshot, run_id, row) for row in failed[:_TASKS_MAX]],
+        "failed_tasks": len(failed),
+    }
 
 
-def _problem(row: Row, commit: Row | None) -> Problem:
-    item = json.loads(row["item"])
+@reads_details
+async def failure_counts(snapshot: Snapshot, run_id: str) -> FailureCounts:
+    """Count the problems of the tasks without `may_fail` that have failed."""
+    tasks = await snapshot.rows(_FAILED_TASKS, chosen := (run_id, None, True))
+    tests = int(await snapshot.value(_DISTINCT_TESTS, chosen)) if tasks else 0
+    names = [json.loads(row["item"]).get("name") for row in (await snapshot.rows(_FIRST, chosen) if tests else ())]
+    return FailureCounts(
+        tests=tests,
+        test_names=tuple(dict.fromkeys(map(str, filter(None, names))))[:NAMES_MAX],
+        tasks=len(tasks),
+        task_names=tuple(row["name"] for row in tasks[:NAMES_MAX]),
+    )
+
+
+@reads_details
+async def contradictions(snapshot: Snapshot, run_id: str, task: str | None = None) -> list[Problem]:
+    """Return a warning for each report that contradicts the success of its task."""
+    return [
+        _problem(name, {"severity": "warning", "message": contradiction_text(code, found)}, None) | {"code": code}
+        for name, code, text in await snapshot.rows(_CONTRADICTIONS, (run_id, task, False))
+        if (found := codec.from_json_or_none(Contradiction, text))
+    ]
+
+
+def _distinct(items: list[Problem]) -> list[Problem]:
+    """Drop the annotations that repeat a failed test, as Vitest's do, and mark the tests that several tasks have."""
+    places = {(one["task"], one["file"], one["line"], "error") for one in items if one["test"] and one["line"]}
+    items = [
+        one for one in items if one["test"] or (one["task"], one["file"], one["line"], one["severity"]) not in places
+    ]
+    namesakes, first = Counter[object](), dict[object, int]()
+    for at, one in enumerate(items):
+        namesakes[key := (one["task"], one["test"], one["file"])] += 1
+        if one["test"] and (known := first.setdefault((*key[1:], namesakes[key]), at)) != at:
+            one["same_as"] = known
+    return items
+
+
+@reads_details
+async def _failed_task(snapshot: Snapshot, run_id: str, row: Row) -> FailedTask:
+    attempt, step = await snapshot.row(_FAILED_ATTEMPT, (run_id, row["position"])), None
+    if attempt is not None and (spec := codec.from_json_or_none(Task, attempt["spec"])):
+        step = failed_step_of(spec, attempt, {one["id"]: one for one in await snapshot.rows(_STEPS, (attempt["id"],))})
+    return {
+        "task": row["name"],
+        "attempt": attempt["number"] if attempt else None,
+        "step": step.id if step else None,
+        "step_name": step.name if step else None,
+        "reason": displayed(row["reason"]),
+        "may_fail": bool(row["may_fail"]),
+        "has_errors": bool(attempt and attempt["has_errors"]),
+    }
+
+
+def _problem(task: str, item: dict[str, Any], commit: Row | None) -> Problem:
     file, line, url = item.get("file") or None, item.get("line"), None
     if file and commit is not None:
         url = file_url(ForgeKind(commit["kind"]), commit["url"] or "", commit["git_commit"], file, line)
     return {
-        "task": row["task"],
+        "task": task,
         "step": item.get("step"),
         "severity": item["severity"] if item.get("severity") in {"warning", "notice"} else "error",
         "message": _message_of(item),

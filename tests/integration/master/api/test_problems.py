@@ -48,12 +48,16 @@ async def test_failed_tests_and_errors_come_before_warnings_and_notices(tmp_path
             common | {"severity": "notice", "message": "m0", "step": "1"},
         ],
         "omitted": 3,
+        "failed_tests": 2,
+        "tasks": [],
+        "failed_tasks": 0,
     }
     assert [one["summary"] for one in reports] == [tests]
 
 
 async def test_a_retry_without_problems_hides_those_of_the_earlier_attempt(tmp_path: Path) -> None:
-    assert await answers_after(tmp_path, annotated("error"), {}) == ({"items": [], "omitted": 0}, [])
+    problems, reports = await answers_after(tmp_path, annotated("error"), {})
+    assert (problems["items"], problems["omitted"], reports) == ([], 0, [])
 
 
 async def test_the_limit_drops_warnings_before_errors(tmp_path: Path) -> None:

@@ -115,7 +115,7 @@ async def test_one_comment_follows_failure_retry_and_fix(tmp_path: Path, kind: t
         assert "failed" not in (await scene.says(fixed, "is in progress"))[1]
         await scene.finish(covering(81.5), "## Sizes\n\nAll small.")
         _, body = await scene.says(fixed, "passed")
-        assert "`unit`: 81.5% (+1.5 points against `main`)" in body and "> ## Sizes" in body
+        assert "`unit`: 81.5% (+1.5 points against the merge base with `main`)" in body and "> ## Sizes" in body
 
         # The old head finishes last.
         await scene.api.call("POST", f"/api/v1/runs/{run_id}/retry")
@@ -300,3 +300,46 @@ async def test_a_leader_that_is_deposed_while_it_reads_comments_changes_none(
             scene.forge.interfere = None
         await scene.says(new, "is in progress")
         await until(lambda: list(scene.comments) == [own], 60)
+
+
+async def test_coverage_is_compared_with_the_merge_base_and_not_the_latest_run(tmp_path: Path) -> None:
+    async with a_scene(tmp_path) as scene:
+        await scene.forge.push(PATH, {"base": "1"})
+        await scene.finish(covering(40))
+        await scene.forge.open_pull_request(PATH, "topic")
+        await scene.finish(covering(40))
+        await scene.forge.push(PATH, {"tests": "more"})
+        await scene.finish(covering(100))
+        commit = await scene.forge.update_pull_request(PATH, 1, {"README": "1"})
+        await scene.finish(covering(40))
+        assert "40% (unchanged against the merge base with `main`)" in (await scene.says(commit, "passed"))[1]
+
+
+async def test_comment_and_status_name_every_failed_task_and_each_test_once(tmp_path: Path) -> None:
+    async with a_scene(
+        tmp_path, text=CI.replace("run: x,", "run: x, matrix: {n: [1, 2, 3]}, max_parallel: 1,")
+    ) as scene:
+        _, commit = await scene.forge.open_pull_request(PATH, "topic")
+        repeated = {"step": "1", "severity": "error", "message": "again", "file": FAILURE["file"], "line": 7}
+        await scene.finish(FAILED)
+        await scene.finish(FAILED | {"annotations": {"items": [repeated], "count": 1}})
+        await scene.agent.accept(assign := await scene.agent.receive(wire.Assign))
+        await scene.agent.print(assign, b"error TS2322 for @bob\n```\n</details>\n/close")
+        await scene.agent.finish(assign, exit_code=2)
+        _, body = await scene.says(commit, "failed")
+        assert all(f"- `unit:{number}`" in body for number in "123")
+        assert (body.count("test_adds"), "in 2 tasks (`unit:1`, `unit:2`)" in body, "again" in body) == (1, True, False)
+        assert body.endswith("````\nerror TS2322 for @\u2060bob\n```\n</details>\n/\u2060close\n````\n\n</details>")
+        await scene.settled()
+        [status] = (await scene.forge.statuses(PATH, commit)).values()
+        assert "failed: 1 test (test_adds); 3 tasks (unit:1, unit:2, unit:3); " in status["description"]
+
+
+async def test_a_contradicted_success_has_a_warning_in_comment_and_status(tmp_path: Path) -> None:
+    async with a_scene(tmp_path) as scene:
+        _, commit = await scene.forge.open_pull_request(PATH, "topic")
+        await scene.finish({"contradictions": {"cached_reports": {"count": 2, "names": ["a.xml"]}}})
+        assert "Warning in task `unit`: `2 reports (a.xml, …) came from" in (await scene.says(commit, "passed"))[1]
+        await scene.settled()
+        [status] = (await scene.forge.statuses(PATH, commit)).values()
+        assert "(1 warning): unit: 2 reports (a.xml, …) came from a cache" in status["description"]

@@ -93,8 +93,11 @@ def test_every_run_keeps_its_problems_within_the_size_limit() -> None:
 def test_a_long_summary_is_shortened_and_says_so() -> None:
     text = text_of([RUN], details_of("unit", summary="```\n" + "a line\n" * 9_000))
     assert 50_000 < len(text) <= limits.COMMENT_BYTES_MAX
-    assert text.endswith("> ```\n\nThe run page has more.")
-    assert "(-0.2 points against `main`)" in text and "Reusing the results of 2 tasks saved 5 min." in text
+    assert text.endswith("> ```\n\n</details>\n\nThe run page has more.")
+    assert (
+        "(-0.2 points against the merge base with `main`)" in text
+        and "Reusing the results of 2 tasks saved 5 min." in text
+    )
     assert "- Line 3: `unit`" in text
 
 

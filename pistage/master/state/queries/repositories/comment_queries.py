@@ -18,9 +18,9 @@ from pistage.master.state.queries import artifact_queries, reuse_queries, run_qu
 from pistage.master.state.queries.problem_queries import run_problems
 from pistage.master.state.queries.repositories import head_queries
 from pistage.master.state.queries.summary_queries import run_summaries
-from pistage.value import Frozen, replace
+from pistage.value import Frozen, field, replace
 
-_BASE_RUNS_MAX: Final = 5  # how many runs of the base branch are searched for a task's coverage
+_BASE_RUNS_MAX: Final = 5  # how many runs of the merge base are searched for a task's coverage
 _OPEN: Final = """
 SELECT ref FROM pull_comment INDEXED BY pull_comment_open WHERE repository_id = ? AND is_final = 0 ORDER BY fence, ref
 """
@@ -36,12 +36,10 @@ SELECT number, reason, git_ref, git_commit, is_untrusted, finished_at,
 FROM run WHERE id = ?
 """
 _WARNINGS: Final = f"SELECT COALESCE((SELECT {run_queries.WARNINGS} FROM run WHERE id = ?), '[]')"
-# A retry may be of an old commit, and then says nothing about the branch as it is.
 _OF_BASE: Final = f"""{head_queries.CHECKED_RUN} WHERE id IN (
-  SELECT id FROM run INDEXED BY run_by_file WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file = ?4
-  ORDER BY id DESC LIMIT {_BASE_RUNS_MAX})
-AND +repository_id = ?5 AND git_event = 'push' AND is_untrusted IS NULL AND debugged IS NULL
-AND (retry_of IS NULL OR +git_commit = (SELECT commit_id FROM head WHERE repository_id = ?5 AND ref = ?3))
+  SELECT id FROM run INDEXED BY run_by_commit WHERE project = ?1 AND git_commit = ?2 AND git_ref = ?3 AND git_file = ?4
+  AND repository_id = ?5 AND git_event = 'push' ORDER BY id DESC LIMIT {_BASE_RUNS_MAX})
+AND is_untrusted IS NULL AND debugged IS NULL
 ORDER BY id DESC
 """
 _UNPOSTED: Final = """
@@ -82,7 +80,7 @@ class OpenComment(Frozen):
 
 
 class TaskCoverage(Frozen):
-    """A task's line coverage in percent. `base` is that of the base branch, if the two are comparable."""
+    """A task's line coverage in percent. `base` is that of the merge base, if the two are comparable."""
 
     task: str
     percent: float
@@ -98,6 +96,7 @@ class RunDetails(Frozen):
     summaries: list[StepSummary]
     coverage: list[TaskCoverage]
     saved_s: list[float]  # one item for each reused task
+    excerpts: dict[str, list[str]] = field(default_factory=dict)  # log lines, by failed task
 
 
 async def open_refs(snapshot: Snapshot, repository_id: str) -> list[str]:
@@ -128,11 +127,13 @@ async def open_comment(snapshot: Snapshot, repository: StoredRepository, ref: st
     return comment, head["problem"]
 
 
-async def run_details(snapshot: Snapshot, repository: StoredRepository, run: CommentedRun, base: str) -> RunDetails:
-    """Load what a run reported, with its coverage compared to the latest passing runs of the branch `base`."""
+async def run_details(
+    snapshot: Snapshot, repository: StoredRepository, run: CommentedRun, base: str, *, merge_base: str = ""
+) -> RunDetails:
+    """Load what a run reported, with its coverage compared to a passing run of `merge_base` on the branch `base`."""
     coverage = await _coverage(snapshot, run.id)
-    place = (repository.project, repository.name, BRANCHES + base, run.file, repository.id)
-    for row in await snapshot.rows(_OF_BASE, place) if coverage else ():
+    place = (repository.project, merge_base, BRANCHES + base, run.file, repository.id)
+    for row in await snapshot.rows(_OF_BASE, place) if coverage and merge_base else ():
         if await head_queries.state_of_check(snapshot, row) is State.SUCCEEDED:
             for task, known in (await _coverage(snapshot, row["id"])).items():
                 if (own := coverage.get(task)) and own.base is None and not (own.is_partial or known.is_partial):

@@ -11,9 +11,9 @@ from typing import Final
 from pistage.core.machine.commit_statuses import CHECKED_TASKS, HAS_DEPLOYMENTS, IS_AT_HEAD
 from pistage.core.model import State
 from pistage.core.repositories.approval_gates import CheckedTask
-from pistage.core.repositories.statuses import TESTS_NAMED_MAX, RefStatusInputs, RunStatusInputs
+from pistage.core.repositories.statuses import RefStatusInputs, RunStatusInputs
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries import run_queries
+from pistage.master.state.queries import problem_queries, run_queries
 from pistage.value import Frozen, field, replace
 
 _OF_OPEN_COMMITS: Final = """
@@ -32,13 +32,6 @@ SELECT run_id, commit_id, context, ref, source_ref, rank, posted, problem, is_fi
 {_OF_OPEN_COMMITS} ORDER BY run_id
 """
 _RETRIES: Final = f"SELECT run_id {_OF_OPEN_COMMITS} AND retry_of IS NOT NULL"
-_FAILED_TESTS: Final = f"""
-SELECT json_extract(summary, '$.tests.failed') AS failed,
-  {", ".join(f"json_extract(summary, '$.failures[{at}].name')" for at in range(TESTS_NAMED_MAX))}
-FROM task JOIN test_report USING (attempt_id)
-WHERE task.run_id = ? AND +task.state = 'failed' AND NOT COALESCE(task.may_fail, 0) AND failed > 0
-ORDER BY task.position
-"""
 
 
 class OpenStatus(Frozen):
@@ -82,7 +75,7 @@ async def open_statuses(snapshot: Snapshot, repository_id: str) -> list[OpenStat
     """
     snapshot = await snapshot.of_runs(run_id for (run_id,) in await snapshot.rows(_RETRIES, (repository_id,)))
     found = [
-        await _with_deployments(snapshot, row, await _with_tests(snapshot, _status_of(row)))
+        await _with_problems(snapshot, await _with_deployments(snapshot, row, _status_of(row)))
         for row in await snapshot.rows(_OPEN, (repository_id,))
     ]
     trusted: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
@@ -110,12 +103,15 @@ async def checked_tasks(snapshot: Snapshot, run: Row, run_id: str) -> tuple[list
     return [CheckedTask(*row) for row in rows], set(json.loads(run["failed_before"]))
 
 
-async def _with_tests(snapshot: Snapshot, status: OpenStatus) -> OpenStatus:
-    if status.run is None or status.run.state is State.SUCCEEDED:
+async def _with_problems(snapshot: Snapshot, status: OpenStatus) -> OpenStatus:
+    if (run := status.run) is None or not run.state.is_terminal:
         return status
-    rows = await (await snapshot.of_runs([status.run_id])).rows(_FAILED_TESTS, (status.run_id,))
-    names = tuple(dict.fromkeys(str(name) for row in rows for name in row[1:] if name))
-    return replace(status, run=replace(status.run, failed_tests=sum(row[0] for row in rows), failed_test_names=names))
+    if run.state is not State.SUCCEEDED:
+        counts = await problem_queries.failure_counts(snapshot, status.run_id)
+        run = replace(run, failed_tests=counts.tests, failed_test_names=counts.test_names)
+        run = replace(run, failed_tasks=counts.tasks, failed_task_names=counts.task_names)
+    found = await problem_queries.contradictions(snapshot, status.run_id)
+    return replace(status, run=replace(run, contradictions=tuple(f"{one['task']}: {one['message']}" for one in found)))
 
 
 async def _with_deployments(snapshot: Snapshot, row: Row, status: OpenStatus) -> OpenStatus:

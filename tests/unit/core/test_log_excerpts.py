@@ -1,6 +1,6 @@
 """The log lines that `pistage why` selects for a failed step."""
 
-from pistage.cli.screen.failures import relevant_lines
+from pistage.core.log_excerpts import relevant_lines
 
 
 def test_markers_blank_lines_and_redrawn_progress_are_dropped() -> None:

@@ -1,0 +1,35 @@
+"""Selects the relevant log lines of a failed step."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from pistage.core.values.plaintext import to_plain_text
+from pistage.core.values.text import truncate_end
+
+LOG_LINES: Final = 300  # how many of the last lines to select from
+_LAST_LINES: Final = 15
+_ERROR_LINES: Final = 5
+_LINE_CHARS_MAX: Final = 300
+_GAP: Final = "…"
+_ERROR: Final = re.compile(r"(?i)(?:error|exception|\bfatal|\bpanic|\bfailed)\b(?!\.\w)|\bERR!")
+#: Group markers, and workflow commands, of which the annotations are listed as problems.
+_MARKER: Final = re.compile(r"::(?:group|endgroup|error|warning|notice|add-mask)\b.*::|section_(?:start|end):\d+:")
+
+
+def relevant_lines(log: Iterable[str]) -> list[str]:
+    """Return the last lines of a log as plain text, preceded by the first earlier lines that look like errors.
+
+    Blank lines and markers are dropped, and a redrawn line keeps its final text. "…" stands for other omitted lines.
+    """
+    final = (to_plain_text(line).rstrip().rpartition("\n")[2] for line in log)
+    lines = [truncate_end(line, _LINE_CHARS_MAX) for line in final if line and not _MARKER.match(line.lstrip())]
+    start = max(0, len(lines) - _LAST_LINES)
+    errors = [at for at in range(start) if _ERROR.search(lines[at])][:_ERROR_LINES]
+    chosen, previous = [], -1
+    for at in (*errors, *range(start, len(lines))):
+        chosen += [lines[at]] if at == previous + 1 else [_GAP, lines[at]]
+        previous = at
+    return chosen

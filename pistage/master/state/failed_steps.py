@@ -1,0 +1,33 @@
+"""Finds the step that failed an attempt, from the stored results of the attempt and its steps."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from sqlite3 import Row
+
+from pistage.core.model import State
+from pistage.core.plans.plan import Block, FailureClass, Step, Task
+
+
+def failed_step_of(task: Task, attempt: Row, steps: Mapping[str, Row]) -> Step | None:
+    """Return the first step that ended like the failed attempt, or None if the task failed outside its steps.
+
+    A step with `may_fail` counts only if the task's timeout has stopped it.
+    """
+    ended = (State.FAILED, attempt["failure"], attempt["exit_code"])
+    times = {
+        key: row["finished_at"]
+        for key, row in steps.items()
+        if (row["state"], row["failure"], row["exit_code"]) == ended
+    }
+    if first := min(
+        (one for one in _decisive(task.body) if one.id in times), key=lambda one: times[one.id], default=None
+    ):
+        return first
+    stopped = (one for one in task.steps() if one.id in times and attempt["failure"] == FailureClass.TIMEOUT)
+    return max(stopped, key=lambda one: times[one.id], default=None)
+
+
+def _decisive(block: Block) -> Iterator[Step]:
+    for child in (one for one in block.children if not one.may_fail):
+        yield from _decisive(child) if isinstance(child, Block) else [child]

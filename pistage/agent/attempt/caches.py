@@ -260,7 +260,9 @@ class _Places(LinkedTree):
         self.is_writing, self.restored = False, entries
         # Only a listing has the change times. Files that earlier steps have added count as changes, except on the host.
         paths = {entry.path for entry in entries}
-        listed = (entry for entry in await self.all() if self.keeps_files or entry.path in paths)
+        listed = [entry for entry in await self.all() if self.keeps_files or entry.path in paths]
+        # A sandbox has no mount points until the step starts, so a search misses the files in its volumes.
+        listed += await self.look_at(sorted(paths - {entry.path for entry in listed}))
         self.written = await run_in_thread(fingerprint_of, listed)
 
     def _check(self, entries: Sequence[BundleEntry]) -> None:

@@ -6,6 +6,8 @@ from typing import Any
 
 from pistage import wire
 from pistage.core import limits
+from pistage.core.definition.templates.notice_summaries import message_of
+from pistage.master.state.queries import notice_queries
 from tests.support.master.fakes import a_master, an_agent
 
 TEXT = """
@@ -70,3 +72,14 @@ async def test_a_failed_test_without_a_message_shows_its_output_without_the_stac
     failure = {"name": "adds", "message": "", "text": "Error: 1 != 2\nExpected: 1\n    at f (a.test.js:3:1)"}
     problems, _ = await answers_after(tmp_path, {"tests": {"failed": 1}, "failures": [failure]})
     assert problems["items"][0]["message"] == "Error: 1 != 2\nExpected: 1"
+
+
+async def test_a_notification_names_the_failed_tests(tmp_path: Path) -> None:
+    report = {"tests": {"failed": 2}, "failures": [{"name": "adds"}]}
+    async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
+        run = await api.submit(TEXT.replace("retry: 1", "retry: 0"))
+        await agent.accept(assign := await agent.receive(wire.Assign))
+        await agent.finish(assign, exit_code=1, reports=json.dumps(report))
+        async with api.master.context.replica.reader.snapshot() as snapshot:
+            content = await notice_queries._told(snapshot, run["id"], {"is_fixed": False})
+    assert "failed: 2 tests (adds, …)" in message_of({"run": {**content.run, "url": ""}}).lines

@@ -222,9 +222,8 @@ def state_and_description(run: RunStatusInputs) -> tuple[StatusState, str]:
     state, description = _standing(run)
     if run.contradictions and state is StatusState.SUCCESS and not run.is_untrusted:
         description += f": {run.contradictions[0]}"
-    if warnings := run.warnings + len(
-        run.contradictions
-    ):  # before the reason, because Git providers truncate descriptions
+    warnings = run.warnings + len(run.contradictions)
+    if warnings:  # before the reason, because Git providers truncate descriptions
         count = f"over {limits.RUN_WARNINGS_MAX}" if warnings > limits.RUN_WARNINGS_MAX else warnings
         outcome, colon, reason = description.partition(": ")
         description = f"{outcome} ({count} warning{'s' * (warnings != 1)}){colon}{reason}"

@@ -67,9 +67,11 @@ class EventChoice:
 
 def confirm_effects(plan: Mapping[str, Any]) -> None:
     """Ask before a simulated event deploys or uses a secret, which conditions on the event may be meant to prevent."""
-    names = [
-        one["name"] for one in plan["tasks"] if not one["skip_reason"] and (one["deploys"] or _has_secrets(one["body"]))
-    ]
+    from pistage.core import codec
+    from pistage.core.plans.plan import Task
+
+    tasks: list[Task] = codec.from_plain(list[Task], plan["tasks"])
+    names = [task.name for task in tasks if task.skip_reason is None and (task.deploys or any(task.secret_uses()))]
     if names and plan["git"]["simulated"]["event"] != "local":
         message = terminal.one_line(
             f"with this event, tasks would deploy or use this machine's secrets: {', '.join(names)}"
@@ -107,9 +109,3 @@ def _has_started(step: Step, steps: Sequence[Step]) -> bool:
     """Find `step` among those of another run. An edit of the file may have changed its position or its name."""
     named = [one for one in steps if one["name"] == step["name"]]
     return any(one["started_at"] for one in [one for one in named or steps if one["id"] == step["id"]] or named)
-
-
-def _has_secrets(node: Mapping[str, Any]) -> bool:
-    if "children" in node:
-        return any(map(_has_secrets, node["children"]))
-    return bool(node["secrets"]) and not node["skip_reason"]

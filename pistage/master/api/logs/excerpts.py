@@ -19,7 +19,7 @@ _BYTES_MAX: Final = 1 << 17
 
 
 async def load_excerpt(context: OutputContext, files: OutputFiles, run_id: str, task: FailedTask) -> list[str]:
-    """Return the lines that `pistage why` shows for the task's failed step. Raises PistageError."""
+    """Return the relevant lines of the task's failed step, after its last `::add-mask::`. Raises PistageError."""
     query = OutputQuery(task=task["task"], attempt=str(task["attempt"]), step=task["step"])
     live = LiveRunStatus(context=context, files=files, is_stale=False, includes_kept=True, has_gaps=False)
     await live.update_sources(selection := StreamSelection(run_id, (), query))
@@ -31,4 +31,7 @@ async def load_excerpt(context: OutputContext, files: OutputFiles, run_id: str, 
             for piece, data in pieces:
                 *whole, unfinished[piece.record.stream] = (unfinished[piece.record.stream] + data).split(b"\n")
                 lines += whole
-    return relevant_lines(line.decode(errors="replace") for line in [*lines, *unfinished.values()][-LOG_LINES:])
+    lines = [*lines, *unfinished.values()][-LOG_LINES:]
+    # The log does not mask a value in the lines before its `::add-mask::`, and a comment may be public.
+    masked_from = max((at + 1 for at, line in enumerate(lines) if b"::add-mask" in line.lower()), default=0)
+    return relevant_lines(line.decode(errors="replace") for line in lines[masked_from:])

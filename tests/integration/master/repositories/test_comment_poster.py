@@ -324,9 +324,10 @@ async def test_comment_and_status_name_every_failed_task_and_each_test_once(tmp_
         await scene.finish(FAILED)
         await scene.finish(FAILED | {"annotations": {"items": [repeated], "count": 1}})
         await scene.agent.accept(assign := await scene.agent.receive(wire.Assign))
-        await scene.agent.print(assign, b"error TS2322 for @bob\n```\n</details>\n/close")
+        await scene.agent.print(assign, b"a-token\n::add-mask::***\nerror TS2322 for @bob\n```\n</details>\n/close")
         await scene.agent.finish(assign, exit_code=2)
         _, body = await scene.says(commit, "failed")
+        assert "a-token" not in body
         assert all(f"- `unit:{number}`" in body for number in "123")
         assert (body.count("test_adds"), "in 2 tasks (`unit:1`, `unit:2`)" in body, "again" in body) == (1, True, False)
         assert body.endswith("````\nerror TS2322 for @\u2060bob\n```\n</details>\n/\u2060close\n````\n\n</details>")

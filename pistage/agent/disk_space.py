@@ -22,8 +22,8 @@ from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
 from pistage.background import wait_at_most
 from pistage.core import limits
-from pistage.core.model import LOW_DISK
 from pistage.core.values.sizes import size_text
+from pistage.core.wording import LOW_DISK
 from pistage.value import Frozen
 
 log = logging.getLogger(__name__)

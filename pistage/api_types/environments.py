@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TypedDict
+from typing import Any, TypedDict
 
 from pistage.api_types.common import Finding
 
@@ -20,6 +20,7 @@ class Deployment(TypedDict, total=False):
     has_run: bool  # false once the run is removed
     state: str  # waiting, running, succeeded, failed, lost, cancelled, superseded or refused
     reason: str
+    cause: dict[str, Any] | None  # `reason` as a `code` with fields
     repository: str | None
     ref: str | None
     commit: str | None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NotRequired, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 from pistage.api_types.approvals import Approval
 from pistage.api_types.holds import Hold
@@ -133,6 +133,7 @@ class ExplainedTask(TypedDict, total=False):
     name: str
     state: str
     reason: str
+    cause: dict[str, Any] | None  # `reason` as a `code` with fields
     kept_from: str | None
     reuse: TaskReuse | None
     retry_limits: dict[str, int]

@@ -175,6 +175,7 @@ class Task(TypedDict, total=False):
     name: str
     state: str
     reason: str
+    cause: dict[str, Any] | None  # `reason` as a `code` with fields
     kept_from: str | None  # the earlier run whose result this task reuses; the attempts shown are from that run
     reuse: TaskReuse | None  # set once the leader has searched for an earlier result
     cancel_reason: str | None
@@ -216,6 +217,7 @@ class RunHead(RunCaption, total=False):
     debugged: Debugged | None
     state: str
     reason: str
+    cause: dict[str, Any] | None  # `reason` as a `code` with fields
     is_cancelling: bool
     # The run is cancelled only because a deployment that needs approval did not run, so its commit status is still a
     # success.

@@ -12,6 +12,7 @@ from urllib.parse import quote
 from pistage.client import transport
 from pistage.client.transport import Request, Transport
 from pistage.core.values.json_writer import dumps
+from pistage.core.wording import is_unknown_key, unknown_route
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
@@ -142,8 +143,7 @@ def needs_masters(release: str, feature: str, *keys: str) -> Iterator[None]:
     try:
         yield
     except PistageError as error:
-        lacks_route = error.code is Code.NOT_FOUND and error.message.endswith(": Not Found")
-        if lacks_route or error.message in {f"{key}: there is no such key" for key in keys}:
+        if unknown_route(error) or any(is_unknown_key(error, key) for key in keys):
             hint = f"upgrade the masters to {release}; `pistage cluster status` shows their versions"
             raise PistageError(Code.USAGE, f"this cluster is too old for {feature}", hint=hint) from None
         raise

@@ -20,8 +20,6 @@ INSTANT_MAX: Final = 253_402_300_799_999  # the end of the year 9999, the last d
 Instant = Annotated[int, Meta(ge=0, le=INSTANT_MAX)]
 #: A number that comes from another process. The limit keeps it, and sums of such numbers, exact in JSON and SQLite.
 Count = Annotated[int, Meta(ge=0, le=COUNT_MAX)]
-#: The prefix of the reason that an agent gives for refusing tasks when its only problem is low disk space.
-LOW_DISK: Final = "its disk is nearly full"
 
 
 class State(StrEnum):

@@ -1,9 +1,7 @@
-"""Rewrites stored reasons and error messages into the wording that users should see.
+"""Reads the sentences that released versions store and exchange. No other module takes a fact from such text.
 
-The state machine stores or hashes some messages, and others are part of a plan. Masters of different releases must
-produce the same bytes, so these messages can never be edited in the code. Instead, `displayed` rewords them as they
-leave the master, which also covers the history of older releases. Code that compares a stored message must use the
-original.
+Masters, agents and clients of different releases must agree on these sentences, so they can never be edited.
+`displayed` rewords them as they leave the master. Do not extend this module: a new reason is a `ReasonCode`.
 
 Stored messages are recognized by templates. A template matches only at the start of a string, or directly after another
 template: at that template's `{reason}`, or after "; ". Rewording stops at the first part that no template matches, so
@@ -18,7 +16,8 @@ from functools import cache
 from string import Formatter, digits
 from typing import Any, Final, overload
 
-from pistage.errors import PistageError
+from pistage.core.reasons import Reason, ReasonCode
+from pistage.errors import Code, PistageError
 
 #: Pairs of a stored template and its displayed form. The first match wins. `_PLACEHOLDERS` defines the placeholders.
 #: Released clients match the prefixes "task ", "waits" and "with ", so the displayed form must retain them. Do not add
@@ -245,6 +244,12 @@ _INITIALS: Final = frozenset(stored[0] for stored, _ in WORDINGS)
 _SEPARATOR: Final = "; "
 #: Display names for the reserved identities of `core.access`, which would read as user names.
 _IDENTITIES: Final = {"cluster": "a user with the cluster token", "local": "a local user"}
+#: SQL condition: `paths` has skipped `task`, whose reason is a sentence.
+UNCHANGED_IN_TEXT: Final = "task.reason GLOB 'no changed file *'"
+#: The start of the refusal of a task with `todo`.
+TODO: Final = "todo: "
+#: The prefix of the reason that an agent gives for refusing tasks when its only problem is low disk space.
+LOW_DISK: Final = "its disk is nearly full"
 _UNMET_NEED: Final = r"(needs '.+', which) ended (failed|skipped|cancelled)"
 
 
@@ -312,6 +317,47 @@ def displayed_in_cli(reason: str) -> str:
     if (found := re.fullmatch(_UNMET_NEED, reason)) is None:
         return reason
     return f"{found[1]} failed" if found[2] == "failed" else f"{found[1]} was {found[2]}"
+
+
+def reason_in(stored: str) -> Reason:
+    """Return the code of a stored sentence. Only the two that views treat specially are recognized."""
+    if found := re.match(r"task '([^'\\]+)': ", stored):
+        return ReasonCode.TASK_ENDED.of(
+            task=found[1], cause=ReasonCode.TEXT.of(message=displayed(stored[found.end() :]))
+        )
+    found = re.fullmatch("reused from (.+)", stored)
+    return ReasonCode.REUSED.of(run=found[1]) if found else ReasonCode.TEXT.of(message=displayed(stored))
+
+
+def place_in(refusal: str) -> str:
+    """Return the pipeline file and line with which a plan's refusal starts, or ""."""
+    return found[0] if (found := re.match(r"\.pistage/[^\s:]+(:[0-9]+)?", refusal)) else ""
+
+
+def is_todo(refusal: str) -> bool:
+    """Return whether a task's refusal is a `todo`."""
+    return refusal.startswith(TODO)
+
+
+def is_low_disk(refusal: str) -> bool:
+    """Return whether an agent rejects work for lack of disk space."""
+    return refusal.startswith(LOW_DISK)
+
+
+def unknown_route(error: PistageError) -> str:
+    """Return the method and path of a request whose route the master does not have, or "" for any other error."""
+    is_unknown = error.code is Code.NOT_FOUND and error.message.endswith(": Not Found")
+    return error.message.removesuffix(": Not Found") if is_unknown else ""
+
+
+def is_unknown_key(error: PistageError, key: str) -> bool:
+    """Return whether a master has rejected `key` in a request's body."""
+    return error.message == f"{key}: there is no such key"
+
+
+def is_unknown_secret(error: PistageError, name: str) -> bool:
+    """Return whether a master has no secret `name`."""
+    return error.message == f"no secret {name!r}"
 
 
 def actor_name(name: str) -> str:

@@ -44,4 +44,6 @@ def test_stored_text_is_unchanged(record: Path) -> None:
     released = json.loads(record.read_text(encoding="ascii"))
     assert len(released) > 300
     changed = set(released) - set(reachable_text(ROOT))
-    assert [text for text in sorted(changed) if not text.startswith(NOT_STORED)] == [], "reword it in core/wording.py"
+    assert [text for text in sorted(changed) if not text.startswith(NOT_STORED)] == [], (
+        "masters of earlier releases store this text"
+    )

@@ -7,6 +7,7 @@ import re
 from pathlib import PurePosixPath
 
 from pistage.core.bounded_cache import compile_regex
+from pistage.core.model import Result
 from pistage.core.paths.filters import expression_of_list
 from pistage.core.plans.env_vars import variable_of
 from pistage.core.plans.plan import Context, Step, Task
@@ -41,6 +42,11 @@ _PLACES_OF_PEOPLE = ("/data", "/home", "/media", "/mnt", "/opt", "/srv", "/Users
 def of_full_disk(last_words: str) -> str:
     """Return a hint if the end of the log reports a full disk, otherwise ""."""
     return "there is no space left on a disk" if NO_SPACE.search(last_words) else ""
+
+
+def is_disk_full(result: Result) -> bool:
+    """Return whether a failure quotes the error of a full disk, from a step's log, a runtime or the kernel."""
+    return NO_SPACE.search(result.reason) is not None
 
 
 def of_missing_file(task: Task, step: Step, last_words: str) -> str:

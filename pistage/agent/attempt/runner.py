@@ -480,7 +480,7 @@ class Runner:
         now been evicted. Return `result` unchanged in other cases, or if the task is not safe to retry.
         """
         is_possible = result.failure in {FailureClass.FAILURE, FailureClass.PULL, FailureClass.LOST}
-        if self._free_more is None or not is_possible or not hints.NO_SPACE.search(result.reason):
+        if self._free_more is None or not is_possible or not hints.is_disk_full(self._steps.unlabelled(result)):
             return result
         is_said_by_step = result.failure is FailureClass.FAILURE and bool(result.exit_code)
         has_evicted = await self._free_more(self._began_ns, is_said_by_step)

@@ -129,6 +129,10 @@ class StepRunner:
         label = f"step {step.id}" if step.name in {"", step.id} else f"step {step.id} ({step.name})"
         return results.failed(result.failure or FailureClass.FAILURE, f"{label}: {result.reason}", result.exit_code)
 
+    def unlabelled(self, result: Result) -> Result:
+        """Return the step's own result if `result` is `first_failure`, or else `result`."""
+        return self._progress.failures[0][1] if self._progress.failures and result == self.first_failure() else result
+
     def excuse(self, block: Block) -> bool:
         """Discard the step failures in `block`, a group of steps that the pipeline allows to fail.
 

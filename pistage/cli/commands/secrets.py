@@ -19,6 +19,7 @@ from pistage.config.layers import Config
 from pistage.core import limits
 from pistage.core.repositories.ref_rules import refs_text
 from pistage.core.values.text import strip_invisible
+from pistage.core.wording import is_unknown_secret
 from pistage.errors import Code, PistageError
 from pistage.files import decoded, display_name, read_bytes
 
@@ -172,7 +173,7 @@ def set_secret(
     try:
         secret = call_cluster(config, lambda client: client.put_secret(name, body), may_found=True)
     except PistageError as error:  # a new secret needs a value, but only the master knows whether it is new
-        if error.message != f"no secret {name!r}" or not sys.stdin.isatty():
+        if not is_unknown_secret(error, name) or not sys.stdin.isatty():
             raise
         body["value"] = value = _prompted(name)
         secret = call_cluster(config, lambda client: client.put_secret(name, body), may_found=True)

@@ -289,4 +289,4 @@ def _has_reason_to_show(task: TaskProgress) -> bool:
 
     For a running task, the text is shown only if it describes what the attempt is waiting for before starting.
     """
-    return bool(task.reason) and (task.state != "running" or task.reason.startswith("waits"))
+    return bool(task.reason) and (task.state != "running" or task.is_waiting)

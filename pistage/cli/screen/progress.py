@@ -76,6 +76,7 @@ class TaskProgress(ProgressItem):
         self.services: dict[str, str] = {}  # service names by the step ids of their logs
         self.attempts = 0
         self.is_reused = False  # an earlier result was reused, so the steps have no events
+        self.is_waiting = False  # `reason` is what the agent waits for
         self.asked: list[str] = []  # the lines of the approval request, while it is pending
         self.held: dict[str, str] = {}  # the message for each paused step, by step id
         self.legs: dict[str, TaskProgress] = {}  # the matrix jobs by name, once they have started
@@ -174,6 +175,7 @@ class RunProgress:
                 self._note([] if is_known else fields.get("notes") or [])
             case "attempt_waits":
                 task.reason = format_waiting(str(fields["reason"])) if fields["reason"] else ""
+                task.is_waiting = bool(fields["reason"])
                 task.state = "queued" if fields.get("is_unplaced") else "running"
             case "step_started":
                 step = task.steps.setdefault(

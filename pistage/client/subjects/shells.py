@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
 from pistage.client.calls import API, Calls, quoted
+from pistage.core.wording import unknown_route
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
@@ -44,7 +45,7 @@ class ShellCalls(Calls):
         try:
             about: Shell = await self._post(f"/runs/{quoted(run)}/shells", body)
         except PistageError as error:
-            if error.code is Code.NOT_FOUND and error.message.endswith("/shells: Not Found"):
+            if unknown_route(error):
                 raise PistageError(Code.USAGE, "these masters are too old for shells", hint="upgrade them") from None
             raise
         url, headers, tls_ca = self._transport.address_of(f"{API}/runs/{about['run_id']}/shells/{about['id']}")

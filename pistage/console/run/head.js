@@ -32,7 +32,7 @@ export const badgesOf = (run) => [untrusted(run), debuggedBadge(run)]
 export function headOf(run, isGone, buttons) {
   const by = h('bdi', {}, startedBy(/** @type {any} */ (run)))
   const [subject, input] = [run.title || run.git?.subject, inputOf(run)]
-  const isSaidByTask = run.reason.startsWith('task ') && failures(run.tasks).length > 0
+  const isSaidByTask = run.cause?.code === 'task_ended' && failures(run.tasks).length > 0
   return h('header', { key: 'head', class: 'run-head' },
     h('div', { class: 'title' },
       h('h1', {}, nameOf(run), ' ', markOf(run)),

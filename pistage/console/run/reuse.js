@@ -52,11 +52,11 @@ export function hitsLine(tasks) {
  * @param {Task} task
  */
 export function originView(task) {
-  const { name, reason, reuse, kept_from: source } = task
+  const { name, cause, reuse, kept_from: source } = task
   /** @param {unknown[]} content */
   const callout = (...content) => h('div', { key: 'origin', class: 'callout origin', tabindex: 0 }, h('p', {}, content))
   if (!source) return reuse?.reason && callout(h('bdi', {}, sentence(`not reused: ${reuse.reason}`)))
-  const title = /^reused from (.+)/.exec(reason)?.[1] ?? 'an earlier run'
+  const title = cause?.code === 'reused' ? cause.run : 'an earlier run'
   return callout(isHit(task) ? 'Reused from ' : 'Kept from ', link(address(['runs', source], { task: name }), h('bdi', {}, title)),
     isHit(task) && `, which saved ${savedBy([task])}`, '. The logs, artifacts and tests come from that run.')
 }

@@ -3,7 +3,7 @@
 
 /**
  * @typedef {{cpu_s: number, memory_bytes: number?, cpus_reserved: number?, memory_reserved_bytes: number?, hint: string}} Usage
- * @typedef {{state: string, reason: string, started_at: string?, finished_at: string?}} Timed
+ * @typedef {{state: string, reason: string, cause?: {code: string, run?: string}?, started_at: string?, finished_at: string?}} Timed
  * @typedef {Timed & {id: string, name: string, image: string, note?: string?, usage?: Usage?}} Step
  * @typedef {object} Hold
  * @property {number} number

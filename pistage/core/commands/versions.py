@@ -91,8 +91,8 @@ PHASES_SINCE: Final = 6
 SPLITS_SINCE: Final = 6
 #: From this version on, closing a pull request can start runs, and tasks can retire environments.
 CLOSED_PULL_REQUESTS_SINCE: Final = 6
-#: From this version on, the state digest covers the code of a rejected command, and not its message.
-ERROR_CODES_SINCE: Final = 7
+#: From this version on, reasons are stored as codes with fields, and the state digest covers no wording.
+REASON_CODES_SINCE: Final = 7
 #: The version that introduced each command type, for types added after the first version.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

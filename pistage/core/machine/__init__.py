@@ -5,10 +5,9 @@ subject, which collects side effects in a `Transaction` (see `outcome`). The sam
 same tables on every master, because all times and random values are part of the command. An invalid command returns an
 error and changes nothing. Any other exception is a bug, and the process must exit without committing.
 
-Masters compare a digest of all results, including error messages, and some reasons are stored in the tables. These
-strings must therefore not change while masters of two releases can share a cluster. That includes the messages of
-functions in other packages that a command calls, such as `pistage.core.approvals.refusal_of`. The `hint` of an error is
-not digested, but a hint inside a command's result is. See docs/internals/decisions/0003-storage.md.
+Masters compare a digest of all results. Before command version 7 it includes error messages, and reasons are stored as
+sentences. Released strings must therefore not change, including those of functions in other packages that a command
+calls. A new reason is a `ReasonCode`. See docs/internals/decisions/0003-storage.md.
 """
 
 from pistage.core.machine.apply import apply

@@ -20,17 +20,22 @@ from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.model import State
 from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts
+from pistage.core.reasons import ReasonCode
 from pistage.core.repositories import approval_gates
 from pistage.core.repositories.settings import ForgeKind
 from pistage.core.repositories.statuses import context_of, rank_of, source_ref_of
+from pistage.core.wording import UNCHANGED_IN_TEXT
 
 #: SQL expression: whether the ref of a `commit_status` row still points to that row's commit.
 IS_AT_HEAD: Final = """EXISTS (SELECT 1 FROM head WHERE (head.repository_id, head.ref, head.commit_id)
   = (commit_status.repository_id, commit_status.ref, commit_status.commit_id))"""
+#: SQL expression: whether `paths` has skipped `task`.
+IS_UNCHANGED: Final = f"""IIF(json_valid(substr(task.reason, 2)),
+  json_extract(substr(task.reason, 2), '$.code') IS '{ReasonCode.UNCHANGED}', {UNCHANGED_IN_TEXT})"""
 #: Selects the `CheckedTask` fields of a run's tasks. A matrix task represents all of its jobs.
 CHECKED_TASKS: Final = f"""
 SELECT task.name, task.state, task.reason, task.needs, task.may_fail,
-  task.is_skip_planned = 1 AND task.reason GLOB 'no changed file *',
+  task.is_skip_planned = 1 AND {IS_UNCHANGED},
   task.attempts > 0 OR task.legs_max IS NOT NULL AND EXISTS (
     SELECT 1 FROM task AS leg WHERE leg.run_id = task.run_id AND leg.leg_of = task.position AND leg.attempts > 0),
   deployment.environment, deployment.begun_at IS NOT NULL, deployment.is_rollback, approval.state,

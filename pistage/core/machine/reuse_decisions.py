@@ -16,6 +16,7 @@ from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.runs import attempts, states
 from pistage.core.machine.task_results import REUSABLE
 from pistage.core.model import INSTANT_MAX, State
+from pistage.core.reasons import ReasonCode
 
 _DUE: Final = """
 SELECT name, leg_of FROM task WHERE run_id = ? AND position = ? AND state = 'pending' AND reuse_state = 'due'
@@ -58,7 +59,7 @@ def decide(tx: Transaction, command: c.DecideReuse) -> dict[str, object]:
         _keep_key(tx, one, "its result was removed just now" if one.source_id else one.reason)
         tx.db.execute(_MISS, task.id)
         if one.failure:
-            states.end_task(tx, task, State.PENDING, State.FAILED, one.failure)
+            states.end_task(tx, task, State.PENDING, State.FAILED, ReasonCode.REFUSED.of(message=one.failure))
         elif row[1] is None:  # a matrix queues its jobs when the run is settled
             states.queue_task(tx, task)
     for run_id in changed:
@@ -84,7 +85,7 @@ def _take_result(tx: Transaction, task: TaskKey, decision: c.ReuseDecision) -> b
             notes = tuple(note for (note,) in tx.db.execute(_NOTES, (source_id, f"{task.name}: "))) + decision.notes
             attempts.add_notes(tx, task.run_id, notes)
             tx.record(task.run_id, "task_reused", task=task.name, run=source_id, notes=list(notes))
-            states.end_task(tx, task, State.PENDING, State.SUCCEEDED, f"reused from {title}")
+            states.end_task(tx, task, State.PENDING, State.SUCCEEDED, ReasonCode.REUSED.of(run=title))
             task_results.note_pass(tx, task)
             return True
     return False

@@ -27,6 +27,7 @@ from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.plans.splits import Split
 from pistage.core.runtimes import PullPolicy
 from pistage.core.values.structures import INSIDE
+from pistage.core.wording import is_todo
 from pistage.value import Frozen, Hidden, Tagged, field, replace
 
 
@@ -452,7 +453,7 @@ class Task(Frozen):
     @property
     def has_todo(self) -> bool:
         """Return whether the task has a `todo`, and so fails without running."""
-        return self.refusal.startswith("todo: ")
+        return is_todo(self.refusal)
 
     @property
     def containers(self) -> tuple[Context | Service, ...]:

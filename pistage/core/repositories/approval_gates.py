@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from pistage.core.approvals import ApprovalState
 from pistage.core.model import State
 from pistage.core.plans.dependents import dependents_of
+from pistage.core.reasons import task_ended
 
 #: A wildcard in `run.failed_before`: any task may have failed, for example in a run that was removed.
 ANY_TASK: Final = "*"
@@ -74,7 +75,8 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
         return None
     bad = [task for task in counted if task.has_failed] or [task for task in counted if task.state == State.CANCELLED]
     if bad:
-        return (State(bad[0].state), f"task {bad[0].name!r}: {bad[0].reason}") if len(counted) < len(tasks) else None
+        reason = task_ended(bad[0].name, bad[0].reason).dump()
+        return (State(bad[0].state), reason) if len(counted) < len(tasks) else None
     is_rollback = any(task.is_rollback for task in tasks)  # a rollback skips the other environments
     for task in counted:
         if task.state == State.SKIPPED and _is_among(task, failed_before) and (is_rollback or task.name in called_off):

@@ -5,7 +5,6 @@ Each pipeline file has one status per commit: the worst result among the refs th
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Sequence
 from enum import StrEnum
 from pathlib import PurePosixPath
@@ -15,14 +14,14 @@ from pistage.core import limits
 from pistage.core.approvals import ApprovalState
 from pistage.core.model import State
 from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts
+from pistage.core.reason_sentences import sentence_of
 from pistage.core.reports.failure_summary import failures_text
 from pistage.core.repositories.approval_gates import CheckedTask, check_without_gates
 from pistage.core.repositories.ref_rules import ref_text
-from pistage.core.wording import displayed
+from pistage.core.wording import place_in
 from pistage.value import Frozen, replace
 
 _PREFIX: Final = "Pistage"
-_PLACE_IN_FILE: Final = re.compile(r"\.pistage/[^\s:]+(:[0-9]+)?")
 
 
 class StatusState(StrEnum):
@@ -251,7 +250,8 @@ def _standing(run: RunStatusInputs) -> tuple[StatusState, str]:
     if run.state is State.SUCCEEDED:
         how = "had nothing to do" if run.seconds is None else f"succeeded in {duration_text(run.seconds)}"
         return StatusState.SUCCESS, f"#{run.number} {run.success or how}"
-    said = _for_strangers(run.reason) if run.is_untrusted else " ".join(displayed(run.reason).split())
+    sentence = sentence_of(run.reason)
+    said = _for_strangers(sentence) if run.is_untrusted else " ".join(sentence.split())
     if run.state is State.CANCELLED:
         return StatusState.CANCELLED, f"#{run.number} was cancelled: {said}".removesuffix(": ")
     return StatusState.FAILURE, f"#{run.number} failed: {_failures(run)}{said}"
@@ -273,5 +273,5 @@ def _for_strangers(reason: str) -> str:
     The real reason is withheld, since it may name any resource of the project. The result reveals at most a position in
     the contributor's own pipeline files.
     """
-    place = _PLACE_IN_FILE.match(reason)
-    return "members of the project can see why" if place is None else f"{place[0]}: `pistage lint` checks this file"
+    place = place_in(reason)
+    return f"{place}: `pistage lint` checks this file" if place else "members of the project can see why"

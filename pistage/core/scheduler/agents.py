@@ -7,8 +7,9 @@ from collections.abc import Iterator
 from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.changes import AgentChanged, PlacementStrategy, SingleTaskState, TaskId
 from pistage.core.demand import Demand, gib
-from pistage.core.model import LOW_DISK, AgentInfo
+from pistage.core.model import AgentInfo
 from pistage.core.plans.plan import Resources
+from pistage.core.wording import is_low_disk
 from pistage.value import Mutable, field
 
 #: Ranks agents for a task; the lowest score is the best.
@@ -110,7 +111,7 @@ class AgentLoad(Mutable, kw_only=False):
         Such tasks can run nowhere else. They are accepted even if the agent is low on disk space, because finishing
         them frees the space.
         """
-        return self.is_up and not self.is_draining and (self.is_present or self.refusal.startswith(LOW_DISK))
+        return self.is_up and not self.is_draining and (self.is_present or is_low_disk(self.refusal))
 
     def change(self, change: AgentChanged) -> None:
         self.info, self.epoch, self.projects = change.info, change.epoch, change.projects

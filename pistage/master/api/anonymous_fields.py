@@ -64,7 +64,7 @@ _HOLD: Final = _only("number step held_at until failure exit_code outcome by end
 _TASK: Final = _only(
     f"""name state kept_from cleanup_until queue_timeout_s on_partition retry_limits hold_s is_placeable needs {_TIMES}
     outputs has_more_outputs leg_of matrix may_fail tests""",
-    _REASON | {"cancel_reason": None, "waiting": "", "background_steps": []},
+    _REASON | {"cause": None, "cancel_reason": None, "waiting": "", "background_steps": []},
     reuse=_only("is_hit saved_s", _REASON),
     phases=_only("name duration_s step"),
     steps=_steps,
@@ -85,7 +85,9 @@ RUN: Final = _only(
     f"""id number name project owner is_untrusted debugged state is_cancelling awaits_approval held priority queue
     retry_of retry_of_number is_pinned output_bytes output_dropped_at {_TIMES} task_counts applied_index
     scheduled_at awaits_person idle_s idle_since is_undeployed critical_path""",
-    _REASON | _CAPTION | {"concurrency": None, "notes": [], "warnings": [], "output_dropped_reason": "", "notices": []},
+    _REASON
+    | _CAPTION
+    | {"cause": None, "concurrency": None, "notes": [], "warnings": [], "output_dropped_reason": "", "notices": []},
     started_by=_only("kind name nominal run"),
     git=_only(
         "repository event ref branch tag commit subject message author sender file url commit_url",

@@ -12,9 +12,9 @@ from pistage.core import limits
 from pistage.core.markdown import inert_code_span, inert_markdown
 from pistage.core.model import State
 from pistage.core.plans.plan import PlanWarning
+from pistage.core.reason_sentences import sentence_of
 from pistage.core.repositories.statuses import duration_text
 from pistage.core.values.lines import counted_names, short_line
-from pistage.core.wording import displayed
 from pistage.master.state.queries.repositories.comment_queries import (
     CommentedRun,
     OpenComment,
@@ -127,7 +127,7 @@ def _run_item(run: CommentedRun, url: str) -> str:
         outcome = "is waiting for approval" if run.state is State.RUNNING else f"{outcome} and is waiting for approval"
     elif run.is_of_other_commit:
         outcome += " for an earlier commit with the same relevant files"
-    reason = run.reason and f": {_code(displayed(run.reason), _MESSAGE_CHARS_MAX)}"
+    reason = run.reason and f": {_code(sentence_of(run.reason), _MESSAGE_CHARS_MAX)}"
     return f"{icon} {_title(run, url)} {outcome}{reason}"
 
 

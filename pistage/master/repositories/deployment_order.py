@@ -267,7 +267,16 @@ async def _superseded_by(
             is_ahead = is_ahead or (order > 0 and is_same_task)
             why = f"{rival.title}, which is newer" if order < 0 else ""
         if why and is_same_task:
-            return why + ("" if why.endswith("later") else "; use pistage environment rollback to go back"), "", ""
+            return (
+                why
+                + (
+                    ""
+                    if is_later and (own.is_rollback or rival.is_rollback)
+                    else "; use pistage environment rollback to go back"
+                ),
+                "",
+                "",
+            )
         if why and not question:
             question = (
                 f"Another task, {rival.task!r}, has deployed there in {why}. Approve if this deploys another part."

@@ -23,7 +23,7 @@ from typing import Any
 from pistage import platforms, raft
 from pistage.core import limits, machine
 from pistage.core.commands import AuditEntry, Command, TurnBack
-from pistage.core.commands.versions import ERROR_CODES_SINCE
+from pistage.core.commands.versions import REASON_CODES_SINCE
 from pistage.core.machine import Outcome, Subject
 from pistage.errors import PistageError
 from pistage.master.state import unpacked_runs
@@ -46,6 +46,8 @@ _VACUUM_STEP_PAGES, _VACUUM_STEP_S = 1_000, 0.02
 _STEPS_PER_REPORT = 100_000
 _SMALL_ENTRY_BYTES = 16 * limits.KIB
 _UNWRITTEN_PAGES = 4_000  # dirty pages in a transaction before SQLite spills some ahead of the commit
+#: The fields of a command's result that contain messages.
+_WORDED_RESULTS = frozenset({"audited", "change", "refused", "verdicts"})
 _DIGESTED = json.JSONEncoder(sort_keys=True, separators=(",", ":"))
 _READERS = 4  # read connections, each with a thread for long queries; further reads wait
 
@@ -256,7 +258,8 @@ class StateDatabase:
                 machine.delete_former_masters(self._db, raft.Membership.decode(entry.payload).members)
             case raft.EntryKind.NOOP:
                 pass
-        has_message = outcome.error is not None and machine.command_version(self._db) < ERROR_CODES_SINCE
+        has_text = outcome.error is not None or not _WORDED_RESULTS.isdisjoint(outcome.value)
+        has_message = has_text and machine.command_version(self._db) < REASON_CODES_SINCE
         digest = _digest(position.digest, entry, outcome, has_message=has_message)
         position = machine.Position(index=entry.index, term=entry.term, digest=digest, at=at, membership=membership)
         return position, outcome
@@ -366,10 +369,22 @@ def _digest(before: bytes, entry: raft.Entry, outcome: Outcome, *, has_message: 
     All masters must compute the same digest at a given log index, so a difference reveals that their states have
     diverged.
     """
-    result = [dict(outcome.value), outcome.error and [outcome.error.code, outcome.error.message * has_message]]
+    value = {
+        key: one if has_message or key not in _WORDED_RESULTS else _shape(one) for key, one in outcome.value.items()
+    }
+    result = [value, outcome.error and [outcome.error.code, outcome.error.message * has_message]]
     head = b"%d.%d." % (entry.index, entry.term)
     encoded = _DIGESTED.encode(result).encode()
     return blake2b(b"".join((before, head, entry.payload, encoded)), digest_size=16).digest()
+
+
+def _shape(value: object) -> object:
+    """Replace each string in a JSON value, except the keys, with whether it has any text."""
+    if isinstance(value, dict):
+        return {key: _shape(one) for key, one in value.items()}
+    if isinstance(value, list | tuple):
+        return [_shape(one) for one in value]
+    return bool(value) if isinstance(value, str) else value
 
 
 def connect_reader(path: Path) -> sqlite3.Connection:

@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -217,6 +218,15 @@ async def test_nearly_full_large_disk_still_accepts_work(
     async with running(keeper.serve([LocalBlockCache(items[0].parent, bytes_max=GIB).disk_cache()])):
         assert await keeper.make_room() == ""
     assert {one.name for one in items if one.exists()} == kept
+
+
+async def test_the_name_of_a_step_does_not_report_a_full_disk(
+    master: FakeMaster, start_agent: StartAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Housekeeper, "free_more", AsyncMock(return_value=True))
+    await start_agent("host")
+    steps = replace(script("exit 1"), name="handles ENOSPC"), script("head -c 1 /dev/zero > /dev/full")
+    assert [(await master.run(task(one))).result.state for one in steps] == [State.FAILED, State.LOST]
 
 
 async def test_step_that_fills_another_disk_fails_without_eviction(

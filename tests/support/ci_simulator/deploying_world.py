@@ -39,7 +39,9 @@ SELECT run_id, task.name, task.state FROM task JOIN run ON id = run_id
 WHERE task.finished_at IS NULL ORDER BY run.rowid, position
 """
 _SUCCESSES = "SELECT run_id FROM deployment JOIN run ON run.id = run_id WHERE environment = ? AND deployment.state = ?"
-_GAVE_WAY = "SELECT 1 FROM deployment WHERE run_id = ? AND reason LIKE '%which needed the slot of this run%'"
+_GAVE_WAY = """
+SELECT 1 FROM deployment WHERE run_id = ? AND (reason LIKE '%needed the slot of this run%' OR reason LIKE '%"retry":"%')
+"""
 _ENDS = "SELECT run_id, task, state, begun NOT NULL FROM deployment WHERE state IN ('superseded', 'refused')"
 
 

@@ -15,6 +15,7 @@ from pistage.core.repositories.settings import ForgeKind
 from tests.support import nightly
 from tests.support.ci_simulator import builds, runs
 from tests.support.ci_simulator.forge import SimForge
+from tests.support.core.reasons import scrambled_wording
 from tests.support.git.server import ENVIRONMENT
 from tests.support.paths import ROOT
 
@@ -218,3 +219,11 @@ def test_simulated_file_listing_matches_git(tmp_path: Path) -> None:
 @pytest.mark.parametrize("mode", ["", *nightly.only("deploys", "reuse", "pipelines", "releases", "splits", "previews")])
 def test_same_seed_produces_the_same_history(mode: str) -> None:
     assert runs.run([1], events=100, mode=mode) == runs.run([1], events=100, mode=mode)
+
+
+@pytest.mark.parametrize("mode", ["deploys", *nightly.only("", "reuse", "releases")])
+def test_verdicts_do_not_depend_on_the_wording_of_reasons(mode: str) -> None:
+    plain = runs.run([1], events=120, mode=mode)
+    with scrambled_wording():
+        scrambled = runs.run([1], events=120, mode=mode)
+    assert (scrambled.failures, scrambled.reached) == ([], plain.reached)

@@ -132,7 +132,9 @@ def test_endless_cleanup_task_is_stopped_at_the_cleanup_limit() -> None:
             world.loop.run_until(20.0 + limits.CLEANUP_S - 1)
             assert world.cluster.db.execute(states).fetchall() == [("cancelled",), ("running",), ("pending",)]
             world.loop.run_until(20.0 + limits.CLEANUP_S + 5)
-            assert world.cluster.db.execute("SELECT state, reason FROM run").fetchall() == [("cancelled", "enough")]
+            assert world.cluster.db.execute("SELECT state, sentence(reason) FROM run").fetchall() == [
+                ("cancelled", "enough")
+            ]
         finally:
             world.close()
 

@@ -7,7 +7,7 @@ import asyncio
 
 from pistage.agent.admission import Admission
 from pistage.background import running
-from pistage.core.model import LOW_DISK
+from pistage.core.wording import LOW_DISK
 from pistage.wire import Leaving, ToMaster
 
 TROUBLE = "no engine answers"

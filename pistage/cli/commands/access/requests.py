@@ -12,6 +12,7 @@ from pistage.client import Client
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
 from pistage.core.access import Role
+from pistage.core.wording import unknown_route
 from pistage.errors import Code, PistageError
 
 T = TypeVar("T")
@@ -30,8 +31,8 @@ def call_with_accounts(
     try:
         return connection.call_cluster(config, question, lasting=lasting)
     except PistageError as error:
-        if error.code is Code.NOT_FOUND and error.message.endswith(": Not Found"):  # no such endpoint
-            if "//" in error.message or "/: " in error.message:  # a segment of the URL path is empty
+        if route := unknown_route(error):
+            if "//" in f"{route}/":  # a segment of the URL path is empty
                 raise PistageError(Code.USAGE, "the name is empty", hint="check for an unset shell variable") from None
             hint = "upgrade them; `pistage cluster status` shows their versions"
             raise PistageError(Code.NOT_FOUND, "these masters do not support user accounts", hint=hint) from None

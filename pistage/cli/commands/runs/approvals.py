@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -24,7 +23,6 @@ if TYPE_CHECKING:
     from pistage.client import Run
 
 _WITH_CHANGES_MAX = 10  # most deployments whose commits are listed; each costs the leader a `git log`
-_MISSING_INPUT = r"the input '([^']+)' of the approval is required"
 
 
 @click.command(
@@ -146,10 +144,10 @@ def _naming_the_option() -> Iterator[None]:
     except PistageError as error:
         if error.code is not Code.INVALID:
             raise
-        missing = " ".join(f"--with {name}=VALUE" for name in re.findall(_MISSING_INPUT, error.message))
+        names = error.details.get("missing_inputs")
+        missing = " ".join(f"--with {name}=VALUE" for name in names) if isinstance(names, list) else ""
         option = f"add {missing}" if missing else "pass inputs with --with NAME=VALUE"
-        expected = None if error.hint == "provide a string" else error.hint  # every VALUE is a string
-        hint = "; ".join(filter(None, [expected, option]))
+        hint = "; ".join(filter(None, [error.hint, option]))
         raise PistageError(error.code, error.message, hint=hint) from None
 
 

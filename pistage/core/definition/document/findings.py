@@ -96,6 +96,7 @@ class LintReport:
         self.is_stored, self.rejects_unknown_keys = is_stored, rejects_unknown_keys
         self.sources: dict[str | None, SourceText] = {}  # keyed by `Finding.action`
         self.homes = homes or {}
+        self.mistyped: set[tuple[str | None, str]] = set()  # the action and path of each input value with another type
         # Files of the commit called with `dep`. They are not actions, so probable mistakes in them are errors.
         self.files: set[str] = set()
         self.findings_max = limits.FINDINGS_MAX

@@ -37,6 +37,7 @@ class InputFault(Frozen, kw_only=False):
     code: str
     message: str
     hint: str
+    is_of_type: bool = False  # the value has another type, as opposed to missing a pattern or the options
 
 
 class CheckedInputs(Frozen, kw_only=False):
@@ -378,7 +379,8 @@ def describe_value(value: object) -> str:  # noqa: PLR0911  # one return for eac
 
 
 def _wrong(domain: InputDomain, value: object, label: str, at: At, hint: str) -> InputFault:
-    return InputFault(at, WRONG, f"{label} must be {describe_domain(domain)}, not {describe_value(value)}", hint)
+    message = f"{label} must be {describe_domain(domain)}, not {describe_value(value)}"
+    return InputFault(at, WRONG, message, hint, is_of_type=domain.type is not InputType.ENUM)
 
 
 def _nearest_option(text: str, domain: InputDomain) -> str:

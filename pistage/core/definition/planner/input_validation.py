@@ -42,7 +42,7 @@ def validate_run_inputs(inputs: Inputs | None, given: Scope, report: DocumentRep
     def tell(fault: InputFault) -> None:
         name = str(fault.at[0]) if fault.at else ""
         near = declared[name].place if name in declared else inputs.place
-        report.error(SourcePosition(line=near.line, column=near.column, path=_path(_GIVEN, fault)), *_finding_of(fault))
+        _report_fault(report, SourcePosition(line=near.line, column=near.column, path=_path(_GIVEN, fault)), fault)
 
     needed = [] if renderer.is_strict else [one for one in declared.values() if one.is_required]
     renderer.needed.update(dict.fromkeys(one.name for one in needed))
@@ -162,7 +162,7 @@ def validate_action_inputs(
     def tell(fault: InputFault) -> None:
         at = _place_in(with_, fault) if with_ is not None else dep
         if not (given.is_skipped and fault.code == WRONG and has_template(at)):
-            report.error(at, *_finding_of(fault))
+            _report_fault(report, at, fault)
 
     whose = f" of the action '{shortened(name, 40)}'"
     _refuse_plain_secrets(inputs, given, tell, f"{whose}, but anyone who can see a run could read this value")
@@ -219,7 +219,7 @@ def check_scheduled(inputs: Inputs | None, node: Node | None, report: DocumentRe
             continue
 
         def tell(fault: InputFault, with_: MapNode = with_) -> None:
-            report.error(_place_in(with_, fault), *_finding_of(fault))
+            _report_fault(report, _place_in(with_, fault), fault)
 
         said = {name: value for name, value in with_.entries.items() if not is_null(value)}
         values = {name: with_stored_secrets(value_of(value)) for name, value in said.items()}
@@ -311,8 +311,10 @@ def _chars_to_match(inputs: Inputs, given: Mapping[str, Value]) -> int:
     return sum(chars_in(given[name]) for name in matched)
 
 
-def _finding_of(fault: InputFault) -> tuple[str, str, str]:
-    return fault.code, fault.message, fault.hint
+def _report_fault(report: DocumentReport, at: SourcePosition, fault: InputFault) -> None:
+    if fault.is_of_type:
+        report.lint_report.mistyped.add((report.action, at.path))
+    report.error(at, fault.code, fault.message, fault.hint)
 
 
 def _path(path: Path, fault: InputFault) -> Path:

@@ -28,7 +28,6 @@ Secret and untrusted parameters:
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Literal
@@ -88,8 +87,6 @@ from pistage.core.trigger_settings import After
 from pistage.core.values.documents import read_tree
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, MapNode, ScalarNode, SourcePosition, shortened
 from pistage.value import Frozen, Hidden, field, replace
-
-_WRONG_TYPE = re.compile(" must be (?:an?|true or false)[ ,]")
 
 
 class PlanningResult(Frozen):
@@ -236,7 +233,7 @@ def lint_pipeline(
     if planner.renderer.is_dated and not lint_report.errors:  # templates with an unknown date were not evaluated
         dated = check(LintReport(is_stored=lint_report.is_stored, homes=HOMES), SAMPLE_TIME)
         with suppress(StopError):
-            for finding in filter(_holds_for_any_date, dated.lint_report.errors):
+            for finding in _errors_for_any_date(dated.lint_report):
                 lint_report.add(finding)
     if planner.renderer.takes_text and not lint_report.errors:
         started = check(LintReport(is_stored=lint_report.is_stored, homes=HOMES), None, assumes_text=True)
@@ -267,13 +264,13 @@ def _lint_of(planner: _Planner) -> Lint:
     )
 
 
-def _holds_for_any_date(error: Finding) -> bool:
-    """Return whether a lint error would occur whatever date the run is scheduled for.
+def _errors_for_any_date(report: LintReport) -> list[Finding]:
+    """Return the lint errors that would occur whatever date the run is scheduled for.
 
     Lint renders `.schedule` templates with a made-up date, which can cause false errors. An invalid template or a type
     mismatch occurs for any date. A mismatch with an input's pattern or options might occur only for the made-up date.
     """
-    return error.code == "bad-template" or (error.code == "wrong-input" and bool(_WRONG_TYPE.search(error.message)))
+    return [one for one in report.errors if one.code == "bad-template" or (one.action, one.path) in report.mistyped]
 
 
 def checked_pipeline_name(text: str | bytes, *, check_import: ImportCheck = suggest_import) -> str:

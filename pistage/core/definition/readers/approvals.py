@@ -14,6 +14,7 @@ from pistage.core.definition.document.fields import boolean_field, measure_field
 from pistage.core.definition.document.findings import DocumentReport, LintReport
 from pistage.core.definition.document.unknown_keys import explain_unknown_key
 from pistage.core.definition.inputs import Inputs, check_inputs, inputs_field
+from pistage.core.definition.inputs.checking import MISSING
 from pistage.core.definition.templates.runtime_expressions import MATRIX, RuntimeString, paths_read_by
 from pistage.core.definition.templates.values import Fuel, text_of, value_of
 from pistage.core.plans.approvals import Approval
@@ -158,9 +159,9 @@ def checked_inputs(declared: Inputs, given: Mapping[str, object], bytes_max: int
     """
     checked = check_inputs(declared, given, whose=" of the approval")
     if checked.faults:
-        raise PistageError(
-            Code.INVALID, "; ".join(one.message for one in checked.faults[:5]), hint=checked.faults[0].hint
-        )
+        message = "; ".join(one.message for one in checked.faults[:5])
+        missing = [one.at[0] for one in checked.faults if one.code == MISSING]
+        raise PistageError(Code.INVALID, message, hint=checked.faults[0].hint, details={"missing_inputs": missing})
     fuel = Fuel()
     texts = {name: text_of(checked.values.get(name, ""), fuel) for name in declared.entries}
     if (size := sum(len(f"{name}{text}".encode()) for name, text in texts.items())) > bytes_max:

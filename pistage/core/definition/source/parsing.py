@@ -48,6 +48,7 @@ from pistage.core.values.nodes import (
     shortened,
     walk_nodes,
 )
+from pistage.core.wording import TODO
 from pistage.value import Frozen, field, replace
 
 _NO_SETTINGS = MapNode(entries={}, keys={})
@@ -173,7 +174,7 @@ def _blocking_todos(node: MapNode, report: DocumentReport, *, has_work: bool) ->
     tell = report.warn if has_work or report.lint_report.defers_todos else report.error
     for one in () if todo is None else (isinstance(todo, ListNode) and todo.items) or (todo,):
         said = shortened(one.text, 400) if isinstance(one, ScalarNode) else ""
-        messages.append(f"todo: {said or 'something is left to do here'}")
+        messages.append(f"{TODO}{said or 'something is left to do here'}")
         tell(one, "todo", messages[-1], "make the change, then remove this 'todo'")
     return () if has_work else tuple(messages)
 

@@ -17,6 +17,7 @@ from pistage.core.machine.placement.colocation import COLOCATION_AGENT, IS_NEEDE
 from pistage.core.machine.runs import attempts, holds, states
 from pistage.core.model import AgentInfo, Result, State
 from pistage.core.plans.plan import FailureClass
+from pistage.core.reasons import ReasonCode
 from pistage.errors import Code, PistageError
 
 _EPOCHS_GONE = "epochs_gone"  # the highest epoch of all removed agents
@@ -79,7 +80,7 @@ def _fail_tasks_on_lost_volumes(tx: Transaction, agent_id: str, reason: str) -> 
     """Fail the waiting tasks that need files which earlier tasks wrote to volumes on an agent that is now lost."""
     waiting = tx.db.execute(_ON_LOST_VOLUMES, (agent_id,)).fetchall()
     for run_id, position, name, state in waiting:
-        why = f"the volumes that it shares are lost with their agent: {reason}"
+        why = ReasonCode.VOLUMES_LOST.of(agent_id=agent_id, cause=ReasonCode.TEXT.of(message=reason))
         states.end_task(tx, TaskKey(run_id, position, name), State(state), State.FAILED, why)
     for run_id in dict.fromkeys(row[0] for row in waiting):
         states.settle(tx, run_id)

@@ -13,7 +13,9 @@ from pistage.core.machine.deployments.waiting import compare_again
 from pistage.core.machine.environment_scopes import HERE, NAMED
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.stored_reasons import stored_reason
 from pistage.core.model import State
+from pistage.core.reasons import Reason, ReasonCode
 from pistage.core.repositories.environments import DeploymentState
 
 _END: Final = f"""
@@ -44,7 +46,7 @@ def has_started(db: sqlite3.Connection, key: TaskKey) -> bool:
     return db.execute(_HAS_STARTED if environment_scopes.is_scoped(db) else _HAS_RUN, key.id).fetchone() is not None
 
 
-def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reason: str) -> None:
+def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reason: Reason | str) -> None:
     """Record the result of a finished task's deployment, and release the environment's lock.
 
     Nothing happens if the task has no unfinished deployment. A matrix that succeeds only because of `may_fail` counts
@@ -56,11 +58,12 @@ def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reas
     if tx.db.execute("SELECT 1 FROM deployment WHERE run_id = ?", (key.run_id,)).fetchone() is None:
         return
     deployment_tests.note_progress(tx, key.run_id)
-    for *place, begun, age, is_retirement in tx.db.execute(_END, (state, reason, tx.at, *key.id)).fetchall():
+    stored = stored_reason(tx, reason)
+    for *place, begun, age, is_retirement in tx.db.execute(_END, (state, stored, tx.at, *key.id)).fetchall():
         is_judged_by_jobs = state is State.SUCCEEDED and command_version(tx.db) >= versions.PARTIAL_DEPLOYMENTS_SINCE
         if is_judged_by_jobs and (job := tx.db.execute(_FAILED_JOB, key.id).fetchone()) is not None:
             state = State.FAILED
-            tx.db.execute(_FAIL, (f"the matrix job {job[0]!r} failed", *key.id))
+            tx.db.execute(_FAIL, (stored_reason(tx, ReasonCode.DEPLOYMENT_INCOMPLETE.of(job=job[0])), *key.id))
         if begun is not None:
             tx.has_due_tasks = True
             if state is State.SUCCEEDED:

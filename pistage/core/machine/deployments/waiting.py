@@ -9,6 +9,8 @@ from pistage.core.machine import deployment_tests, environment_scopes, meta
 from pistage.core.machine.deployments.conditions import WAITING
 from pistage.core.machine.environment_scopes import HERE, OF_DEPLOYMENT
 from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.stored_reasons import stored_reason
+from pistage.core.reasons import Reason, ReasonCode
 from pistage.core.repositories.environments import DeploymentState
 
 _STATE: Final = "SELECT state FROM deployment WHERE run_id = ? AND position = ?"
@@ -70,9 +72,9 @@ def note_approval(tx: Transaction, key: TaskKey) -> bool:
     return True
 
 
-def set_wait_reason(tx: Transaction, key: TaskKey, reason: str) -> None:
+def set_wait_reason(tx: Transaction, key: TaskKey, reason: Reason | str) -> None:
     """Set the reason that is shown for a waiting task."""
-    tx.db.execute("UPDATE task SET reason = ? WHERE run_id = ? AND position = ?", (reason, *key.id))
+    tx.db.execute("UPDATE task SET reason = ? WHERE run_id = ? AND position = ?", (stored_reason(tx, reason), *key.id))
     tx.runs[key.run_id] = None
 
 
@@ -103,5 +105,5 @@ def mark_history_unknown(tx: Transaction) -> list[str]:
 
 def _ask_leader(tx: Transaction, key: TaskKey) -> None:
     tx.db.execute(_MAKE_DUE, key.id)
-    set_wait_reason(tx, key, "waits for the leader to compare it with the deployments of its environment")
+    set_wait_reason(tx, key, ReasonCode.ORDER_PENDING.of())
     tx.has_due_tasks = True

@@ -18,8 +18,10 @@ from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repositories import environment_settings
 from pistage.core.machine.repositories.environment_settings import HAS_NO_RUN
 from pistage.core.machine.runs import approval_requests, cancellation, matrix, states
+from pistage.core.machine.stored_reasons import stored_reason
 from pistage.core.model import State
 from pistage.core.plans.dependents import dependents_of
+from pistage.core.reasons import Reason, ReasonCode
 from pistage.core.repositories.environments import DeploymentState
 from pistage.core.values.nodes import shortened
 
@@ -96,6 +98,10 @@ class _Deployment(NamedTuple):
     def place(self) -> EnvironmentKey:
         return EnvironmentKey(self.project, self.environment, self.scope)
 
+    def reason(self, code: ReasonCode, **fields: object) -> Reason:
+        """Return a reason for another task's state that names this deployment."""
+        return code.of(environment=self.environment, run=self.title, run_id=self.run_id, **fields)
+
 
 def carry_out(tx: Transaction, command: c.EnvironmentCommand) -> dict[str, object]:
     """Apply a command that changes an environment, or that decides whether waiting deployments may proceed."""
@@ -129,15 +135,18 @@ def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
         _refuse(tx, own.key, refusal)
     elif verdict.superseded and last is not None and _may_yet_withdraw(tx, last, own):
         is_asking = own.state in {DeploymentState.CONFIRMING, DeploymentState.ASKING}
-        tx.db.execute(_SET, (own.state if is_asking else _wait(tx, own, _lock_text(last)), False, "", *own.key.id))
+        tx.db.execute(_SET, (own.state if is_asking else _wait(tx, own, _busy(last)), False, "", *own.key.id))
     elif verdict.superseded:
-        _stop(tx, own.key, DeploymentState.SUPERSEDED, verdict.superseded)
+        message = verdict.superseded[: limits.REASON_CHARS_MAX]
+        reason = ReasonCode.DEPLOYMENT_SUPERSEDED.of(environment=own.environment, message=message)
+        _stop(tx, own.key, DeploymentState.SUPERSEDED, reason)
     elif last is not None and _blocks_rollback(tx, last, own):
-        _stop(tx, own.key, DeploymentState.SUPERSEDED, _gave_way_text(last, own))
+        reason = last.reason(ReasonCode.ROLLBACK_FIRST, retry=own.run_id if own.age > last.age else None)
+        _stop(tx, own.key, DeploymentState.SUPERSEDED, reason)
     elif verdict.problem:
         tx.db.execute(_SET, (own.state, True, verdict.problem, *own.key.id))
         if own.state in {DeploymentState.DUE, DeploymentState.QUEUED}:
-            deployments.set_wait_reason(tx, own.key, verdict.problem)
+            deployments.set_wait_reason(tx, own.key, ReasonCode.ORDER_PENDING.of(message=verdict.problem))
     else:
         tx.db.execute(_SET, (_advance(tx, own, last, verdict), False, "", *own.key.id))
     states.settle(tx, own.run_id)  # also queues the jobs of a matrix
@@ -185,17 +194,19 @@ def _advance(
     if approval_requests.hold_back(tx, key, matrix.next_of(tx, *key.id)[0] if is_matrix else key):
         return DeploymentState.ASKING
     if freeze_reason and not own.is_rollback:
-        return _wait(tx, own, f"waits for the environment {own.environment!r}, frozen by {frozen_by}: {freeze_reason}")
+        return _wait(
+            tx, own, ReasonCode.ENVIRONMENT_FROZEN.of(environment=own.environment, by=frozen_by, comment=freeze_reason)
+        )
     if last is not None and last.state == DeploymentState.RUNNING:
-        _wait(tx, own, _lock_text(last))
+        _wait(tx, own, _busy(last))
         if _waits_for_slot(tx, last, own):  # the two would wait for each other
-            _stop(tx, last.key, DeploymentState.SUPERSEDED, f"superseded in {own.environment!r} by {own.title}")
+            _stop(tx, last.key, DeploymentState.SUPERSEDED, own.reason(ReasonCode.DEPLOYMENT_SUPERSEDED))
             states.settle(tx, last.run_id)
         return DeploymentState.QUEUED
     if own.is_rollback:
         _cancel_tests(tx, own)
     if (tested := _load(tx, _TESTED, own.place)) is not None:
-        return _wait(tx, own, _lock_text(tested))
+        return _wait(tx, own, _busy(tested))
     _take_lock(tx, own, is_protected=verdict.is_protected, is_frozen=bool(freeze_reason))
     if not is_matrix:
         states.queue_task(tx, key)
@@ -206,11 +217,10 @@ def _cancel_tests(tx: Transaction, rollback: _Deployment) -> None:
     """Cancel the tests that hold the lock, so that a rollback waits only until they have stopped."""
     for tested in [_Deployment(*row) for row in tx.db.execute(_TESTED, rollback.place).fetchall()]:
         positions = {one.position for one in deployment_tests.unfinished(tx, tested.key)}
-        reason = deployment_tests.superseded_text(rollback.environment, rollback.title)
-        cancellation.cancel_some(tx, tested.run_id, positions, reason)
+        cancellation.cancel_some(tx, tested.run_id, positions, rollback.reason(ReasonCode.TEST_SUPERSEDED))
 
 
-def _wait(tx: Transaction, own: _Deployment, reason: str) -> DeploymentState:
+def _wait(tx: Transaction, own: _Deployment, reason: Reason) -> DeploymentState:
     deployments.set_wait_reason(tx, own.key, reason)
     return DeploymentState.QUEUED
 
@@ -231,27 +241,19 @@ def _take_lock(tx: Transaction, own: _Deployment, *, is_protected: bool, is_froz
     tx.db.execute(_TRIM, (*own.place, begun))
     deployments.compare_again(tx, own.place, own.age)
     for run_id, tests in deployment_tests.take_unfinished(tx, own.place).items():
-        cancellation.cancel_unstarted(tx, tests, deployment_tests.superseded_text(own.environment, own.title))
+        cancellation.cancel_unstarted(tx, tests, own.reason(ReasonCode.TEST_SUPERSEDED))
         states.settle(tx, run_id)
     tests_text = deployment_tests.record(tx, own.key)
     if is_frozen:  # the freeze remains the reason why the others wait, but one of them may block this rollback
         tx.db.execute(f"UPDATE deployment SET is_stale = 1 WHERE {HERE} AND state = 'queued'", own.place)
     else:
-        tx.db.execute(_NAME_HOLDER, (*own.place, _lock_text(own._replace(tests=tests_text))))
+        tx.db.execute(_NAME_HOLDER, (*own.place, stored_reason(tx, _busy(own._replace(tests=tests_text)))))
     deployments.set_wait_reason(tx, own.key, "")
     tx.has_due_tasks = True
 
 
-def _lock_text(holder: _Deployment) -> str:
-    if holder.tests:
-        return f"waits for the environment {holder.environment!r}, which {holder.title} holds to deploy and test"
-    return f"waits for the environment {holder.environment!r}, to which {holder.title} is deploying"
-
-
-def _gave_way_text(rollback: _Deployment, own: _Deployment) -> str:
-    text = f"superseded in {own.environment!r} by the rollback {rollback.title}"
-    hint = f", which needed the slot of this run; deploy it afterwards with `pistage retry {own.run_id} --failed`"
-    return text + hint if own.age > rollback.age else text
+def _busy(holder: _Deployment) -> Reason:
+    return holder.reason(ReasonCode.ENVIRONMENT_BUSY, has_tests=bool(holder.tests))
 
 
 def _restore_text(own: _Deployment, last: _Deployment | None) -> str:
@@ -260,27 +262,26 @@ def _restore_text(own: _Deployment, last: _Deployment | None) -> str:
     return f"The cluster was restored, so later deployments to {own.environment!r} are unknown. {known}."
 
 
-def _refuse(tx: Transaction, key: TaskKey, reason: str) -> None:
+def _refuse(tx: Transaction, key: TaskKey, message: str) -> None:
     """Fail a task whose deployment was rejected, even if it has `may_fail`.
 
     Dependent tasks with `when: failure` are skipped, because nothing was changed that needs repair.
     """
     tx.db.execute("UPDATE task SET may_fail = NULL WHERE run_id = ? AND position = ?", key.id)
-    _stop(tx, key, DeploymentState.REFUSED, reason)
+    _stop(tx, key, DeploymentState.REFUSED, ReasonCode.REFUSED.of(message=message[: limits.REASON_CHARS_MAX]))
     rows = tx.db.execute(_TASKS, (key.run_id,)).fetchall()
     after = dependents_of([key.name], {name: json.loads(needs) for name, _, _, needs in rows})
     for name, position, is_repair, _ in rows:
         if is_repair and name in after:
-            why = f"comes after {key.name!r}, whose deployment was refused"
+            why = ReasonCode.AFTER_REFUSED_DEPLOYMENT.of(task=key.name)
             states.end_task(tx, TaskKey(key.run_id, position, name), State.PENDING, State.SKIPPED, why)
 
 
-def _stop(tx: Transaction, key: TaskKey, how: DeploymentState, reason: str) -> None:
+def _stop(tx: Transaction, key: TaskKey, how: DeploymentState, reason: Reason) -> None:
     """Stop a task that may not deploy: fail it if `how` is `REFUSED`, and otherwise cancel it.
 
     The caller must then call `settle`, which updates the run and its pending tasks.
     """
-    reason = reason[: limits.REASON_CHARS_MAX]
     deployments.note_end(tx, key, how, reason)
     cancellation.cancel_matrix_jobs(tx, key, reason)
     (old,) = tx.db.execute("SELECT state FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()

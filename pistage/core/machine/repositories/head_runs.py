@@ -19,6 +19,7 @@ from pistage.core.model import Starter, Trigger
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, GitEvent, GitFacts
 from pistage.core.plans.plan import Plan, SequenceBlock, Task
+from pistage.core.reasons import Reason, ReasonCode
 from pistage.core.repositories.pushes import Causes
 from pistage.core.repositories.ref_rules import ref_text
 from pistage.core.repositories.settings import ForkRule
@@ -51,7 +52,7 @@ def make_runs_of(
         _cancel_older(tx, repository, move)
     if move.pull_request is not None and not move.before:
         for (run_id,) in tx.db.execute(_CLOSING_RUNS, (repository.project, repository.id, move.ref)).fetchall():
-            cancellation.cancel_outdated(tx, run_id, f"{ref_text(move.ref)} was reopened")
+            cancellation.cancel_outdated(tx, run_id, _changed(move.ref, "reopened"))
     if not move.after:
         artifacts_and_caches.remove_caches_of(tx, repository.project, repository.id, move.ref)
     for run in move.runs:
@@ -73,9 +74,13 @@ def _cancel_older(tx: Transaction, repository: StoredRepository, move: c.HeadMov
     for run_id, ref, commit, number, file in tx.db.execute(_OPEN_RUNS, about).fetchall():
         if not move.after and ref == move.ref:
             end = "closed" if move.ref.startswith(PULL_REQUESTS) else "deleted"
-            cancellation.cancel_now(tx, run_id, f"{ref_text(move.ref)} was {end}")
+            cancellation.cancel_now(tx, run_id, _changed(move.ref, end))
         elif ref == move.ref and commit != move.after and (ref.startswith(PULL_REQUESTS) or file in files):
-            cancellation.cancel_outdated(tx, run_id, f"pull request {number} has a newer commit, {move.after[:10]}")
+            cancellation.cancel_outdated(tx, run_id, ReasonCode.NEWER_COMMIT.of(pull_request=number, commit=move.after))
+
+
+def _changed(ref: str, change: str) -> Reason:
+    return ReasonCode.REF_CHANGED.of(ref=ref, title=ref_text(ref), change=change)
 
 
 def _make(tx: Transaction, repository: StoredRepository, run: c.FileRun, causes: Causes | None) -> None:

@@ -30,6 +30,7 @@ from pistage.core.machine.repository_runs import APPROVAL_POSITION
 from pistage.core.machine.runs import approver_pools, secret_versions
 from pistage.core.machine.runs.debug_marks import load_mark
 from pistage.core.machine.runs.initiators import Starters, causes_of, note_causes, starters_of, starters_of_rollback
+from pistage.core.machine.stored_reasons import stored_reason
 from pistage.core.machine.strictness import is_strict
 from pistage.core.missing_approvers import ApproverPool
 from pistage.core.plans.approvals import Approval
@@ -37,6 +38,7 @@ from pistage.core.plans.build_options import push_logins_of
 from pistage.core.plans.plan import Task
 from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.secrets import PUSH_LOGIN, SecretRule, stored_name_of
+from pistage.core.reasons import ReasonCode
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
 from pistage.value import replace
@@ -264,7 +266,8 @@ def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
     for remark in filter(None, (starters.unknown + two, mark and mark.text)):
         reason = shortened(f"{reason}; {remark}", limits.REASON_CHARS_MAX)
     if state == ApprovalState.WAITING:
-        tx.db.execute("UPDATE task SET reason = ? WHERE run_id = ? AND position = ?", (reason, *key.id))
+        stored = stored_reason(tx, ReasonCode.APPROVAL_PENDING.of(message=reason, approvals=1 + takes_two))
+        tx.db.execute("UPDATE task SET reason = ? WHERE run_id = ? AND position = ?", (stored, *key.id))
     return ApprovalReview(terms, starters, takes_two, reason, demands)
 
 

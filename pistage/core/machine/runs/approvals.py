@@ -20,6 +20,7 @@ from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.runs import approval_requests, cancellation, matrix, secret_versions, states
 from pistage.core.machine.strictness import is_strict
 from pistage.core.model import State
+from pistage.core.reasons import Reason, ReasonCode
 from pistage.errors import Code, PistageError
 
 
@@ -47,7 +48,6 @@ UPDATE approval SET state = 'expired', decided_at = ?1
 WHERE run_id = ?2 AND position = ?3 AND state = 'waiting' AND until <= ?1 RETURNING task
 """
 _OF_SAME_COMMIT: Final = f"SELECT run.id, position, task {approval_requests.OF_SAME_COMMIT}"
-_TOO_LATE: Final = "nobody approved it in time"
 _AGAIN: Final = "once the run has finished, pistage retry requests approval again"
 
 
@@ -92,7 +92,7 @@ def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
         if command.is_approved:
             _release(tx, key)
         else:
-            _cancel(tx, key, f"rejected by {command.owner}{command.comment and ': '}{command.comment}")
+            _cancel(tx, key, ReasonCode.APPROVAL_REJECTED.of(by=command.owner, comment=command.comment))
     return {"is_new": True} | ({"audited": audited} if audited else {})
 
 
@@ -165,7 +165,7 @@ def expire(tx: Transaction, command: c.ExpireApprovals) -> dict[str, object]:
     count = 0
     for run_id, position in command.tasks:
         for (name,) in tx.db.execute(_EXPIRE, (tx.at, run_id, position)).fetchall():
-            _cancel(tx, TaskKey(run_id, position, name), _TOO_LATE)
+            _cancel(tx, TaskKey(run_id, position, name), ReasonCode.APPROVAL_EXPIRED.of())
             count += 1
     return {"expired": count}
 
@@ -177,7 +177,7 @@ def _release(tx: Transaction, key: TaskKey) -> None:
     states.settle(tx, key.run_id)  # also queues the jobs of a matrix
 
 
-def _cancel(tx: Transaction, key: TaskKey, reason: str) -> None:
+def _cancel(tx: Transaction, key: TaskKey, reason: Reason) -> None:
     cancellation.cancel_matrix_jobs(tx, key, reason)
     states.end_task(tx, key, State.PENDING, State.CANCELLED, reason)
     states.settle(tx, key.run_id)

@@ -29,11 +29,14 @@ from pistage.core.machine.runs import (
 )
 from pistage.core.machine.runs import matrix as legs
 from pistage.core.machine.runs.cancellation import CANCEL_REASON
+from pistage.core.machine.stored_reasons import stored_reason
 from pistage.core.model import Result, State, StreamEnd, check_transition
+from pistage.core.plans.failed_steps import failed_step_of
 from pistage.core.plans.plan import Backoff, FailureClass, Task
 from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.plans.service_steps import is_service_step
 from pistage.core.plans.transforms import with_more_memory
+from pistage.core.reasons import Reason, ReasonCode
 from pistage.errors import PistageError
 from pistage.value import replace
 
@@ -112,7 +115,8 @@ def _wait(tx: Transaction, event: c.AttemptWaits, run_id: str, task: str) -> Non
     Users see the text as the task's `reason`, which is otherwise empty while a task runs. If the agent lacks capacity,
     the leader is asked to search for another agent.
     """
-    reason = event.reason[: limits.REASON_CHARS_MAX]
+    message = event.reason[: limits.REASON_CHARS_MAX]
+    reason = stored_reason(tx, message and ReasonCode.AGENT_WAITS.of(message=message))
     if tx.db.execute(_WAIT, {"reason": reason, "attempt": event.attempt_id, "is_pull": event.is_pull}).rowcount:
         timings.note_wait(tx, event)
         is_unplaced = bool(reason) and not event.is_pull and command_version(tx.db) >= versions.RETURNS_SINCE
@@ -249,7 +253,7 @@ def end(
         result = Result(state=State.CANCELLED, reason=cancel_reason)
     if result.failure is not None:
         counted[result.failure] = counted.get(result.failure, 0) + 1
-        task = _task_to_retry(tx.db, key) if cancel_reason is None else None
+        task = _load_task(tx.db, key) if cancel_reason is None else None
         if task is not None and counted[result.failure] <= task.retry.limits.get(result.failure, 0):
             _retry(tx, key, task, counted, attempt_id=attempt_id, result=result)
             return
@@ -259,9 +263,26 @@ def end(
         task_results.note_end(tx, key, result.state, observed)
     if git_event is not None and result.state is State.SUCCEEDED:
         task_results.note_pass(tx, key)
-    states.end_task(tx, key, State(state), result.state, result.reason)
+    states.end_task(tx, key, State(state), result.state, _reason_of(tx, key, attempt_id, result, cancel_reason))
     if not _is_one_of_many(tx, key, result):
         states.settle(tx, key.run_id)
+
+
+def _reason_of(
+    tx: Transaction, key: TaskKey, attempt_id: str, result: Result, cancel_reason: str | None = None
+) -> Reason | str:
+    """Return the reason that an attempt's result gives its task: the cancellation, or else the failure and its step."""
+    if not result.reason:
+        return ""
+    if result.state is State.CANCELLED and cancel_reason:
+        cancelled = Reason.load(cancel_reason)
+        of_agent = {} if result.reason == cancel_reason else {"message": result.reason}
+        return Reason(cancelled.code, {**cancelled.fields, **of_agent})
+    ended, step = {"failure": result.failure, "exit_code": result.exit_code}, None
+    if result.failure and (task := _load_task(tx.db, key)):
+        steps = tx.db.execute(_STEP_RESULTS, (attempt_id,))
+        step = failed_step_of(task, ended, {row[0]: sqlite3.Row(steps, tuple(row)) for row in steps})
+    return ReasonCode.ATTEMPT_ENDED.of(message=result.reason, step=step and step.id, **ended)
 
 
 def _is_one_of_many(tx: Transaction, key: TaskKey, result: Result) -> bool:
@@ -276,13 +297,14 @@ def _is_one_of_many(tx: Transaction, key: TaskKey, result: Result) -> bool:
         return False
     matrix, fails_fast, _ = found
     if fails_fast and result.state in {State.FAILED, State.LOST}:
-        cancellation.cancel_matrix_jobs(tx, matrix, f"{key.name!r} failed")
+        cancellation.cancel_matrix_jobs(tx, matrix, ReasonCode.FAIL_FAST.of(job=key.name))
         return False
     for leg in legs.next_of(tx, key.run_id, matrix.position):
         states.queue_task(tx, leg)
     return True
 
 
+_STEP_RESULTS = "SELECT id, state, failure, exit_code, finished_at FROM step WHERE attempt_id = ? ORDER BY id"
 _KEEP_USAGE = "UPDATE step SET cpu_ms = ?, memory_bytes = ? WHERE attempt_id = ? AND id = ?"
 _KEEP_REPORT = """
 INSERT INTO test_report (attempt_id, run_id, position, summary) SELECT id, run_id, position, ? FROM attempt WHERE id = ?
@@ -293,7 +315,7 @@ ON CONFLICT (run_id, position) DO UPDATE SET outputs = excluded.outputs
 """
 
 
-def _task_to_retry(db: sqlite3.Connection, key: TaskKey) -> Task | None:
+def _load_task(db: sqlite3.Connection, key: TaskKey) -> Task | None:
     (spec,) = db.execute(f"SELECT {legs.SPEC} FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
     task: Task | None = codec.from_json_or_none(Task, spec)  # a task with a corrupt plan is not retried
     return task
@@ -330,10 +352,13 @@ def _queue_again(
     **more: object,
 ) -> None:
     check_transition(str(key), State.RUNNING, State.QUEUED)
+    (number,) = tx.db.execute("SELECT attempts FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
+    cause = _reason_of(tx, key, attempt_id, result) or Reason.load("")
+    reason = stored_reason(tx, ReasonCode.RETRYING.of(attempt=number, cause=cause))
     tx.db.execute(
-        "UPDATE task SET state = 'queued', reason = 'attempt ' || attempts || ?, ready_at = ?, failures = ?"
+        "UPDATE task SET state = 'queued', reason = ?, ready_at = ?, failures = ?"
         " WHERE run_id = ? AND position = ? AND state = 'running'",
-        (f" ended: {result.reason}", ready_at, json.dumps(counted, sort_keys=True), *key.id),
+        (reason, ready_at, json.dumps(counted, sort_keys=True), *key.id),
     )
     tx.record(
         key.run_id,

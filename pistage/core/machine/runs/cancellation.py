@@ -19,9 +19,11 @@ from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import CancelAttempt, TaskKey, Transaction
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.runs.states import end_task, settle
+from pistage.core.machine.stored_reasons import stored_reason
 from pistage.core.model import State
 from pistage.core.plans.dependents import dependents_of
 from pistage.core.plans.plan import When
+from pistage.core.reasons import Reason, ReasonCode
 from pistage.errors import Code, PistageError
 
 #: SQL expression: the reason why a task was cancelled, or NULL. The cleanup tasks of a cancelled run have a
@@ -60,11 +62,11 @@ def cancel(tx: Transaction, command: c.CancelRun) -> dict[str, object]:
         raise PistageError(Code.NOT_FOUND, f"no run {command.run_id}", hint="see pistage ps")
     if State(row[0]).is_terminal or (row[1] is not None and not command.is_final):
         return {"state": row[0], "is_new": False}
-    cancel_now(tx, command.run_id, command.reason, owner=command.owner, is_final=command.is_final)
+    cancel_now(tx, command.run_id, _requested(command), owner=command.owner, is_final=command.is_final)
     return {"state": State.RUNNING, "is_new": True}
 
 
-def cancel_outdated(tx: Transaction, run_id: str, reason: str) -> None:
+def cancel_outdated(tx: Transaction, run_id: str, reason: Reason | str) -> None:
     """Cancel a run because a newer one replaces it. Rollbacks, running deployments and their tests finish."""
     if spared := deployments.uninterruptible_tasks(tx, run_id):
         _cancel_tasks(tx, run_id, reason, spared, is_final=False)
@@ -72,19 +74,24 @@ def cancel_outdated(tx: Transaction, run_id: str, reason: str) -> None:
         cancel_now(tx, run_id, reason)
 
 
-def cancel_now(tx: Transaction, run_id: str, reason: str, *, owner: str | None = None, is_final: bool = False) -> None:
+def cancel_now(
+    tx: Transaction, run_id: str, reason: Reason | str, *, owner: str | None = None, is_final: bool = False
+) -> None:
     """Cancel a run that the caller knows to be unfinished. `owner` is None if the cluster itself cancels it."""
-    tx.db.execute("UPDATE run SET cancel_reason = COALESCE(cancel_reason, ?) WHERE id = ?", (reason, run_id))
-    tx.record(run_id, "run_cancelling", reason=reason, owner=owner, **({"is_final": True} if is_final else {}))
+    stored = stored_reason(tx, reason)
+    tx.db.execute("UPDATE run SET cancel_reason = COALESCE(cancel_reason, ?) WHERE id = ?", (stored, run_id))
+    tx.record(run_id, "run_cancelling", reason=stored, owner=owner, **({"is_final": True} if is_final else {}))
     _cancel_tasks(tx, run_id, reason, (), is_final=is_final)
 
 
-def _cancel_tasks(tx: Transaction, run_id: str, reason: str, spared: Container[int], *, is_final: bool) -> None:
-    until = _cleanup_until(tx, run_id, is_final=is_final)
+def _cancel_tasks(
+    tx: Transaction, run_id: str, reason: Reason | str, spared: Container[int], *, is_final: bool
+) -> None:
+    until, stored = _cleanup_until(tx, run_id, is_final=is_final), stored_reason(tx, reason)
     cleaning = frozenset() if until is None or is_final else _cleanup_tasks(tx, run_id)
     running: list[CancelAttempt] = []
     for position, name, state, attempt_id, agent_id, _, is_split in tx.db.execute(_OPEN_TASKS, (run_id,)).fetchall():
-        about = {"run_id": run_id, "position": position, "reason": reason, "until": until}
+        about = {"run_id": run_id, "position": position, "reason": stored, "until": until}
         if position in spared:
             continue
         if name in cleaning:
@@ -96,7 +103,7 @@ def _cancel_tasks(tx: Transaction, run_id: str, reason: str, spared: Container[i
         else:
             if until is not None:
                 tx.db.execute(_CANCEL_TASK, about)
-            running.append(CancelAttempt(attempt_id=attempt_id, agent_id=agent_id, reason=reason, cleanup_until=until))
+            running.append(CancelAttempt(attempt_id=attempt_id, agent_id=agent_id, reason=stored, cleanup_until=until))
     running.sort(key=lambda effect: effect.attempt_id)
     tx.effects += running
     settle(tx, run_id)
@@ -117,38 +124,35 @@ def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
         raise PistageError(
             Code.NOT_FOUND, f"run {command.run_id} has no task {command.task!r}", hint="see pistage show"
         )
-    position, state, reason, attempt_id = row[0], State(row[1]), row[2], row[3]
-    if state.is_terminal or (reason is not None and not command.is_final):
+    position, state, is_cancelling, attempt_id = row[0], State(row[1]), row[2] is not None, row[3]
+    if state.is_terminal or (is_cancelling and not command.is_final):
         return {"state": state, "is_new": False}
     until = _cleanup_until(tx, command.run_id, command.task, is_final=command.is_final)
-    about = {"run_id": command.run_id, "position": position, "reason": command.reason, "until": until}
+    stored = stored_reason(tx, reason := _requested(command))
+    about = {"run_id": command.run_id, "position": position, "reason": stored, "until": until}
     tx.db.execute(_CANCEL_TASK, about)
-    tx.record(command.run_id, "task_cancelling", task=command.task, reason=command.reason, owner=command.owner)
+    tx.record(command.run_id, "task_cancelling", task=command.task, reason=stored, owner=command.owner)
     if row[4]:
-        cancel_matrix_jobs(
-            tx, TaskKey(command.run_id, position, command.task), command.reason, is_final=command.is_final
-        )
+        cancel_matrix_jobs(tx, TaskKey(command.run_id, position, command.task), reason, is_final=command.is_final)
         settle(tx, command.run_id)
     elif state is State.RUNNING:
         (agent_id,) = tx.db.execute("SELECT agent_id FROM attempt WHERE id = ?", (attempt_id,)).fetchone()
-        tx.effects.append(
-            CancelAttempt(attempt_id=attempt_id, agent_id=agent_id, reason=command.reason, cleanup_until=until)
-        )
+        tx.effects.append(CancelAttempt(attempt_id=attempt_id, agent_id=agent_id, reason=stored, cleanup_until=until))
     else:
         key = TaskKey(command.run_id, position, command.task)
-        end_task(tx, key, state, State.CANCELLED, command.reason)
+        end_task(tx, key, state, State.CANCELLED, reason)
         settle(tx, command.run_id)
     return {"state": state, "is_new": True}
 
 
-def cancel_some(tx: Transaction, run_id: str, positions: Container[int | None], reason: str) -> None:
+def cancel_some(tx: Transaction, run_id: str, positions: Container[int | None], reason: Reason | str) -> None:
     """Cancel some tasks of a run with their matrix jobs. Those with `when: always` get their grace period."""
     rows = tx.db.execute(_OPEN_TASKS, (run_id,)).fetchall()
     others = {position for position, *_, leg_of, _ in rows if position not in positions and leg_of not in positions}
     _cancel_tasks(tx, run_id, reason, others, is_final=False)
 
 
-def cancel_unstarted(tx: Transaction, tasks: Sequence[TaskKey], reason: str) -> None:
+def cancel_unstarted(tx: Transaction, tasks: Sequence[TaskKey], reason: Reason | str) -> None:
     """Cancel unfinished tasks of which no attempt is running. The caller must then call `settle`."""
     for key in tasks:
         cancel_matrix_jobs(tx, key, reason)
@@ -156,24 +160,28 @@ def cancel_unstarted(tx: Transaction, tasks: Sequence[TaskKey], reason: str) -> 
         end_task(tx, key, State(old), State.CANCELLED, reason)
 
 
-def cancel_matrix_jobs(tx: Transaction, matrix: TaskKey, reason: str, *, is_final: bool = False) -> None:
+def cancel_matrix_jobs(tx: Transaction, matrix: TaskKey, reason: Reason | str, *, is_final: bool = False) -> None:
     """Cancel the unfinished jobs of a matrix.
 
     The caller must then call `settle`, which updates the run and its pending tasks.
     """
-    until = _cleanup_until(tx, matrix.run_id, matrix.name, is_final=is_final)
+    until, stored = _cleanup_until(tx, matrix.run_id, matrix.name, is_final=is_final), stored_reason(tx, reason)
     for position, name, state, attempt_id, agent_id, leg_of, _ in tx.db.execute(
         _OPEN_TASKS, (matrix.run_id,)
     ).fetchall():
         if leg_of != matrix.position:
             continue
-        about = {"run_id": matrix.run_id, "position": position, "reason": reason, "until": until}
+        about = {"run_id": matrix.run_id, "position": position, "reason": stored, "until": until}
         tx.db.execute(_CANCEL_TASK, about)
         if state == State.RUNNING:
-            effect = CancelAttempt(attempt_id=attempt_id, agent_id=agent_id, reason=reason, cleanup_until=until)
+            effect = CancelAttempt(attempt_id=attempt_id, agent_id=agent_id, reason=stored, cleanup_until=until)
             tx.effects.append(effect)
         else:
             end_task(tx, TaskKey(matrix.run_id, position, name), State(state), State.CANCELLED, reason)
+
+
+def _requested(command: c.CancelRun | c.CancelTask) -> Reason | str:
+    return command.reason and ReasonCode.CANCELLED.of(by=command.owner, message=command.reason)
 
 
 def _cleanup_until(tx: Transaction, run_id: str, task: str | None = None, *, is_final: bool) -> int | None:

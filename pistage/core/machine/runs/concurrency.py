@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import cancellation
 from pistage.core.plans.plan import Concurrency, Overflow
+from pistage.core.reasons import ReasonCode
 from pistage.errors import Code, PistageError
 
 # SQL condition for the runs that count towards a group's `overflow` policy.
@@ -70,8 +71,7 @@ def cancel_excess(
         rows = tx.db.execute(_ACTIVE, (stored_group(project, concurrency),)).fetchall()
         active = [run_id for run_id, _, _, its_ref in rows if ref in {None, its_ref}]
         for run_id in active[: min(_CANCELS_MAX, max(0, len(active) - concurrency.limit))]:
-            reason = f"{newest} took its place in the concurrency group {concurrency.group!r}"
-            cancellation.cancel_outdated(tx, run_id, reason)
+            cancellation.cancel_outdated(tx, run_id, ReasonCode.SUPERSEDED.of(run=newest, group=concurrency.group))
 
 
 def _queue_behind_backfill(tx: Transaction, project: str, concurrency: Concurrency) -> bool:

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from pistage.core.model import State
 from pistage.core.plans.dependents import dependents_of
 from pistage.core.plans.plan import When
+from pistage.core.reasons import Reason, ReasonCode
 from pistage.value import Frozen
 
 
@@ -28,7 +29,7 @@ class Transition(Frozen, kw_only=False):
     position: int
     name: str
     to: State
-    reason: str = ""
+    reason: Reason | str = ""
 
 
 def transitions_of(
@@ -66,15 +67,15 @@ def transitions_of(
 
 def _verdict(
     task: PendingTask, states: dict[str, State], excused: Collection[str], failed: set[str] | None
-) -> tuple[State, str] | None:
+) -> tuple[State, Reason | str] | None:
     if not all(states[name].is_terminal for name in task.needs):
         return None
     bad = [name for name in task.needs if states[name] is not State.SUCCEEDED and name not in excused]
     match task.run_when:
         case When.SUCCESS if bad:
-            return State.SKIPPED, f"needs {bad[0]!r}, which ended {states[bad[0]]}"
+            return State.SKIPPED, ReasonCode.UNMET_NEED.of(task=bad[0], state=states[bad[0]])
         case When.FAILURE if not bad or (failed is not None and failed.isdisjoint(task.needs)):
-            return State.SKIPPED, "runs only after a failure, and nothing it needs has failed"
+            return State.SKIPPED, ReasonCode.NO_FAILURE.of()
         case _:
             return State.QUEUED, ""
 

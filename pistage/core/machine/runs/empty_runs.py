@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from pistage.core import limits
+from pistage.core.reasons import Reason, ReasonCode, task_ended
 
 #: SQL expression: whether `run` is a local run with such skips.
 MUST_RUN_STEPS: Final = "IIF(json_valid(plan), json_extract(plan, '$.must_run_steps'), NULL)"
@@ -27,20 +28,17 @@ FROM task WHERE run_id = ? ORDER BY position
 _TASKS_NAMED_MAX: Final = 3
 
 
-def find_reason(db: sqlite3.Connection, run_id: str) -> str:
-    """Return a message that explains why a finished run executed no step, or "" if a step ran or a result was
-    reused.
-    """
+def find_reason(db: sqlite3.Connection, run_id: str) -> Reason | str:
+    """Return why a finished run executed no step, or "" if a step ran or a result was reused."""
     if db.execute(_HAS_WORK, (run_id,)).fetchone()[0]:
         return ""
     return describe(db.execute(_TASKS, (run_id,)))
 
 
-def describe(reasons: Iterable[tuple[str, str]]) -> str:
+def describe(reasons: Iterable[tuple[str, str]]) -> Reason:
     """Build the failure reason for a run in which no step ran and no result was reused.
 
-    `reasons` pairs each task's name with the reason why it ran no step.
+    `reasons` pairs each task's name with the stored reason why it ran no step.
     """
-    tasks = [f"task {name!r}: {reason or 'all steps were skipped'}" for name, reason in reasons]
-    more = f"; and {len(tasks) - _TASKS_NAMED_MAX} more" if len(tasks) > _TASKS_NAMED_MAX else ""
-    return f"no step ran and nothing was reused: {'; '.join(tasks[:_TASKS_NAMED_MAX])}{more}"[: limits.REASON_CHARS_MAX]
+    tasks = [task_ended(name, reason or "all steps were skipped") for name, reason in reasons]
+    return ReasonCode.NOTHING_RAN.of(causes=tasks[:_TASKS_NAMED_MAX], more=len(tasks[_TASKS_NAMED_MAX:]))

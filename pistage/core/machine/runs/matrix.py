@@ -14,8 +14,10 @@ from pistage.core import commands as c
 from pistage.core import demand as demands
 from pistage.core.machine import last_passes
 from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.stored_reasons import stored_reason
 from pistage.core.model import State
 from pistage.core.plans.plan import Constraint, Task
+from pistage.core.reasons import Reason, ReasonCode
 
 #: SQL expression for queries on `task`: the task's plan. A matrix job uses the plan of its matrix.
 SPEC: Final = """
@@ -94,7 +96,7 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
                 "position": position,
                 "name": name,
                 "state": State.SKIPPED if is_skipped else State.PENDING,
-                "reason": leg.skip_reason or "",
+                "reason": stored_reason(tx, ReasonCode.SKIPPED.of(message=leg.skip_reason) if leg.skip_reason else ""),
                 "is_skipped": int(is_skipped),
                 "finished_at": tx.at if is_skipped else None,
                 "demand": demand_of(leg.constraints),
@@ -177,14 +179,14 @@ def matrix_of(tx: Transaction, leg: TaskKey) -> tuple[TaskKey, bool, bool] | Non
     return TaskKey(leg.run_id, position, name), bool(fails_fast) and not may_fail, bool(is_open)
 
 
-def end_of(tx: Transaction, matrix: TaskKey) -> tuple[State, str] | None:
+def end_of(tx: Transaction, matrix: TaskKey) -> tuple[State, Reason | str] | None:
     """Return the final state of a matrix and its reason, or None while any job is unfinished."""
     rows = [(name, State(state), *more) for name, state, *more in tx.db.execute(_ENDS, matrix.id).fetchall()]
     if any(not state.is_terminal for _, state, *_ in rows):
         return None
     failed = [name for name, state, _, may_fail in rows if state in {State.FAILED, State.LOST} and not may_fail]
     if failed:
-        more = f" and {len(failed) - _NAMED_MAX} more" if len(failed) > _NAMED_MAX else ""
-        return State.FAILED, f"{len(failed)} of {len(rows)} legs failed: {', '.join(failed[:_NAMED_MAX])}{more}"
+        more = len(failed[_NAMED_MAX:])
+        return State.FAILED, ReasonCode.MATRIX_FAILED.of(jobs=failed[:_NAMED_MAX], more=more, total=len(rows))
     cancelled = next((reason for _, state, reason, _ in rows if state is State.CANCELLED), None)
-    return (State.SUCCEEDED, "") if cancelled is None else (State.CANCELLED, cancelled)
+    return (State.SUCCEEDED, "") if cancelled is None else (State.CANCELLED, Reason.load(cancelled))

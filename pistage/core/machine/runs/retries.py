@@ -8,7 +8,7 @@ import shlex
 from pistage.core import codec
 from pistage.core import commands as c
 from pistage.core import demand as demands
-from pistage.core.machine import commit_statuses, deployment_tests, deployments, environment_scopes, task_results
+from pistage.core.machine import commit_statuses, deployments, environment_scopes, task_results
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import ref_of
 from pistage.core.machine.runs import approval_requests, cancellation, concurrency, debug_marks, splits, states
@@ -21,9 +21,11 @@ from pistage.core.machine.runs.submissions import (
     take_numbers,
 )
 from pistage.core.machine.schedule_history import schedule_results
+from pistage.core.machine.stored_reasons import stored_reason
 from pistage.core.model import Starter, State, Trigger
 from pistage.core.plans.dependents import all_needs_of, dependents_of
 from pistage.core.plans.plan import Plan, Task
+from pistage.core.reasons import ReasonCode
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 
@@ -135,7 +137,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     commit_statuses.claim(tx, origin.project, command.run_id, plan.git, is_retry=True, retry=command)
     task_results.note_run(tx, command.run_id, draft.plan, retry_of=command.retry_of)
     schedule_results.note_run(tx, command.run_id, plan, retry_of=command.retry_of)
-    _keep(tx, command, f"kept from {name}#{old_number}")
+    _keep(tx, command, stored_reason(tx, ReasonCode.KEPT.of(run=f"{name}#{old_number}")))
     _copy_deployments(tx, command, plan)
     states.settle(tx, command.run_id)
     concurrency.cancel_excess(
@@ -161,7 +163,7 @@ def _copy_deployments(tx: Transaction, command: c.RetryRun, plan: Plan) -> None:
     rollback, others = deployments.note_retry(tx, command)
     stale = deployments.tie_tests_to_kept(tx, command.run_id, plan)
     if rollback is None:
-        cancellation.cancel_unstarted(tx, stale, deployment_tests.ALREADY_REPLACED)
+        cancellation.cancel_unstarted(tx, stale, ReasonCode.TEST_SUPERSEDED.of(environment=None, run=None))
         return
     needs = {name: json.loads(text) for name, text in tx.db.execute(_NEEDS, (command.run_id,))}
     involved = all_needs_of(dependents_of([rollback.name], needs) | {rollback.name}, needs)
@@ -181,7 +183,7 @@ def _skip_beside_rollback(tx: Transaction, rollback: TaskKey, others: list[TaskK
         if rollback.name in dependents_of([other.name], needs):
             tx.db.execute("UPDATE task SET is_skip_planned = 2 WHERE run_id = ? AND position = ?", other.id)
         for position, name, _ in (row for row in rows if other.position in {row[0], row[2]}):
-            reason = f"this run only rolls back {rollback.name!r}"
+            reason = ReasonCode.ROLLBACK_ONLY.of(task=rollback.name)
             states.end_task(tx, TaskKey(other.run_id, position, name), State.PENDING, State.SKIPPED, reason)
 
 

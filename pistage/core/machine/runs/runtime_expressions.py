@@ -19,6 +19,7 @@ from pistage.core.machine.runs import approval_requests, matrix, splits, states
 from pistage.core.model import State
 from pistage.core.plans.plan import Constraint, Task
 from pistage.core.plans.runtime_expressions import LateKind
+from pistage.core.reasons import ReasonCode
 
 _TASK: Final = "SELECT name, state, late_state, spec, reuse_state FROM task WHERE run_id = ? AND position = ?"
 _UNMET_NEED: Final = """
@@ -50,13 +51,13 @@ def resolve(tx: Transaction, command: c.ResolveTasks) -> dict[str, object]:
         splits.note_partitions(tx, one.run_id, one.partitions)
         failure = matrix.make(tx, key, one.legs) if one.legs else one.failure
         if failure is not None:
-            states.end_task(tx, key, State.PENDING, State.FAILED, failure)
+            states.end_task(tx, key, State.PENDING, State.FAILED, ReasonCode.REFUSED.of(message=failure))
         elif one.skip_reason is not None:
             # Both 1 and 2 in `is_skip_planned` mean that the skip does not block dependent tasks. With 2, a retry
             # decides again whether to skip the task.
             if not _follows_failure(tx, key):
                 tx.db.execute("UPDATE task SET is_skip_planned = 2 WHERE run_id = ? AND position = ?", key.id)
-            states.end_task(tx, key, State.PENDING, State.SKIPPED, one.skip_reason)
+            states.end_task(tx, key, State.PENDING, State.SKIPPED, ReasonCode.SKIPPED.of(message=one.skip_reason))
         elif not one.legs:  # matrix jobs are queued later, by `settle`
             tx.db.execute(_KEEP_VALUES, (*key.id, json.dumps(one.values, ensure_ascii=False)))
             _constrain(tx, key, row[3], one.constraints)

@@ -18,8 +18,10 @@ from pistage.core.machine.runs.dependencies import PendingTask, run_state, trans
 from pistage.core.machine.runs.due_afters import mark_due_afters
 from pistage.core.machine.runs.untrusted import STARTED_RUNS
 from pistage.core.machine.schedule_history import schedule_results
+from pistage.core.machine.stored_reasons import stored_reason
 from pistage.core.model import State, check_transition
 from pistage.core.plans.plan import When
+from pistage.core.reasons import Reason, ReasonCode, task_ended
 from pistage.errors import Code, PistageError
 
 
@@ -33,8 +35,7 @@ def expire(tx: Transaction, command: c.ExpireTask) -> dict[str, object]:
     if deadline is None or deadline > command.at:
         raise PistageError(Code.CONFLICT, f"task {command.position} of run {command.run_id} may wait")
     key = TaskKey(command.run_id, command.position, row[0])
-    reason = f"it waited for a place for longer than its queue_timeout of {row[3] / 1000:g} s"
-    end_task(tx, key, State.QUEUED, State.FAILED, reason)
+    end_task(tx, key, State.QUEUED, State.FAILED, ReasonCode.QUEUE_TIMEOUT.of(timeout_s=row[3] / 1000))
     settle(tx, command.run_id)
     return {}
 
@@ -100,7 +101,7 @@ class _TaskRow(NamedTuple):
 
 
 _TASKS = f"SELECT {', '.join(_TaskRow._fields)} FROM task WHERE run_id = ? ORDER BY position"
-_UNAPPROVED = "its commit was not approved"
+_UNAPPROVED = ReasonCode.COMMIT_NOT_APPROVED.of()
 
 
 def _settle_tasks(tx: Transaction, run_id: str) -> None:
@@ -207,21 +208,21 @@ def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None
         move_run(tx, run_id, old, new, reason=_run_reason(tx, run_id, new, cancel_reason))
 
 
-def _run_reason(tx: Transaction, run_id: str, new: State, cancel_reason: str | None) -> str:
+def _run_reason(tx: Transaction, run_id: str, new: State, cancel_reason: str | None) -> Reason | str:
     if new is State.CANCELLED:
         row = None if cancel_reason else tx.db.execute(_NOT_APPROVED, (run_id,)).fetchone()
         if row is None and command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
             row = tx.db.execute(_CANCELLED_AFTER_DEPLOYING, (run_id,)).fetchone()
-        return cancel_reason or ("" if row is None else f"task {row[0]!r}: {row[1]}")
+        return Reason.load(cancel_reason) if cancel_reason else "" if row is None else task_ended(*row)
     if new in {State.FAILED, State.LOST}:
         row = tx.db.execute(
             "SELECT name, reason FROM task WHERE run_id = ? AND state = ? AND may_fail IS NULL"
             " ORDER BY finished_at, position LIMIT 1",
             (run_id, new),
         ).fetchone()
-        return f"task {row[0]!r}: {row[1]}"
-    allowed = tx.db.execute(_ALLOWED_FAILURES, (run_id,)).fetchall()
-    return f"{len(allowed)} that may fail did: {', '.join(name for (name,) in allowed[:5])}" if allowed else ""
+        return task_ended(*row)
+    allowed = [name for (name,) in tx.db.execute(_ALLOWED_FAILURES, (run_id,))]
+    return ReasonCode.ALLOWED_FAILURES.of(count=len(allowed), tasks=allowed[:5]) if allowed else ""
 
 
 _NOT_APPROVED = """
@@ -240,12 +241,13 @@ SELECT name FROM task WHERE run_id = ? AND state IN ('failed', 'lost') AND may_f
 """
 
 
-def move_run(tx: Transaction, run_id: str, old: State, new: State, reason: str = "") -> None:
+def move_run(tx: Transaction, run_id: str, old: State, new: State, reason: Reason | str = "") -> None:
     """Change a run's state.
 
     If the run finishes, also release its agent resources, activate `after` triggers and create notifications.
     """
     check_transition(f"run {run_id}", old, new)
+    reason = stored_reason(tx, reason)
     output_bytes = logs.stored_log_bytes(tx.db, run_id) if new.is_terminal else None
     has_time = tx.db.execute(
         "UPDATE run SET state = ?, reason = ?, started_at = CASE WHEN ? THEN ? ELSE started_at END,"
@@ -317,7 +319,7 @@ def queue_task(tx: Transaction, key: TaskKey) -> None:
     queued_tasks.announce(tx, key.run_id, key.position)
 
 
-def end_task(tx: Transaction, key: TaskKey, old: State, new: State, reason: str) -> None:
+def end_task(tx: Transaction, key: TaskKey, old: State, new: State, reason: Reason | str) -> None:
     """Move a task from the state `old` to the final state `new`.
 
     The caller must then call `settle`, which updates the run and its pending tasks.
@@ -332,9 +334,10 @@ def end_task(tx: Transaction, key: TaskKey, old: State, new: State, reason: str)
         tx.changes.append(TaskUnqueued(key.run_id, key.position))
     if old is State.PENDING:
         approval_requests.withdraw(tx, key)
+    stored = stored_reason(tx, reason)
     tx.db.execute(
         "UPDATE task SET state = ?, reason = ?, finished_at = ? WHERE run_id = ? AND position = ? AND state = ?",
-        (new, reason, tx.at, key.run_id, key.position, old),
+        (new, stored, tx.at, key.run_id, key.position, old),
     )
     deployments.note_end(tx, key, new, reason)
-    tx.record(key.run_id, "task_finished", task=key.name, state=new, reason=reason)
+    tx.record(key.run_id, "task_finished", task=key.name, state=new, reason=stored)

@@ -14,7 +14,7 @@ from pistage.core import commands as c
 from pistage.core.changes import TaskQueued, WaitingTask
 from pistage.core.commands import versions
 from pistage.core.demand import demands_of
-from pistage.core.machine import commit_statuses, deployment_tests, deployments, meta, notices, task_results
+from pistage.core.machine import commit_statuses, deployments, meta, notices, task_results
 from pistage.core.machine.access.rows import known_by_column
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, Transaction
@@ -27,11 +27,13 @@ from pistage.core.machine.runs.due_afters import mark_due_afters
 from pistage.core.machine.runs.initiators import note_manual_start, note_schedule
 from pistage.core.machine.runs.queued_tasks import expiry
 from pistage.core.machine.schedule_history import schedule_results
+from pistage.core.machine.stored_reasons import stored_reason
 from pistage.core.model import Starter, State, Trigger, check_transition
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import Concurrency, Plan, Task, When
 from pistage.core.plans.scheduled_time import ScheduledTime
+from pistage.core.reasons import ReasonCode
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, field, replace
 
@@ -210,7 +212,7 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
             schedule_results.run_ended(tx, run_id, draft.state, mark_due_afters(tx, run_id))
             notices.run_ended(tx, run_id)
         elif draft.plan.fingerprints and (stale := deployments.tie_tests_to_kept(tx, run_id, draft.plan)):
-            cancellation.cancel_unstarted(tx, stale, deployment_tests.ALREADY_REPLACED)
+            cancellation.cancel_unstarted(tx, stale, ReasonCode.TEST_SUPERSEDED.of(environment=None, run=None))
             states.settle(tx, run_id)
     if made:
         newest, ref = f"{made[-1][2].name}#{made[-1][1]}", ref_of(made[-1][2].plan, origin.repository_id)
@@ -390,10 +392,11 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
     for move in moved.values():
         check_transition(f"task {move.name!r}", State.PENDING, move.to)
     state = State.FAILED if plan.refusal else run_state(State.QUEUED, states.values())
-    reason = plan.refusal
+    reason = stored_reason(tx, plan.refusal and ReasonCode.REFUSED.of(message=plan.refusal))
+    reasons = {name: stored_reason(tx, move.reason) for name, move in moved.items()}
     if state is State.SUCCEEDED and plan.must_run_steps:
-        state, reason = State.FAILED, empty_runs.describe((move.name, move.reason) for move in moved.values())
-    events = [_event_of(move) for move in moved.values()]
+        state, reason = State.FAILED, stored_reason(tx, empty_runs.describe(reasons.items()))
+    events = [_event_of(move, reasons[move.name]) for move in moved.values()]
     asked = demands_of(plan)
     if state is not State.QUEUED:
         check_transition("a new run", State.QUEUED, state)
@@ -404,7 +407,7 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
         head=codec.to_json(Plan, replace(plan, tasks=())),
         state=state,
         tasks=tuple(
-            _task_row(n, task, moved.get(task.name), asked[n], is_due=task.name in due)
+            _task_row(n, task, moved.get(task.name), asked[n], reasons.get(task.name, ""), is_due=task.name in due)
             for n, task in enumerate(plan.tasks)
         ),
         events=tuple((kind, codec.canonical_json(fields)) for kind, fields in events),
@@ -439,20 +442,21 @@ def _first_moves(
 
     The tasks that the plan skips come first. `states` maps each task's name to its state, and is updated in place.
     """
-    excused = set()
+    excused, unchanged = set(), {one.task for one in plan.fingerprints if one.relies_on}
     for position, task in enumerate(plan.tasks):
         if task.skip_reason is not None:
             states[task.name] = State.SKIPPED
             excused.add(task.name)
-            yield Transition(position, task.name, State.SKIPPED, task.skip_reason)
+            code = ReasonCode.UNCHANGED if task.name in unchanged else ReasonCode.SKIPPED
+            yield Transition(position, task.name, State.SKIPPED, code.of(message=task.skip_reason))
     waiting = [PendingTask(position, task.name, task.needs, task.when) for position, task in enumerate(plan.tasks)]
     yield from transitions_of(waiting, states, excused, needs)
 
 
-def _event_of(move: Transition) -> tuple[str, dict[str, object]]:
+def _event_of(move: Transition, reason: str) -> tuple[str, dict[str, object]]:
     if move.to is State.QUEUED:
         return "task_queued", {"task": move.name}
-    return "task_finished", {"task": move.name, "state": move.to, "reason": move.reason}
+    return "task_finished", {"task": move.name, "state": move.to, "reason": reason}
 
 
 def _timeout_ms(task: Task) -> int | None:
@@ -460,14 +464,13 @@ def _timeout_ms(task: Task) -> int | None:
 
 
 def _task_row(
-    position: int, task: Task, move: Transition | None, demand: str, *, is_due: bool
+    position: int, task: Task, move: Transition | None, demand: str, reason: str, *, is_due: bool
 ) -> tuple[State, tuple[object, ...]]:
     state = State.PENDING if move is None else move.to
     needs = codec.canonical_json(task.needs)
     is_skip_planned = int(task.skip_reason is not None)
     room = task.resources
     wanted = (room.cpus_milli or 0, room.memory_bytes or 0, room.gpus)
-    reason = "" if move is None else move.reason
     head = (position, task.name, state, reason, needs, task.when, is_skip_planned, task.gang)
     has_volumes = int(any(mount.kind == "volume" for one in task.containers for mount in one.mounts))
     late_state = None if not _is_late(task) else "due" if is_due else "waiting"

@@ -22,6 +22,7 @@ from pistage.core.definition.readers.approvals import checked_inputs, declared_i
 from pistage.core.machine.access.group_expiry import as_approver
 from pistage.core.model import Starter
 from pistage.core.plans.plan import Task
+from pistage.core.reason_sentences import sentence_of
 from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
@@ -152,7 +153,7 @@ def _listed(
                 "name": row["name"],
                 "number": row["number"],
                 "owner": row["owner"],
-                "reason": approval_queries.with_shortage(displayed(row["reason"]), view),
+                "reason": approval_queries.with_shortage(sentence_of(row["reason"]), view),
                 "environment": row["environment"],
                 "demands": {name: list(by) for name, by in own.items()},
                 "debugged": run_queries.debugged_view(row["debugged"]),

@@ -10,6 +10,7 @@ from aiohttp import web
 
 from pistage.api_types.runs import RunEvent
 from pistage.core import limits
+from pistage.core.reason_sentences import cause_of, sentence_of
 from pistage.core.wording import displayed_fields
 from pistage.master.api import anonymous_fields
 from pistage.master.api.declaration import EVENTS, JSON, By, PageOf, Route, summary
@@ -75,4 +76,7 @@ async def _events_after(snapshot: Snapshot, run_id: str, after: int, count: int)
 
 
 def _fields(event: Row) -> Any:
-    return displayed_fields(json.loads(event["fields"]), "reason", "notes", "unknown_starter")
+    fields = displayed_fields(json.loads(event["fields"]), "notes", "unknown_starter")
+    if reason := fields.get("reason"):
+        fields |= {"reason": sentence_of(reason), "cause": cause_of(reason)}
+    return fields

@@ -15,8 +15,8 @@ from pistage.api_types.explanations import Cancellation, ExplainedAttempt, Expla
 from pistage.api_types.holds import Hold
 from pistage.api_types.runs import Why
 from pistage.core.model import State
+from pistage.core.reason_sentences import cause_of, sentence_of
 from pistage.core.scheduler import Explanation
-from pistage.core.wording import displayed
 from pistage.master.agents.dispatch import Dispatcher
 from pistage.master.agents.sessions import Sessions
 from pistage.master.api.declaration import By, Route, summary
@@ -74,7 +74,8 @@ class WhyHandlers(ClientHandlers, kw_only=False):
         return {
             "name": row["name"],
             "state": state,
-            "reason": with_shortage(displayed(row["reason"]) or _reason_of_leg(row, facts), approval),
+            "reason": with_shortage(sentence_of(row["reason"]) or _reason_of_leg(row, facts), approval),
+            "cause": cause_of(row["reason"]),
             "kept_from": row["kept_from"],
             "reuse": facts.reuses.get(row["position"]),
             "retry_limits": json.loads(row["retry_limits"] or "{}"),
@@ -112,7 +113,7 @@ def _reason_of_leg(row: Row, facts: _RunFacts) -> str:
     if runs.is_waiting(facts.approvals.get(row["leg_of"])):
         return "waits for the approval of its matrix"
     if reason := next((task["reason"] for task in facts.tasks if task["position"] == row["leg_of"]), ""):
-        return f"its matrix {displayed(reason)}"  # the matrix waits for its environment
+        return f"its matrix {sentence_of(reason)}"  # the matrix waits for its environment
     if row["legs_at_once"] is not None:
         return f"waits for other matrix jobs: at most {row['legs_at_once']} run at one time"
     return f"{row['legs_open']} of its matrix jobs have not finished" if row["legs_open"] else ""
@@ -179,7 +180,7 @@ async def _read_facts(snapshot: Snapshot, head: Row) -> _RunFacts:
     cancelled_run = None
     for event in await run_queries.retries_and_cancellations(snapshot, head["id"]):
         fields = json.loads(event["fields"])
-        reason = displayed(fields.get("reason", ""))
+        reason = sentence_of(fields.get("reason", ""))
         by: Cancellation = {"at": rfc3339(event["at"]), "by": fields.get("owner"), "reason": reason}
         match event["kind"]:
             case "task_retried":

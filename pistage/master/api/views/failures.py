@@ -14,13 +14,13 @@ from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.definition.planner.graph import all_upstream_of
 from pistage.core.definition.readers.captions import supplied_parameters
 from pistage.core.model import State
+from pistage.core.plans.failed_steps import failed_step_of
 from pistage.core.plans.plan import Plan, Task
 from pistage.core.plans.shared_parameters import plan_for_display
 from pistage.core.reports.comparison import counterparts, is_conclusive
 from pistage.core.reports.summary import shortened
 from pistage.master.api.views.statistics import flaky_runs
 from pistage.master.state.database import Snapshot
-from pistage.master.state.failed_steps import failed_step_of
 from pistage.master.state.queries import run_queries, statistics_queries, task_queries
 from pistage.master.state.queries.artifact_queries import test_reports
 from pistage.master.state.queries.problem_queries import run_problems

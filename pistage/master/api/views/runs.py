@@ -33,10 +33,12 @@ from pistage.core.model import State, Trigger
 from pistage.core.notices import Notify, redacted_url
 from pistage.core.phases import PhaseInterval
 from pistage.core.plans.captions import Caption, caption_of
+from pistage.core.plans.failed_steps import failed_step_of
 from pistage.core.plans.plan import Plan, PlanWarning, Resources, Service, Task
 from pistage.core.plans.resolved_tasks import with_runtime_values
 from pistage.core.plans.service_steps import service_step
 from pistage.core.plans.shared_parameters import plan_for_display, with_shared_parameters
+from pistage.core.reason_sentences import cause_of, sentence_of
 from pistage.core.usage import StepLoad, StepUsage, usage_hint
 from pistage.core.wording import displayed
 from pistage.master.api import anonymous_fields
@@ -45,7 +47,6 @@ from pistage.master.api.views.background_steps import background_steps
 from pistage.master.api.views.git import git_view
 from pistage.master.planning.planner import finding_view
 from pistage.master.state.database import Snapshot
-from pistage.master.state.failed_steps import failed_step_of
 from pistage.master.state.queries import (
     approval_queries,
     hold_queries,
@@ -77,7 +78,8 @@ def run_head(row: Row) -> RunHead:
         "is_untrusted": bool(row["is_untrusted"]),
         "debugged": run_queries.debugged_view(row["debugged"]),
         "state": row["state"],
-        "reason": displayed(row["reason"]),
+        "reason": sentence_of(row["reason"]),
+        "cause": cause_of(row["reason"]),
         "is_cancelling": row["cancel_reason"] is not None and not State(row["state"]).is_terminal,
         "is_undeployed": bool(row["is_undeployed"]),
         "awaits_approval": json.loads(row["awaits_approval"]),
@@ -263,16 +265,17 @@ def _task(
     waiting, is_placeable = waits.get(row["position"], ("", True))
     state = State.RUNNING if row["is_split"] and row["state"] == State.PENDING else row["state"]
     if row["unplaced_at"] is not None:
-        state, waiting = State.QUEUED, displayed(row["reason"])
+        state, waiting = State.QUEUED, sentence_of(row["reason"])
     return {
         "name": row["name"],
         "state": state,
-        "reason": displayed(row["reason"]),
+        "reason": sentence_of(row["reason"]),
+        "cause": cause_of(row["reason"]),
         "waiting": waiting,
         "is_placeable": is_placeable,
         "needs": json.loads(row["needs"]),
         "kept_from": row["kept_from"],
-        "cancel_reason": displayed(row["cancel_reason"]),
+        "cancel_reason": row["cancel_reason"] and sentence_of(row["cancel_reason"]),
         "cleanup_until": rfc3339(_cleanup_until(row, spec)),
         "queue_timeout_s": None if row["queue_timeout_ms"] is None else row["queue_timeout_ms"] / 1000,
         "on_partition": spec.on_partition,

@@ -10,6 +10,7 @@ from pistage.core.machine.runs.cancellation import CANCEL_REASON
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.strictness import strict_sql
 from pistage.core.model import State
+from pistage.core.reason_sentences import sentence_of
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.value import Frozen
@@ -38,8 +39,10 @@ class LiveAttempt(Frozen, kw_only=False):
 def cancellation(attempt_id: str, reason: str, cleanup_until: int | None, now: int) -> wire.Cancel:
     """Build the message that cancels an attempt. `cleanup_until` and `now` are in milliseconds UTC."""
     if cleanup_until is None:
-        return wire.Cancel(attempt_id=attempt_id, reason=reason)
-    return wire.Cancel(attempt_id=attempt_id, reason=reason, cleanup_s=max(0.0, (cleanup_until - now) / 1000))
+        return wire.Cancel(attempt_id=attempt_id, reason=sentence_of(reason))
+    return wire.Cancel(
+        attempt_id=attempt_id, reason=sentence_of(reason), cleanup_s=max(0.0, (cleanup_until - now) / 1000)
+    )
 
 
 async def live_attempts(snapshot: Snapshot, agent_id: str) -> list[LiveAttempt]:

@@ -15,6 +15,7 @@ from pistage.core.definition.templates.chats import format_at
 from pistage.core.definition.templates.notice_messages import APPROVAL_ASKED, RUN_ENDED, SCHEDULE_MISSED, NoticeContent
 from pistage.core.model import Trigger
 from pistage.core.notices import MissedTimes, Notify, Receiver
+from pistage.core.reason_sentences import sentence_of
 from pistage.core.reports.failure_summary import failures_text
 from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
@@ -150,7 +151,7 @@ async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent
     count = int(await snapshot.value("SELECT COUNT(*) FROM task WHERE run_id = ?", (run_id,)))
     head: dict[str, Any] = {key: run[key] for key in ("id", "project", "name", "number", "owner", "state", "retry_of")}
     mark = mark_in(run["debugged"])  # also put into the reason, for body templates that do not show `debugged`
-    reason = "; ".join(filter(None, (displayed(mark.text) if mark else "", displayed(run["reason"]))))
+    reason = "; ".join(filter(None, (displayed(mark.text) if mark else "", sentence_of(run["reason"]))))
     head["actor"] = await actor_queries.actor_of(snapshot, run_id)
     head["retried_by"] = run["retry_of"] and await actor_queries.login_of(
         snapshot, run["project"], run["repository"] or "", run["owner"]
@@ -172,7 +173,7 @@ async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent
         | _times(run, "created_at", "started_at", "finished_at"),
         tasks=[
             {"name": row["name"], "state": row["state"]}
-            | {"reason": _printable(displayed(row["reason"]), limits.NOTICE_TASK_REASON_CHARS_MAX)}
+            | {"reason": _printable(sentence_of(row["reason"]), limits.NOTICE_TASK_REASON_CHARS_MAX)}
             | _times(row, "started_at", "finished_at")
             for row in rows
         ],

@@ -11,16 +11,16 @@ from typing import Any, Final
 from pistage.api_types.problems import FailedTask, Problem, RunProblems
 from pistage.core import codec, limits
 from pistage.core.machine.runs.matrix import ORIGINAL_TASK, SPEC
+from pistage.core.plans.failed_steps import failed_step_of
 from pistage.core.plans.plan import Task
+from pistage.core.reason_sentences import sentence_of
 from pistage.core.reports.contradictions import Contradiction, contradiction_text
 from pistage.core.reports.failure_summary import NAMES_MAX
 from pistage.core.reports.junit import MESSAGE_CHARS_MAX
 from pistage.core.repositories.file_links import file_url
 from pistage.core.repositories.settings import ForgeKind
 from pistage.core.values.text import truncate_end
-from pistage.core.wording import displayed
 from pistage.master.state.database import Snapshot
-from pistage.master.state.failed_steps import failed_step_of
 from pistage.master.state.queries.history_queries import reads_details
 from pistage.value import Frozen
 
@@ -28,7 +28,7 @@ _TASKS_MAX: Final = 20
 _LATEST_ATTEMPT: Final = f"""
 (SELECT id FROM attempt WHERE (attempt.run_id, attempt.position) = {ORIGINAL_TASK} ORDER BY number DESC LIMIT 1)
 """
-_OF_LATEST_ATTEMPTS: Final = f"""
+OF_LATEST_ATTEMPTS: Final = f"""
 FROM task CROSS JOIN test_report ON (test_report.run_id, test_report.position) = {ORIGINAL_TASK}
 AND test_report.attempt_id = {_LATEST_ATTEMPT}
 """
@@ -37,20 +37,21 @@ _CHOSEN: Final = """
 task.run_id = ?1 AND task.name = COALESCE(?2, task.name)
 AND (NOT ?3 OR +task.state IN ('failed', 'lost') AND NOT COALESCE(task.may_fail, 0))
 """
-_ANNOTATIONS: Final = (
-    f"SELECT TOTAL(json_extract(summary, '$.annotations.count')) {_OF_LATEST_ATTEMPTS} WHERE {_CHOSEN}"
-)
+_ANNOTATIONS: Final = f"SELECT TOTAL(json_extract(summary, '$.annotations.count')) {OF_LATEST_ATTEMPTS} WHERE {_CHOSEN}"
+# Identifies the failed test `item`. Without a file, only the jobs of one matrix are known to have the same tests.
+_TEST: Final = """json_array(json_extract(item.value, '$.name'),
+  COALESCE(NULLIF(json_extract(item.value, '$.file'), ''), task.leg_of, task.position))"""
 # Tests of one task may share a name, and those beyond the limit of a summary have none.
 _DISTINCT_TESTS: Final = f"""
 SELECT TOTAL(count) FROM (
   SELECT MAX(count) AS count FROM (
-    SELECT json_extract(item.value, '$.name', '$.file') AS test, COUNT(*) AS count {_OF_LATEST_ATTEMPTS}
+    SELECT {_TEST} AS test, COUNT(*) AS count {OF_LATEST_ATTEMPTS}
     CROSS JOIN json_each(summary, '$.failures') AS item WHERE {_CHOSEN} GROUP BY task.position, test) GROUP BY test
   UNION ALL SELECT json_extract(summary, '$.tests.failed') - COALESCE(json_array_length(summary, '$.failures'), 0)
-  {_OF_LATEST_ATTEMPTS} WHERE {_CHOSEN})
+  {OF_LATEST_ATTEMPTS} WHERE {_CHOSEN})
 """
 _FIRST: Final = f"""
-SELECT task.name AS task, item.value AS item {_OF_LATEST_ATTEMPTS}
+SELECT task.name AS task, item.value AS item, {_TEST} AS test {OF_LATEST_ATTEMPTS}
 CROSS JOIN json_each('["$.failures", "$.annotations.items"]') AS list
 CROSS JOIN json_each(summary, list.value) AS item WHERE {_CHOSEN}
 ORDER BY CASE json_extract(item.value, '$.severity') WHEN 'notice' THEN 2 WHEN 'warning' THEN 1 ELSE 0 END,
@@ -58,7 +59,7 @@ ORDER BY CASE json_extract(item.value, '$.severity') WHEN 'notice' THEN 2 WHEN '
 LIMIT {limits.RUN_PROBLEMS_MAX}
 """
 _CONTRADICTIONS: Final = f"""
-SELECT task.name, item.key, item.value {_OF_LATEST_ATTEMPTS} CROSS JOIN json_each(summary, '$.contradictions') AS item
+SELECT task.name, item.key, item.value {OF_LATEST_ATTEMPTS} CROSS JOIN json_each(summary, '$.contradictions') AS item
 WHERE {_CHOSEN} ORDER BY task.position, item.key LIMIT {limits.RUN_PROBLEMS_MAX}
 """
 # The failed jobs of a matrix stand for the matrix.
@@ -101,8 +102,10 @@ async def run_problems(snapshot: Snapshot, run_id: str, task: str | None = None)
     """
     rows = await snapshot.rows(_FIRST, chosen := (run_id, task, False))
     commit = await snapshot.row(_COMMIT, (run_id,)) if rows else None
-    items = [_problem(row["task"], json.loads(row["item"]), commit) for row in rows]
-    items = _distinct([*await contradictions(snapshot, run_id, task), *items])
+    found = [(one, "") for one in await contradictions(snapshot, run_id, task)]
+    items = _distinct(
+        [*found, *((_problem(row["task"], json.loads(row["item"]), commit), row["test"]) for row in rows)]
+    )
     tests = int(await snapshot.value(_DISTINCT_TESTS, chosen))
     listed = len(rows) - sum("same_as" in one for one in items)
     failed = await snapshot.rows(_FAILED_TASKS, chosen)
@@ -139,18 +142,20 @@ async def contradictions(snapshot: Snapshot, run_id: str, task: str | None = Non
     ]
 
 
-def _distinct(items: list[Problem]) -> list[Problem]:
+def _distinct(items: list[tuple[Problem, str]]) -> list[Problem]:
     """Drop the annotations that repeat a failed test, as Vitest's do, and mark the tests that several tasks have."""
-    places = {(one["task"], one["file"], one["line"], "error") for one in items if one["test"] and one["line"]}
+    places = {(one["task"], one["file"], one["line"], "error") for one, _ in items if one["test"] and one["line"]}
     items = [
-        one for one in items if one["test"] or (one["task"], one["file"], one["line"], one["severity"]) not in places
+        (one, test)
+        for one, test in items
+        if one["test"] or (one["task"], one["file"], one["line"], one["severity"]) not in places
     ]
     namesakes, first = Counter[object](), dict[object, int]()
-    for at, one in enumerate(items):
-        namesakes[key := (one["task"], one["test"], one["file"])] += 1
-        if one["test"] and (known := first.setdefault((*key[1:], namesakes[key]), at)) != at:
+    for at, (one, test) in enumerate(items):
+        namesakes[one["task"], test] += 1
+        if one["test"] and (known := first.setdefault((test, namesakes[one["task"], test]), at)) != at:
             one["same_as"] = known
-    return items
+    return [one for one, _ in items]
 
 
 @reads_details
@@ -163,7 +168,7 @@ async def _failed_task(snapshot: Snapshot, run_id: str, row: Row) -> FailedTask:
         "attempt": attempt["number"] if attempt else None,
         "step": step.id if step else None,
         "step_name": step.name if step else None,
-        "reason": displayed(row["reason"]),
+        "reason": sentence_of(row["reason"]),
         "may_fail": bool(row["may_fail"]),
         "has_errors": bool(attempt and attempt["has_errors"]),
     }

@@ -8,11 +8,14 @@ from pathlib import Path
 
 import pytest
 
+from pistage.core.definition.templates.notice_summaries import message_of
 from pistage.core.model import State
 from pistage.core.plans.artifacts_and_caches import Cache, ReportPaths
+from pistage.master.state.queries import notice_queries
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent
 from tests.support.core.reports.record import RECORD
+from tests.support.forges.comments import PATH, a_scene
 
 pytestmark = pytest.mark.real_clock("the agent runs steps as real processes")
 RECORDED = json.loads(RECORD.read_text(encoding="utf-8"))
@@ -54,7 +57,7 @@ def printed_totals(lines: list[str]) -> Counter[str]:
     ],
 )
 async def test_two_packages_have_the_totals_that_their_runner_printed(
-    master: FakeMaster, start_agent: StartAgent, runner: str, failed_in: list[str], flaky: int
+    master: FakeMaster, start_agent: StartAgent, *, runner: str, failed_in: list[str], flaky: int, tmp_path: Path
 ) -> None:
     await start_agent("host")
     files, printed = RECORDED[runner]["files"], RECORDED[runner]["printed"]
@@ -69,6 +72,34 @@ async def test_two_packages_have_the_totals_that_their_runner_printed(
     assert {key: shown[key] for key in shown.keys() - {"time_s", "percent", "is_incomplete"}} == expected
     assert [one["file"].partition("/")[0] for one in summary["failures"] if one["file"] in files] == failed_in
     assert len(summary["flaky"]) == flaky
+    counts = await failed_tests_by_view(tmp_path / "views", summary)
+    assert counts == dict.fromkeys(counts, expected["failed"])
+
+
+async def failed_tests_by_view(directory: Path, summary: dict[str, object]) -> dict[str, int]:
+    directory.mkdir()
+    async with a_scene(directory) as scene:
+        _, commit = await scene.forge.open_pull_request(PATH, "topic")
+        await scene.finish(summary)
+        _, comment = await scene.says(commit, "failed")
+        await scene.settled()
+        [status], [(run_id,)] = (
+            (await scene.forge.statuses(PATH, commit)).values(),
+            await scene.rows("SELECT id FROM run"),
+        )
+        run, why, problems = [
+            (await scene.api.call("GET", f"/api/v1/runs/{run_id}{one}"))[1] for one in ("", "/why", "/problems")
+        ]
+        async with scene.api.master.context.replica.reader.snapshot() as snapshot:
+            notice = await notice_queries._told(snapshot, run_id, {"is_fixed": False})
+    return {
+        "status": int(re.findall(r"(\d+) test", status["description"])[0]),
+        "comment": int(re.findall(r"(\d+) (?:failed )?test", comment)[0]),
+        "notification": int(re.findall(r"(\d+) test", str(message_of({"run": {**notice.run, "url": ""}}).lines))[0]),
+        "show": run["tasks"][0]["tests"]["failed"],
+        "why": sum(bool(one["test"]) for one in why["tasks"][0]["failure"]["problems"]),
+        "console": problems["failed_tests"],
+    }
 
 
 @pytest.mark.parametrize(

@@ -10,9 +10,10 @@ import pytest
 
 from pistage import wire
 from pistage.core import commands as c
-from pistage.core.model import LOW_DISK, Feature, Result, State
+from pistage.core.model import Feature, Result, State
 from pistage.core.plans.plan import FailureClass
 from pistage.core.scheduler import decision, recalls
+from pistage.core.wording import LOW_DISK
 from pistage.master.traces.spans import load_spans
 from tests.support import program
 from tests.support.master.backup.clusters import context_of

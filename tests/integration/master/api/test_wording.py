@@ -1,16 +1,19 @@
-"""Tests that the API rewrites stored status and error messages into clearer wording for users.
-
-The replicated state must keep the original wording, because masters of different versions have to store identical
-bytes.
-"""
+"""Tests of how the API shows stored reasons and error messages."""
 
 from pathlib import Path
+from urllib.parse import quote
 
+from pistage import wire
+from pistage.core import commands as c
+from pistage.core.model import Result, State
+from pistage.core.plans.plan import FailureClass
+from pistage.core.reasons import ReasonCode
+from tests.support.core.reasons import scrambled_wording
 from tests.support.master.approvals import waiting
-from tests.support.master.fakes import HELLO_YAML, a_master
+from tests.support.master.fakes import HELLO_YAML, a_master, an_agent
 
 
-async def test_reason_is_reworded_in_api_responses_but_not_in_the_stored_state(tmp_path: Path) -> None:
+async def test_reason_is_stored_as_a_code_and_shown_as_a_sentence(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         run_id = (await api.submit(HELLO_YAML + "approve: {timeout: 0.001}\n"))["id"]
         run, shown = await api.ended(run_id), "the approval timed out"
@@ -21,7 +24,9 @@ async def test_reason_is_reworded_in_api_responses_but_not_in_the_stored_state(t
         reasons = {event["kind"]: event.get("reason") for event in events["items"]}
         assert (reasons["task_finished"], reasons["run_finished"]) == (shown, run["reason"])
         async with api.master.context.replica.reader.snapshot() as snapshot:
-            assert await snapshot.value("SELECT reason FROM task") == "nobody approved it in time"
+            assert await snapshot.value("SELECT reason FROM task") == '\x1e{"code":"approval_expired"}'
+        assert run["cause"] == {"code": "task_ended", "task": "main", "cause": {"code": "approval_expired"}}
+        assert run["tasks"][0]["cause"] == why["tasks"][0]["cause"] == run["cause"]["cause"]
 
 
 async def test_an_approval_message_that_equals_a_stored_reason_is_unchanged(tmp_path: Path) -> None:
@@ -46,3 +51,23 @@ async def test_the_origin_of_a_parameter_is_reworded_in_the_plan(tmp_path: Path)
         _, body = await api.call("GET", f"/api/v1/runs/{run_id}/plan")
         [step] = body["plan"]["tasks"][0]["body"]["children"]
         assert [one["origin"] for one in step["parameters"]] == ["with of the definition"]  # as released
+
+
+async def test_why_names_the_failed_step_whatever_the_wording(tmp_path: Path) -> None:
+    with scrambled_wording():
+        async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
+            run = await api.submit("name: A\nimage: i\nretry: 0\ntasks: {a: [{run: x}, {run: y, when: always}]}")
+            await agent.accept(assign := await agent.receive(wire.Assign))
+            result = Result(state=State.FAILED, failure=FailureClass.TIMEOUT, reason="step 2 failed")
+            key = {"at": wire.now_ms(), "attempt_id": assign.attempt_id, "fence": assign.fence, "result": result}
+            await agent.report(c.StepFinished(**key, step="1"), c.Finished(**key))
+            [task] = (await api.call("GET", f"/api/v1/runs/{run['id']}/why"))[1]["tasks"]
+    assert (task["failure"]["step"], task["cause"]["step"], "step" in task["reason"]) == ("1", "1", False)
+
+
+async def test_a_users_text_cannot_pose_as_a_code(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api:
+        run_id, text = (await api.submit(HELLO_YAML))["id"], ReasonCode.APPROVAL_EXPIRED.of().dump()
+        await api.call("POST", f"/api/v1/runs/{run_id}/cancel?reason={quote(text)}")
+        run = await api.ended(run_id)
+    assert (run["reason"], run["cause"]["code"]) == (text, "cancelled")

@@ -1,10 +1,6 @@
 """The comment on a pull request, at the fake GitHub and GitLab."""
 
 import asyncio
-import json
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -12,22 +8,17 @@ import pytest
 from aiohttp import web
 
 from pistage import wire
-from pistage.core import commands as c
-from pistage.core.attempt_events import WrittenSummary
-from pistage.core.model import Feature, Result, State
-from pistage.core.plans.plan import FailureClass
 from pistage.errors import Code, PistageError
 from pistage.master.repositories import comment_poster, watch
 from tests.support import nightly, program
 from tests.support.chaos.cluster import until
+from tests.support.forges.comments import CI, FILE, PATH, a_scene
 from tests.support.forges.github import FakeGitHub, FakeGitHubForApp
 from tests.support.forges.gitlab import FakeGitLab
-from tests.support.forges.servers import a_forge, a_master_of, add_repository, route_of
+from tests.support.forges.servers import add_repository, route_of
 from tests.support.forges.site import FakeForge, Pull
-from tests.support.master.fakes import TOKEN, Api, FakeAgent, an_agent
+from tests.support.master.fakes import TOKEN
 
-PATH, FILE = "shop/prices", ".pistage/ci.yaml"
-CI = "on: {push: [main], pull_request: true}\nimage: busybox\nretry: 0\ntasks: {unit: {run: x, checkout: false}}\n"
 FAILURE = {"name": "test_adds", "message": "1 != 2", "text": "", "file": "tests/test_sum.py", "line": 7}
 FAILED = {"tests": {"passed": 0, "failed": 1, "skipped": 0}, "failures": [FAILURE]}
 
@@ -37,55 +28,6 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch, "_COMMENT_PAUSE_S", 0)
     monkeypatch.setattr(comment_poster, "_RECHECK_S", 0.05)
     monkeypatch.setattr(comment_poster, "retry_delay_s", lambda *_: 0.05)
-
-
-@dataclass
-class Scene:
-    forge: FakeForge
-    api: Api
-    agent: FakeAgent
-
-    @property
-    def comments(self) -> dict[int, dict[str, Any]]:
-        return self.forge.repositories[PATH].comments
-
-    async def says(self, commit: str, outcome: str) -> tuple[int, str]:
-        """Wait for a comment with this headline, and return its id and text."""
-        headline = f"commit `{commit[:10]}` {outcome}"
-        found = await until(lambda: [one for one in self.comments.items() if headline in one[1]["body"]], 60)
-        return found[0][0], found[0][1]["body"]
-
-    async def finish(self, report: dict[str, Any], summary: str = "") -> None:
-        """Run the next task, which fails if `report` has failures."""
-        await self.agent.accept(assign := await self.agent.receive(wire.Assign))
-        failed = Result(state=State.FAILED, exit_code=1, failure=FailureClass.FAILURE)
-        result = failed if "failures" in report else Result(state=State.SUCCEEDED, exit_code=0)
-        key = {"at": wire.now_ms(), "attempt_id": assign.attempt_id, "fence": assign.fence}
-        written = WrittenSummary(markdown=summary) if summary else None
-        await self.agent.report(c.Finished(**key, result=result, reports=json.dumps(report), summary=written))
-
-    async def rows(self, sql: str) -> list[tuple[Any, ...]]:
-        async with self.api.master.context.replica.reader.single() as snapshot:
-            return [tuple(row) for row in await snapshot.rows(sql)]
-
-    async def settled(self) -> None:
-        await until(lambda: self.rows("SELECT 1 FROM pull_comment WHERE NOT is_final"), 60, is_there=lambda x: not x)
-
-    async def unposted(self) -> Any:
-        return (await self.api.call("GET", route_of(PATH)))[1]["unposted_comments"]
-
-
-@asynccontextmanager
-async def a_scene(directory: Path, kind: type[FakeForge] = FakeGitHub, text: str = CI) -> AsyncIterator[Scene]:
-    async with (
-        a_forge(kind, directory / "forge") as forge,
-        a_master_of(forge, directory) as api,
-        an_agent(api, features=tuple(Feature)) as (agent, _),
-    ):
-        await forge.add_repository(PATH)
-        await forge.push(PATH, {FILE: text})
-        await add_repository(api, PATH, comments=True, forks="run")
-        yield Scene(forge, api, agent)
 
 
 def covering(percent: float) -> dict[str, Any]:
@@ -324,10 +266,9 @@ async def test_comment_and_status_name_every_failed_task_and_each_test_once(tmp_
         await scene.finish(FAILED)
         await scene.finish(FAILED | {"annotations": {"items": [repeated], "count": 1}})
         await scene.agent.accept(assign := await scene.agent.receive(wire.Assign))
-        await scene.agent.print(assign, b"a-token\n::add-mask::***\nerror TS2322 for @bob\n```\n</details>\n/close")
+        await scene.agent.print(assign, b"error TS2322 for @bob\n```\n</details>\n/close")
         await scene.agent.finish(assign, exit_code=2)
         _, body = await scene.says(commit, "failed")
-        assert "a-token" not in body
         assert all(f"- `unit:{number}`" in body for number in "123")
         assert (body.count("test_adds"), "in 2 tasks (`unit:1`, `unit:2`)" in body, "again" in body) == (1, True, False)
         assert body.endswith("````\nerror TS2322 for @\u2060bob\n```\n</details>\n/\u2060close\n````\n\n</details>")
@@ -344,3 +285,43 @@ async def test_a_contradicted_success_has_a_warning_in_comment_and_status(tmp_pa
         await scene.settled()
         [status] = (await scene.forge.statuses(PATH, commit)).values()
         assert "(1 warning): unit: 2 reports (a.xml, …) came from a cache" in status["description"]
+
+
+@pytest.mark.parametrize("step", ["1", "2"])
+async def test_comment_has_no_log_lines_if_any_step_adds_a_mask(tmp_path: Path, step: str) -> None:
+    async with a_scene(tmp_path, text=CI.replace("run: x", "steps: [{run: x}, {run: y, when: always}]")) as scene:
+        _, commit = await scene.forge.open_pull_request(PATH, "topic")
+        await scene.agent.accept(assign := await scene.agent.receive(wire.Assign))
+        await scene.agent.print(assign, b"a-token\n")
+        frame = {"attempt_id": assign.attempt_id, "step": step, "stream": 2, "offset": 0, "at": wire.now_ms()}
+        await scene.agent.send(wire.OutputFrame(**frame, data=b"::add-mask::***\n"))
+        await scene.agent.receive(wire.OutputAck)
+        await scene.agent.finish(assign, exit_code=2)
+        assert "a-token" not in (await scene.says(commit, "failed"))[1]
+
+
+@pytest.mark.parametrize(("keys", "count"), [("", "2 tests"), ("matrix: {n: [1, 2]}", "1 test")])
+async def test_namesakes_without_a_file_are_one_test_only_in_a_matrix(tmp_path: Path, keys: str, count: str) -> None:
+    tasks = f"{keys}, max_parallel: 1" if keys else "checkout: false}, b: {needs: unit, when: always, run: x"
+    async with a_scene(tmp_path, text=CI.replace("run: x,", f"run: x, {tasks},")) as scene:
+        _, commit = await scene.forge.open_pull_request(PATH, "topic")
+        for _ in range(2):
+            await scene.finish(FAILED | {"failures": [{"name": "works", "message": "no"}]})
+        assert (await scene.says(commit, "failed"))[1].count("works") == int(count[0])
+        await scene.settled()
+        [status] = (await scene.forge.statuses(PATH, commit)).values()
+        assert f"failed: {count} (works" in status["description"]
+
+
+@pytest.mark.parametrize("is_contradicted", [False, True])
+async def test_paths_does_not_skip_a_contradicted_success(tmp_path: Path, is_contradicted: bool) -> None:
+    async with a_scene(tmp_path, text=CI.replace("run: x,", "run: x, paths: [src],")) as scene:
+        await scene.forge.push(PATH, {"src/a": "1"})
+        await scene.finish(
+            {"contradictions": {"failed_tests": {"count": 1, "names": ["a"]}}} if is_contradicted else {}
+        )
+        await scene.forge.push(PATH, {"docs/a": "1"})
+        [(is_skipped,)] = await until(
+            lambda: scene.rows("SELECT is_skip_planned FROM task ORDER BY run_id LIMIT 1, 1"), 60
+        )
+        assert is_skipped != is_contradicted

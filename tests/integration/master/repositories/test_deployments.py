@@ -26,6 +26,7 @@ from pistage.client import Client
 from pistage.core import limits
 from pistage.core.commands import DeleteRepository
 from pistage.core.model import Feature
+from pistage.core.reason_sentences import sentence_of
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.errors import Code, PistageError
 from pistage.master.repositories import deployer
@@ -63,7 +64,7 @@ class Shop:
         sql = f"""SELECT deployment.state, task.reason FROM deployment JOIN task USING (run_id, position)
                   WHERE number = {number} AND NOT is_stale"""
         rows = await until(lambda: self.watched.rows(sql), 60, is_there=lambda rows: rows and rows[0][0] == state)
-        return str(rows[0][1])
+        return sentence_of(rows[0][1])
 
     async def approve(self, number: int) -> None:
         await self.reaches(number, "asking")

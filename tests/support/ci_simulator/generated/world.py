@@ -18,6 +18,7 @@ from pistage.core.access import Role
 from pistage.core.plans.git import BRANCHES
 from pistage.core.plans.plan import Task
 from pistage.core.plans.reuse import ObservedInputs
+from pistage.core.reason_sentences import sentence_of
 from pistage.master.planning import planner
 from pistage.master.state.queries import artifact_queries, assignment_queries, file_queries
 from pistage.master.state.queries.repositories import environment_queries
@@ -41,7 +42,8 @@ SELECT name, state, outputs,
 FROM task LEFT JOIN task_values USING (run_id, position) WHERE run_id = ? AND name != 'approval'
 """
 _BESIDE_ROLLBACK = """
-SELECT name, is_skip_planned FROM task WHERE run_id = ? AND leg_of IS NULL AND reason LIKE 'this run only rolls back %'
+SELECT name, is_skip_planned FROM task WHERE run_id = ? AND leg_of IS NULL
+AND (reason LIKE 'this run only rolls back %' OR reason LIKE '%"rollback_only"%')
 """
 _UNCHANGED_JOBS = """
 SELECT name, json_extract(spec, '$.unchanged_jobs.patterns') AS patterns FROM task
@@ -138,7 +140,7 @@ class GeneratingWorld(World):
             if (run_id, task) not in self._superseded:
                 self._superseded.add((run_id, task))
                 run = self.oracle.runs[run_id]
-                self.oracle.releases.check_superseded(run, run.request.pipeline.task_of(task), reason)
+                self.oracle.releases.check_superseded(run, run.request.pipeline.task_of(task), sentence_of(reason))
 
     def _run_of(self, row: sqlite3.Row) -> ObservedRun:
         asked, plan = self._asked.get(row["id"], {}), json.loads(row["plan"])

@@ -84,7 +84,7 @@ class Cluster:
         return dict(rows.fetchall())
 
     def run(self, run_id: str = "r1") -> tuple[str, str]:
-        return tuple(self.db.execute("SELECT state, reason FROM run WHERE id = ?", (run_id,)).fetchone())  # type: ignore[return-value]
+        return tuple(self.db.execute("SELECT state, sentence(reason) FROM run WHERE id = ?", (run_id,)).fetchone())  # type: ignore[return-value]
 
     def kinds(self, run_id: str = "r1") -> list[str]:
         return [kind for (kind,) in self.db.execute("SELECT kind FROM event WHERE run_id = ? ORDER BY id", (run_id,))]

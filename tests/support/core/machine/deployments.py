@@ -103,4 +103,6 @@ async def roll_back(shop: DeployingCluster, run_id: str, name: str = "production
 
 
 def reason(shop: DeployingCluster, run_id: str, task: str = "ship") -> str:
-    return str(shop.db.execute("SELECT reason FROM task WHERE run_id = ? AND name = ?", (run_id, task)).fetchone()[0])
+    return str(
+        shop.db.execute("SELECT sentence(reason) FROM task WHERE run_id = ? AND name = ?", (run_id, task)).fetchone()[0]
+    )

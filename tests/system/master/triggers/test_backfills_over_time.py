@@ -102,7 +102,7 @@ def test_year_of_days_runs_once_in_order_while_leaders_fail(group_of: Any, seed:
     group = group_of(seed)
     wanted = group.backfill(date(2025, 1, 1), 365, parallel=1 + seed % 3)
     record = group.run_backfill()
-    sql = "SELECT spec, is_backfill, created_at, run.reason FROM run JOIN task ON run_id = id ORDER BY number"
+    sql = "SELECT spec, is_backfill, created_at, sentence(run.reason) FROM run JOIN task ON run_id = id ORDER BY number"
     runs = [(json.loads(spec)["body"]["children"][0]["script"], *rest) for spec, *rest in group.db.execute(sql)]
     scripts = [f"load {due_on(day)} {due_on(day - timedelta(days=1))}" for day in (*wanted, date(2026, 1, 10))]
     assert [script for script, is_backfill, *_ in runs if is_backfill] == scripts[:-1]

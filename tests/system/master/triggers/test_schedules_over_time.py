@@ -262,7 +262,7 @@ def test_overlap_skip_applies_again_once_the_missed_times_have_run(serial: Seria
 def test_occurrences_too_old_to_catch_up_are_reported_in_a_failed_run(serial: SerialGroup) -> None:
     serial.put("load", catching_up("0 2 * * *"))
     assert len(serial.lead_after(9 * 24 * HOUR, run_s=10, for_s=100)) == 7
-    ((reason,),) = serial.db.execute("SELECT reason FROM run WHERE state = 'failed'").fetchall()
+    ((reason,),) = serial.db.execute("SELECT sentence(reason) FROM run WHERE state = 'failed'").fetchall()
     assert "from 2026-11-21T02:00:00.000Z to 2026-11-22T02:00:00.000Z did not run" in reason and "168 h" in reason
 
 

@@ -35,7 +35,9 @@ def grouped(limit: int = 1, overflow: Overflow = Overflow.QUEUE, *, name: str = 
 
 
 def state_of(cluster: Cluster, run_id: str) -> tuple[str, str]:
-    row: tuple[str, str] = cluster.db.execute("SELECT state, reason FROM run WHERE id = ?", (run_id,)).fetchone()
+    row: tuple[str, str] = cluster.db.execute(
+        "SELECT state, sentence(reason) FROM run WHERE id = ?", (run_id,)
+    ).fetchone()
     return row
 
 

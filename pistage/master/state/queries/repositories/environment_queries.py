@@ -9,9 +9,9 @@ from pistage.api_types.environments import Deployment, DeploymentRule, Environme
 from pistage.core import codec, limits
 from pistage.core.machine.deployments import WAITING
 from pistage.core.machine.environment_scopes import HERE, NAMED, OF_DEPLOYMENT, SCOPES
+from pistage.core.reason_sentences import cause_of, sentence_of
 from pistage.core.repositories.environments import EnvironmentRule, select_scope
 from pistage.core.repositories.releases import previous_release
-from pistage.core.wording import displayed
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.repositories.deployment_queries import key_in, load_history
 from pistage.master.state.timestamps import rfc3339
@@ -126,7 +126,8 @@ def _view(row: Row) -> Deployment:
         "task": row["task"],
         "has_run": bool(row["has_run"]),
         "state": row["state"],
-        "reason": displayed(row["reason"]),
+        "reason": sentence_of(row["reason"] or ""),
+        "cause": cause_of(row["reason"] or ""),
         "repository": row["repository"],
         "ref": row["ref"],
         "commit": row["commit_id"],

@@ -14,6 +14,7 @@ from pistage.core.machine.deployments import IS_REPLACED
 from pistage.core.machine.last_passes import ANY_REF
 from pistage.core.plans.git import BRANCHES, GitFacts
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.problem_queries import OF_LATEST_ATTEMPTS
 from pistage.value import Frozen
 
 _COUNTS: Final = "run.debugged IS NULL AND (run.is_untrusted IS NULL OR ?4)"  # ?4 is true if the new run is untrusted
@@ -22,8 +23,15 @@ _IS_UNDONE: Final = f"""
 EXISTS (SELECT 1 FROM task WHERE task.run_id = result.run_id AND {IS_REPLACED}
         AND COALESCE(COALESCE(task.leg_of, task.position) = result.position, 1))
 """
+# Skipping the task would drop the warning. A result without definitions matches no later task.
+_IS_CONTRADICTED: Final = f"""
+EXISTS (SELECT 1 {OF_LATEST_ATTEMPTS} WHERE task.run_id = result.run_id
+        AND json_type(summary, '$.contradictions') NOTNULL
+        AND COALESCE(COALESCE(task.leg_of, task.position) = result.position, 1))
+"""
 _LAST: Final = f"""
-SELECT result.task, result.run_id, run.name || '#' || run.number AS title, result.commit_id, result.definitions,
+SELECT result.task, result.run_id, run.name || '#' || run.number AS title, result.commit_id,
+  IIF({_IS_CONTRADICTED}, '[]', result.definitions) AS definitions,
   {_COUNTS} AND COALESCE(task.state, run.state) = 'succeeded' AND NOT {_IS_UNDONE} AS has_passed,
   {_COUNTS} AND task.state = 'skipped' AND (task.is_skip_planned OR task.run_when = 'failure')
     AS was_not_needed

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from sqlite3 import Row
 from typing import Final
 
-from pistage.core.machine.commit_statuses import CHECKED_TASKS, HAS_DEPLOYMENTS, IS_AT_HEAD
+from pistage.core.machine.commit_statuses import CHECKED_TASKS, HAS_DEPLOYMENTS, IS_AT_HEAD, IS_UNCHANGED
 from pistage.core.model import State
 from pistage.core.repositories.approval_gates import CheckedTask
 from pistage.core.repositories.statuses import RefStatusInputs, RunStatusInputs
@@ -26,7 +26,7 @@ SELECT run_id, commit_id, context, ref, source_ref, rank, posted, problem, is_fi
   number, state, reason, started_at, finished_at, idle_ms, debugged, is_untrusted, failed_before,
   {HAS_DEPLOYMENTS} AS has_deployments, json_array_length({run_queries.WARNINGS}) AS warnings,
   retry_of IS NOT NULL AND COALESCE(json_array_length(plan, '$.fingerprints'), 0) = 0 AND EXISTS (
-    SELECT 1 FROM task WHERE task.run_id = run.id AND task.state = 'skipped' AND task.reason GLOB 'no changed file *'
+    SELECT 1 FROM task WHERE task.run_id = run.id AND task.state = 'skipped' AND {IS_UNCHANGED}
   ) AS repeats_blind_skip,
   EXISTS (SELECT 1 FROM approval WHERE approval.run_id = run.id AND approval.state = 'waiting') AS is_asking
 {_OF_OPEN_COMMITS} ORDER BY run_id

@@ -120,7 +120,7 @@ async def test_deployment_fails_if_a_matrix_job_fails_even_with_may_fail(
     await finish(shop, "r1", "ship:a")
     await finish(shop, "r1", "ship:b", FAILED)
     assert shop.run()[0] == "succeeded"
-    assert shop.db.execute("SELECT state, reason FROM deployment").fetchall() == [end]
+    assert shop.db.execute("SELECT state, sentence(reason) FROM deployment").fetchall() == [end]
 
 
 async def test_a_partial_retry_does_not_rely_on_a_deployment_that_was_replaced(shop: DeployingCluster) -> None:

@@ -164,7 +164,7 @@ def test_untrusted_run_of_a_registered_action_may_call_a_closed_action(cluster: 
     plan = replace(a_plan(), pins=(Pin(name="Inner", version=1, sha256="Inner"),))
     for run_id, source in (("r1", "Outer"), ("r2", "a submitted file")):
         cluster.apply(c.SubmitRun(**ABOUT, run_id=run_id, plan=plan, source=source, is_untrusted=True))
-    assert column(cluster, "SELECT reason FROM run ORDER BY id") == [
+    assert column(cluster, "SELECT sentence(reason) FROM run ORDER BY id") == [
         "",
         "an untrusted run may not use the action 'Inner'",
     ]

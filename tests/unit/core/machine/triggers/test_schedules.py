@@ -245,7 +245,9 @@ def test_pipeline_that_cannot_be_planned_creates_a_failed_run(cluster: Cluster) 
     refused = Plan(name="night", dialect="pistages", tasks=(), refusal="no action 'x'")
     assert fire(cluster, 2 * HOUR, plan=refused, outcome="failed") == ""
     assert history(cluster) == [(HOUR, "ran", ""), (2 * HOUR, "failed", "no action 'x'")]
-    row = cluster.db.execute("SELECT id, state, reason, started_at, number FROM run WHERE nominal = ?", (2 * HOUR,))
+    row = cluster.db.execute(
+        "SELECT id, state, sentence(reason), started_at, number FROM run WHERE nominal = ?", (2 * HOUR,)
+    )
     assert row.fetchone() == (f"run-night-{2 * HOUR}", "failed", "no action 'x'", None, 2)
     again = c.RetryRun(at=cluster.now, run_id="again", retry_of=f"run-night-{2 * HOUR}", owner="o")
     refusal = cluster.apply(again).error

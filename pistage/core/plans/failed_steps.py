@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from sqlite3 import Row
+from typing import Any, Protocol
 
 from pistage.core.model import State
 from pistage.core.plans.plan import Block, FailureClass, Step, Task
 
 
-def failed_step_of(task: Task, attempt: Row, steps: Mapping[str, Row]) -> Step | None:
+class _Row(Protocol):
+    def __getitem__(self, column: str, /) -> Any: ...
+
+
+def failed_step_of(task: Task, attempt: _Row, steps: Mapping[str, _Row]) -> Step | None:
     """Return the first step that ended like the failed attempt, or None if the task failed outside its steps.
 
     A step with `may_fail` counts only if the task's timeout has stopped it.

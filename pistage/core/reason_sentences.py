@@ -1,0 +1,75 @@
+"""Turns the stored reasons of runs, tasks and deployments into sentences and API values."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from pistage.core import limits
+from pistage.core.reasons import Reason, ReasonCode, Wordings
+from pistage.core.wording import displayed, reason_in
+
+#: These are neither stored nor parsed. Released clients match the starts "task ", "needs ", "reused from " and "waits".
+SENTENCES: Final[Wordings] = {
+    ReasonCode.TASK_ENDED: lambda r: f"task {r.task!r}: {r.cause}",
+    ReasonCode.ALLOWED_FAILURES: lambda r: f"allowed failures ({r.count}): {', '.join(r.tasks)}",
+    ReasonCode.NOTHING_RAN: lambda r: (
+        f"no step ran and nothing was reused: {'; '.join(r.causes)}" + f"; and {r.more} more" * bool(r.more)
+    )[: limits.REASON_CHARS_MAX],
+    ReasonCode.MATRIX_FAILED: lambda r: (
+        f"{len(r.jobs) + r.more} of {r.total} matrix jobs failed: {', '.join(r.jobs)}"
+        + f" and {r.more} more" * bool(r.more)
+    ),
+    ReasonCode.QUEUE_TIMEOUT: lambda r: (
+        f"it waited for an agent for longer than its queue_timeout of {r.timeout_s:g} s"
+    ),
+    ReasonCode.VOLUMES_LOST: lambda r: f"its shared volumes were lost with their agent: {r.cause}",
+    ReasonCode.UNMET_NEED: lambda r: f"needs {r.task!r}, which ended {r.state}",
+    ReasonCode.NO_FAILURE: lambda _: "runs only after a failure, and nothing it needs has failed",
+    ReasonCode.REUSED: lambda r: f"reused from {r.run}",
+    ReasonCode.KEPT: lambda r: f"kept from {r.run}",
+    ReasonCode.SUPERSEDED: lambda r: f"superseded by {r.run} in the concurrency group {r.group!r}",
+    ReasonCode.NEWER_COMMIT: lambda r: f"pull request {r.pull_request} has a newer commit, {r.commit[:10]}",
+    ReasonCode.REF_CHANGED: lambda r: f"{r.title} was {r.change}",
+    ReasonCode.FAIL_FAST: lambda r: f"{r.job!r} failed",
+    ReasonCode.RETRYING: lambda r: f"attempt {r.attempt} ended: {r.cause}",
+    ReasonCode.APPROVAL_REJECTED: lambda r: f"rejected by {r.by}{r.comment and ': '}{r.comment}",
+    ReasonCode.APPROVAL_EXPIRED: lambda _: "the approval timed out",
+    ReasonCode.COMMIT_NOT_APPROVED: lambda _: "its commit was not approved",
+    ReasonCode.ORDER_PENDING: lambda _: "waits for the leader to check the deployment order of its environment",
+    ReasonCode.ENVIRONMENT_BUSY: lambda r: (
+        f"waits for the environment {r.environment!r}, which {r.run} holds to deploy and test"
+        if r.has_tests
+        else f"waits for the environment {r.environment!r}, to which {r.run} is deploying"
+    ),
+    ReasonCode.ENVIRONMENT_FROZEN: lambda r: (
+        f"waits for the environment {r.environment!r}, frozen by {r.by}: {r.comment}"
+    ),
+    ReasonCode.DEPLOYMENT_SUPERSEDED: lambda r: f"superseded in {r.environment!r} by {r.run}",
+    ReasonCode.DEPLOYMENT_INCOMPLETE: lambda r: f"the matrix job {r.job!r} failed",
+    ReasonCode.AFTER_REFUSED_DEPLOYMENT: lambda r: f"comes after {r.task!r}, whose deployment was refused",
+    ReasonCode.TEST_SUPERSEDED: lambda r: (
+        f"superseded in {r.environment!r} by {r.run}, so this task cannot test its own deployment"
+        if r.run
+        else "superseded: the deployment that this task tests has been replaced; start a new run"
+    ),
+    ReasonCode.ROLLBACK_ONLY: lambda r: f"this run only rolls back {r.task!r}",
+    ReasonCode.ROLLBACK_FIRST: lambda r: (
+        f"superseded in {r.environment!r} by the rollback {r.run}"
+        + f", which needed the slot of this run; deploy it afterwards with `pistage retry {r.retry} --failed`"
+        * bool(r.retry)
+    ),
+}
+
+
+def sentence_of(stored: str) -> str:
+    """Return the sentence for a stored reason of any release."""
+    try:
+        return Reason.load(stored).worded(SENTENCES, displayed)
+    except (AttributeError, KeyError, TypeError, ValueError):  # an older master stored a user's text that resembles one
+        return stored
+
+
+def cause_of(stored: str) -> dict[str, Any] | None:
+    """Return the code and the fields of a stored reason, or None if it is empty."""
+    reason = Reason.load(stored)
+    return (reason_in(stored) if reason.code is ReasonCode.TEXT else reason).as_json() if stored else None

@@ -1,0 +1,120 @@
+"""The reason for the state of a run, task or deployment: a code with fields, which only views turn into a sentence."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from enum import StrEnum, auto
+from types import SimpleNamespace
+from typing import Any, Final
+
+from pistage.core import codec
+from pistage.value import Frozen
+
+#: Starts a stored reason that is JSON, as in RFC 7464. Before command version 7, the same columns got sentences.
+JSON_MARK: Final = "\x1e"
+
+
+class ReasonCode(StrEnum):
+    """The kinds of reasons. docs/reference/reasons.md lists their fields."""
+
+    TEXT = auto()
+    # Runs
+    TASK_ENDED = auto()
+    ALLOWED_FAILURES = auto()
+    NOTHING_RAN = auto()
+    # Failures
+    REFUSED = auto()
+    ATTEMPT_ENDED = auto()
+    MATRIX_FAILED = auto()
+    QUEUE_TIMEOUT = auto()
+    VOLUMES_LOST = auto()
+    # Tasks that did not run
+    SKIPPED = auto()
+    UNCHANGED = auto()
+    UNMET_NEED = auto()
+    NO_FAILURE = auto()
+    REUSED = auto()
+    KEPT = auto()
+    # Cancellations
+    CANCELLED = auto()
+    SUPERSEDED = auto()
+    NEWER_COMMIT = auto()
+    REF_CHANGED = auto()
+    FAIL_FAST = auto()
+    # Waiting
+    RETRYING = auto()
+    AGENT_WAITS = auto()
+    # Approvals
+    APPROVAL_PENDING = auto()
+    APPROVAL_REJECTED = auto()
+    APPROVAL_EXPIRED = auto()
+    COMMIT_NOT_APPROVED = auto()
+    # Deployments
+    ORDER_PENDING = auto()
+    ENVIRONMENT_BUSY = auto()
+    ENVIRONMENT_FROZEN = auto()
+    DEPLOYMENT_SUPERSEDED = auto()
+    DEPLOYMENT_INCOMPLETE = auto()
+    AFTER_REFUSED_DEPLOYMENT = auto()
+    TEST_SUPERSEDED = auto()
+    ROLLBACK_ONLY = auto()
+    ROLLBACK_FIRST = auto()
+
+    def of(self, **fields: object) -> Reason:
+        """Return a reason with this code. The field `cause` takes another reason, and the others take JSON values."""
+        return Reason(self, fields)
+
+
+class Reason(Frozen, kw_only=False):
+    """A code with its fields. A `message` is the text of a user, an agent or the leader, and decides nothing."""
+
+    code: ReasonCode
+    fields: Mapping[str, Any]
+
+    @classmethod
+    def load(cls, stored: str) -> Reason:
+        """Read a stored reason. A sentence gets the code `text`."""
+        if stored.startswith(JSON_MARK):
+            with suppress(ValueError, KeyError, RecursionError):
+                if isinstance(found := json.loads(stored[1:], object_hook=_decoded), Reason):
+                    return found
+        return ReasonCode.TEXT.of(message=stored)
+
+    def dump(self) -> str:
+        """Return the stored form."""
+        if self.code is ReasonCode.TEXT and not self.fields["message"].startswith(JSON_MARK):
+            return str(self.fields["message"])
+        return JSON_MARK + codec.canonical_json(self.as_json())
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the fields and `code` as one JSON object."""
+        return {"code": self.code.value, **self._with_causes(Reason.as_json)}
+
+    def worded(self, wordings: Wordings, reword: Callable[[str], str] = str) -> str:
+        """Return the reworded `message`, or without one, the sentence that `wordings` has for the code."""
+        if "message" in self.fields:
+            return reword(self.fields["message"])
+        return wordings[self.code](SimpleNamespace(**self._with_causes(lambda one: one.worded(wordings, reword))))
+
+    def _with_causes(self, convert: Callable[[Reason], object]) -> dict[str, Any]:
+        def converted(value: object) -> object:
+            if isinstance(value, list):
+                return [converted(one) for one in value]
+            return convert(value) if isinstance(value, Reason) else value
+
+        return {name: converted(value) for name, value in self.fields.items()}
+
+
+#: For each code, a function that makes a sentence of the fields. Nested reasons are passed as sentences.
+Wordings = Mapping[ReasonCode, Callable[[SimpleNamespace], str]]
+
+
+def task_ended(task: str, stored: str) -> Reason:
+    """Return the reason of a run whose state follows from one task. `stored` is that task's reason."""
+    return ReasonCode.TASK_ENDED.of(task=task, cause=Reason.load(stored))
+
+
+def _decoded(fields: dict[str, Any]) -> Reason:
+    return Reason(ReasonCode(fields.pop("code")), fields)

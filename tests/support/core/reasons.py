@@ -1,0 +1,25 @@
+"""Scrambles the wording of reasons, to show that no result depends on it."""
+
+import hashlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from unittest import mock
+
+from pistage.core.reason_sentences import SENTENCES
+from pistage.core.reasons import Reason
+
+
+@contextmanager
+def scrambled_wording() -> Iterator[None]:
+    """Replace the sentence of every code, and every message that is stored with a code."""
+    as_json = Reason.as_json
+
+    def scrambled(reason: Reason) -> dict[str, object]:
+        fields = as_json(reason)
+        return fields | {key: hashlib.sha256(fields[key].encode()).hexdigest() for key in fields.keys() & {"message"}}
+
+    with (
+        mock.patch.dict(SENTENCES, dict.fromkeys(SENTENCES, lambda _: "?")),
+        mock.patch.object(Reason, "as_json", scrambled),
+    ):
+        yield

@@ -512,6 +512,8 @@ CREATE TABLE environment (
   created_index INTEGER NOT NULL DEFAULT 0, -- log index of its creation; 0 before command version 6
   freeze_reason TEXT NOT NULL DEFAULT '', -- empty unless it is frozen
   frozen_by TEXT NOT NULL DEFAULT '',
+  rollback_run TEXT NOT NULL DEFAULT '', -- the title of the rollback that has paused it
+  lost_run TEXT NOT NULL DEFAULT '', -- the title of the run whose lost deployment has paused it
   PRIMARY KEY (project, name, scope)
 );
 
@@ -549,7 +551,9 @@ CREATE TABLE deployment (
   contents TEXT NOT NULL DEFAULT '', -- digest of what its task receives; empty if unknown
   watched_contents TEXT NOT NULL DEFAULT '', -- like `contents`, with only the files in the task's `paths`
   tests TEXT, -- the positions of the tasks that test it, as in ",1,2,"; NULL once it is replaced
-  is_retirement INTEGER NOT NULL DEFAULT 0 -- 1: its task removes the environment
+  is_retirement INTEGER NOT NULL DEFAULT 0, -- 1: its task removes the environment
+  allowed TEXT NOT NULL DEFAULT '', -- the kinds of pauses that it may pass, separated by spaces
+  is_untested INTEGER NOT NULL DEFAULT 0 -- 1: it has tests that have not passed
 );
 CREATE UNIQUE INDEX deployment_by_run ON deployment (run_id, position);
 CREATE INDEX deployment_by_environment ON deployment (project, environment, scope, id);

@@ -1,0 +1,5 @@
+-- Migrates from schema 11. Each statement must end with a semicolon at the end of a line.
+ALTER TABLE environment ADD COLUMN rollback_run TEXT NOT NULL DEFAULT '';
+ALTER TABLE environment ADD COLUMN lost_run TEXT NOT NULL DEFAULT '';
+ALTER TABLE deployment ADD COLUMN allowed TEXT NOT NULL DEFAULT '';
+ALTER TABLE deployment ADD COLUMN is_untested INTEGER NOT NULL DEFAULT 0;

@@ -125,6 +125,7 @@ nav:
       - reference/metrics.md
       - reference/support.md
       - reference/benchmarks.md
+      - reference/environments.md
       - reference/reasons.md
       - reference/glossary.md
       - Changelog: project/CHANGELOG.md

@@ -26,6 +26,7 @@ class Deployment(TypedDict, total=False):
     commit: str | None
     started_by: str  # the pusher, if the Git provider reported one; else the closed pull request or the run's owner
     approved_by: str | None
+    is_good: bool  # it has succeeded, and its tests have passed
     is_rollback: bool
     is_retirement: bool  # its task has `retires`
     created_at: str  # when the run was created
@@ -51,6 +52,13 @@ class Freeze(TypedDict, total=False):
     by: str
 
 
+class EnvironmentPause(TypedDict, total=False):
+    """A reason why an environment holds deployments back."""
+
+    kind: str  # freeze, restore, rollback or lost
+    reason: str
+
+
 class Environment(TypedDict, total=False):
     """A deployment target, such as staging or production, with its rule and current deployment."""
 
@@ -59,6 +67,7 @@ class Environment(TypedDict, total=False):
     rule: DeploymentRule | None
     approved_by: list[str]  # one of these must approve each deployment
     freeze: Freeze | None
+    pauses: list[EnvironmentPause]  # empty if it is open
     is_retired: bool  # `current` has removed it
     current: Deployment | None  # the most recently started deployment, regardless of its result
     last_success: Deployment | None
@@ -70,7 +79,7 @@ class ShownEnvironment(Environment, total=False):
 
     history: list[Deployment]  # ordered by run, newest first
     rollback_to: Deployment | None  # the deployment that a rollback would repeat
-    warnings: list[Finding]  # about unknown approvers, in the response to a change of the rule
+    warnings: list[Finding]  # about unknown approvers or a weaker rule, in the response to a change of the rule
 
 
 class DeployedCommit(TypedDict, total=False):

@@ -30,6 +30,8 @@ ENDS_DEFAULT: Final = (End.FAILED, End.LOST)
 #: The value of `on` for a task that is waiting for an approval. It is not a run result, so `always` does not include
 #: it.
 ON_APPROVAL: Final = "approval"
+#: The event of a notification about a deployment that a pause holds back. `ON_APPROVAL` subscribes to it.
+DEPLOYMENT_PAUSED: Final = "deployment.paused"
 #: The format of a notification's body when there is no template.
 NoticeFormat = Literal["json", "slack", "teams", "discord", "mattermost"]
 

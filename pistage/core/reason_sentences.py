@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+from collections.abc import Sequence
 from typing import Any, Final
 
 from pistage.core import limits
@@ -44,6 +46,15 @@ SENTENCES: Final[Wordings] = {
     ReasonCode.ENVIRONMENT_FROZEN: lambda r: (
         f"waits for the environment {r.environment!r}, frozen by {r.by}: {r.comment}"
     ),
+    ReasonCode.ENVIRONMENT_PAUSED: lambda r: (
+        f"waits for the environment {r.environment!r}, which is {paused_text(r.pauses)}; "
+        + "check that nothing is still deploying, then " * ("lost" in r.pauses)
+        + f"let it through with `pistage environment resume {shlex.quote(r.environment)} --only {r.run_id}`"
+    ),
+    ReasonCode.ENVIRONMENT_MISSPELT: lambda r: (
+        f"the new environment {r.environment!r} differs from the protected {r.similar!r} only in case or punctuation; "
+        "correct `deploys`, or ask an admin to create it with `pistage environment set`"
+    ),
     ReasonCode.DEPLOYMENT_SUPERSEDED: lambda r: f"superseded in {r.environment!r} by {r.run}",
     ReasonCode.DEPLOYMENT_INCOMPLETE: lambda r: f"the matrix job {r.job!r} failed",
     ReasonCode.AFTER_REFUSED_DEPLOYMENT: lambda r: f"comes after {r.task!r}, whose deployment was refused",
@@ -69,7 +80,12 @@ def sentence_of(stored: str) -> str:
         return stored
 
 
+def paused_text(kinds: Sequence[str]) -> str:
+    """Describe the pauses of an environment, as in "paused by a freeze and a rollback"."""
+    return "paused by " + " and ".join("a lost deployment" if kind == "lost" else f"a {kind}" for kind in kinds)
+
+
 def cause_of(stored: str) -> dict[str, Any] | None:
     """Return the code and the fields of a stored reason, or None if it is empty."""
     reason = Reason.load(stored)
-    return (reason_in(stored) if reason.code is ReasonCode.TEXT else reason).as_json() if stored else None
+    return (reason_in(stored) if reason.code is ReasonCode.TEXT else reason).as_json(displayed) if stored else None

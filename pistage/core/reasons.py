@@ -55,6 +55,8 @@ class ReasonCode(StrEnum):
     ORDER_PENDING = auto()
     ENVIRONMENT_BUSY = auto()
     ENVIRONMENT_FROZEN = auto()
+    ENVIRONMENT_PAUSED = auto()
+    ENVIRONMENT_MISSPELT = auto()
     DEPLOYMENT_SUPERSEDED = auto()
     DEPLOYMENT_INCOMPLETE = auto()
     AFTER_REFUSED_DEPLOYMENT = auto()
@@ -75,10 +77,11 @@ class Reason(Frozen, kw_only=False):
 
     @classmethod
     def load(cls, stored: str) -> Reason:
-        """Read a stored reason. A sentence gets the code `text`."""
+        """Read a stored reason. A sentence gets the code `text`; older masters stored any text of a user as is."""
         if stored.startswith(JSON_MARK):
-            with suppress(ValueError, KeyError, RecursionError):
-                if isinstance(found := json.loads(stored[1:], object_hook=_decoded), Reason):
+            with suppress(AttributeError, KeyError, RecursionError, TypeError, ValueError):
+                found: Reason = json.loads(stored[1:], object_hook=_decoded)
+                if found.dump() == stored:
                     return found
         return ReasonCode.TEXT.of(message=stored)
 
@@ -88,9 +91,10 @@ class Reason(Frozen, kw_only=False):
             return str(self.fields["message"])
         return JSON_MARK + codec.canonical_json(self.as_json())
 
-    def as_json(self) -> dict[str, Any]:
+    def as_json(self, reword: Callable[[str], str] = str) -> dict[str, Any]:
         """Return the fields and `code` as one JSON object."""
-        return {"code": self.code.value, **self._with_causes(Reason.as_json)}
+        message = {"message": reword(self.fields["message"])} if "message" in self.fields else {}
+        return {"code": self.code.value, **self._with_causes(lambda one: one.as_json(reword)), **message}
 
     def worded(self, wordings: Wordings, reword: Callable[[str], str] = str) -> str:
         """Return the reworded `message`, or without one, the sentence that `wordings` has for the code."""
@@ -111,10 +115,7 @@ class Reason(Frozen, kw_only=False):
 Wordings = Mapping[ReasonCode, Callable[[SimpleNamespace], str]]
 
 
-def task_ended(task: str, stored: str) -> Reason:
-    """Return the reason of a run whose state follows from one task. `stored` is that task's reason."""
-    return ReasonCode.TASK_ENDED.of(task=task, cause=Reason.load(stored))
-
-
 def _decoded(fields: dict[str, Any]) -> Reason:
+    if any(isinstance(item, list) for value in fields.values() if isinstance(value, list) for item in value):
+        raise ValueError("nested lists could exhaust the stack")
     return Reason(ReasonCode(fields.pop("code")), fields)

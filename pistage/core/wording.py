@@ -322,11 +322,9 @@ def displayed_in_cli(reason: str) -> str:
 def reason_in(stored: str) -> Reason:
     """Return the code of a stored sentence. Only the two that views treat specially are recognized."""
     if found := re.match(r"task '([^'\\]+)': ", stored):
-        return ReasonCode.TASK_ENDED.of(
-            task=found[1], cause=ReasonCode.TEXT.of(message=displayed(stored[found.end() :]))
-        )
+        return ReasonCode.TASK_ENDED.of(task=found[1], cause=ReasonCode.TEXT.of(message=stored[found.end() :]))
     found = re.fullmatch("reused from (.+)", stored)
-    return ReasonCode.REUSED.of(run=found[1]) if found else ReasonCode.TEXT.of(message=displayed(stored))
+    return ReasonCode.REUSED.of(run=found[1]) if found else ReasonCode.TEXT.of(message=stored)
 
 
 def place_in(refusal: str) -> str:

@@ -22,6 +22,7 @@ VERSIONS = {
 #: The fields that each version added to commands of earlier versions. Code that proposes such a command must leave them
 #: empty for older masters, or `versions.version_of` must make the command wait until every master is upgraded.
 ADDED: dict[int, set[str]] = {7: {"git.simulated", "cache.is_exact_only", "reports.is_strict", "split.names_relative"}}
+ADDED[7] |= {"verdicts.superseded_by"}
 ADDED[6] = {
     "tasks.refusal",
     *("decisions.files_key", "decisions.patterns", "decisions.failure"),

@@ -8,6 +8,7 @@ from msgspec import Meta
 
 from pistage.api_types.requests.common import Body
 from pistage.core import limits
+from pistage.core.repositories.environments import PauseKind
 
 _Name = Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX)]
 _Names = Annotated[tuple[_Name, ...], Meta(max_length=limits.SECRET_RULE_ITEMS_MAX)]
@@ -40,3 +41,10 @@ class RollbackBody(Body):
     """
 
     to: Annotated[str, Meta(min_length=1)] | None = None
+
+
+class ResumeEnvironmentBody(Body):
+    """The pauses to end, by default all that the caller's role allows. With `only`, just that run passes them."""
+
+    kinds: Annotated[tuple[PauseKind, ...], Meta(max_length=len(PauseKind))] = ()
+    only: Annotated[str, Meta(min_length=1)] | None = None

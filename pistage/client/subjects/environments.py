@@ -67,6 +67,16 @@ class EnvironmentCalls(Calls):
             await self._delete(f"{_path(name)}/freeze", _query(repository))
         return await self.fetch_environment(name, repository=repository)
 
+    async def resume_environment(
+        self, name: str, *, only: str | None = None, kinds: Sequence[str] = (), repository: str = ""
+    ) -> ShownEnvironment:
+        """End the pauses `kinds`, by default all that the caller may end, or let just the run `only` pass them."""
+        with needs_masters("0.6.0", "resuming environments"):
+            shown = await self._post(
+                f"{_path(name)}/resume", {"only": only, "kinds": list(kinds)}, parameters=_query(repository)
+            )
+        return cast("ShownEnvironment", shown)
+
     async def roll_back(
         self, name: str, *, to: str | None = None, request_key: str | None = None, repository: str = ""
     ) -> Run:

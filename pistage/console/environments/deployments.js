@@ -23,6 +23,7 @@ import { since } from '../time.js'
  * @property {string?} commit
  * @property {string} started_by
  * @property {string?} approved_by
+ * @property {boolean} [is_good]
  * @property {boolean} is_rollback
  * @property {boolean} is_retirement
  * @property {string} created_at
@@ -39,6 +40,7 @@ export const markOf = ({ state }) => stateMark(LOOKS[state] ?? state, state)
 export const runOf = (one) => [
   one.has_run ? link(address(['runs', one.run_id], { task: one.task }), nameOf(one)) : nameOf(one),
   one.is_rollback && [' ', badge('rollback', 'waiting')],
+  one.state === 'succeeded' && one.is_good === false && !one.is_retirement && [' ', badge('tests not passed', 'waiting')],
   one.is_retirement && [' ', badge('retirement')]]
 
 /** @param {Deployment} one */

@@ -23,6 +23,7 @@ import { watched } from '../watched.js'
  * @property {Rule?} rule
  * @property {string[]} [approved_by]
  * @property {{reason: string, by: string}?} freeze
+ * @property {{kind: string, reason: string}[]} [pauses]
  * @property {boolean} is_retired
  * @property {Deployment?} current
  * @property {Deployment?} last_success
@@ -42,7 +43,8 @@ export function open({ path: [, name], query }, frame) {
    * @param {Deployment} target
    */
   const rollBack = (target) => confirm(inText`Roll back ${name}`,
-    ['Deploy ', nameOf(target), ' ', versionOf(target), ' again, with the artifacts of that run. If the task requires approval, it must be approved again.'],
+    ['Deploy ', nameOf(target), ' ', versionOf(target), ' again, with the artifacts of that run. If the task requires approval, it must be approved again.',
+      ' Other deployments then wait until the environment is resumed.'],
     'Roll back', async () => {
       const run = await frame.act(inText`Rolling back ${name}`, 'POST', `${path}/rollback`, { to: target.run_id }, selector)
       if (run) go(address(['runs', run.id], { task: target.task }))
@@ -54,8 +56,18 @@ export function open({ path: [, name], query }, frame) {
   ], 'Freeze', async (typed) => {
     if (await frame.act(inText`Froze ${name}`, 'PUT', `${path}/freeze`, typed, selector)) dialog.close()
   })
-  const unfreeze = () => confirm(inText`Unfreeze ${name}`, 'The deployments that the freeze held back will proceed in order.',
+  const unfreeze = () => confirm(inText`Unfreeze ${name}`, 'The newest waiting deployment will proceed, unless another pause holds it back.',
     'Unfreeze', () => frame.act(inText`Unfroze ${name}`, 'DELETE', `${path}/freeze`, undefined, selector))
+
+  /** The request names the pauses that the dialog has shown. @param {Deployment} [one] */
+  function resume(one) {
+    const [pauses, label] = [known.value?.pauses ?? [], one ? 'Let through' : 'Resume']
+    const body = { kinds: pauses.map(({ kind }) => kind), only: one?.run_id }
+    confirm(inText`${name} is paused`, ['It is ', h('bdi', {}, pauses.map(({ reason }) => reason).join('; ')), '. ',
+      one ? ['Only ', nameOf(one)] : 'The newest waiting deployment', ' will proceed. This replaces no approval.'],
+    label, () => frame.act(one ? 'Let the deployment through' : inText`Resumed ${name}`, 'POST', `${path}/resume`, body, selector))
+  }
+  const mayResume = () => !!known.value?.pauses?.length && known.value.pauses.every(({ kind }) => may(['freeze', 'restore'].includes(kind) ? 'admin' : 'runner'))
 
   /** @param {Deployment} one @param {Deployment?} current */
   const row = (one, current) => h('tr', { key: one.run_id },
@@ -63,7 +75,8 @@ export function open({ path: [, name], query }, frame) {
     h('td', { class: 'name' }, runOf(one), one.reason && line(one.reason)),
     [versionOf, peopleOf, timeOf].map((cell) => h('td', {}, cell(one))),
     h('td', {}, may('runner') && one.state === 'succeeded' && !one.is_retirement && one.has_run && one.run_id !== current?.run_id &&
-      h('button', { on: { click: () => rollBack(one) } }, `Roll back to #${one.number}`)))
+      h('button', { on: { click: () => rollBack(one) } }, `Roll back to #${one.number}`),
+    one.state === 'waiting' && mayResume() && h('button', { on: { click: () => resume(one) } }, `Let #${one.number} through`)))
 
   return {
     title: name,
@@ -72,12 +85,15 @@ export function open({ path: [, name], query }, frame) {
       if (known.isGone) return [h('h1', {}, 'Environment not found'), h('p', {}, link(address('environments'), 'All environments'))]
       if (!known.value) return h('p', { class: 'quiet' }, 'Loading …')
       const { scope, rule, approved_by: approvers = [], freeze, is_retired: isRetired, current, last_success: success, rollback_to: previous, history } = known.value
+      const pauses = known.value.pauses?.filter(({ kind }) => kind !== 'freeze') ?? []
       return [
         h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)),
           may('admin') && h('button', { on: { click: freeze ? unfreeze : askFreeze } }, freeze ? 'Unfreeze' : 'Freeze'),
+          pauses.length > 0 && mayResume() && h('button', { on: { click: () => resume() } }, 'Resume'),
           may('runner') && previous?.has_run && h('button', { on: { click: () => rollBack(previous) } }, 'Roll back')),
         h('section', { class: 'sheet', 'aria-label': 'Current deployment' }, facts([
           ['Frozen', freeze && [h('bdi', {}, freeze.reason), ' (', h('bdi', {}, personOf(freeze.by)), ')']],
+          ['Paused', pauses.length > 0 && h('bdi', {}, pauses.map(({ reason }) => reason).join('; '))],
           [isRetired ? 'Retired' : 'Deployed', current ? summaryOf(current) : 'nothing yet'],
           [isRetired ? 'Retired by' : 'Deployed by', current && peopleOf(current)],
           ['Started', current && timeOf(current)],

@@ -10,7 +10,7 @@ import { table } from '../table.js'
 import { watched } from '../watched.js'
 import { focusNext } from './runs.js'
 
-/** @typedef {{name: string, scope: string, freeze: {reason: string}?, is_retired: boolean, current: import('../environments/deployments.js').Deployment?, waiting: number}} Environment */
+/** @typedef {{name: string, scope: string, freeze: {reason: string}?, pauses?: unknown[], is_retired: boolean, current: import('../environments/deployments.js').Deployment?, waiting: number}} Environment */
 
 const PAGE = 100
 
@@ -41,9 +41,9 @@ export function open(place, frame) {
 }
 
 /** @param {Environment} environment */
-const row = ({ name, scope, freeze, is_retired: isRetired, current, waiting }) => h('tr', { key: `${name} ${scope}` },
+const row = ({ name, scope, freeze, pauses = [], is_retired: isRetired, current, waiting }) => h('tr', { key: `${name} ${scope}` },
   h('td', { class: 'name' }, link(address(['environments', name], { repository: scope }), h('bdi', {}, name)),
-    isRetired && [' ', badge('retired')], freeze && [' ', badge('frozen', 'waiting')], waiting > 0 && [' ', badge(`${waiting} waiting`, 'waiting')],
+    isRetired && [' ', badge('retired')], (freeze || pauses.length > 0) && [' ', badge(freeze ? 'frozen' : 'paused', 'waiting')], waiting > 0 && [' ', badge(`${waiting} waiting`, 'waiting')],
     scope && line(scope), freeze && line(freeze.reason)),
   current
     ? [markOf, runOf, versionOf, peopleOf, timeOf].map((cell) => h('td', {}, cell(current)))

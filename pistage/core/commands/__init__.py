@@ -58,6 +58,7 @@ from pistage.core.commands.environments import (
     EnvironmentCommand,
     FreezeEnvironment,
     PutEnvironment,
+    ResumeEnvironment,
 )
 from pistage.core.commands.files import (
     ArtifactKey,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from pistage.core.field_versions import Since
-from pistage.core.repositories.environments import EnvironmentRule
+from pistage.core.repositories.environments import EnvironmentRule, PauseKind
 from pistage.value import Frozen, Tagged
 
 
@@ -49,6 +49,17 @@ class FreezeEnvironment(Tagged, tag="freeze_environment", since=6):
     owner: str
 
 
+class ResumeEnvironment(Tagged, tag="resume_environment", since=7):
+    """End the pauses `kinds` of an environment. With `run_id`, only let that run's deployment pass them."""
+
+    at: int = 0
+    project: str
+    name: str
+    repository: str = ""
+    kinds: tuple[PauseKind, ...]
+    run_id: str = ""
+
+
 class DeploymentVerdict(Frozen):
     """The leader's decision on whether a deployment may proceed.
 
@@ -70,7 +81,8 @@ class DeploymentVerdict(Frozen):
     is_protected: bool = False  # the deployment is from the default branch, or the environment's rule allows it
     question: Annotated[str, Since(6)] = ""  # what the deployment would undo
     contents: Annotated[str, Since(6)] = ""  # digest of what the task receives
-    watched_contents: Annotated[str, Since(6)] = ""  # a digest that ignores what `paths` ignores
+    watched_contents: Annotated[str, Since(6)] = ""  # only leaders of 0.5.0 read this
+    superseded_by: Annotated[str, Since(7)] = ""  # the id of the run whose deployment has replaced it
 
 
 class DecideDeployments(Tagged, tag="decide_deployments", since=5):
@@ -83,4 +95,4 @@ class DecideDeployments(Tagged, tag="decide_deployments", since=5):
     verdicts: tuple[DeploymentVerdict, ...]
 
 
-EnvironmentCommand = PutEnvironment | DeleteEnvironment | FreezeEnvironment | DecideDeployments
+EnvironmentCommand = PutEnvironment | DeleteEnvironment | FreezeEnvironment | ResumeEnvironment | DecideDeployments

@@ -93,6 +93,8 @@ SPLITS_SINCE: Final = 6
 CLOSED_PULL_REQUESTS_SINCE: Final = 6
 #: From this version on, reasons are stored as codes with fields, and the state digest covers no wording.
 REASON_CODES_SINCE: Final = 7
+#: From this version on, rollbacks and lost deployments pause environments, and a rollback is a run of its own.
+PAUSES_SINCE: Final = 7
 #: The version that introduced each command type, for types added after the first version.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

@@ -7,7 +7,7 @@ error and changes nothing. Any other exception is a bug, and the process must ex
 
 Masters compare a digest of all results. Before command version 7 it includes error messages, and reasons are stored as
 sentences. Released strings must therefore not change, including those of functions in other packages that a command
-calls. A new reason is a `ReasonCode`. See docs/internals/decisions/0003-storage.md.
+calls. A new reason is a `ReasonCode`. See docs/reference/reasons.md.
 """
 
 from pistage.core.machine.apply import apply

@@ -91,7 +91,7 @@ _ROWS: Final[dict[tuple[type, ...], tuple[str, ...]]] = {
     (c.PutWebhook, c.DeleteWebhook): (f"webhook {_NAMED}",),
     (c.PutAfter, c.DeleteAfter): ("after_rule WHERE project = {project} AND definition = {definition}",),
     (c.PutReceiver, c.DeleteReceiver): (f"receiver {_NAMED}",),
-    (c.PutEnvironment, c.DeleteEnvironment, c.FreezeEnvironment): (f"environment {_NAMED}",),
+    (c.PutEnvironment, c.DeleteEnvironment, c.FreezeEnvironment, c.ResumeEnvironment): (f"environment {_NAMED}",),
     (c.PutForge, c.DeleteForge): (f"forge {_NAMED}",),
     (c.PutRepository, c.DeleteRepository): (f"repository {_NAMED}",),
     (c.RegisterAgent,): ("agent WHERE id = {info.id}",),

@@ -14,6 +14,7 @@ from pistage.core import limits
 from pistage.core.commands import versions
 from pistage.core.machine import pull_comments
 from pistage.core.machine.changed_subjects import Subject
+from pistage.core.machine.deployments.conditions import PAUSES, WAITING
 from pistage.core.machine.environment_approvers import IS_GATED
 from pistage.core.machine.history import details
 from pistage.core.machine.masters import command_version
@@ -42,7 +43,8 @@ SELECT task.name, task.state, task.reason, task.needs, task.may_fail,
   {IS_GATED},
   deployment.state IS 'superseded', task.legs_max IS NOT NULL AND EXISTS (
     SELECT 1 FROM task AS leg WHERE leg.run_id = task.run_id AND leg.leg_of = task.position
-    AND (leg.state = 'cancelled' OR leg.state IN ('failed', 'lost') AND leg.may_fail IS NULL))
+    AND (leg.state = 'cancelled' OR leg.state IN ('failed', 'lost') AND leg.may_fail IS NULL)),
+  IIF(deployment.state IN {WAITING}, {PAUSES}, '')
 FROM task LEFT JOIN deployment USING (run_id, position) LEFT JOIN approval USING (run_id, position)
 WHERE task.run_id = ? AND task.leg_of IS NULL ORDER BY task.position
 """
@@ -198,14 +200,16 @@ def try_again(tx: Transaction, repository_id: str) -> bool:
 
 
 def _is_withheld(tx: Transaction, repository_id: str, git: GitFacts, retry: c.RetryRun | None) -> bool:
-    """Return whether a run gets no commit status, because GitLab would let it decide a merge that it must not decide.
+    """Return whether a run gets no commit status, as a rollback does, whose result says nothing about its commit.
 
     GitLab has no optional statuses: all statuses of a commit and a ref name form the pipeline that a merge requires.
-    That rules out manual runs, rollbacks, and tags that have the name of a branch.
+    That also rules out manual runs, and tags that have the name of a branch.
     """
     if command_version(tx.db) < versions.ENVIRONMENT_RULES_SINCE:
         return False
     is_rollback = retry is not None and (retry.rolls_back or tx.db.execute(_ROLLBACK, (retry.retry_of,)).fetchone())
+    if is_rollback and command_version(tx.db) >= versions.PAUSES_SINCE:
+        return True
     is_ambiguous = git.is_of_tag and tx.db.execute(_HEAD, (repository_id, BRANCHES + git.tag)).fetchone()
     is_informative = git.event is GitEvent.MANUAL or bool(is_rollback or is_ambiguous)
     return is_informative and tx.db.execute(_AT_GITLAB, (repository_id,)).fetchone() is not None

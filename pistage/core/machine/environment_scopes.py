@@ -62,6 +62,11 @@ def is_scoped(db: sqlite3.Connection) -> bool:
     return command_version(db) >= versions.ENVIRONMENT_RULES_SINCE
 
 
+def has_pauses(db: sqlite3.Connection) -> bool:
+    """Return whether all masters pause environments and record which releases are good."""
+    return command_version(db) >= versions.PAUSES_SINCE
+
+
 def find(db: sqlite3.Connection, project: str, name: str, repository: str = "") -> EnvironmentKey:
     """Return the environment that a user means by a name and an optional repository.
 

@@ -34,6 +34,7 @@ from pistage.core.notices import (
     occasions_of,
 )
 from pistage.core.plans.secrets import SECRET_OF_RECEIVER, SecretRule
+from pistage.core.reasons import Reason
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, replace
 
@@ -55,8 +56,8 @@ FROM run WHERE id = ?
 _IS_PARTIAL = f"SELECT 1 FROM run WHERE id = ? AND {IS_PARTIAL}"
 _INSERT = """
 INSERT INTO delivery (run_id, position, project, pipeline, receiver, notify, state, tries, due_at, created_at, ended_at,
-                      status, reason, approval, is_fixed, missed)
-VALUES (?, ?, ?, ?, ?, ?, ?, 0, ?, ?, ?, NULL, ?, ?, ?, ?)
+                      status, reason, approval, is_fixed, missed, pause)
+VALUES (?, ?, ?, ?, ?, ?, ?, 0, ?, ?, ?, NULL, ?, ?, ?, ?, ?)
 """
 _LAST = "SELECT COALESCE(MAX(position), 0) FROM delivery WHERE run_id = ?"
 _SCHEDULE = "SELECT project, owner, repository_id FROM schedule WHERE id = ?"
@@ -192,6 +193,7 @@ class _Subject(Frozen):
     short_name: str | None = None
     approval: int | None = None
     missed: MissedTimes | None = None
+    pause: str | None = None
 
 
 def run_ended(tx: Transaction, run_id: str) -> None:
@@ -206,6 +208,11 @@ def run_ended(tx: Transaction, run_id: str) -> None:
 def approval_asked(tx: Transaction, key: TaskKey) -> None:
     """Create the notifications for a task that has started waiting for approval."""
     _create(tx, replace(_run(tx, key.run_id), occasions=frozenset({ON_APPROVAL}), approval=key.position))
+
+
+def deployment_paused(tx: Transaction, run_id: str, reason: Reason) -> None:
+    """Notify those who follow approvals that a deployment waits for a person to let it through."""
+    _create(tx, replace(_run(tx, run_id), occasions=frozenset({ON_APPROVAL}), pause=reason.dump()))
 
 
 def times_missed(tx: Transaction, schedule_id: str, missed: MissedTimes) -> None:
@@ -261,7 +268,7 @@ def _create(tx: Transaction, about: _Subject) -> None:
         verdict = NoticeState.GIVEN_UP if is_over else NoticeState.WAITING
         times = (None if is_over else tx.at, tx.at, tx.at if is_over else None)
         head = (about.id, position, about.project, about.pipeline, one.receiver, one.notify, verdict)
-        details = (about.approval, NoticeEvent.FIXED in about.occasions or None, missed)
+        details = (about.approval, NoticeEvent.FIXED in about.occasions or None, missed, about.pause)
         tx.db.execute(_INSERT, (*head, *times, one.problem, *details))
         tx.deliveries.append((about.id, position))
         if is_over:

@@ -552,7 +552,7 @@ CREATE TABLE deployment (
   watched_contents TEXT NOT NULL DEFAULT '', -- like `contents`, with only the files in the task's `paths`
   tests TEXT, -- the positions of the tasks that test it, as in ",1,2,"; NULL once it is replaced
   is_retirement INTEGER NOT NULL DEFAULT 0, -- 1: its task removes the environment
-  allowed TEXT NOT NULL DEFAULT '', -- the kinds of pauses that it may pass, separated by spaces
+  allowed TEXT NOT NULL DEFAULT '', -- the kinds of pauses that it may pass, concatenated
   is_untested INTEGER NOT NULL DEFAULT 0 -- 1: it has tests that have not passed
 );
 CREATE UNIQUE INDEX deployment_by_run ON deployment (run_id, position);
@@ -1132,6 +1132,7 @@ CREATE TABLE delivery (
   reason TEXT NOT NULL,
   is_fixed INTEGER, -- 1: the run fixed a failing pipeline
   missed TEXT, -- JSON of the MissedTimes
+  pause TEXT, -- for a deployment that a pause holds back: the stored reason
   PRIMARY KEY (run_id, position)
 ) WITHOUT ROWID;
 CREATE INDEX delivery_waiting ON delivery (created_at, run_id, position) WHERE state = 'waiting';

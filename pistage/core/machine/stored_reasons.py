@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sqlite3
 from typing import Final
 
 from pistage.core import limits
@@ -63,3 +64,17 @@ def stored_reason(tx: Transaction, reason: Reason | str) -> str:
         return ""
     coded = ReasonCode.TEXT.of(message=reason) if isinstance(reason, str) else reason
     return coded.dump() if command_version(tx.db) >= versions.REASON_CODES_SINCE else coded.worded(RELEASED_TEXT)
+
+
+def loaded_reason(db: sqlite3.Connection, stored: str) -> Reason:
+    """Reverse `stored_reason`. Before command version 7, text that resembles a code is still text."""
+    return (
+        Reason.load(stored)
+        if command_version(db) >= versions.REASON_CODES_SINCE
+        else ReasonCode.TEXT.of(message=stored)
+    )
+
+
+def task_ended(db: sqlite3.Connection, task: str, stored: str) -> Reason:
+    """Return the reason of a run whose state follows from one task. `stored` is that task's reason."""
+    return ReasonCode.TASK_ENDED.of(task=task, cause=loaded_reason(db, stored))

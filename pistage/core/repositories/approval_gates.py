@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from pistage.core.approvals import ApprovalState
 from pistage.core.model import State
 from pistage.core.plans.dependents import dependents_of
-from pistage.core.reasons import task_ended
+from pistage.core.reasons import Reason, ReasonCode
 
 #: A wildcard in `run.failed_before`: any task may have failed, for example in a run that was removed.
 ANY_TASK: Final = "*"
@@ -38,6 +38,7 @@ class CheckedTask(NamedTuple):
     is_gated: bool  # a deployment with `approve`, or to an environment with approvers
     is_superseded: bool = False
     has_bad_leg: bool = False  # a matrix that cannot succeed because of one of its jobs
+    pauses: str = ""  # the kinds of pauses that hold the deployment back, separated by spaces
 
     @property
     def has_failed(self) -> bool:
@@ -75,7 +76,7 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
         return None
     bad = [task for task in counted if task.has_failed] or [task for task in counted if task.state == State.CANCELLED]
     if bad:
-        reason = task_ended(bad[0].name, bad[0].reason).dump()
+        reason = ReasonCode.TASK_ENDED.of(task=bad[0].name, cause=Reason.load(bad[0].reason)).dump()
         return (State(bad[0].state), reason) if len(counted) < len(tasks) else None
     is_rollback = any(task.is_rollback for task in tasks)  # a rollback skips the other environments
     for task in counted:

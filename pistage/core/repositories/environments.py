@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from enum import StrEnum, auto
 from typing import Annotated, Final
 
@@ -40,6 +40,20 @@ class DeploymentState(StrEnum):
     KEPT = auto()  # not repeated: carried over by a retry, or skipped by `paths`
 
 
+class PauseKind(StrEnum):
+    """Why an environment is paused."""
+
+    FREEZE = auto()
+    RESTORE = auto()
+    ROLLBACK = auto()
+    LOST = auto()
+
+    @property
+    def needs_admin(self) -> bool:
+        """Return whether ending or passing this pause needs the admin role instead of the runner role."""
+        return self in {PauseKind.FREEZE, PauseKind.RESTORE}
+
+
 class EnvironmentRule(Frozen):
     """The restriction on which repositories, branches and tags may deploy to an environment.
 
@@ -61,6 +75,19 @@ class EnvironmentRule(Frozen):
         """Return whether a run of this repository and ref may deploy."""
         is_any_ref = not self.branches and not self.tags
         return repository_id in self.repository_ids and (is_any_ref or is_among(ref, self.branches, self.tags))
+
+    def weakenings(self, new: EnvironmentRule) -> Iterator[str]:
+        """Describe what the rule `new` may allow beyond this one."""
+        if self.approved_by and not new.approved_by:
+            yield f"deployments no longer need approval by {' or '.join(self.approved_by)}"
+        elif self.approved_by and (added := [one for one in new.approved_by if one not in self.approved_by]):
+            yield f"{' and '.join(added)} may now approve"
+        has_more_refs = (
+            not (new.branches or new.tags) or {*new.branches} - {*self.branches} or {*new.tags} - {*self.tags}
+        )
+        has_more = {*new.repositories} - {*self.repositories} or ((self.branches or self.tags) and has_more_refs)
+        if self.repositories and (has_more or not new.repositories):
+            yield f"deployments are no longer limited to {self.text}"
 
     @property
     def text(self) -> str:

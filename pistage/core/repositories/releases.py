@@ -35,6 +35,7 @@ class OrderedDeployment(Frozen):
     run_id: str = ""
     position: int = 0
     is_retirement: bool = False
+    is_untested: bool = False  # it has tests that have not passed
 
     def has_task_of(self, other: OrderedDeployment) -> bool:
         """Return whether the same task made both deployments. Different tasks may deploy different parts."""
@@ -73,7 +74,7 @@ def rolled_back(history: Sequence[OrderedDeployment]) -> dict[int, OrderedDeploy
 def previous_release(history: Sequence[OrderedDeployment]) -> OrderedDeployment | None:
     """Return the deployment that a rollback repeats by default, or None.
 
-    That is the last success of a release that differs from the current one and was not rolled back. For example, after
+    That is the last good release that differs from the current one and was not rolled back. For example, after
     the releases A, B and C, one rollback restores B and a second one restores A. A rollback that did not succeed is
     repeated. Releases of the current task are preferred, because another task may deploy another part.
     """
@@ -83,22 +84,7 @@ def previous_release(history: Sequence[OrderedDeployment]) -> OrderedDeployment 
     if current.is_rollback and not current.has_succeeded:
         return next((one for one in successes if one.release == current.release), None)
     excluded = {current.release, *rolled_back(history)}
-    earlier = [one for one in successes if one.release not in excluded and one.is_protected >= current.is_protected]
+    good = (one for one in successes if not one.is_untested)
+    earlier = [one for one in good if one.release not in excluded and one.is_protected >= current.is_protected]
     of_other_commits = (one for one in earlier if not one.commit or one.commit != current.commit)
     return next((one for one in earlier if one.has_task_of(current)), None) or next(of_other_commits, None)
-
-
-def rejected_as(own: OrderedDeployment, history: Sequence[OrderedDeployment]) -> OrderedDeployment | None:
-    """Return the rolled-back deployment that `own` would bring back, or None.
-
-    Builds are not always reproducible, so a rebuild of a rolled-back commit counts too. Contents that were deployed and
-    never rolled back do not count.
-    """
-    rejected = rolled_back(history)
-    equal = [one for one in history if one.contents and one.contents == own.contents]
-    equal += (one for one in history if one.watched_contents and one.watched_contents == own.watched_contents)
-    if equal:
-        return rejected.get(equal[0].release)
-    return next(
-        (one for one in rejected.values() if own.commit and one.commit == own.commit and one.has_task_of(own)), None
-    )

@@ -14,7 +14,7 @@ from pistage.core import limits
 from pistage.core.approvals import ApprovalState
 from pistage.core.model import State
 from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts
-from pistage.core.reason_sentences import sentence_of
+from pistage.core.reason_sentences import paused_text, sentence_of
 from pistage.core.reports.failure_summary import failures_text
 from pistage.core.repositories.approval_gates import CheckedTask, check_without_gates
 from pistage.core.repositories.ref_rules import ref_text
@@ -77,6 +77,7 @@ class RunStatusInputs(Frozen):
     failed_tasks: int = 0
     failed_task_names: tuple[str, ...] = ()
     contradictions: tuple[str, ...] = ()  # what reports hold against tasks that succeeded
+    pauses: tuple[str, ...] = ()  # the kinds of pauses that hold a deployment back
 
     def without_gates(self, tasks: Sequence[CheckedTask], failed_before: Collection[str]) -> RunStatusInputs:
         """Return a copy of these run details whose result ignores deployments that lack an approval.
@@ -96,8 +97,8 @@ class RunStatusInputs(Frozen):
     def of_deployments(self, tasks: Sequence[CheckedTask]) -> dict[str, RunStatusInputs]:
         """Return the details for the run's additional commit statuses: one for each environment that it deploys to.
 
-        An environment is included only once its deployment has requested approval, started, succeeded or failed. Others
-        get no status, since most commits are never deployed everywhere.
+        An environment is included only once its deployment is paused, or has requested approval, started or ended.
+        Others get no status, since most commits are never deployed everywhere.
         """
         return {
             task.environment: replace(
@@ -106,6 +107,7 @@ class RunStatusInputs(Frozen):
                 state=State.RUNNING if task.state == State.PENDING and task.has_run else State(task.state),
                 reason=task.reason,
                 waits_for_approval=task.approval == ApprovalState.WAITING,
+                pauses=tuple(task.pauses.split()),
                 success="was deployed",
                 may_fail=task.may_fail,
                 failed_tests=0,
@@ -113,7 +115,7 @@ class RunStatusInputs(Frozen):
             )
             for task in tasks
             if task.environment and task.state != State.SKIPPED
-            if task.approval or task.has_begun or task.has_failed or task.state == State.SUCCEEDED
+            if task.approval or task.pauses or task.has_begun or task.has_failed or task.state == State.SUCCEEDED
         }
 
 
@@ -239,8 +241,9 @@ def duration_text(seconds: int) -> str:
 
 def _standing(run: RunStatusInputs) -> tuple[StatusState, str]:
     if not run.state.is_terminal:
-        if run.waits_for_approval:
-            return StatusState.PENDING, f"#{run.number} is waiting for approval"
+        if run.waits_for_approval or run.pauses:
+            pause = f": the environment is {paused_text(run.pauses)}" if run.pauses else ""
+            return StatusState.PENDING, f"#{run.number} is waiting{' for approval' * run.waits_for_approval}{pause}"
         is_running = run.state is State.RUNNING
         return (
             (StatusState.RUNNING, f"#{run.number} is running")

@@ -11,7 +11,6 @@ from pistage.core import limits
 from pistage.core.commands import DecideDeployments, DeploymentVerdict, versions
 from pistage.core.machine.environment_scopes import EnvironmentKey
 from pistage.core.machine.repositories.rows import StoredRepository
-from pistage.core.repositories.releases import rolled_back
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.due_work import DueWorkers
 from pistage.master.consensus.replica import Replica
@@ -94,34 +93,27 @@ class Deployer:
         """Decide on a deployment from its rule and the history, then check its grants and identify its release."""
         verdict = await verdict_of(case, ancestry)
         if verdict.refusal or verdict.superseded or verdict.problem:
-            return verdict
+            has_codes = self._replica.command_version >= versions.REASON_CODES_SINCE
+            return verdict if has_codes else replace(verdict, superseded_by="")
         if refusal := await self._refusal_of_grants(case):
             if refusal.code is Code.UNAVAILABLE:
                 return replace(verdict, problem=f"waits for its secrets: {refusal}"[: limits.REASON_CHARS_MAX])
             return replace(verdict, refusal=str(refusal))
+        if self._replica.command_version < versions.PAUSES_SINCE and (rollback := _rollback_before(case)):
+            verdict = replace(verdict, question=f"It would replace the rollback {rollback}. {verdict.question}".strip())
         if self._replica.command_version < versions.ENVIRONMENT_RULES_SINCE:  # older masters only ask an admin
             return replace(verdict, doubt=verdict.doubt or verdict.question, question="")
-        return await self._with_release(verdict, case, ancestry)
+        return await self._with_release(verdict, case)
 
-    async def _with_release(
-        self, verdict: DeploymentVerdict, case: DeploymentCase, ancestry: Ancestry | None
-    ) -> DeploymentVerdict:
-        """Identify a deployment's release if that is still unknown, and decide again, since it may be rolled back."""
-        if self._contents_of is None or case.own.watched_contents or case.own.is_retirement:
+    async def _with_release(self, verdict: DeploymentVerdict, case: DeploymentCase) -> DeploymentVerdict:
+        """Identify a deployment's release if that is still unknown. A rollback has the release that it repeats."""
+        if self._contents_of is None or case.own.contents or case.own.is_retirement or case.own.is_rollback:
             return verdict
         try:
-            contents, watched = await self._contents_of(case)
-            begun, rejected = list(case.begun), rolled_back(case.begun)
-            for index, one in enumerate(begun):  # deployments from before command version 6 have no digests
-                if not one.contents and rejected.get(one.release) is one and one.has_task_of(case.own):
-                    found = await self._contents_of(replace(case, run_id=one.run_id, position=one.position, own=one))
-                    begun[index] = replace(one, contents=found[0], watched_contents=found[1])
+            return replace(verdict, contents=(await self._contents_of(case))[0])
         except PistageError as problem:
             text = f"waits until its files can be read, to identify its release: {problem}"
             return replace(verdict, problem=text[: limits.REASON_CHARS_MAX])
-        own = replace(case.own, contents=contents, watched_contents=watched)
-        verdict = await verdict_of(replace(case, own=own, begun=tuple(begun)), ancestry)
-        return replace(verdict, contents=contents, watched_contents=watched)
 
     async def _refusal_of_grants(self, case: DeploymentCase) -> PistageError | None:
         try:
@@ -130,3 +122,9 @@ class Deployer:
         except PistageError as refusal:
             return refusal
         return None
+
+
+def _rollback_before(case: DeploymentCase) -> str:
+    """Return the title of a rollback that would pause a deployment if all masters supported that, or ""."""
+    last = next((one for one in case.begun if one.has_task_of(case.own)), None)
+    return last.title if last and last.is_rollback and not (case.own.is_rollback or case.is_by_person) else ""

@@ -9,9 +9,9 @@ from typing import Final, Protocol
 from pistage.core import limits
 from pistage.core.commands import DeploymentVerdict
 from pistage.core.plans.git import BRANCHES, TAGS
-from pistage.core.repositories.environments import SHARED
+from pistage.core.repositories.environments import PREVIEWS, SHARED
 from pistage.core.repositories.ref_rules import ref_options, ref_text
-from pistage.core.repositories.releases import OrderedDeployment, rejected_as, rolled_back, since_retirement
+from pistage.core.repositories.releases import OrderedDeployment, since_retirement
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
 from pistage.master.state.queries.repositories.deployment_queries import DeploymentCase
@@ -63,11 +63,9 @@ async def verdict_of(case: DeploymentCase, ancestry: Ancestry | None) -> Deploym
         case = replace(case, begun=since_retirement(case.begun))
         is_above_others = is_protected and not case.rule.repositories
         rivals = [one for one in await _as_named_now(case, ancestry) if one.is_protected or not is_above_others]
-        why, doubt, question = await _superseded_by(case, rivals, ancestry)
-        if why:
-            return replace(verdict, superseded=f"superseded in {case.environment!r} by {why}")
-        if not (case.own.is_rollback or case.is_by_person) and (rejected := await _rejected_as(case, rivals, ancestry)):
-            return replace(verdict, superseded=_rolled_back_text(case, rejected))
+        if (found := await _superseded_by(case, rivals, ancestry, verdict)).superseded:
+            return found
+        doubt, question = found.doubt, found.question
         if not doubt and ancestry is not None:
             question = f"{question} {await _dropped_text(case, rivals, ancestry)}".strip()
         if not doubt and ancestry is not None and await _may_precede_unknown(case, rivals, ancestry):
@@ -147,42 +145,13 @@ def _set_command(case: DeploymentCase, more: Sequence[str]) -> str:
     return f"`pistage environment set {shlex.quote(case.environment)} {options}`"
 
 
-async def _rejected_as(
-    case: DeploymentCase, rivals: Sequence[OrderedDeployment], ancestry: Ancestry | None
-) -> OrderedDeployment | None:
-    """Return the rolled-back deployment that a deployment would bring back, or None.
-
-    Any commit changes the checkout of a task. So while a rollback is deployed, a release also counts as the rolled-back
-    one if only its checkout differs, and only in files that the rolled-back release had not changed.
-    """
-    own = case.own
-    if (found := rejected_as(own, rivals)) is not None or ancestry is None:
-        return found
-    rollback = next((one for one in rivals if one.has_task_of(own)), None)
-    if rollback is None or not rollback.is_rollback:
-        return None
-    suspects = (one for one in rolled_back(rivals).values() if one.has_task_of(own) and one.age > rollback.release)
-    if (first := min(suspects, key=lambda one: one.age, default=None)) is None or not first.has_inputs_of(own):
-        return None
-    faulty = await ancestry.changed_paths(rollback.commit, first.commit)
-    since = await ancestry.changed_paths(first.commit, own.commit) if faulty else None
-    return first if since is not None and set(faulty or ()).isdisjoint(since) else None
-
-
-def _rolled_back_text(case: DeploymentCase, rejected: OrderedDeployment) -> str:
-    return (
-        f"superseded in {case.environment!r} by the rollback of {rejected.title}, whose release this would deploy"
-        f" again; push a fix, or deploy it anyway with `pistage retry {case.run_id} --failed`"
-    )
-
-
 async def _dropped_text(case: DeploymentCase, rivals: Sequence[OrderedDeployment], ancestry: Ancestry) -> str:
     """List the deployed commits that a deployment would drop although the default branch has them, or return "".
 
     The repository's latest deployment is checked, and the task's own, which may be of another part.
     """
     own, head = case.own, case.default_head
-    if own.is_rollback or head is None or own.commit == head:
+    if own.is_rollback or head is None or own.commit == head or case.environment.startswith(PREVIEWS):
         return ""
     earlier = [one for one in rivals if one.repository == own.repository]
     latest = [*earlier[:1], *[one for one in earlier if one.has_task_of(own)][:1]]
@@ -208,7 +177,7 @@ async def _as_named_now(case: DeploymentCase, ancestry: Ancestry | None) -> list
     the history of the repository's default branch.
     """
     own, same = case.own.repository, set()
-    if ancestry is not None and case.default_head is not None:
+    if ancestry is not None and case.default_head is not None and not case.own.is_rollback:
         newest = {one.repository: one.commit for one in reversed(case.begun) if one.commit and one.repository != own}
         same = {name for name, commit in newest.items() if await ancestry.is_ancestor(commit, case.default_head)}
     return [replace(one, repository=own) if one.repository in same else one for one in case.begun]
@@ -237,11 +206,11 @@ async def _may_precede_unknown(case: DeploymentCase, rivals: Sequence[OrderedDep
 
 
 async def _superseded_by(
-    case: DeploymentCase, rivals: Sequence[OrderedDeployment], ancestry: Ancestry | None
-) -> tuple[str, str, str]:
+    case: DeploymentCase, rivals: Sequence[OrderedDeployment], ancestry: Ancestry | None, verdict: DeploymentVerdict
+) -> DeploymentVerdict:
     """Check whether a newer deployment to the same environment makes a deployment obsolete.
 
-    Returns three messages, `(superseded, doubt, question)`, each of which may be "". `superseded` names a newer
+    Returns `verdict` with what was found. `superseded` names a newer
     deployment by the same task. Otherwise `doubt` names a deployment whose commit cannot be compared, and `question` a
     newer deployment by another task, which may have deployed another part.
 
@@ -254,7 +223,7 @@ async def _superseded_by(
     is_ahead = False
     for rival in rivals:
         is_same_task, is_later, why = rival.has_task_of(own), rival.age > own.age, ""
-        if is_later and (own.is_rollback or rival.is_rollback):
+        if is_by_time := is_later and (own.is_rollback or rival.is_rollback):
             why = f"{rival.title}, {'a rollback that was' if rival.is_rollback else 'which was'} started later"
         elif not own.is_rollback and (is_later or rival.is_rollback or not is_ahead):
             try:
@@ -267,15 +236,9 @@ async def _superseded_by(
             is_ahead = is_ahead or (order > 0 and is_same_task)
             why = f"{rival.title}, which is newer" if order < 0 else ""
         if why and is_same_task:
-            return (
-                why
-                + (
-                    ""
-                    if is_later and (own.is_rollback or rival.is_rollback)
-                    else "; use pistage environment rollback to go back"
-                ),
-                "",
-                "",
+            hint = "" if is_by_time else "; use pistage environment rollback to go back"
+            return replace(
+                verdict, superseded=f"superseded in {case.environment!r} by {why}{hint}", superseded_by=rival.run_id
             )
         if why and not question:
             question = (
@@ -283,7 +246,7 @@ async def _superseded_by(
             )
         if rival.is_rollback and is_same_task and not own.is_rollback:
             break
-    return "", doubt, question
+    return replace(verdict, doubt=doubt, question=question)
 
 
 async def _order_of(
@@ -294,6 +257,9 @@ async def _order_of(
     is_same_commit = own.repository == rival.repository and own.commit == rival.commit
     if is_same_commit and own.commit and not rival.has_task_of(own):
         return 0  # two parts of one commit
+    is_preview = case.environment.startswith(PREVIEWS) and (own.repository, own.ref) == (rival.repository, rival.ref)
+    if is_preview and not is_same_commit and case.head in {own.commit, rival.commit}:
+        return 0 if own.commit == case.head else -1  # a preview follows its ref, also after a force push
     git = ancestry if own.repository == rival.repository and not is_same_commit else None
     if git is not None and await git.is_ancestor(rival.commit, own.commit):
         return 1

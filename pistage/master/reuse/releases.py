@@ -15,8 +15,6 @@ from typing import Final
 from pistage.core import codec
 from pistage.core.definition.planner.path_filters import mask_commit
 from pistage.core.definition.templates.runtime_expressions import NEEDS, paths_read_by
-from pistage.core.paths.matrix_values import has_matrix_values
-from pistage.core.plans.fingerprints import WHOLE_FILE
 from pistage.core.plans.plan import Plan, Task
 from pistage.core.plans.resolved_tasks import texts_of
 from pistage.core.plans.runtime_expressions import LateKind
@@ -38,21 +36,21 @@ _GIVEN: Final = frozenset({LateKind.ENV, LateKind.PARAMETER, LateKind.IMAGE})
 
 
 async def contents_of(replica: Replica, digests: ContentDigests, case: DeploymentCase) -> tuple[str, str]:
-    """Return the digest of a waiting deployment's release, and a digest that ignores what its `paths` ignores.
+    """Return the digest of a waiting deployment's release, twice, because released callers expect a pair.
 
-    If the contents cannot be known, the digests identify the run and its retries. Raises PistageError if the cause is
+    If the contents cannot be known, the digest identifies the run and its retries. Raises PistageError if the cause is
     temporary.
     """
     try:
-        found = await _digests_of(replica, digests, case)
+        found = await _digest_of(replica, digests, case)
     except PistageError as problem:
         if problem.code not in {Code.NOT_FOUND, Code.TOO_LARGE, Code.CONFLICT}:
             raise
         found = None
-    return found or (f"run {case.own.age}",) * 2
+    return (found or f"run {case.own.age}",) * 2
 
 
-async def _digests_of(replica: Replica, digests: ContentDigests, case: DeploymentCase) -> tuple[str, str] | None:
+async def _digest_of(replica: Replica, digests: ContentDigests, case: DeploymentCase) -> str | None:
     async with replica.reader.snapshot() as snapshot:
         if not (rows := await deployment_queries.jobs_of(snapshot, case)):
             return None
@@ -77,17 +75,11 @@ async def _digests_of(replica: Replica, digests: ContentDigests, case: Deploymen
         )
         for row, job, stored in zip(rows, jobs, received, strict=True)
     ]
-    filters = {one.task: _ALL if has_matrix_values(one.paths) else one.paths for one in plan.fingerprints}
-    paths = filters.get(case.own.task) or filters.get(WHOLE_FILE)
-    whole = watched = ""
-    if case.stored is not None and (has_checkout or paths):
-        whole, watched = await digests.of_commit(case.stored, commit, [_ALL, paths or _ALL])
+    [whole] = await digests.of_commit(case.stored, commit, [_ALL]) if case.stored and has_checkout else [""]
     own_commit = commit if needs_commit else ""
     masked = await asyncio.to_thread(_hashed, (_without_commit(one, commit) for one in inputs))
     exact = await asyncio.to_thread(_hashed, inputs, own_commit)
-    contents = f"{masked}.{_hashed((), exact, whole if has_checkout else '')}"
-    # With outputs or volumes, the commit may be the only sign that a producer has changed.
-    return contents, _hashed((), exact if has_outputs or has_volumes else masked, watched) if paths else contents
+    return f"{masked}.{_hashed((), exact, whole)}"  # the form in which 0.5.0 has stored releases
 
 
 def _without_commit(inputs: TaskInputs, commit: str) -> TaskInputs:

@@ -66,6 +66,7 @@ class EnvironmentWorld(World):
         rng, stage = self._rng, self.stage
         await self._set_up()
         actions = {self.work: 22, self.approve: 30, self.push: 8, self.set_rule: 5, self.roll_back: 5, self.read: 2}
+        actions[self.resume] = 5
         rare = [self.start_old_commit, self.merge_batch, self.use_service_token, self.fail_early, self.push_tag]
         rare += [self.start_by_hand, self.retry, self.fire_webhook, self.bind_environment, self.freeze, self.submit]
         rarest = [self.recreate_main, self.recreate, self.share, self.renew, self.set_value, self.register]
@@ -100,10 +101,11 @@ class EnvironmentWorld(World):
         self._is_set_up = True
 
     async def _check_progress(self) -> None:
-        """Check that, with an idle agent, a deployment waits only for a person or for the end of a freeze."""
+        """Check that, with an idle agent, a deployment waits only for a person or for the end of a pause."""
         asking = {run for run, _ in await self.stage.waiting()}
         for run in self.stage.undecided():
-            is_held = run in asking or (run.environment.is_frozen and not run.is_rollback)
+            is_paused = run.environment.let_through is not None and run.id not in run.environment.let_through
+            is_held = run in asking or ((run.environment.is_frozen or is_paused) and not run.is_rollback)
             is_invalid = run.push and run.push.is_fork and run.pipeline.action  # it cannot use registered actions
             is_rejected = is_invalid and await self._cluster.rows(_FAILED, run.id)
             if not (is_held or is_rejected or self.stage.oracle.may_be_cancelled(run)):

@@ -164,6 +164,7 @@ class EnvironmentModel:
     name: str
     rule: DeploymentRule | None = None
     is_frozen: bool = False
+    let_through: set[str] | None = None  # after a rollback: the ids of the runs that may pass its pause
     is_used: bool = False  # an admin has configured it, or a deployment has taken its lock
     has_main: bool = False  # the default branch has certainly deployed here
     may_have_main: bool = False  # also counts refs that a rule allowed, and former default branches
@@ -251,6 +252,7 @@ class Run:
     decisions: list[Decision] = field(default_factory=list)
     manual: ManualStart | None = None
     is_rollback: bool = False
+    was_approved: bool = False  # a second person has approved the deployment that this rollback repeats
     codes: tuple[Code, ...] = ()  # the steps at planning time
     addition: int = 0  # the repository's `additions` when the run was created
     note: str = ""  # the input of a manual run

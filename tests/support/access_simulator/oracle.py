@@ -99,7 +99,7 @@ class Oracle:
             name: holds
             for grant in ("a deployment", *_grants_of_rule(run))
             for name, holds in self._verdicts(grant, conditions).items()
-            if name not in {"not-frozen", *_OF_APPROVAL}
+            if name not in {"not-frozen", "not-paused", *_OF_APPROVAL}
         }
         if not run.decisions and (run.pipeline.approve or (run.rule and run.rule.approvers)):
             found = self.verdicts_on_secrets(conditions.task)
@@ -337,6 +337,12 @@ class Conditions:
     def not_frozen(self) -> Verdict:
         return self.run.is_rollback or not self.run.environment.is_frozen
 
+    def not_paused(self) -> Verdict:
+        allowed, owner = self.run.environment.let_through, self.run.owner
+        if allowed is None or self.run.is_rollback or self.run.id in allowed:
+            return True
+        return None if owner and not owner.is_service and owner in self.run.starters else False
+
     def has_grants(self) -> Verdict:
         return _all(self.oracle.verdicts_on_secrets(self.task).values())
 
@@ -419,7 +425,7 @@ class Conditions:
         return any(map(self._is_second, self.run.decisions))
 
     def _is_second(self, decision: Decision) -> bool:
-        return not decision.by.is_service and decision.by not in self.run.starters
+        return not decision.by.is_service and (self.run.was_approved or decision.by not in self.run.starters)
 
     def _is_pusher(self, decision: Decision) -> bool:
         """Return whether the approver pushed, or is known to have opened a pull request of the pushed batch."""

@@ -83,6 +83,7 @@ class World:
         actions[self.deploy_alone] = 6 if self.seed % 4 == 2 else 0
         actions |= {self.start_by_hand: 10, self.release: 4} if self._has_manual_runs else {}
         of_environments = {self.set_rule: 5, self.roll_back: 6, self.race_main: 5, self.forget_environment: 0.5}
+        of_environments[self.resume] = 3
         actions |= of_environments if self._has_environments else {}
         upgrade_at = rng.randrange(events // 2)
         for stage.now, action in enumerate(rng.choices(list(actions), list(actions.values()), k=events), 1):
@@ -314,6 +315,17 @@ class World:
             if made := await self._call(who, route, project, run.pipeline.deploys, {"to": run.id}, **options):
                 self.stage.oracle.check_rollback(run)
                 self.stage.note_retry(made["id"], run, who, is_rollback=True)
+
+    async def resume(self) -> None:
+        """End the pause of a rollback, or let one run through. Only a person may."""
+        await self.stage.receive_tasks()
+        if runs := [one for one in self.stage.undecided() if one.environment.let_through is not None]:
+            run, route = self._rng.choice(runs), "POST environments/{name}/resume"
+            (who, project), only = self._somebody("runner", run.project), self._rng.choice((run.id, None, None))
+            options = {"may_fail": True, "repository": run.repository if run.push else ""}
+            body = {"kinds": ["rollback"], "only": only}
+            if await self._call(who, route, project, run.pipeline.deploys, body, **options) and not who.is_service:
+                run.environment.let_through = {*run.environment.let_through, only} if only else None
 
     async def _deploy_from_fork(self) -> None:
         """Deploy from a fork to a new environment that any branch could take. An admin approves the commit."""

@@ -18,13 +18,14 @@ from pistage.core.commands import versions
 from pistage.core.machine.masters import command_version
 from pistage.core.model import State
 from pistage.core.plans.git import TAGS
-from pistage.core.repositories.environments import EnvironmentRule
+from pistage.core.repositories.environments import EnvironmentRule, PauseKind
 from pistage.errors import PistageError
 from pistage.master.state.queries import run_queries
 from pistage.master.state.queries.repositories import environment_queries
 from tests.support.ci_simulator.contents import deploying_contents
 from tests.support.ci_simulator.developers import MAIN
 from tests.support.ci_simulator.environments import AttemptModel, EnvironmentOracle
+from tests.support.ci_simulator.pauses import PauseOracle
 from tests.support.ci_simulator.world import World
 from tests.support.raft_simulator.violation import Violation
 
@@ -41,6 +42,10 @@ WHERE task.finished_at IS NULL ORDER BY run.rowid, position
 _SUCCESSES = "SELECT run_id FROM deployment JOIN run ON run.id = run_id WHERE environment = ? AND deployment.state = ?"
 _GAVE_WAY = """
 SELECT 1 FROM deployment WHERE run_id = ? AND (reason LIKE '%needed the slot of this run%' OR reason LIKE '%"retry":"%')
+"""
+_KNOWN_ATTEMPTS = """
+SELECT attempt_id FROM task JOIN deployment USING (run_id) JOIN environment ON environment.name = environment
+WHERE task.state = 'running' AND deployment.position IN (task.position, leg_of) AND is_known
 """
 _ENDS = "SELECT run_id, task, state, begun NOT NULL FROM deployment WHERE state IN ('superseded', 'refused')"
 
@@ -59,6 +64,7 @@ class DeployingWorld(World):
         super().__init__(seed, directory, deploying_contents)
         self._has_rule, self._good = seed % 2 == 0, self.forge.commits[self.forge.refs[MAIN]].contents
         self.truth = EnvironmentOracle(self.forge, self.reached, has_rule=self._has_rule)
+        self.pauses = PauseOracle(self.leader, self.reached)
         self.leader.command_version = _RELEASED_VERSION if seed % 3 == 2 else versions.NEWEST
         self.leader.on_apply = self._note_command
         self.leader.is_slow = lambda: not self._is_calm and self._rng.random() < 0.2
@@ -100,6 +106,7 @@ class DeployingWorld(World):
         self._empty_backup = self.leader.back_up()  # without a rule, it has no environment either
 
     def _note_command(self, command: c.Command) -> None:
+        self.pauses.note_command(command)
         for run in self.truth.note_command(command):
             self._newest[run.ref, run.commit, run.event] = run.id
         if isinstance(command, c.DecideDeployments):
@@ -142,6 +149,7 @@ class DeployingWorld(World):
         self._backup, known = self._backups[0 if self._rng.random() < 0.25 else -1]
         self.truth.history, self._newest, self._failed = map(dict, known)
         super().restore()
+        self.pauses.allowed.clear()  # the restore has a pause of its own
         if self._backup is self._backups[0][0]:
             self.oracle.note_first_backup()
         self.leader.command_version = command_version(self.leader.db)
@@ -192,6 +200,7 @@ class DeployingWorld(World):
         if model.is_gated and (run_id, model.name) not in self._approved:
             raise Violation("approved", f"{self.truth.runs[run_id]} is deployed without its approval")
         if model.deploys:
+            self.pauses.check_start(run_id, model.deploys, is_rollback=bool(self.truth.runs[run_id].rolls_back))
             self.truth.check_start(attempt_id, AttemptModel(run_id, task["name"], model.deploys, agent))
             [(fence,)] = self.leader.rows("SELECT fence FROM attempt WHERE id = ?", attempt_id)
             started = c.StepStarted(at=self.leader.at, attempt_id=attempt_id, fence=fence, step="1")
@@ -238,11 +247,15 @@ class DeployingWorld(World):
             if self._rng.random() < 0.5:
                 self.leader.apply(c.RemoveAgent(agent_id=self._cut_off, is_forced=True))
             return
-        for attempt_id in [key for key, one in self.truth.executing.items() if one.agent == agent]:
+        known = {row[0] for row in self.leader.rows(_KNOWN_ATTEMPTS)}
+        lost = {key: one for key, one in self.truth.executing.items() if one.agent == agent}
+        for attempt_id in lost:
             del self.truth.executing[attempt_id]
             self.reached["deployment lost"] += 1
         for (epoch,) in self.leader.rows("SELECT epoch FROM agent WHERE id = ?", agent):
             assert self.leader.apply(c.LoseAgent(agent_id=agent, epoch=epoch, reason="silent")).error is None
+        for attempt_id in known & lost.keys():
+            self.pauses.pause(lost[attempt_id].environment, PauseKind.LOST)
         self._register(agent)
         self._cut_off = ""
 
@@ -254,7 +267,7 @@ class DeployingWorld(World):
         After a restore, the admin checks the environment as instructed.
         """
         if not (requests := self.leader.rows(_REQUESTS)):
-            return False
+            return self.pauses.resume(self._rng)
         run_id, task, is_for_admin = self._rng.choice(requests)
         is_approved, name = self._is_calm or self._rng.random() < 0.9, _ENVIRONMENTS[task]
         if is_for_admin:
@@ -360,7 +373,7 @@ class DeployingWorld(World):
             self.reached["gave way to a rollback"] += 1
 
     async def _push_good(self) -> None:
-        """Push a commit that passes. It changes the deployments, so no rollback can have rejected its release."""
+        """Push a commit that passes. It changes the deployments, so it is a new release."""
         [file], command = self._good.files, f"check --{len(self.forge.commits)}"
         tasks = tuple(replace(one, command=command) if one.deploys else one for one in file.tasks)
         contents = replace(self._good, files=(replace(file, tasks=tasks),))

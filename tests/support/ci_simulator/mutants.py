@@ -157,6 +157,7 @@ _OF_VERDICTS = (
     ),
 )
 _OF_DEPLOYMENTS = (
+    _mutant("a-loss-is-an-end", "a deployment follows a lost one", f"{_ROWS}.conditions", "lost_run != ''", "0"),
     _mutant("no-lock", "deployments run side by side", _LOCKS, "last.state == DeploymentState.RUNNING:", "False:"),
     _mutant("time-alone-orders", "a newer run deploys an ancestor", _ORDER, "git = ancestry if", "git = None if"),
     _mutant("ancestry-alone-orders", "a commit replaces its amendment", _ORDER, "if rival.age > own.age:", "if False:"),
@@ -516,15 +517,15 @@ _OF_RELEASES = (
     _mutant(
         "a-rollback-is-undone",
         "a README push deploys the bad release",
-        _ORDER,
-        "await _rejected_as(case, rivals, ancestry)",
-        "None",
+        "core.machine.runs.retries",
+        "pauses.note_rollback(tx, rollback)",
+        "pass",
     ),
     _mutant(
-        "a-fix-is-held-back",
-        "artifacts are no part of a release",
-        _DIGESTS,
-        "artifacts=await digests.of_artifacts(stored),",
+        "a-failed-release-is-good",
+        "a rollback returns to a release whose test has failed",
+        "core.repositories.releases",
+        " if not one.is_untested",
         "",
     ),
     _mutant(
@@ -551,16 +552,16 @@ _OF_RELEASES = (
     _mutant(
         "no-freeze",
         "a deployment starts in a frozen environment",
-        _LOCKS,
-        "if freeze_reason and not own.is_rollback:",
-        "if False:",
+        f"{_ROWS}.conditions",
+        "freeze_reason != ''",
+        "0",
     ),
     _mutant(
         "a-rollback-is-frozen",
         "a freeze holds back a rollback",
-        _LOCKS,
-        "freeze_reason and not own.is_rollback:",
-        "freeze_reason:",
+        f"{_ROWS}.conditions",
+        "freeze_reason != '' AND NOT is_rollback",
+        "freeze_reason != ''",
     ),
     _mutant(
         "an-attempt-is-a-start",
@@ -648,7 +649,6 @@ SHOWN_BY: dict[str, int] = {
     "a-test-is-reused": 1,
     "a-test-is-skipped": 2,
     "a-run-is-a-release": 1,
-    "a-fix-is-held-back": 20,
     "outputs-are-no-contents": 4,
     "cancel-old-stops-all": 4,
     "a-rollback-rebuilds": 7,

@@ -1,6 +1,5 @@
 """Scrambles the wording of reasons, to show that no result depends on it."""
 
-import hashlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest import mock
@@ -14,9 +13,9 @@ def scrambled_wording() -> Iterator[None]:
     """Replace the sentence of every code, and every message that is stored with a code."""
     as_json = Reason.as_json
 
-    def scrambled(reason: Reason) -> dict[str, object]:
+    def scrambled(reason: Reason, *_: object) -> dict[str, object]:
         fields = as_json(reason)
-        return fields | {key: hashlib.sha256(fields[key].encode()).hexdigest() for key in fields.keys() & {"message"}}
+        return fields | {key: "".join(sorted(fields[key])) for key in fields.keys() & {"message"}}
 
     with (
         mock.patch.dict(SENTENCES, dict.fromkeys(SENTENCES, lambda _: "?")),

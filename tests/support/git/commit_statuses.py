@@ -7,15 +7,18 @@ from pathlib import Path
 from typing import Any
 
 from pistage import wire
+from pistage.core.machine.deployments.conditions import PAUSES
 from pistage.core.model import Feature
 from tests.support.chaos.cluster import until
 from tests.support.git.watched import Watched, a_watched
 from tests.support.master.fakes import FakeAgent, an_agent
 from tests.support.master.holds import mark_debugged
 
-_BUSY = """
+_BUSY = f"""
 SELECT (SELECT COUNT(*) FROM task WHERE state = 'running'), (SELECT COUNT(*) FROM run WHERE finished_at IS NULL
-  AND NOT EXISTS (SELECT 1 FROM approval WHERE run_id = run.id AND approval.state = 'waiting'))
+  AND NOT EXISTS (SELECT 1 FROM approval WHERE run_id = run.id AND approval.state = 'waiting')
+  AND NOT EXISTS (SELECT 1 FROM deployment WHERE run_id = run.id AND state = 'queued' AND NOT is_stale
+    AND {PAUSES} != ''))
 """
 _UNPOSTED = """
 SELECT COUNT(*) FROM commit_status JOIN run ON run.id = run_id WHERE NOT is_final AND (finished_at OR posted = '')

@@ -84,6 +84,17 @@ async def test_deployment_can_be_approved_and_rolled_back(
         await dialog.get_by_role("button", name="Unfreeze").click()
         await expect(current).not_to_contain_text("Incident")
 
+        await expect(current).to_contain_text("paused by the rollback")
+        await ci.push({"a": "4"})
+        await ci.on_run("POST", 4, "/approve", task="ship")
+        await page.get_by_role("button", name="Let #4 through").click()
+        async with page.expect_response("**/resume*"):
+            await dialog.get_by_role("button", name="Let through").click()
+        assert await ci.work() == ["ship"]
+        await page.get_by_role("button", name="Resume").click()
+        await dialog.get_by_role("button", name="Resume").click()
+        await expect(current).not_to_contain_text("paused")
+
 
 @pytest.mark.nightly("tests/integration/master/repositories/test_closed_pull_requests.py")
 async def test_a_retired_environment_is_marked_and_keeps_its_history(browser: Browser, tmp_path: Path) -> None:

@@ -6,10 +6,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from pistage.core import commands as c
 from pistage.core.machine.stored_reasons import RELEASED_TEXT
+from pistage.core.model import Result, State
 from pistage.core.reason_sentences import SENTENCES, cause_of, sentence_of
-from pistage.core.reasons import JSON_MARK, Reason, ReasonCode, task_ended
+from pistage.core.reasons import JSON_MARK, Reason, ReasonCode
 from pistage.core.wording import WORDINGS, displayed
+from tests.support.core.machine.cluster import Cluster
 from tests.support.paths import ROOT
 
 ROWS = re.findall(r"^\| `(\w+)` \|.*\|(.*)\|$", (ROOT / "docs/reference/reasons.md").read_text(), re.MULTILINE)
@@ -34,10 +37,27 @@ def test_any_text_survives_as_a_message_and_can_be_shown() -> None:
     for _ in range(3000):
         text = JSON_MARK * rng.randrange(2) + "".join(rng.choices(parts, k=rng.randrange(4)))
         reason = ReasonCode.TEXT.of(message=text)
-        assert Reason.load(task_ended("a", reason.dump()).dump()).fields["cause"] == reason
+        assert Reason.load(ReasonCode.TASK_ENDED.of(task="a", cause=reason).dump()).fields["cause"] == reason
         assert sentence_of(text) == sentence_of(reason.dump()) == text
 
 
 def test_old_rows_have_the_codes_that_the_console_needs() -> None:
     assert cause_of("reused from CI#3") == {"code": "reused", "run": "CI#3"}
     assert cause_of("task 'a': no") == {"code": "task_ended", "task": "a", "cause": {"code": "text", "message": "no"}}
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True])
+@pytest.mark.parametrize(
+    "fields", ['"text"', '"reused"', '"text","message":1', '"no_failure"', '"kept","a":NaN', r'"kept","a":"\ud800"']
+)
+def test_text_that_resembles_a_code_cannot_stop_or_split_a_mixed_cluster(fields: str, is_upgraded: bool) -> None:
+    cluster, text = Cluster(), f'{JSON_MARK}{{"code":{fields}}}'
+    cluster.apply(c.RaiseVersion(command_version=6))
+    cluster.register()
+    cluster.submit()
+    fence = cluster.assign().value["fence"]
+    cluster.apply(c.CancelRun(run_id="r1", owner="ada", reason=text))
+    cluster.apply(c.RaiseVersion(command_version=6 + is_upgraded))
+    cluster.finish("t1", fence, Result(state=State.CANCELLED, reason=text))
+    [(state, stored)] = cluster.db.execute("SELECT state, reason FROM run")
+    assert state == "cancelled" and cause_of(stored) and (is_upgraded or stored == text)

@@ -1,7 +1,8 @@
-"""The `environment ls|show|set|freeze|unfreeze|rollback|rm` commands, for deployment environments."""
+"""The `environment ls|show|set|freeze|unfreeze|resume|rollback|rm` commands, for deployment environments."""
 
 from __future__ import annotations
 
+import shlex
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -15,7 +16,7 @@ from pistage.cli.follow_options import add_follow_options, require_detachable
 from pistage.cli.process import signals
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.client import Client, all_items
-from pistage.core.repositories.environments import EnvironmentRule
+from pistage.core.repositories.environments import SHARED, SUBMITTED, EnvironmentRule, PauseKind
 
 if TYPE_CHECKING:
     from pistage.cli.follow_options import FollowOptions
@@ -42,7 +43,9 @@ async def list_environments(client: Client, *, fmt: str) -> None:
 
     columns: dict[str, stdio.Cell] = {
         "ENVIRONMENT": lambda one: (
-            f"{one['name']}{' (frozen)' if one.get('freeze') else ''}{' (retired)' if one.get('is_retired') else ''}"
+            one["name"]
+            + (" (frozen)" if one.get("freeze") else " (paused)" * bool(one.get("pauses")))
+            + " (retired)" * one.get("is_retired", False)
         ),
         "REPOSITORY": lambda one: one.get("scope") or "(shared)",
         **{heading: of_current(cell) for heading, cell in _columns().items()},
@@ -65,8 +68,10 @@ async def show_environment(client: Client, *, name: str, fmt: str, repository: s
     terminal.echo(terminal.one_line(f"belongs to: {shown.get('scope') or 'the whole project'}"))
     if freeze := shown.get("freeze"):
         terminal.echo(terminal.one_line(f"frozen by {freeze['by']}: {freeze['reason']}"))
+    for pause in (one for one in shown.get("pauses", ()) if one["kind"] != PauseKind.FREEZE):
+        terminal.echo(terminal.one_line(pause["reason"]))
     for label, one in (("current", shown["current"]), ("a rollback deploys", shown["rollback_to"])):
-        about = f"{_run_of(one)}, {one['state']}, commit {_commit_of(one)}" if one else "nothing"
+        about = f"{_run_of(one)}, {_state_of(one)}, commit {_commit_of(one)}" if one else "nothing"
         terminal.echo(terminal.one_line(f"{label}: {about}"))
     terminal.echo("")
     stdio.print_items(shown["history"], _columns() | {"REASON": lambda one: with_project(one["reason"])}, fmt=fmt)
@@ -75,7 +80,7 @@ async def show_environment(client: Client, *, name: str, fmt: str, repository: s
 def _columns() -> dict[str, stdio.Cell]:
     return {
         "RUN": _run_of,
-        "STATE": lambda one: str(one["state"]),
+        "STATE": _state_of,
         "RELEASE": lambda one: str(one.get("release", "-") if one["begun_at"] else "-"),
         "COMMIT": _commit_of,
         "REF": lambda one: str(one["ref"] or "-").removeprefix("refs/heads/").removeprefix("refs/"),
@@ -88,6 +93,15 @@ def _columns() -> dict[str, stdio.Cell]:
 def _run_of(deployment: Any) -> str:
     kind = " (rollback)" if deployment["is_rollback"] else " (retirement)" if deployment.get("is_retirement") else ""
     return f"{deployment['name']}#{deployment['number']}{kind}"
+
+
+def _state_of(one: Any) -> str:
+    is_untested = one["state"] == "succeeded" and not (one.get("is_good", True) or one["is_retirement"])
+    return f"{one['state']}{' (tests not passed)' * is_untested}"
+
+
+def _remaining_pauses(shown: Any) -> str:
+    return "".join(f"; still {one['reason']}" for one in shown.get("pauses", ()))
 
 
 def _commit_of(deployment: Any) -> str:
@@ -158,20 +172,45 @@ async def freeze_environment(client: Client, *, name: str, reason: str, reposito
     stdio.print_result(shown, fmt=fmt)
 
 
-@environment_verb.command("unfreeze", help="End a freeze. The deployments that it held back proceed in order.")
+@environment_verb.command("unfreeze", help="End a freeze. Other pauses remain.")
 @click.argument("name")
 @_repository_option
 @stdio.result_option
 @connected()
 async def unfreeze_environment(client: Client, *, name: str, repository: str, fmt: str) -> None:
     shown = await client.unfreeze_environment(name, repository=repository)
-    stdio.print_message(terminal.one_line(f"{name}: not frozen"))
+    stdio.print_message(terminal.one_line(f"{name}: not frozen{_remaining_pauses(shown)}"))
+    stdio.print_result(shown, fmt=fmt)
+
+
+@environment_verb.command(
+    "resume",
+    help="""End the pauses of an environment, or let one deployment through. This replaces no approval.
+
+    A rollback and a lost deployment need the runner role. A freeze and a restore need the admin role.
+    """,
+)
+@click.argument("name")
+@click.option("--only", metavar="RUN", help="Let this run's deployment through, and keep the environment paused.")
+@click.option(
+    "--pause", "kinds", multiple=True, type=click.Choice([*map(str, PauseKind)]), help="Only this pause; repeatable."
+)
+@_repository_option
+@stdio.result_option
+@connected()
+async def resume_environment(
+    client: Client, *, name: str, only: str | None, kinds: tuple[str, ...], repository: str, fmt: str
+) -> None:
+    run = None if only is None else await references.with_run(client.fetch_run, only)
+    shown = await client.resume_environment(name, only=run["id"] if run else None, kinds=kinds, repository=repository)
+    done = f"let {references.title_of(run)} through" if run else "not open" if shown["pauses"] else "open"
+    stdio.print_message(terminal.one_line(f"{name}: {done}{_remaining_pauses(shown)}"))
     stdio.print_result(shown, fmt=fmt)
 
 
 @environment_verb.command(
     "rollback",
-    help="""Deploy the previous release again, with the artifacts of its run, and follow the new run.
+    help="""Pause an environment, deploy the last different good release again, and follow the new run.
 
     A second rollback goes further back. Approvals and the rules of secrets apply. Exit codes: 0 succeeded, 1 failed,
     3 cancelled.
@@ -179,18 +218,32 @@ async def unfreeze_environment(client: Client, *, name: str, repository: str, fm
 )
 @click.argument("name")
 @click.option("--to", metavar="RUN", help="Deploy this run instead of the previous release.")
+@click.option("--cancel-running", is_flag=True, help="Cancel a running deployment instead of waiting for it.")
 @_repository_option
 @add_follow_options
 @stdio.result_option
 @options.client_options
 def roll_back(
-    *, name: str, to: str | None, follow: FollowOptions, config: Config[ClientConfig], fmt: str, repository: str = ""
+    *,
+    name: str,
+    to: str | None,
+    follow: FollowOptions,
+    config: Config[ClientConfig],
+    fmt: str,
+    repository: str = "",
+    cancel_running: bool = False,
 ) -> int:
-    return signals.run(_roll_back(config, name, repository, to, follow.in_format(fmt)))
+    return signals.run(_roll_back(config, name, repository, to, follow.in_format(fmt), cancel_running=cancel_running))
 
 
 async def _roll_back(
-    config: Config[ClientConfig], name: str, repository: str, to: str | None, follow: FollowOptions
+    config: Config[ClientConfig],
+    name: str,
+    repository: str,
+    to: str | None,
+    follow: FollowOptions,
+    *,
+    cancel_running: bool,
 ) -> int:
     async with connect(config, needs_agent=True, runtime=follow.runtime) as connection:
         require_detachable(connection, follow)
@@ -201,9 +254,29 @@ async def _roll_back(
         stdio.print_message(
             terminal.one_line(f"{references.title_of(run)} rolls {name} back to {references.title_of(target)}")
         )
+        shown = await client.fetch_environment(name, repository=repository)
+        await _clear_the_way(client, shown, run["id"], cancel_running=cancel_running)
         from pistage.cli.foreground import follow_or_detach
 
         return await follow_or_detach(connection, run, follow)
+
+
+async def _clear_the_way(client: Client, shown: Any, run_id: str, *, cancel_running: bool) -> None:
+    """Say what a new rollback waits for and what it holds back, and cancel a running deployment if asked to."""
+    scope = ["--repo", shown["scope"]] if shown.get("scope") not in {None, SHARED, SUBMITTED} else []
+    resume, lines = shlex.join(["pistage", "environment", "resume", shown["name"], *scope]), []
+    for pause in shown.get("pauses", ()):
+        if pause["kind"] == PauseKind.ROLLBACK:
+            lines.append(f"other deployments wait until `{resume}`")
+        elif pause["kind"] == PauseKind.LOST:
+            lines.append(f"it is {pause['reason']}; once that has stopped, confirm with `{resume} --only {run_id}`")
+    if (current := shown["current"]) and current["state"] == "running" and current["run_id"] != run_id:
+        if cancel_running:
+            await client.cancel_run(current["run_id"], task=current["task"])
+        remedy = "cancelling it" if cancel_running else f"wait, or stop it with `pistage cancel {current['run_id']}`"
+        lines.append(f"{_run_of(current)} is still deploying; {remedy}")
+    for line in lines:
+        stdio.print_message(with_project(terminal.one_line(line)), fg="yellow")
 
 
 @environment_verb.command(

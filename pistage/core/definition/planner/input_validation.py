@@ -313,7 +313,7 @@ def _chars_to_match(inputs: Inputs, given: Mapping[str, Value]) -> int:
 
 def _report_fault(report: DocumentReport, at: SourcePosition, fault: InputFault) -> None:
     if fault.is_of_type:
-        report.lint_report.mistyped.add((report.action, at.path))
+        report.lint_report.mistyped.add((report.action, str(at.path)))
     report.error(at, fault.code, fault.message, fault.hint)
 
 

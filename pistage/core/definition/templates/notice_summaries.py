@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from pistage.core.definition.templates.chats import ChatMessage
+from pistage.core.notices import DEPLOYMENT_PAUSED
 from pistage.core.wording import actor_name
 
 _PUSHED: Final = ("push", "tag", "pull_request")
@@ -20,6 +21,8 @@ def message_of(content: Mapping[str, Any]) -> ChatMessage:
     run, approval = content["run"], content.get("approval") or {}
     if schedule := content.get("schedule"):
         headline = f"Schedule {schedule['name']} did not run"
+    elif content.get("event") == DEPLOYMENT_PAUSED:
+        headline = f"{run['name']}#{run['number']} waits for a paused environment"
     else:
         how = "needs approval" if approval else "is fixed" if run["is_fixed"] else run["state"]
         headline = f"{run['name']}#{run['number']} {'was lost' if how == 'lost' else how}"

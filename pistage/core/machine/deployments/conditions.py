@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from pistage.core.access import UserKind
+from pistage.core.machine.environment_scopes import OF_DEPLOYMENT
+
 #: SQL list of the states in which a deployment waits only for its environment or for approvals.
 WAITING: Final = "('due', 'confirming', 'asking', 'queued')"
 #: SQL expression: the number of the latest started deployment in the environment of `deployment`, or NULL if none.
@@ -18,4 +21,18 @@ IS_REPLACED: Final = f"""
 EXISTS (SELECT 1 FROM deployment WHERE deployment.position = COALESCE(task.leg_of, task.position)
         AND task.kept_position IS NULL
         AND deployment.run_id = COALESCE(task.kept_from, task.run_id) AND deployment.begun < {LAST_STARTED})
+"""
+#: SQL expression: the kinds of pauses that hold `deployment` back, separated by spaces.
+PAUSES: Final = f"""
+COALESCE((SELECT IIF(NOT is_known AND NOT instr(allowed, 'restore'), 'restore ', '')
+  || IIF(freeze_reason != '' AND NOT is_rollback AND NOT instr(allowed, 'freeze'), 'freeze ', '')
+  || IIF(rollback_run != '' AND NOT is_rollback AND NOT instr(allowed, 'rollback'), 'rollback ', '')
+  || IIF(lost_run != '' AND NOT instr(allowed, 'lost'), 'lost ', '') FROM environment WHERE {OF_DEPLOYMENT}), '')
+"""
+#: SQL expression: whether a person has started `run`, or retried this very `deployment` of it.
+IS_BY_PERSON: Final = f"""
+((json_extract(run.started_by, '$.kind') = 'api' OR run.git_event IS 'manual' OR EXISTS (
+    SELECT 1 FROM deployment AS earlier WHERE earlier.run_id = run.retry_of AND earlier.position = deployment.position
+    AND (earlier.begun IS NOT NULL OR +earlier.state = 'superseded')))
+  AND NOT EXISTS (SELECT 1 FROM user WHERE user.name = run.owner AND kind = '{UserKind.SERVICE}'))
 """

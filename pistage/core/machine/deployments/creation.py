@@ -7,6 +7,7 @@ from typing import Final
 from pistage.core import commands as c
 from pistage.core.machine import deployment_tests, environment_scopes
 from pistage.core.machine.deployments.conditions import IS_REPLACED, WAITING
+from pistage.core.machine.deployments.pauses import note_created
 from pistage.core.machine.history import details
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.model import State
@@ -62,6 +63,7 @@ def note_run(tx: Transaction, run_id: str, plan: Plan) -> None:
             state = DeploymentState.KEPT if task.name in kept else DeploymentState.PLANNED
             tx.db.execute(_ADD, _FIRST | about | {"state": state, "is_retirement": task.is_retirement})
             environment_scopes.assign(tx, (run_id, position))
+            note_created(tx, (run_id, position))
             note_pusher(tx, run_id, plan.git.sender if plan.git else "")
 
 
@@ -97,6 +99,7 @@ def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, li
         tx.db.execute(_ADD, row | new | ({} if command.rolls_back else _UNKNOWN_CONTENTS))  # a retry may rebuild them
         if not is_kept:
             environment_scopes.assign(tx, key.id)
+            note_created(tx, key.id)
         tx.db.execute(_MAY_FAIL_AGAIN, key.id)
         if is_target:
             rollback = key

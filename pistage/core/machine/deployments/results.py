@@ -69,6 +69,7 @@ def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reas
             if state is State.SUCCEEDED:
                 if is_retirement:
                     tx.db.execute(f"UPDATE deployment SET is_kept = 0 WHERE {HERE} AND is_kept", place)
+                    tx.db.execute(f"UPDATE environment SET rollback_run = '' WHERE {NAMED}", place)
                 else:
                     keep_releases(tx, place, begun)
                 deployment_tests.record(tx, key)  # it may have taken the lock before all masters were upgraded
@@ -79,3 +80,4 @@ def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reas
                 )
             if environment_scopes.is_scoped(tx.db):
                 compare_again(tx, place, age)
+    deployment_tests.note_results(tx, key.run_id)

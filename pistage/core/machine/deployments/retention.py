@@ -33,7 +33,7 @@ WHERE {HERE} AND (is_kept OR begun = ?4)
 _TARGETS: Final = f"""
 SELECT last FROM (
   SELECT MAX(begun) AS last, ROW_NUMBER() OVER (PARTITION BY pipeline, task ORDER BY MAX(begun) DESC) AS rank
-  FROM deployment WHERE {HERE} AND (is_kept OR begun = ?4) AND NOT EXISTS (
+  FROM deployment WHERE {HERE} AND (is_kept OR begun = ?4) AND NOT is_untested AND NOT EXISTS (
     SELECT 1 FROM deployment AS next WHERE (next.project, next.environment, next.scope) = (?1, ?2, ?3)
     AND next.begun = deployment.begun + 1 AND next.is_rollback)
   GROUP BY pipeline, task, release)

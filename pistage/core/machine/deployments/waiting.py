@@ -33,6 +33,7 @@ WHERE attempt.id = ? AND (SELECT COUNT(*) FROM step WHERE attempt_id = attempt.i
 """
 _AFTER_RESTORE: Final = (
     "UPDATE environment SET is_known = 0",
+    "UPDATE deployment SET allowed = replace(allowed, 'restore', '') WHERE instr(allowed, 'restore')",
     f"""DELETE FROM approval WHERE (run_id, position) IN (
           SELECT run_id, position FROM deployment WHERE state IN {WAITING})""",
     f"""UPDATE deployment SET state = 'due', is_stale = 1, approved_by = NULL, confirmed_fence = NULL
@@ -72,10 +73,11 @@ def note_approval(tx: Transaction, key: TaskKey) -> bool:
     return True
 
 
-def set_wait_reason(tx: Transaction, key: TaskKey, reason: Reason | str) -> None:
-    """Set the reason that is shown for a waiting task."""
-    tx.db.execute("UPDATE task SET reason = ? WHERE run_id = ? AND position = ?", (stored_reason(tx, reason), *key.id))
+def set_wait_reason(tx: Transaction, key: TaskKey, reason: Reason | str) -> bool:
+    """Set the reason that is shown for a waiting task, and return whether it has changed."""
     tx.runs[key.run_id] = None
+    sql = "UPDATE task SET reason = ?3 WHERE run_id = ?1 AND position = ?2 AND reason != ?3"
+    return tx.db.execute(sql, (*key.id, stored_reason(tx, reason))).rowcount > 0
 
 
 def compare_again(tx: Transaction, place: Sequence[str], age: int) -> None:

@@ -2,23 +2,32 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.machine import environment_scopes, meta
 from pistage.core.machine.deployment_tests import IS_BEING_TESTED
-from pistage.core.machine.deployments import WAITING
+from pistage.core.machine.deployments import WAITING, pauses
 from pistage.core.machine.environment_scopes import HERE, NAMED, EnvironmentKey
 from pistage.core.machine.outcome import Transaction
-from pistage.core.repositories.environments import EnvironmentRule
+from pistage.core.reasons import Reason, ReasonCode
+from pistage.core.repositories.environments import SHARED, SUBMITTED, EnvironmentRule, PauseKind
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 
 #: SQL expression: whether the run of a `deployment` was removed.
 HAS_NO_RUN: Final = "NOT EXISTS (SELECT 1 FROM run WHERE run.id = deployment.run_id)"
+#: SQL expression: whether a freeze, a rollback or a lost deployment has paused an `environment`.
+IS_PAUSED: Final = "freeze_reason || rollback_run || lost_run != ''"
 _CREATE: Final = """
 INSERT INTO environment (project, name, scope, fence, is_known, rule, created_index) VALUES (?, ?, ?, 0, ?, '{}', ?)
+"""
+_PROTECTED: Final = f"""
+SELECT name FROM environment WHERE project = ?1 AND (scope IN (?3, '{SHARED}') OR '{SUBMITTED}' IN (scope, ?3))
+AND (json_array_length(rule, '$.repositories') OR {IS_PAUSED})
+AND NOT EXISTS (SELECT 1 FROM environment WHERE {NAMED}) ORDER BY name
 """
 _REPOSITORY: Final = "SELECT id FROM repository WHERE project = ? AND name = ?"
 _IN_USE: Final = f"""
@@ -27,8 +36,8 @@ WHERE {HERE} AND (state IN {WAITING} OR state = 'running' OR {IS_BEING_TESTED}) 
 """
 
 
-def put(tx: Transaction, command: c.PutEnvironment) -> None:
-    """Replace the rule of an environment, creating the environment if necessary."""
+def put(tx: Transaction, command: c.PutEnvironment) -> dict[str, object]:
+    """Replace the rule of an environment, creating the environment if necessary. The result has the `replaced` rule."""
     rule, ids = command.rule, []
     for name in rule.repositories:
         if (row := tx.db.execute(_REPOSITORY, (command.project, name)).fetchone()) is None:
@@ -46,6 +55,7 @@ def put(tx: Transaction, command: c.PutEnvironment) -> None:
     tx.db.execute(f"UPDATE environment SET rule = ?4, fence = ?5 WHERE {NAMED}", (*key, text, tx.index))
     environment_scopes.reassign_all(tx, key.project, key.name)
     _decide_again(tx, key)
+    return {"replaced": old} if environment_scopes.has_pauses(tx.db) else {}
 
 
 def freeze(tx: Transaction, command: c.FreezeEnvironment) -> None:
@@ -53,6 +63,7 @@ def freeze(tx: Transaction, command: c.FreezeEnvironment) -> None:
     key = environment_scopes.find(tx.db, command.project, command.name, command.repository)
     values = (*key, command.reason, command.reason and command.owner)
     tx.db.execute(f"UPDATE environment SET freeze_reason = ?4, frozen_by = ?5 WHERE {NAMED}", values)
+    pauses.revoke(tx, key, PauseKind.FREEZE)
     _decide_again(tx, key)
 
 
@@ -60,6 +71,17 @@ def _decide_again(tx: Transaction, key: EnvironmentKey) -> None:
     sql = f"UPDATE deployment SET is_stale = 1 WHERE project = ? AND environment = ? AND state IN {WAITING}"
     tx.db.execute(sql, (key.project, key.name))  # in all scopes, because `reassign_all` may have moved some
     tx.has_due_tasks = True
+
+
+def misspelling(tx: Transaction, key: EnvironmentKey) -> Reason | None:
+    """Return a refusal if a new environment differs from a protected one only in case or punctuation."""
+    names = tx.db.execute(_PROTECTED, key).fetchall() if environment_scopes.has_pauses(tx.db) else []
+    similar = next((name for (name,) in names if _letters(name) == _letters(key.name)), None)
+    return None if similar is None else ReasonCode.ENVIRONMENT_MISSPELT.of(environment=key.name, similar=similar)
+
+
+def _letters(name: str) -> str:
+    return re.sub(r"[\W_]", "", name).casefold()
 
 
 def create(tx: Transaction, key: EnvironmentKey) -> str:

@@ -11,18 +11,18 @@ from typing import Final, NamedTuple
 
 from pistage.core import commands as c
 from pistage.core import limits
-from pistage.core.machine import deployment_tests, deployments
-from pistage.core.machine.deployments import LAST_STARTED
-from pistage.core.machine.environment_scopes import HERE, NAMED, EnvironmentKey, is_scoped
+from pistage.core.machine import deployment_tests, deployments, notices
+from pistage.core.machine.deployments import LAST_STARTED, pauses
+from pistage.core.machine.environment_scopes import HERE, NAMED, EnvironmentKey, has_pauses, is_scoped
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repositories import environment_settings
-from pistage.core.machine.repositories.environment_settings import HAS_NO_RUN
+from pistage.core.machine.repositories.environment_settings import HAS_NO_RUN, IS_PAUSED
 from pistage.core.machine.runs import approval_requests, cancellation, matrix, states
 from pistage.core.machine.stored_reasons import stored_reason
 from pistage.core.model import State
 from pistage.core.plans.dependents import dependents_of
 from pistage.core.reasons import Reason, ReasonCode
-from pistage.core.repositories.environments import DeploymentState
+from pistage.core.repositories.environments import DeploymentState, PauseKind
 from pistage.core.values.nodes import shortened
 
 _RUNNING: Final = "SELECT COUNT(*) FROM run AS other WHERE other.state = 'running'"
@@ -106,11 +106,13 @@ class _Deployment(NamedTuple):
 def carry_out(tx: Transaction, command: c.EnvironmentCommand) -> dict[str, object]:
     """Apply a command that changes an environment, or that decides whether waiting deployments may proceed."""
     if isinstance(command, c.PutEnvironment):
-        environment_settings.put(tx, command)
-    elif isinstance(command, c.DeleteEnvironment):
+        return environment_settings.put(tx, command)
+    if isinstance(command, c.DeleteEnvironment):
         environment_settings.delete(tx, command)
     elif isinstance(command, c.FreezeEnvironment):
         environment_settings.freeze(tx, command)
+    elif isinstance(command, c.ResumeEnvironment):
+        pauses.resume(tx, command)
     else:
         for verdict in command.verdicts:
             _apply(tx, verdict)
@@ -131,14 +133,18 @@ def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
     if verdict.contents:
         tx.db.execute(_SET_CONTENTS, (verdict.contents, verdict.watched_contents, *own.key.id))
     last = _load(tx, _LAST, own.place)
-    if refusal := verdict.refusal or environment_settings.create(tx, own.place):
-        _refuse(tx, own.key, refusal)
+    if not verdict.refusal and (misspelt := environment_settings.misspelling(tx, own.place)):
+        _refuse(tx, own.key, misspelt)
+    elif refusal := verdict.refusal or environment_settings.create(tx, own.place):
+        _refuse(tx, own.key, ReasonCode.REFUSED.of(message=refusal[: limits.REASON_CHARS_MAX]))
     elif verdict.superseded and last is not None and _may_yet_withdraw(tx, last, own):
         is_asking = own.state in {DeploymentState.CONFIRMING, DeploymentState.ASKING}
         tx.db.execute(_SET, (own.state if is_asking else _wait(tx, own, _busy(last)), False, "", *own.key.id))
     elif verdict.superseded:
         message = verdict.superseded[: limits.REASON_CHARS_MAX]
-        reason = ReasonCode.DEPLOYMENT_SUPERSEDED.of(environment=own.environment, message=message)
+        newer = _load(tx, f"{_SELECT} WHERE run_id = ? AND +environment = ?", (verdict.superseded_by, own.environment))
+        about = {"environment": own.environment, "run": newer and newer.title, "run_id": newer and newer.run_id}
+        reason = ReasonCode.DEPLOYMENT_SUPERSEDED.of(**about, message=message)
         _stop(tx, own.key, DeploymentState.SUPERSEDED, reason)
     elif last is not None and _blocks_rollback(tx, last, own):
         reason = last.reason(ReasonCode.ROLLBACK_FIRST, retry=own.run_id if own.age > last.age else None)
@@ -180,11 +186,10 @@ def _advance(
     """Start a deployment that the leader has allowed, or make it wait. Return the deployment's new state.
 
     A deployment can wait for four things, in this order: a confirmation that it undoes nothing by mistake, the task's
-    approval, the end of a freeze, and the environment's lock.
+    approval, the end of a pause, and the environment's lock.
     """
-    sql = f"SELECT is_known, freeze_reason, frozen_by FROM environment WHERE {NAMED}"
-    key, (is_known, freeze_reason, frozen_by) = own.key, tx.db.execute(sql, own.place).fetchone()
-    doubt = verdict.doubt if is_known else _restore_text(own, last)
+    key, held_by = own.key, pauses.holding(tx, own.key)
+    doubt = _restore_text(own, last) if PauseKind.RESTORE in held_by else verdict.doubt
     if (doubt or verdict.question) and own.confirmed_fence != verdict.fence:
         _ask_to_confirm(tx, own, doubt, verdict.question)
         return DeploymentState.CONFIRMING
@@ -193,10 +198,8 @@ def _advance(
     is_matrix = matrix.is_matrix(tx, key)
     if approval_requests.hold_back(tx, key, matrix.next_of(tx, *key.id)[0] if is_matrix else key):
         return DeploymentState.ASKING
-    if freeze_reason and not own.is_rollback:
-        return _wait(
-            tx, own, ReasonCode.ENVIRONMENT_FROZEN.of(environment=own.environment, by=frozen_by, comment=freeze_reason)
-        )
+    if kinds := [kind for kind in held_by if kind != PauseKind.RESTORE]:
+        return _hold(tx, own, kinds)
     if last is not None and last.state == DeploymentState.RUNNING:
         _wait(tx, own, _busy(last))
         if _waits_for_slot(tx, last, own):  # the two would wait for each other
@@ -207,7 +210,7 @@ def _advance(
         _cancel_tests(tx, own)
     if (tested := _load(tx, _TESTED, own.place)) is not None:
         return _wait(tx, own, _busy(tested))
-    _take_lock(tx, own, is_protected=verdict.is_protected, is_frozen=bool(freeze_reason))
+    _take_lock(tx, own, is_protected=verdict.is_protected)
     if not is_matrix:
         states.queue_task(tx, key)
     return DeploymentState.RUNNING
@@ -225,6 +228,18 @@ def _wait(tx: Transaction, own: _Deployment, reason: Reason) -> DeploymentState:
     return DeploymentState.QUEUED
 
 
+def _hold(tx: Transaction, own: _Deployment, kinds: list[str]) -> DeploymentState:
+    """Make a deployment wait for the end of pauses, and send a notification whenever these change."""
+    reason = ReasonCode.ENVIRONMENT_PAUSED.of(environment=own.environment, pauses=kinds, run_id=own.run_id)
+    if kinds == [PauseKind.FREEZE]:
+        sql = f"SELECT frozen_by, freeze_reason FROM environment WHERE {NAMED}"
+        by, comment = tx.db.execute(sql, own.place).fetchone()
+        reason = ReasonCode.ENVIRONMENT_FROZEN.of(environment=own.environment, by=by, comment=comment)
+    if deployments.set_wait_reason(tx, own.key, reason) and has_pauses(tx.db):
+        notices.deployment_paused(tx, own.run_id, ReasonCode.TASK_ENDED.of(task=own.task, cause=reason))
+    return DeploymentState.QUEUED
+
+
 def _ask_to_confirm(tx: Transaction, own: _Deployment, doubt: str, question: str) -> None:
     """Ask an admin about a `doubt`, or a runner about a `question`. An open request is replaced if it is outdated."""
     advice = f"Approve only if nothing is deploying there, and {own.title} is not older than what is there."
@@ -234,7 +249,7 @@ def _ask_to_confirm(tx: Transaction, own: _Deployment, doubt: str, question: str
         approval_requests.ask_admin(tx, own.key, message, by=("role:admin" if doubt else "role:runner",))
 
 
-def _take_lock(tx: Transaction, own: _Deployment, *, is_protected: bool, is_frozen: bool) -> None:
+def _take_lock(tx: Transaction, own: _Deployment, *, is_protected: bool) -> None:
     [(begun, home_id)] = tx.db.execute(_BEGIN, (tx.at, is_protected, *own.key.id)).fetchall()
     tx.db.execute(_IDENTIFY_RELEASE, (*own.place, *own.key.id))
     tx.db.execute(_TAKE, (*own.place, tx.index, home_id))
@@ -244,7 +259,8 @@ def _take_lock(tx: Transaction, own: _Deployment, *, is_protected: bool, is_froz
         cancellation.cancel_unstarted(tx, tests, own.reason(ReasonCode.TEST_SUPERSEDED))
         states.settle(tx, run_id)
     tests_text = deployment_tests.record(tx, own.key)
-    if is_frozen:  # the freeze remains the reason why the others wait, but one of them may block this rollback
+    # A pause remains the reason why the others wait, but one of them may block this rollback.
+    if tx.db.execute(f"SELECT 1 FROM environment WHERE {NAMED} AND {IS_PAUSED}", own.place).fetchone():
         tx.db.execute(f"UPDATE deployment SET is_stale = 1 WHERE {HERE} AND state = 'queued'", own.place)
     else:
         tx.db.execute(_NAME_HOLDER, (*own.place, stored_reason(tx, _busy(own._replace(tests=tests_text)))))
@@ -262,13 +278,13 @@ def _restore_text(own: _Deployment, last: _Deployment | None) -> str:
     return f"The cluster was restored, so later deployments to {own.environment!r} are unknown. {known}."
 
 
-def _refuse(tx: Transaction, key: TaskKey, message: str) -> None:
+def _refuse(tx: Transaction, key: TaskKey, reason: Reason) -> None:
     """Fail a task whose deployment was rejected, even if it has `may_fail`.
 
     Dependent tasks with `when: failure` are skipped, because nothing was changed that needs repair.
     """
     tx.db.execute("UPDATE task SET may_fail = NULL WHERE run_id = ? AND position = ?", key.id)
-    _stop(tx, key, DeploymentState.REFUSED, ReasonCode.REFUSED.of(message=message[: limits.REASON_CHARS_MAX]))
+    _stop(tx, key, DeploymentState.REFUSED, reason)
     rows = tx.db.execute(_TASKS, (key.run_id,)).fetchall()
     after = dependents_of([key.name], {name: json.loads(needs) for name, _, _, needs in rows})
     for name, position, is_repair, _ in rows:

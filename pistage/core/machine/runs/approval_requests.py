@@ -239,6 +239,7 @@ def _ask(tx: Transaction, key: TaskKey, task: Task | None, approval: Approval, m
     is_explained = command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE  # every master must store the same event
     reason = "; ".join(filter(None, (asked.reason, shortage_of(tx, project, asked) if is_explained else "")))
     command = approve_command(project, pipeline, number, key.name)
+    reason = stored_reason(tx, ReasonCode.APPROVAL_PENDING.of(message=reason, approvals=1 + asked.takes_two))
     tx.record(key.run_id, "approval_asked", task=key.name, reason=reason, message=message, command=command)
     notices.approval_asked(tx, key)
 

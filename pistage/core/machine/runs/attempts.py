@@ -14,6 +14,7 @@ from pistage.core.attempt_events import ImageResolved
 from pistage.core.changes import AttemptEnded
 from pistage.core.commands import versions
 from pistage.core.machine import deployments, task_results, timings
+from pistage.core.machine.deployments import pauses
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import SeekOtherAgent, TaskKey, Transaction
 from pistage.core.machine.placement import images, returned_attempts
@@ -29,7 +30,7 @@ from pistage.core.machine.runs import (
 )
 from pistage.core.machine.runs import matrix as legs
 from pistage.core.machine.runs.cancellation import CANCEL_REASON
-from pistage.core.machine.stored_reasons import stored_reason
+from pistage.core.machine.stored_reasons import loaded_reason, stored_reason
 from pistage.core.model import Result, State, StreamEnd, check_transition
 from pistage.core.plans.failed_steps import failed_step_of
 from pistage.core.plans.plan import Backoff, FailureClass, Task
@@ -253,7 +254,8 @@ def end(
         result = Result(state=State.CANCELLED, reason=cancel_reason)
     if result.failure is not None:
         counted[result.failure] = counted.get(result.failure, 0) + 1
-        task = _load_task(tx.db, key) if cancel_reason is None else None
+        has_paused = result.state is State.LOST and pauses.note_loss(tx, attempt_id)
+        task = _load_task(tx.db, key) if cancel_reason is None and not has_paused else None
         if task is not None and counted[result.failure] <= task.retry.limits.get(result.failure, 0):
             _retry(tx, key, task, counted, attempt_id=attempt_id, result=result)
             return
@@ -275,7 +277,7 @@ def _reason_of(
     if not result.reason:
         return ""
     if result.state is State.CANCELLED and cancel_reason:
-        cancelled = Reason.load(cancel_reason)
+        cancelled = loaded_reason(tx.db, cancel_reason)
         of_agent = {} if result.reason == cancel_reason else {"message": result.reason}
         return Reason(cancelled.code, {**cancelled.fields, **of_agent})
     ended, step = {"failure": result.failure, "exit_code": result.exit_code}, None
@@ -366,7 +368,7 @@ def _queue_again(
         task=key.name,
         attempt=attempt_id,
         failure=result.failure,
-        reason=result.reason,
+        reason=stored_reason(tx, cause),
         ready_at=ready_at,
         **({"memory_bytes": None} | more),
     )

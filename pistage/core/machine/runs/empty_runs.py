@@ -10,7 +10,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from pistage.core import limits
-from pistage.core.reasons import Reason, ReasonCode, task_ended
+from pistage.core.machine.stored_reasons import loaded_reason
+from pistage.core.reasons import Reason, ReasonCode
 
 #: SQL expression: whether `run` is a local run with such skips.
 MUST_RUN_STEPS: Final = "IIF(json_valid(plan), json_extract(plan, '$.must_run_steps'), NULL)"
@@ -25,6 +26,7 @@ SELECT name, COALESCE(NULLIF(reason, ''), (
   SELECT step.reason FROM step WHERE step.attempt_id = task.attempt_id ORDER BY step.id LIMIT 1), '')
 FROM task WHERE run_id = ? ORDER BY position
 """
+_ALL_SKIPPED: Final = ReasonCode.SKIPPED.of(message="all steps were skipped")
 _TASKS_NAMED_MAX: Final = 3
 
 
@@ -32,13 +34,13 @@ def find_reason(db: sqlite3.Connection, run_id: str) -> Reason | str:
     """Return why a finished run executed no step, or "" if a step ran or a result was reused."""
     if db.execute(_HAS_WORK, (run_id,)).fetchone()[0]:
         return ""
-    return describe(db.execute(_TASKS, (run_id,)))
+    return describe((name, text and loaded_reason(db, text)) for name, text in db.execute(_TASKS, (run_id,)))
 
 
-def describe(reasons: Iterable[tuple[str, str]]) -> Reason:
+def describe(reasons: Iterable[tuple[str, Reason | str]]) -> Reason:
     """Build the failure reason for a run in which no step ran and no result was reused.
 
-    `reasons` pairs each task's name with the stored reason why it ran no step.
+    `reasons` pairs each task's name with the reason why it ran no step.
     """
-    tasks = [task_ended(name, reason or "all steps were skipped") for name, reason in reasons]
+    tasks = [ReasonCode.TASK_ENDED.of(task=name, cause=reason or _ALL_SKIPPED) for name, reason in reasons]
     return ReasonCode.NOTHING_RAN.of(causes=tasks[:_TASKS_NAMED_MAX], more=len(tasks[_TASKS_NAMED_MAX:]))

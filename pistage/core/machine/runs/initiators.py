@@ -10,6 +10,7 @@ import sqlite3
 from typing import Final
 
 from pistage.core import codec, limits
+from pistage.core.approvals import ApprovalTerms, Approver
 from pistage.core.commands import versions
 from pistage.core.machine import push_attribution as pushes
 from pistage.core.machine.access.linked_accounts import has_other_account, users_of
@@ -40,8 +41,13 @@ WITH RECURSIVE chain (retry_of, owner, known_by, is_first) AS (
   UNION SELECT run.retry_of, run.owner, run.known_by, age = deployment.id FROM chain
   JOIN run ON run.id = chain.retry_of AND NOT is_first JOIN deployment ON run_id = run.id AND is_rollback
 )
-SELECT owner, known_by FROM chain WHERE EXISTS (
+SELECT owner, known_by, IIF(is_first, retry_of, NULL) FROM chain WHERE EXISTS (
   SELECT 1 FROM chain JOIN task ON run_id = retry_of WHERE is_first AND position = ?2 AND state = 'succeeded')
+"""
+# With inputs, the approver would choose new contents.
+_EARLIER_APPROVAL: Final = """
+SELECT approver, terms FROM approval WHERE run_id = ?3 AND position = ?2 AND state = 'approved' AND inputs = '{}'
+AND EXISTS (SELECT 1 FROM deployment WHERE run_id = ?1 AND position = ?2 AND is_rollback)
 """
 _ADD_MAKER: Final = "UPDATE run SET earlier_owners = ? WHERE id = ? AND (owner != ? OR ?)"
 
@@ -93,9 +99,20 @@ def starters_of_rollback(db: sqlite3.Connection, task_id: tuple[str, int]) -> St
     """Return the users who asked for a rollback, if a task of it only repeats what has succeeded in the original run.
 
     Return None for any other task. Its approval may never have been given, so the original starters still count.
+    Nobody is excluded from approving a release that a second person has approved there before.
     """
     rows = db.execute(_ROLLBACK, task_id).fetchall() if command_version(db) >= versions.ENVIRONMENT_RULES_SINCE else []
-    return Starters(frozenset(name for row in rows for name in credential_holders(*row))) if rows else None
+    if command_version(db) >= versions.PAUSES_SINCE and any(_was_approved(db, task_id, row[2]) for row in rows):
+        return Starters(frozenset())
+    return Starters(frozenset(name for row in rows for name in credential_holders(*row[:2]))) if rows else None
+
+
+def _was_approved(db: sqlite3.Connection, task_id: tuple[str, int], original: str | None) -> bool:
+    """Return whether a second person has approved the deployment that a rollback repeats."""
+    if (row := db.execute(_EARLIER_APPROVAL, (*task_id, original)).fetchone()) is None:
+        return False
+    who: Approver = codec.from_json(Approver, row[0])
+    return who.is_person and not who.is_named_in(codec.from_json(ApprovalTerms, row[1]).starters)
 
 
 def causes_of(db: sqlite3.Connection, run_id: str) -> Causes | None:

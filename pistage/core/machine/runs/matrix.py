@@ -14,7 +14,7 @@ from pistage.core import commands as c
 from pistage.core import demand as demands
 from pistage.core.machine import last_passes
 from pistage.core.machine.outcome import TaskKey, Transaction
-from pistage.core.machine.stored_reasons import stored_reason
+from pistage.core.machine.stored_reasons import loaded_reason, stored_reason
 from pistage.core.model import State
 from pistage.core.plans.plan import Constraint, Task
 from pistage.core.reasons import Reason, ReasonCode
@@ -189,4 +189,4 @@ def end_of(tx: Transaction, matrix: TaskKey) -> tuple[State, Reason | str] | Non
         more = len(failed[_NAMED_MAX:])
         return State.FAILED, ReasonCode.MATRIX_FAILED.of(jobs=failed[:_NAMED_MAX], more=more, total=len(rows))
     cancelled = next((reason for _, state, reason, _ in rows if state is State.CANCELLED), None)
-    return (State.SUCCEEDED, "") if cancelled is None else (State.CANCELLED, Reason.load(cancelled))
+    return (State.SUCCEEDED, "") if cancelled is None else (State.CANCELLED, loaded_reason(tx.db, cancelled))

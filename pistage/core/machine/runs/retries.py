@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 import shlex
 
-from pistage.core import codec
+from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core import demand as demands
 from pistage.core.machine import commit_statuses, deployments, environment_scopes, task_results
+from pistage.core.machine.deployments import pauses
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import ref_of
 from pistage.core.machine.runs import approval_requests, cancellation, concurrency, debug_marks, splits, states
@@ -77,6 +78,13 @@ _UNENDED = "SELECT position, name, leg_of FROM task WHERE run_id = ? AND finishe
 _NEEDS = "SELECT name, needs FROM task WHERE run_id = ? ORDER BY position"
 _PLANNED_SKIPS = "SELECT name FROM task WHERE run_id = ? AND is_skip_planned = 1"
 _IS_ROLLBACK = "SELECT 1 FROM deployment WHERE run_id = ? AND is_rollback"
+# The priority outranks any sum of a run's and a queue's, in any queue.
+_GO_FIRST = (
+    f"UPDATE run SET priority = {4 * limits.PRIORITY_MAX}, concurrency = NULL, concurrency_limit = 0 WHERE id = ?"
+)
+_LEFT_BEHIND = """
+SELECT position, name FROM task WHERE run_id = ? AND leg_of IS NULL AND +state != 'succeeded' ORDER BY position
+"""
 _KEEPABLE = """
 SELECT name, position, state, legs_max FROM task
 WHERE run_id = ? AND (state = 'succeeded' OR ? AND state IN ('failed', 'lost', 'cancelled'))
@@ -105,7 +113,8 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     if source is None:
         raise PistageError(Code.NOT_FOUND, f"no run {command.retry_of}", hint="see pistage ps")
     name, old_number, state, head, started_by, repository_id = source
-    if not State(state).is_terminal:
+    is_apart = environment_scopes.has_pauses(tx.db) and _is_rollback(tx, command)
+    if not State(state).is_terminal and not (is_apart and command.rolls_back):
         raise PistageError(
             Code.CONFLICT,
             f"{name}#{old_number} is {state}: only a run that has ended is retried",
@@ -119,6 +128,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
             f"{name}#{old_number} has nothing to try again: {plan.refusal}",
             hint=f"once that is fixed: {again}",
         )
+    plan = replace(plan, concurrency=None) if is_apart else plan
     origin, draft = admit_retry(tx, command, plan)
     number = take_numbers(tx, origin.project, name, 1)
     depth = codec.from_json(Trigger, started_by).depth  # a retry must not reset the length of an `after` chain
@@ -147,6 +157,10 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     return {"run_id": command.run_id, "number": number, "is_new": True}
 
 
+def _is_rollback(tx: Transaction, command: c.RetryRun) -> bool:
+    return bool(command.rolls_back or tx.db.execute(_IS_ROLLBACK, (command.retry_of,)).fetchone())
+
+
 def _admitted_columns(origin: Origin, draft: Draft, original: Plan) -> dict[str, object]:
     """Return the values of `_COPY_RUN` that depend on the retry's admission. None keeps the original queue or plan."""
     return {
@@ -166,8 +180,16 @@ def _copy_deployments(tx: Transaction, command: c.RetryRun, plan: Plan) -> None:
         cancellation.cancel_unstarted(tx, stale, ReasonCode.TEST_SUPERSEDED.of(environment=None, run=None))
         return
     needs = {name: json.loads(text) for name, text in tx.db.execute(_NEEDS, (command.run_id,))}
-    involved = all_needs_of(dependents_of([rollback.name], needs) | {rollback.name}, needs)
-    _skip_beside_rollback(tx, rollback, [*others, *(one for one in stale if one.name not in involved)])
+    own = dependents_of([rollback.name], needs) | {rollback.name}
+    involved = all_needs_of(own, needs)
+    others += (one for one in stale if one.name not in involved)
+    if environment_scopes.has_pauses(tx.db):
+        tx.db.execute(_GO_FIRST, (command.run_id,))
+        if command.rolls_back:
+            pauses.note_rollback(tx, rollback)
+        left = tx.db.execute(_LEFT_BEHIND, (command.retry_of,)).fetchall()
+        others += (TaskKey(command.run_id, position, name) for position, name in left if name not in involved)
+    _skip_beside_rollback(tx, rollback, list(dict.fromkeys(others)))
 
 
 def _skip_beside_rollback(tx: Transaction, rollback: TaskKey, others: list[TaskKey]) -> None:
@@ -214,8 +236,7 @@ def _split_again(tx: Transaction, command: c.RetryRun) -> list[int]:
 
 def _keep(tx: Transaction, command: c.RetryRun, reason: str) -> None:
     # A rollback also keeps failures, because another attempt might give the deployment other contents.
-    is_rollback = command.rolls_back or tx.db.execute(_IS_ROLLBACK, (command.retry_of,)).fetchone()
-    keeps_failures = bool(is_rollback) and environment_scopes.is_scoped(tx.db)
+    keeps_failures = _is_rollback(tx, command) and environment_scopes.is_scoped(tx.db)
     rows = {name: row for name, *row in tx.db.execute(_KEEPABLE, (command.retry_of, keeps_failures)).fetchall()}
     for task in command.kept:
         if task not in rows:

@@ -18,10 +18,10 @@ from pistage.core.machine.runs.dependencies import PendingTask, run_state, trans
 from pistage.core.machine.runs.due_afters import mark_due_afters
 from pistage.core.machine.runs.untrusted import STARTED_RUNS
 from pistage.core.machine.schedule_history import schedule_results
-from pistage.core.machine.stored_reasons import stored_reason
+from pistage.core.machine.stored_reasons import loaded_reason, stored_reason, task_ended
 from pistage.core.model import State, check_transition
 from pistage.core.plans.plan import When
-from pistage.core.reasons import Reason, ReasonCode, task_ended
+from pistage.core.reasons import Reason, ReasonCode
 from pistage.errors import Code, PistageError
 
 
@@ -213,14 +213,14 @@ def _run_reason(tx: Transaction, run_id: str, new: State, cancel_reason: str | N
         row = None if cancel_reason else tx.db.execute(_NOT_APPROVED, (run_id,)).fetchone()
         if row is None and command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
             row = tx.db.execute(_CANCELLED_AFTER_DEPLOYING, (run_id,)).fetchone()
-        return Reason.load(cancel_reason) if cancel_reason else "" if row is None else task_ended(*row)
+        return loaded_reason(tx.db, cancel_reason) if cancel_reason else "" if row is None else task_ended(tx.db, *row)
     if new in {State.FAILED, State.LOST}:
         row = tx.db.execute(
             "SELECT name, reason FROM task WHERE run_id = ? AND state = ? AND may_fail IS NULL"
             " ORDER BY finished_at, position LIMIT 1",
             (run_id, new),
         ).fetchone()
-        return task_ended(*row)
+        return task_ended(tx.db, *row)
     allowed = [name for (name,) in tx.db.execute(_ALLOWED_FAILURES, (run_id,))]
     return ReasonCode.ALLOWED_FAILURES.of(count=len(allowed), tasks=allowed[:5]) if allowed else ""
 

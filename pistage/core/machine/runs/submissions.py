@@ -395,7 +395,10 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
     reason = stored_reason(tx, plan.refusal and ReasonCode.REFUSED.of(message=plan.refusal))
     reasons = {name: stored_reason(tx, move.reason) for name, move in moved.items()}
     if state is State.SUCCEEDED and plan.must_run_steps:
-        state, reason = State.FAILED, stored_reason(tx, empty_runs.describe(reasons.items()))
+        state, reason = (
+            State.FAILED,
+            stored_reason(tx, empty_runs.describe((move.name, move.reason) for move in moved.values())),
+        )
     events = [_event_of(move, reasons[move.name]) for move in moved.values()]
     asked = demands_of(plan)
     if state is not State.QUEUED:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from sqlite3 import Row
 from typing import Final
@@ -14,14 +14,23 @@ from aiohttp import web
 
 from pistage import wire
 from pistage.api_types.environments import DeployedCommit, DeploymentChanges, Environment, ShownEnvironment
-from pistage.api_types.requests.environments import EnvironmentBody, FreezeBody, RollbackBody
+from pistage.api_types.requests.environments import EnvironmentBody, FreezeBody, ResumeEnvironmentBody, RollbackBody
 from pistage.api_types.runs import Run
 from pistage.core import codec
 from pistage.core.approvals import APPROVERS, is_approver
-from pistage.core.commands import DeleteEnvironment, FreezeEnvironment, PutEnvironment, RetryRun, versions
+from pistage.core.commands import (
+    DeleteEnvironment,
+    FreezeEnvironment,
+    PutEnvironment,
+    ResumeEnvironment,
+    RetryRun,
+    versions,
+)
+from pistage.core.definition.document.findings import Finding
 from pistage.core.model import State
 from pistage.core.partial_retry import kept_when_rolling_back
-from pistage.core.repositories.environments import ENVIRONMENT_NAMES, EnvironmentRule, is_environment_name
+from pistage.core.reason_sentences import paused_text
+from pistage.core.repositories.environments import ENVIRONMENT_NAMES, EnvironmentRule, PauseKind, is_environment_name
 from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, PageOf, Route, summary
@@ -30,6 +39,7 @@ from pistage.master.api.idempotency import idempotency_key
 from pistage.master.api.pagination import paginated_response
 from pistage.master.api.views.approver_warnings import unknown_approvers
 from pistage.master.api.views.runs import WhyWaiting
+from pistage.master.planning.planner import finding_view
 from pistage.master.repositories.watcher import Watcher
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries
@@ -47,7 +57,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
 
     watcher: Watcher
     why_waiting: WhyWaiting
-    refuse_unless_space: Callable[[], None]
+    refuse_unless_space: Callable[[], None]  # a released argument; a rollback may use the reserved space
 
     @Route(
         "GET",
@@ -75,11 +85,18 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
     async def show(self, request: web.Request) -> web.Response:
         return await self._answer(request, _repository_in(request))
 
-    async def _answer(self, request: web.Request, repository: str, approvers: tuple[str, ...] = ()) -> web.Response:
+    async def _answer(
+        self, request: web.Request, repository: str, approvers: tuple[str, ...] = (), weakenings: Iterable[str] = ()
+    ) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             project, name = self.callers.project_of(request), request.match_info["name"]
             shown = await environment_queries.shown(snapshot, project, name, repository)
             warnings = await unknown_approvers(snapshot, project, approvers, "approved_by")
+        hint = "this replaces the whole rule, so repeat the options that you want to keep"
+        warnings += (
+            finding_view(Finding(severity="warning", code="weaker-rule", message=one, hint=hint, line=0, column=0))
+            for one in weakenings
+        )
         return http.answer(shown | {"warnings": warnings})
 
     @Route(
@@ -108,8 +125,11 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             message = "an environment that is not shared belongs to exactly one repository"
             raise PistageError(Code.INVALID, message, hint="name it with --repo")
         command = PutEnvironment(project=project, name=name, rule=rule, repository=repository, is_shared=sent.shared)
-        await self.replica.propose(command)
-        return await self._answer(request, repository or next(iter(rule.repositories), ""), rule.approved_by)
+        replaced = (await self.replica.propose(command)).value.get("replaced", "{}")
+        weakenings = codec.from_json(EnvironmentRule, str(replaced)).weakenings(rule)
+        return await self._answer(
+            request, repository or next(iter(rule.repositories), ""), rule.approved_by, weakenings
+        )
 
     @Route("DELETE", _ONE, Permission.ADMIN, By.LEADER, query="repository", answers={204: None})
     @summary("Delete an environment with its rule and history. 409 while a deployment to it is waiting or running.")
@@ -138,7 +158,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         return await self._set_freeze(request, reason)
 
     @Route("DELETE", _ONE + "/freeze", Permission.ADMIN, By.LEADER, query="repository", answers={200: ShownEnvironment})
-    @summary("End a freeze. The deployments that it held back proceed in order.")
+    @summary("End a freeze. Other pauses remain.")
     async def unfreeze(self, request: web.Request) -> web.Response:
         return await self._set_freeze(request, "")
 
@@ -155,6 +175,55 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
 
     @Route(
         "POST",
+        _ONE + "/resume",
+        Permission.RUNNER,
+        By.LEADER,
+        query="repository",
+        not_in_query="kinds only",
+        body=ResumeEnvironmentBody,
+        needs_body=False,
+        answers={200: ShownEnvironment},
+    )
+    @summary("""End the pauses {"kinds"}, by default all that the caller may end, or let the run {"only"} pass them.
+    A freeze and a restore need an admin. 403 for service accounts.""")
+    async def resume(self, request: web.Request) -> web.Response:
+        project, name, repository = (
+            self.callers.project_of(request),
+            request.match_info["name"],
+            _repository_in(request),
+        )
+        sent = bodies.parse(await http.read_body(request), ResumeEnvironmentBody, expected='{"only": run}, or nothing')
+        async with self.replica.reader.snapshot() as snapshot:
+            if run_id := await run_queries.resolve_run(snapshot, sent.only, project) if sent.only else "":
+                repository = repository or await environment_queries.scope_for(snapshot, name, run_id)
+            pauses = environment_queries.pauses_of(await environment_queries.named(snapshot, project, name, repository))
+        wanted = [kind for kind in pauses if kind in (sent.kinds or pauses)]
+        if wanted:
+            kinds = await self._permitted(request, wanted, needs_all=bool(run_id or sent.kinds))
+            await self.replica.propose(
+                ResumeEnvironment(project=project, name=name, repository=repository, kinds=kinds, run_id=run_id)
+            )
+        return await self._answer(request, repository)
+
+    async def _permitted(
+        self, request: web.Request, kinds: Sequence[PauseKind], *, needs_all: bool
+    ) -> tuple[PauseKind, ...]:
+        """Return the `kinds` of pauses that the caller may end. Raises PistageError `forbidden` for too few."""
+        async with self.replica.reader.single() as snapshot:
+            is_service = await environment_queries.is_service(snapshot, self.callers.owner_of(request))
+        if is_service:
+            raise PistageError(
+                Code.FORBIDDEN, "a service account cannot resume an environment", hint="log in: pistage login"
+            )
+        beyond = [kind for kind in kinds if kind.needs_admin and not self.callers.may(request, Permission.ADMIN)]
+        if beyond and (needs_all or len(beyond) == len(kinds)):
+            raise PistageError(
+                Code.FORBIDDEN, f"the environment is {paused_text(beyond)}", hint="ask an admin to resume it"
+            )
+        return tuple(kind for kind in kinds if kind not in beyond)
+
+    @Route(
+        "POST",
         _ONE + "/rollback",
         Permission.RUNNER,
         By.LEADER,
@@ -164,8 +233,8 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         needs_body=False,
         answers={201: Run, 200: Run},
     )
-    @summary("""Deploy the previous release, or the one of the run {"to"}, as a retry with that run's
-    artifacts. 409 if the artifacts are gone, or while another rollback is unfinished.""")
+    @summary("""Pause the environment, and deploy the last different good release, or the one of the run {"to"}.
+    409 if its artifacts are gone, or while another rollback is unfinished.""")
     async def roll_back(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         owner, key = self.callers.owner_of(request), idempotency_key(request)
@@ -177,11 +246,10 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             earlier = key and await run_queries.earlier_request(snapshot, key, [digest.hexdigest()], wire.now_ms())
         if earlier:
             return await run_response(self.replica, earlier[0][0], self.why_waiting)
-        self.refuse_unless_space()
         async with self.replica.reader.snapshot() as snapshot:
             target = await _target_of(snapshot, project, name, _repository_in(request), sent.to)
             ended = await run_queries.run_to_retry(snapshot, target["run_id"])
-        if not State(ended.state).is_terminal:  # for example, it awaits approval for another environment
+        if not State(ended.state).is_terminal and self.replica.command_version < versions.PAUSES_SINCE:
             hint = f"wait for it, or end it with pistage cancel {shlex.quote(ended.title)}; then roll back"
             raise PistageError(Code.CONFLICT, f"the rollback repeats {ended.title}, which has not finished", hint=hint)
         keeps_failures = self.replica.command_version >= versions.ENVIRONMENT_RULES_SINCE
@@ -281,7 +349,7 @@ async def _target_of(snapshot: Snapshot, project: str, name: str, repository: st
         target = await environment_queries.success_of(snapshot, name, run_id)
     if target is None or target["scope"] != environment["scope"]:
         message = (
-            f"{name!r} has no earlier successful deployment of another release"
+            f"{name!r} has no earlier successful deployment of another release whose tests have passed"
             if run is None
             else f"{run[:200]} has no successful deployment to {name!r}"
         )

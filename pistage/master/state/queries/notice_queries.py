@@ -14,7 +14,7 @@ from pistage.core.debug_marks import mark_in
 from pistage.core.definition.templates.chats import format_at
 from pistage.core.definition.templates.notice_messages import APPROVAL_ASKED, RUN_ENDED, SCHEDULE_MISSED, NoticeContent
 from pistage.core.model import Trigger
-from pistage.core.notices import MissedTimes, Notify, Receiver
+from pistage.core.notices import DEPLOYMENT_PAUSED, MissedTimes, Notify, Receiver
 from pistage.core.reason_sentences import sentence_of
 from pistage.core.reports.failure_summary import failures_text
 from pistage.core.wording import displayed
@@ -102,6 +102,8 @@ async def notice(snapshot: Snapshot, key: Key) -> Notice | None:
             asked = await approval_queries.approval(snapshot, key[0], row["approval"])
             shortages = await approval_queries.shortages(snapshot, [] if asked is None else [asked])
             told = _with_approval(told, asked, "".join(shortages.values()))
+        elif row["pause"] is not None:
+            told = replace(told, event=DEPLOYMENT_PAUSED, run={**told.run, "reason": sentence_of(row["pause"])})
         return replace(found, receiver=_receiver(row), told=told)
     except PistageError as error:
         log.error("run=%s notice=%d cannot be read: %s", *key, error.message)
@@ -123,7 +125,8 @@ def _receiver(row: Row) -> Receiver:
 
 _NOTICE: Final = """
 SELECT delivery.notify, delivery.approval, delivery.tries, delivery.created_at, delivery.project, delivery.is_fixed,
-  delivery.missed, receiver.spec, CASE WHEN json_valid(run.plan) THEN json_extract(run.plan, '$.notify')
+  delivery.missed, delivery.pause, receiver.spec,
+  CASE WHEN json_valid(run.plan) THEN json_extract(run.plan, '$.notify')
     WHEN json_valid(delivery.missed) THEN json_extract(delivery.missed, '$.notify') END AS notifies
 FROM delivery LEFT JOIN run ON run.id = delivery.run_id
 LEFT JOIN receiver ON receiver.project = delivery.project AND receiver.name = delivery.receiver

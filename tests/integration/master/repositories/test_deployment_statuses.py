@@ -224,7 +224,7 @@ async def test_rollback_does_not_make_an_untested_commit_green(tmp_path: Path) -
         await ci.on_run("POST", 1, "/cancel?task=other")
         assert await ci.work() == ["ship", "test"]
         await ci.push({"a": "2"})
-        for number, commit, state in ((1, "HEAD~", "failure #3"), (2, "HEAD", "success #4")):
+        for number, commit, state in ((1, "HEAD~", "cancelled #1"), (2, "HEAD", "success #2")):
             to = {"to": (await ci.on_run("GET", number))["id"]}
             assert (await ci.watched.api.call("POST", "/api/v1/environments/production/rollback", json=to))[0] == 201
             assert await ci.work() == ["ship"]
@@ -282,4 +282,4 @@ async def test_rollback_does_not_hide_another_failed_deployment(tmp_path: Path) 
         await ci.push({"a": "2"})
         assert (await ci.watched.api.call("POST", "/api/v1/environments/production/rollback"))[0] == 201
         assert "other" not in await ci.work()
-        assert await ci.status("HEAD~") == "failure #3 failed: task 'other' has not passed in an earlier run"
+        assert await ci.status("HEAD~") == "failure #1 failed: task 'other':"

@@ -8,6 +8,7 @@ import pytest
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core import limits
+from pistage.core.reason_sentences import sentence_of
 from pistage.core.repositories.settings import Repository
 from tests.support.chaos.cluster import until
 from tests.support.core.machine.cluster import DONE
@@ -62,42 +63,50 @@ async def test_a_deployment_that_reads_only_outputs_is_identified_by_them(tmp_pa
         assert await push_with_output(ci, {"README": "more words"}, "bad") == []
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        HEAD + "  ship: {deploys: production, paths: [v], run: ./deploy $PISTAGE_GIT_COMMIT}\n",
-        HEAD + "  ship: {deploys: production, paths: [v], env: {TAG: '{{ .git.commit }}'}, run: ./deploy}\n",
-        SHIP.replace("{push: main}", "{push: main, paths: [v]}"),
-    ],
-    ids=["variable", "expression", "paths-of-the-file"],
-)
-async def test_a_push_that_paths_would_skip_does_not_undo_a_rollback(tmp_path: Path, text: str) -> None:
-    async with a_checked(tmp_path, text) as ci:
-        ran = [await ci.push(files) for files in ({"v": "good"}, {"v": "bad"}, {"README": "words"})]
-        assert ran == [["ship"], ["ship"], []]
-        await roll_back(ci)
-        assert await ci.push({"README": "more words"}) == []
-
-
-@pytest.mark.parametrize("script", ["./deploy", "./deploy $PISTAGE_GIT_COMMIT", "'./deploy {{ .git.commit }}'"])
-async def test_a_rollback_stays_until_a_file_of_the_bad_change_is_edited(tmp_path: Path, script: str) -> None:
-    async with a_checked(tmp_path, SHIP.replace("./deploy", script)) as ci:
+async def test_a_rollback_pauses_until_a_person_lets_a_run_through_or_resumes(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP) as ci:
         await ci.push({"v": "good"})
-        await ci.push({"v": "bad", "notes": "1"})
+        await ci.push({"v": "bad"})
         await roll_back(ci)
-        changes = ({"README": "words"}, {"v": "fixed"}, {"README": "more words"})
-        assert [await ci.push(files) for files in changes] == [[], ["ship"], ["ship"]]
-
-
-async def test_a_release_that_broke_outside_its_paths_stays_rolled_back(tmp_path: Path) -> None:
-    text = SHIP.replace("run:", "paths: [v], run:") + "schedule: '0 3 1 1 *'\n"
-    async with a_checked(tmp_path, text) as ci:
-        await ci.push({"v": "1", "deploy": "good"})
-        assert await ci.push({"deploy": "bad"}) == []
-        await ci.watched.api.call("POST", SCHEDULE + "/run")
+        assert (await ci.status("HEAD~")).startswith("success #1 ")
+        assert [await ci.push(files) for files in ({"README": "words"}, {"v": "fixed"})] == [[], []]
+        shown = "pending #5 is waiting: the environment is paused by a rollback"
+        await until(lambda: ci.status(context="Deploy to production: Pistage/ci"), 60, is_there=shown.__eq__)
+        [task] = (await ci.on_run("GET", 5, "/why"))["tasks"]
+        await call(ci, "POST", "/resume", only=task["cause"]["run_id"])
+        assert (await ci.work(), await ci.push({"v": "next"})) == (["ship"], [])
+        assert (await call(ci, "POST", "/resume"))["pauses"] == []
         assert await ci.work() == ["ship"]
-        await roll_back(ci)
-        assert await ci.push({}) == []  # exactly the contents that were rolled back
+        history = [(one["number"], one["state"]) for one in (await call(ci, "GET"))["history"][:3]]
+        assert history == [(6, "succeeded"), (5, "succeeded"), (4, "superseded")]
+
+
+async def test_a_preview_follows_a_force_push(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP.replace("main", "topic").replace("production", "review/a")) as ci:
+        ci.watched.tree.git("switch", "-c", "topic")
+        await ci.push({"v": "good"})
+        await ci.push({"v": "mistake"})
+        ci.watched.tree.git("reset", "--hard", "HEAD~")
+        assert await ci.work() == ["ship"]
+        await ci.on_run("POST", 2, "/retry")
+        assert await ci.work() == []
+
+
+async def test_only_a_weaker_rule_gets_a_warning(tmp_path: Path) -> None:
+    rule = {"repositories": ["shop/prices"], "branches": ["main"], "approved_by": ["role:admin"]}
+    changes = [
+        ({}, 0),
+        ({"approved_by": []}, 1),
+        ({"approved_by": ["role:runner"], "tags": ["v*"]}, 2),
+        ({"branches": []}, 1),
+        (dict.fromkeys(rule, ()), 2),
+    ]
+    async with a_checked(tmp_path, SHIP) as ci:
+        for change, count in changes:
+            await call(ci, "PUT", **rule)
+            assert [one["code"] for one in (await call(ci, "PUT", **rule | change))["warnings"]] == [
+                "weaker-rule"
+            ] * count
 
 
 async def test_a_retry_of_a_rollback_does_not_build_again(tmp_path: Path) -> None:
@@ -168,7 +177,7 @@ async def test_a_repository_takes_over_an_environment_once_an_admin_sets_its_rul
         await replace_repository(ci, "shop/tariffs")
         assert await ci.push({"v": "2"}) == []
         [(reason,)] = await ci.watched.rows("SELECT reason FROM deployment WHERE state = 'refused'")
-        assert reason.endswith("`pistage environment set production --repo shop/tariffs --branch main`")
+        assert sentence_of(reason).endswith("`pistage environment set production --repo shop/tariffs --branch main`")
         shown = await call(ci, "PUT", repositories=["shop/tariffs"])
         assert (shown["scope"], shown["current"]["repository"]) == ("shop/tariffs", "shop/prices")
         assert await ci.push({"v": "3"}) == ["ship"]

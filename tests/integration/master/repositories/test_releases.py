@@ -36,20 +36,10 @@ async def test_a_rollback_skips_equal_contents_and_stays_until_a_person_asks(tmp
         await call(ci, "POST", "/rollback")
         assert await ci.work() == ["ship"]
         assert await ci.push({}) == []
-        assert "by the rollback of shop/prices/ci#3" in (await ci.on_run("GET", 5))["reason"]
-        await ci.on_run("POST", 5, "/retry")
+        await call(ci, "POST", "/resume")
         assert await ci.work() == ["ship"]
         history = (await call(ci, "GET"))["history"]
         assert [one["release"] for one in history if one["begun_at"]] == [2, 1, 2, 2, 1]
-
-
-async def test_a_change_outside_paths_does_not_undo_a_rollback(tmp_path: Path) -> None:
-    async with a_checked(tmp_path, SHIP.replace("run:", "paths: [v], run:")) as ci:
-        await ci.push({"v": "good"})
-        await ci.push({"v": "bad"})
-        await call(ci, "POST", "/rollback")
-        await ci.work()
-        assert [await ci.push(files) for files in ({"README": "words"}, {"v": "fixed"})] == [[], ["ship"]]
 
 
 @pytest.mark.parametrize("script", ["./deploy", "./deploy $PISTAGE_GIT_COMMIT"])

@@ -21,7 +21,6 @@ class ObservedRun:
     commit: str = ""
     ref: str = ""
     is_untrusted: bool = False
-    is_by_person: bool = False  # a person started or retried it
     is_cancelled_by_user: bool = False
     rolls_back: str = ""  # the environment, for a rollback and for its retries
     target: ObservedRun | None = None  # the run that a rollback repeats; not set for its retries
@@ -37,7 +36,11 @@ class ObservedRun:
     @property
     def group(self) -> str:
         """Return the run's concurrency group. Untrusted runs have separate groups, which are not checked."""
-        return "" if self.is_untrusted else self.request.pipeline.group.replace("{{ .git.ref }}", self.ref)
+        return (
+            ""
+            if self.is_untrusted or self.rolls_back
+            else self.request.pipeline.group.replace("{{ .git.ref }}", self.ref)
+        )
 
     def reference(self, *, is_dated: bool = True, has_skips: bool = True) -> ReferenceRun:
         """Interpret the run, optionally without its date, or without the skips by `paths`."""

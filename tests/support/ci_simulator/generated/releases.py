@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
+from pistage.core.reasons import Reason
 from tests.support.ci_simulator.generated.models import GeneratedTask
 from tests.support.ci_simulator.generated.observed_runs import ObservedRun, Steps
 from tests.support.raft_simulator.violation import Violation
@@ -20,13 +21,6 @@ class ReleaseModel:
     jobs: tuple[tuple[str, Steps], ...]
     files: tuple[tuple[str, str], ...]
     action: str  # the version of the action in its definition, even if the calling step is skipped
-
-    @property
-    def watched(self) -> ReleaseModel:
-        """Return the release without the checked-out files that the task's `paths` ignore."""
-        if not (self.task.has_paths and self.task.has_checkout):
-            return self
-        return replace(self, files=tuple(one for one in self.files if one[0].partition("/")[0] in self.task.reads))
 
 
 @dataclass(eq=False)
@@ -46,7 +40,7 @@ class DeploymentModel:
 @dataclass
 class EnvironmentModel:
     history: list[DeploymentModel] = field(default_factory=list)
-    rejected: list[DeploymentModel] = field(default_factory=list)  # rolled back, and not requested since
+    rejected: list[DeploymentModel] = field(default_factory=list)  # rolled back, and not deployed since
     is_frozen: bool = False
     exempt: set[str] = field(default_factory=set)  # runs that were deploying when the freeze began
 
@@ -83,6 +77,11 @@ class ReleaseOracle:
             raise Violation("rollback", f"{task.deploys} has {current.run}, and {target} has the same release")
         if any(one.release == wanted for one in environment.rejected):
             raise Violation("rollback", f"the release of {target} was rolled back, and a rollback returns to it")
+        for _, own, test in self._tested_by(target, set(target.request.pipeline.tests_of(task.name))):
+            for job, result in target.reference().jobs_of(test).items():
+                is_bad = result.state == "failed" and not target.request.pipeline.task_of(test).may_fail
+                if is_bad and own.release is wanted and (job, own.effect) not in self._proofs:
+                    raise Violation("rollback", f"{job} has not passed against {target}, and a rollback returns to it")
         self._reached["rollback past the same release"] += any(
             one.release == environment.history[-1].release for one in environment.history[-2:-1]
         )
@@ -118,16 +117,6 @@ class ReleaseOracle:
         run, task = new.run, new.release.task
         if environment.is_frozen and run.id not in environment.exempt:
             raise Violation("frozen", f"{task.name} of {run} starts while {task.deploys} is frozen")
-        is_known = any(one.effect == new.effect for one in environment.history)
-        for old in list(environment.rejected):
-            is_rebuild = (old.run.commit, old.release.task.name) == (run.commit, task.name) and not is_known
-            # A person who retries a scheduled run asks for its contents, whatever its logical date.
-            is_requested = run.is_by_person and bool(run.request.date) and old.effect == new.effect
-            if old.release.watched == new.release.watched or is_rebuild or is_requested:
-                if not run.is_by_person:
-                    raise Violation("stays", f"{run} deploys the release of {old.run}, which was rolled back")
-                environment.rejected.remove(old)
-                self._reached["rolled-back release requested"] += 1
 
     def check_pass(self, run: ObservedRun, job: str) -> None:
         """Check that a job has passed against the deployments that it tests, and record that."""
@@ -166,23 +155,13 @@ class ReleaseOracle:
             if own.run is run and jobs & cancelled and not (run.is_cancelled_by_user or jobs & run.unsteady):
                 raise Violation("whole", f"{name} of {run} was stopped while it was deploying")
 
-    def check_superseded(self, run: ObservedRun, task: GeneratedTask, reason: str) -> None:
+    def check_superseded(self, run: ObservedRun, task: GeneratedTask, reason: Reason) -> None:
         """Check that a deployment which has started a step is the reason why another one is superseded."""
         history = self.environments[task.deploys].history
         has_slot = run.group or run.request.event == "schedule"  # the holder of the lock may be waiting for that slot
-        if not has_slot and not any(f"{one.run.title} " in reason for one in history):
+        if not has_slot and not any(one.run.id == reason.fields["run_id"] for one in history):
             raise Violation("unstarted", f"{task.name} of {run} is {reason}, which has started no step")
-        self._reached["rolled-back release held back" if "the rollback of" in reason else "superseded"] += 1
-
-    def check_held_back(self, run: ObservedRun, task: GeneratedTask) -> None:
-        """Check the superseded deployment of a new commit on main.
-
-        The only valid reason is a rolled-back release, from which it may differ in its checkout.
-        """
-        history, effect = self.environments[task.deploys].history, _without_files(_jobs_of(run, task, is_dated=False))
-        last = max((at for at, one in enumerate(history) if one.run.rolls_back == task.deploys), default=0)
-        if not any(_without_files(one.effect) == effect for one in history[:last]):
-            raise Violation("live", f"{task.name} of {run} is superseded, but its release was never rolled back")
+        self._reached["superseded"] += 1
 
     def check_history(self, name: str, run_ids: list[str]) -> None:
         """Check the deployments that Pistage lists for an idle environment."""
@@ -197,10 +176,6 @@ def _release_of(run: ObservedRun, task: GeneratedTask) -> ReleaseModel:
     has_mode = not all(step.calls_action for step in task.steps)  # an action has only its own parameters
     action = run.request.contents.tool * any(step.calls_action for step in task.steps)
     return ReleaseModel(task, run.request.mode * has_mode, jobs, files, action)
-
-
-def _without_files(jobs: tuple[tuple[str, Steps], ...]) -> object:
-    return [(job, [replace(step, files=()) for step in steps]) for job, steps in jobs]
 
 
 def _jobs_of(run: ObservedRun, task: GeneratedTask, *, is_dated: bool) -> tuple[tuple[str, Steps], ...]:

@@ -18,7 +18,7 @@ from pistage.core.access import Role
 from pistage.core.plans.git import BRANCHES
 from pistage.core.plans.plan import Task
 from pistage.core.plans.reuse import ObservedInputs
-from pistage.core.reason_sentences import sentence_of
+from pistage.core.reasons import Reason
 from pistage.master.planning import planner
 from pistage.master.state.queries import artifact_queries, assignment_queries, file_queries
 from pistage.master.state.queries.repositories import environment_queries
@@ -30,6 +30,7 @@ from tests.support.ci_simulator.generated.checks import PipelineOracle
 from tests.support.ci_simulator.generated.models import MODES, GeneratedContents, GeneratedPipeline
 from tests.support.ci_simulator.generated.observed_runs import ObservedRun
 from tests.support.ci_simulator.generated.reference import RunRequest
+from tests.support.ci_simulator.pauses import PauseOracle
 from tests.support.ci_simulator.stores import SimSessions, new_reuser
 from tests.support.ci_simulator.triggers import SimTriggers
 from tests.support.ci_simulator.world import FAILED, PASSED, TaskRow, World
@@ -83,7 +84,7 @@ class GeneratingWorld(World):
         self._follower = generator.generate_follower(self._rng)
         self._followers: dict[str, GeneratedPipeline] = {}  # by their source
         self._asked: dict[str, dict[str, Any]] = {}  # by run: the fields of its request that a user has chosen
-        self._manual: set[str] = set()  # runs that a user has started
+        self.pauses = PauseOracle(self.leader, self.reached)
         self._assigned: dict[str, wire.Assign] = {}  # by attempt
         self._caches: dict[str, tuple[ObservedRun, str]] = {}  # by bundle: the run that stored it, and its key
         self._open: dict[str, ObservedRun] = {}  # runs whose ends have not been checked
@@ -115,6 +116,7 @@ class GeneratingWorld(World):
     # --- what Pistage decides ----------------------------------------------------------------------------------------
 
     def _note_command(self, command: c.Command) -> None:
+        self.pauses.note_command(command)
         runs = self.oracle.runs
         if isinstance(command, c.FireSchedules):
             self._asked |= {fire.run_id: {"date": _date_of(fire.nominal).isoformat()} for fire in command.fires}
@@ -140,7 +142,7 @@ class GeneratingWorld(World):
             if (run_id, task) not in self._superseded:
                 self._superseded.add((run_id, task))
                 run = self.oracle.runs[run_id]
-                self.oracle.releases.check_superseded(run, run.request.pipeline.task_of(task), sentence_of(reason))
+                self.oracle.releases.check_superseded(run, run.request.pipeline.task_of(task), Reason.load(reason))
 
     def _run_of(self, row: sqlite3.Row) -> ObservedRun:
         asked, plan = self._asked.get(row["id"], {}), json.loads(row["plan"])
@@ -158,7 +160,6 @@ class GeneratingWorld(World):
         run.skipped = frozenset(one["task"] for one in plan.get("fingerprints", ()) if one.get("relies_on"))
         for task, text in self.leader.rows(_UNCHANGED_JOBS, run.id):
             run.skipped |= {f"{task}:{patterns[-1].removeprefix('job')}" for patterns in json.loads(text)}
-        run.is_by_person = row["id"] in self._manual
         self.oracle.check_skips(run)
         return run
 
@@ -168,7 +169,7 @@ class GeneratingWorld(World):
         run = replace(old, id=row["id"], title=row["title"], unsteady=set(), executed=set())
         run.rolls_back, run.target = command.rolls_back or old.rolls_back, old if command.rolls_back else None
         run.earlier, run.kept = old if run.rolls_back else None, frozenset(command.kept)
-        run.state, run.is_by_person, run.is_cancelled_by_user = "", True, False
+        run.state, run.is_cancelled_by_user = "", False
         others = self.leader.rows(_BESIDE_ROLLBACK, run.id)
         run.omitted = frozenset(name for name, is_excused in others if is_excused)
         run.forced = {name: "cancelled" for name, is_excused in others if not is_excused}
@@ -241,7 +242,9 @@ class GeneratingWorld(World):
 
     def _start_step(self, task: TaskRow) -> None:
         self._preparing.remove(task["attempt_id"])
-        self.oracle.check_first_step(self._observe(task["run_id"]), task["name"])
+        self.oracle.check_first_step(run := self._observe(task["run_id"]), task["name"])
+        name = run.request.pipeline.task_of(task["name"]).deploys
+        self.pauses.check_start(run.id, name, is_rollback=bool(run.rolls_back))
         step = self._assigned[task["attempt_id"]].task.first_step()
         self.leader.apply(c.RecordEvents(events=(c.StepStarted(**self._about(task), step=step.id),)))
 
@@ -312,9 +315,9 @@ class GeneratingWorld(World):
         self._triggers.put_after(follower.stem, follower.written(), "shop/app/ci", follower.follows)
 
     def decide(self) -> bool:
-        """Approve or reject a fork's commit or a task. Return whether one was waiting."""
+        """Approve or reject a fork's commit or a task, or end a pause. Return whether one was waiting."""
         if not (requests := self.leader.rows(_REQUESTS)):
-            return False
+            return self.pauses.resume(self._rng)
         run_id, task = self._rng.choice(requests)
         about = {"run_id": run_id, "task": task, "owner": "cluster", "role_max": Role.ADMIN}
         is_approved = self._is_calm or self._rng.random() < 0.9
@@ -346,7 +349,6 @@ class GeneratingWorld(World):
     async def start_by_hand(self) -> None:
         if not self.forge.is_api_down and self.forge.stale_pulls is None:
             given = self._asked[run_id := wire.new_id()] = {"mode": self._rng.choice(MODES)}
-            self._manual.add(run_id)
             await self.leader.start_by_hand(MAIN, self.forge.refs[MAIN], run_id=run_id, given=given)
             self.oracle.note_look()
 
@@ -409,7 +411,7 @@ class GeneratingWorld(World):
             self.oracle.check_deployed(request, runs[0] if runs else None)
         for run in runs:
             for task in (one for one in contents.files[0].tasks if (run.id, one.name) in self._superseded):
-                self.oracle.releases.check_held_back(run, task)
+                raise Violation("live", f"{task.name} of {run} is superseded, although nothing is newer")
 
 
 def _date_of(at: int) -> date:

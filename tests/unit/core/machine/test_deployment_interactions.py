@@ -79,6 +79,7 @@ async def test_a_run_quota_lets_no_newer_part_supersede_the_holder(shop: Deployi
 
 
 async def test_a_frozen_run_does_not_keep_the_slot_of_a_rollback(shop: DeployingCluster) -> None:
+    await shop.propose(c.PutProject(name="default", owner="o", quota=Quota(runs=1)))
     tasks = (after("build"), ship(needs=("build",), approval=Approval()))
     for run_id in ("r1", "r2"):
         await start_in_group(shop, run_id, Overflow.QUEUE, *tasks)
@@ -95,6 +96,7 @@ async def test_a_frozen_run_does_not_keep_the_slot_of_a_rollback(shop: Deploying
 
 
 async def test_a_later_run_that_gave_its_slot_to_a_rollback_can_be_retried(shop: DeployingCluster) -> None:
+    await shop.propose(c.PutProject(name="default", owner="o", quota=Quota(runs=1)))
     for run_id in ("r1", "r2"):
         await start_in_group(shop, run_id, Overflow.QUEUE, ship())
         await finish(shop, run_id)

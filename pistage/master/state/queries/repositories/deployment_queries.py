@@ -6,9 +6,9 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.core import codec, limits
-from pistage.core.access import UserKind
 from pistage.core.machine import meta
 from pistage.core.machine.deployment_tests import IS_BEING_TESTED
+from pistage.core.machine.deployments.conditions import IS_BY_PERSON, PAUSES
 from pistage.core.machine.environment_scopes import HERE, NAMED, SCOPES, EnvironmentKey
 from pistage.core.machine.repositories.environments import WAITS_FOR_SLOT
 from pistage.core.machine.repositories.rows import COLUMNS, StoredRepository
@@ -33,9 +33,7 @@ turn.state = 'queued' AND NOT EXISTS (
   SELECT 1 FROM deployment JOIN run ON run.id = deployment.run_id JOIN run AS own ON own.id = turn.run_id
   WHERE deployment.state = 'running' AND {_OF_TURN} AND NOT {WAITS_FOR_SLOT})
 AND NOT EXISTS (SELECT 1 FROM deployment INDEXED BY deployment_tested WHERE {_OF_TURN} AND {IS_BEING_TESTED})
-AND (turn.is_rollback OR NOT EXISTS (
-  SELECT 1 FROM environment WHERE project = turn.project AND name = turn.environment AND scope = turn.scope
-  AND freeze_reason != ''))
+AND (SELECT {PAUSES} FROM deployment WHERE id = turn.id) IN ('', 'restore ')
 """
 _DUE: Final = f"""
 SELECT project, environment, scope FROM deployment WHERE is_stale
@@ -43,21 +41,21 @@ UNION SELECT project, environment, scope FROM deployment AS turn WHERE {_HAS_TUR
 """
 _ORDERED: Final = """
 pipeline, deployment.number, age, is_rollback, is_protected, deployment.repository, commit_id, begun_at, ref, task,
-release, contents, watched_contents, deployment.state, run_id, position, is_retirement
+release, contents, watched_contents, deployment.state, run_id, position, is_retirement, is_untested
 """
+# Each task's newest deployment goes first. Tasks take turns from the oldest, because they may deploy different parts.
+_NEXT_FIRST: Final = "is_rollback DESC, MAX(age) OVER (PARTITION BY pipeline, task), age DESC"
 _CASES: Final = f"""
 SELECT {_ORDERED}, problem, deployment.repository_id, run.is_untrusted, run.git_event,
-  (json_extract(run.started_by, '$.kind') = 'api' OR run.git_event IS 'manual' OR EXISTS (
-    SELECT 1 FROM deployment AS earlier WHERE earlier.run_id = run.retry_of AND earlier.position = deployment.position
-    AND (earlier.begun IS NOT NULL OR +earlier.state = 'superseded')))
-  AND NOT EXISTS (SELECT 1 FROM user WHERE user.name = run.owner AND kind = '{UserKind.SERVICE}') AS is_by_person
+  {IS_BY_PERSON} AS is_by_person,
+  (SELECT commit_id FROM head WHERE (repository_id, ref) = (deployment.repository_id, deployment.ref)) AS head
 FROM deployment JOIN run ON run.id = run_id WHERE deployment.id IN (
   SELECT id FROM deployment WHERE is_stale AND {HERE}
   UNION ALL SELECT id FROM (
     SELECT id FROM deployment AS turn WHERE (project, environment, scope) = (?1, ?2, ?3)
     AND NOT is_stale AND {_HAS_TURN}
-    ORDER BY is_rollback DESC, age, id LIMIT 1))
-ORDER BY problem != '', is_rollback DESC, age, deployment.id LIMIT {_AT_ONCE}
+    ORDER BY {_NEXT_FIRST}, id LIMIT 1))
+ORDER BY problem != '', {_NEXT_FIRST}, deployment.id LIMIT {_AT_ONCE}
 """
 _HISTORY: Final = f"""
 SELECT {_ORDERED} FROM deployment WHERE id IN (
@@ -121,6 +119,7 @@ class DeploymentCase(Frozen):
     scope: str = SHARED
     is_by_person: bool = False  # a person started the run, or retried this very deployment
     used_by: str = ""  # for the retirement by a closed pull request: who else still uses the environment
+    head: str | None = None  # the latest commit of `ref`
 
 
 async def due_environments(snapshot: Snapshot) -> list[EnvironmentKey]:
@@ -174,6 +173,7 @@ async def due_cases(snapshot: Snapshot, project: str, name: str, scope: str | No
             known_since=max(int(restored_at), oldest),
             scope=key.scope,
             is_by_person=bool(row["is_by_person"]),
+            head=row["head"],
         )
         if case.own.is_retirement and row["git_event"] == GitEvent.PULL_REQUEST_CLOSED:
             case = replace(case, used_by=await _other_user(snapshot, case))
@@ -220,4 +220,5 @@ def _ordered(row: Row) -> OrderedDeployment:
         run_id=row["run_id"],
         position=row["position"],
         is_retirement=bool(row["is_retirement"]),
+        is_untested=bool(row["is_untested"]),
     )

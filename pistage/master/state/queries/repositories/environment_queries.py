@@ -7,10 +7,11 @@ from typing import Final
 
 from pistage.api_types.environments import Deployment, DeploymentRule, Environment, ShownEnvironment
 from pistage.core import codec, limits
+from pistage.core.access import UserKind
 from pistage.core.machine.deployments import WAITING
 from pistage.core.machine.environment_scopes import HERE, NAMED, OF_DEPLOYMENT, SCOPES
 from pistage.core.reason_sentences import cause_of, sentence_of
-from pistage.core.repositories.environments import EnvironmentRule, select_scope
+from pistage.core.repositories.environments import EnvironmentRule, PauseKind, select_scope
 from pistage.core.repositories.releases import previous_release
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.repositories.deployment_queries import key_in, load_history
@@ -19,14 +20,14 @@ from pistage.master.state.timestamps import rfc3339
 _SELECT: Final = f"""
 SELECT environment, scope, deployment.run_id, pipeline, number, task, release, is_rollback, is_protected, repository_id,
   repository, ref, commit_id, started_by, approved_by, created_at, begun_at, deployment.finished_at, is_retirement,
-  IIF(deployment.state IN {WAITING}, 'waiting', deployment.state) AS state,
+  is_untested, IIF(deployment.state IN {WAITING}, 'waiting', deployment.state) AS state,
   EXISTS (SELECT 1 FROM run WHERE run.id = deployment.run_id) AS has_run,
   IIF(deployment.finished_at IS NULL, task.reason, deployment.reason) AS reason
 FROM deployment LEFT JOIN task USING (run_id, position)
 """
 _LAST: Final = f"{_SELECT} WHERE {HERE} AND begun IS NOT NULL {{}} ORDER BY begun DESC LIMIT 1"
 _SUCCEEDED: Final = "AND deployment.state = 'succeeded'"
-_COLUMNS: Final = "project, name, scope, rule, home_id, freeze_reason, frozen_by"
+_COLUMNS: Final = "project, name, scope, rule, home_id, freeze_reason, frozen_by, is_known, rollback_run, lost_run"
 _HISTORY: Final = f"""
 {_SELECT} WHERE {HERE} AND +deployment.state NOT IN ('planned', 'skipped', 'kept')
 ORDER BY id DESC LIMIT {limits.DEPLOYMENTS_KEPT}
@@ -92,11 +93,34 @@ async def environment_view(snapshot: Snapshot, row: Row) -> Environment:
         "rule": refs if rule.repositories else None,
         "approved_by": list(rule.approved_by),
         "freeze": {"reason": row["freeze_reason"], "by": row["frozen_by"]} if row["freeze_reason"] else None,
+        "pauses": [{"kind": kind, "reason": reason} for kind, reason in pauses_of(row).items()],
         "is_retired": last is not None and last["is_retirement"] and last["state"] == "succeeded",
         "current": last,
         "last_success": optional_view(await snapshot.row(_LAST.format(_SUCCEEDED), place)),
         "waiting": await snapshot.value(_WAITING, place),
     }
+
+
+def pauses_of(row: Row) -> dict[PauseKind, str]:
+    """Describe each pause of an environment."""
+    reasons = {
+        PauseKind.FREEZE: row["freeze_reason"] and f"frozen by {row['frozen_by']}: {row['freeze_reason']}",
+        PauseKind.RESTORE: "" if row["is_known"] else "paused by a restore",
+        PauseKind.ROLLBACK: row["rollback_run"] and f"paused by the rollback {row['rollback_run']}",
+        PauseKind.LOST: row["lost_run"] and f"paused by the lost deployment {row['lost_run']}, which may still run",
+    }
+    return {kind: reason for kind, reason in reasons.items() if reason}
+
+
+async def is_service(snapshot: Snapshot, user: str) -> bool:
+    """Return whether `user` is a service account, which may not decide for a person."""
+    return await snapshot.row("SELECT 1 FROM user WHERE name = ? AND kind = ?", (user, UserKind.SERVICE)) is not None
+
+
+async def scope_for(snapshot: Snapshot, name: str, run_id: str) -> str:
+    """Return the scope of the environment `name` that a run deploys to, or ""."""
+    row = await snapshot.row("SELECT scope FROM deployment WHERE run_id = ? AND +environment = ?", (run_id, name))
+    return "" if row is None else str(row[0])
 
 
 async def shown(snapshot: Snapshot, project: str, name: str, repository: str = "") -> ShownEnvironment:
@@ -133,6 +157,7 @@ def _view(row: Row) -> Deployment:
         "commit": row["commit_id"],
         "started_by": row["started_by"],
         "approved_by": row["approved_by"],
+        "is_good": row["state"] == "succeeded" and not (row["is_untested"] or row["is_retirement"]),
         "is_rollback": bool(row["is_rollback"]),
         "is_retirement": bool(row["is_retirement"]),
         "created_at": rfc3339(row["created_at"]),

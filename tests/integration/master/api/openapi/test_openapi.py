@@ -184,6 +184,7 @@ async def deploy_and_roll_back(api: CheckedApi) -> None:
     await ask(api, "PUT", f"{one}/freeze", json={"reason": "Incident"})
     await ask(api, "GET", "/api/v1/environments")
     await ask(api, "DELETE", f"{one}/freeze")
+    await ask(api, "POST", f"{one}/resume", json={"kinds": ["rollback"]})
     await ask(api, "GET", one)
     await ask(api, "DELETE", one)
     await ask(api, "DELETE", f"/api/v1/agents/{agent.id}")

@@ -38,7 +38,7 @@ def shop() -> Iterator[DeployingCluster]:
     shop.db.close()
 
 
-async def test_lock_is_held_through_retries_and_cancellation_then_granted_in_order(
+async def test_lock_is_held_through_retries_and_cancellation_then_granted_to_the_newest(
     shop: DeployingCluster,
 ) -> None:
     await start(shop, "r1", ship(retry=retrying(failure=1)))
@@ -54,7 +54,7 @@ async def test_lock_is_held_through_retries_and_cancellation_then_granted_in_ord
         await shop.propose(c.RemoveAgent(agent_id="a1", is_forced=True))
     shop.finish("again", int(str(fence)), FAILED)
     await shop.lead()
-    assert (shop.states("r2")["ship"], "#2 is deploying" in reason(shop, "r3")) == ("queued", True)
+    assert (shop.states("r3")["ship"], "#3 is deploying" in reason(shop, "r2")) == ("queued", True)
 
 
 async def test_only_cleanup_runs_after_a_superseded_deployment(
@@ -149,6 +149,7 @@ async def test_repeated_rollbacks_go_further_back_and_supersede_earlier_runs(sho
     assert await roll_back(shop, "r7") == "r1"
     await finish(shop, "r7")
     await shop.propose(c.RetryRun(run_id="r8", retry_of="r3", owner="o"))
+    await shop.lead()
     await start(shop, "r9")
     assert shop.run("r8")[0] == "cancelled"
     await finish(shop, "r9")
@@ -175,6 +176,7 @@ async def test_deadlock_of_environment_lock_and_concurrency_group_cancels_the_lo
 ) -> None:
     group = Concurrency(group="one")
     shop.submit(replace(a_plan(ship()), concurrency=group), "r1")
+    await shop.lead()
     shop.submit(replace(a_plan(a_task("test"), ship()), concurrency=group), "r2")
     await shop.lead()
     await finish(shop, "r2", "test")

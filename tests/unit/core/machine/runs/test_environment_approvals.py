@@ -141,11 +141,25 @@ async def test_restore_drops_an_approval_that_was_not_used_yet(shop: DeployingCl
     assert shop.states()["ship"] == "queued"
 
 
-async def test_rollback_asks_again_and_excludes_only_who_asked_for_it(shop: DeployingCluster) -> None:
-    await require(shop, "o", "ada", "bob")
+async def test_an_approver_can_roll_back_alone_to_an_approved_release(shop: DeployingCluster) -> None:
+    await require(shop, "ada")
     await start(shop)
     assert await approves(shop, "ada")
     shop.run_to("ship", DONE)
+    await shop.propose(c.RetryRun(run_id="r2", retry_of="r1", owner="ada", rolls_back="production"))
+    await shop.lead()
+    assert [await approves(shop, user, "r2") for user in ("bob", "ada")] == [False, True]
+    assert shop.states("r2")["ship"] == "queued"
+
+
+@pytest.mark.parametrize("approval", [None, Approval(allows_self=True)])
+async def test_rollback_to_a_release_without_a_second_person_excludes_who_asked_for_it(
+    shop: DeployingCluster, approval: Approval | None
+) -> None:
+    await start(shop, approval=approval)
+    assert approval is None or await approves(shop, "o")
+    shop.run_to("ship", DONE)
+    await require(shop, "o", "ada", "bob")
     await shop.propose(c.RetryRun(run_id="r2", retry_of="r1", owner="ada", known_by=("bob",), rolls_back="production"))
     await shop.lead()
     assert [await approves(shop, user, "r2") for user in ("ada", "bob", "o")] == [False, False, True]

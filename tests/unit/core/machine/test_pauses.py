@@ -1,0 +1,156 @@
+"""Paused environments, the order after a pause, and the release and priority of a rollback."""
+
+from dataclasses import replace
+
+import pytest
+
+from pistage.core import commands as c
+from pistage.core import limits
+from pistage.core.definition.templates.notice_summaries import message_of
+from pistage.core.model import Result, State
+from pistage.core.notices import Receiver
+from pistage.core.plans.approvals import Approval
+from pistage.core.plans.plan import Concurrency, FailureClass, Overflow
+from pistage.core.repositories.environments import PauseKind
+from pistage.master.state.queries import notice_queries
+from pistage.master.state.queries.repositories import environment_queries
+from tests.support.core.machine.cluster import DONE, FAILED
+from tests.support.core.machine.deployments import DeployingCluster, finish, reason, roll_back, ship, start
+from tests.support.core.plans import a_plan, a_task, retrying
+
+PLACE = {"project": "default", "name": "production"}
+SMOKE = replace(a_task("smoke"), needs=("ship",), retry=retrying())
+LOST = Result(state=State.LOST, failure=FailureClass.LOST, reason="gone")
+
+
+async def deployed(*run_ids: str, version: int = 7) -> DeployingCluster:
+    shop = DeployingCluster(version)
+    for run_id in run_ids:
+        await start(shop, run_id)
+        await finish(shop, run_id)
+    return shop
+
+
+async def order(shop: DeployingCluster, command: c.Command) -> None:
+    await shop.propose(command)
+    await shop.lead()
+
+
+async def freeze(shop: DeployingCluster, why: str = "Incident") -> None:
+    await order(shop, c.FreezeEnvironment(**PLACE, reason=why, owner="ada"))
+
+
+async def pauses(shop: DeployingCluster) -> list[str]:
+    async with shop.snapshot() as snapshot:
+        return [one["kind"] for one in (await environment_queries.shown(snapshot, *PLACE.values()))["pauses"]]
+
+
+@pytest.mark.parametrize("count", [3, 45])
+async def test_only_the_newest_deployment_follows_a_freeze(count: int) -> None:
+    shop = await deployed("a")
+    await freeze(shop)
+    for number in range(count):
+        await start(shop, f"r{number}")
+    await freeze(shop, "")
+    await finish(shop, f"r{count - 1}")
+    assert {shop.states(f"r{number}")["ship"] for number in range(count - 1)} == {"cancelled"}
+
+
+async def test_each_pause_ends_on_its_own_and_a_new_one_holds_what_was_let_through() -> None:
+    shop = await deployed("a", "b")
+    await freeze(shop)
+    await roll_back(shop, "back")
+    await start(shop, "fix")
+    await order(shop, c.ResumeEnvironment(**PLACE, kinds=(PauseKind.FREEZE,), run_id="fix"))
+    assert "is deploying" in reason(shop, "fix")
+    await freeze(shop, "Again")
+    await finish(shop, "back")
+    assert reason(shop, "fix").endswith("Again")
+    await freeze(shop, "")
+    assert (await pauses(shop), shop.states("fix")) == (["rollback"], {"ship": "queued"})  # a person has started it
+
+
+@pytest.mark.parametrize("has_step", [False, True])
+async def test_a_deployment_that_is_lost_after_a_step_pauses_instead_of_retrying(has_step: bool) -> None:
+    shop = await deployed("a")
+    await start(shop, "b", ship(retry=retrying(lost=3)))
+    await finish(shop, "b", result=LOST, has_step=has_step)
+    assert (await pauses(shop), shop.states("b")["ship"]) == ((["lost"], "lost") if has_step else ([], "queued"))
+
+
+async def test_a_rollback_after_a_silent_agent_needs_a_confirmation_and_notifies_once() -> None:
+    shop, receiver = await deployed("a"), Receiver(url="http://127.0.0.1:1/", on=(), on_approval=True, pipelines=None)
+    await shop.propose(c.PutReceiver(project="default", name="chat", owner="cluster", receiver=receiver))
+    await start(shop, "b", ship(retry=retrying(lost=3)))
+    fence = shop.assign("ship", "t", "b").value["fence"]
+    shop.report(c.Accepted(at=shop.now, attempt_id="t", fence=fence, runtime="docker"))
+    await order(shop, c.LoseAgent(agent_id="a1", epoch=1, reason="silent"))
+    assert await roll_back(shop, "back") == "a"
+    await freeze(shop)
+    [key] = shop.db.execute("SELECT run_id, position FROM delivery").fetchall()
+    async with shop.snapshot() as snapshot:
+        content = (await notice_queries.notice(snapshot, key)).told.to_plain()
+    message = message_of(content | {"run": content["run"] | {"url": ""}})
+    assert "paused" in message.headline and "resume production --only back" in message.lines[0]
+    await order(shop, c.ResumeEnvironment(**PLACE, kinds=(PauseKind.LOST,), run_id="back"))
+    assert shop.states("back") == {"ship": "queued"}
+
+
+@pytest.mark.parametrize(("version", "bad"), [(6, 2), (7, 2), (7, limits.RELEASES_KEPT + 1)])
+async def test_a_rollback_skips_releases_whose_tests_failed(version: int, bad: int) -> None:
+    shop = DeployingCluster(version)
+    for number in range(bad + 1):
+        await start(shop, run_id := f"r{number}", ship(), SMOKE)
+        await finish(shop, run_id)
+        await finish(shop, run_id, "smoke", FAILED if number else DONE)
+    await order(shop, c.RaiseVersion(command_version=7))
+    assert shop.db.execute("SELECT is_kept FROM deployment WHERE run_id = 'r0'").fetchone() == (1,)
+    assert await roll_back(shop, "back") == "r0"
+
+
+async def test_a_release_becomes_good_when_a_retry_of_its_test_passes() -> None:
+    shop = await deployed("a")
+    await start(shop, "b", ship(), SMOKE)
+    await finish(shop, "b")
+    await finish(shop, "b", "smoke", FAILED)
+    await order(shop, c.RetryRun(run_id="again", retry_of="b", owner="o", kept=("ship",)))
+    await finish(shop, "again", "smoke")
+    await start(shop, "c")
+    await finish(shop, "c")
+    assert await roll_back(shop, "back") == "b"
+
+
+async def test_a_rollback_runs_beside_its_unfinished_original_in_a_full_concurrency_group() -> None:
+    shop = DeployingCluster()
+    plan = a_plan(ship(), ship("promote", "eu", needs=("ship",), approval=Approval()), a_task("publish"))
+    for run_id in "ab":
+        shop.submit(replace(plan, concurrency=Concurrency(group="g", limit=2, overflow=Overflow.REFUSE)), run_id)
+        await shop.lead()
+        await finish(shop, run_id)
+    assert await roll_back(shop, "back") == "a"
+    await finish(shop, "back")
+    assert shop.states("back") == {"ship": "succeeded", "promote": "skipped", "publish": "skipped"}
+    assert shop.states("a") == {"ship": "succeeded", "promote": "pending", "publish": "queued"}
+    assert shop.db.execute("SELECT id FROM run WHERE priority > ?", (limits.PRIORITY_MAX,)).fetchall() == [("back",)]
+
+
+@pytest.mark.parametrize("is_fixed", [False, True])
+async def test_an_upgrade_pauses_only_where_a_rollback_is_in_effect(is_fixed: bool) -> None:
+    shop = await deployed("a", "b", version=6)
+    await roll_back(shop, "back")
+    await finish(shop, "back")
+    if is_fixed:
+        await start(shop, "fix")
+        await finish(shop, "fix")
+    await order(shop, c.RaiseVersion(command_version=7))
+    assert await pauses(shop) == ([] if is_fixed else ["rollback"])
+
+
+@pytest.mark.parametrize(
+    ("name", "state"), [("Production", "failed"), ("pro_duction", "failed"), ("production2", "queued")]
+)
+async def test_a_new_environment_must_not_resemble_a_protected_one(name: str, state: str) -> None:
+    shop = await deployed("a")
+    await freeze(shop)
+    await start(shop, "b", ship(to=name))
+    assert shop.states("b") == {"ship": state}

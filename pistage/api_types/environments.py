@@ -71,6 +71,7 @@ class Environment(TypedDict, total=False):
     is_retired: bool  # `current` has removed it
     current: Deployment | None  # the most recently started deployment, regardless of its result
     last_success: Deployment | None
+    url: str  # the output `environment_url` of `last_success`, or ""
     waiting: int  # deployments that are waiting for an approval or for the lock
 
 

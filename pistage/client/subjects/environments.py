@@ -77,6 +77,11 @@ class EnvironmentCalls(Calls):
             )
         return cast("ShownEnvironment", shown)
 
+    async def stop_environment(self, name: str, *, repository: str = "") -> Run:
+        """Start the run that retires the preview of a pull request, and return it."""
+        with needs_masters("0.6.0", "stopping previews"):
+            return cast("Run", await self._post(f"{_path(name)}/stop", {}, parameters=_query(repository)))
+
     async def roll_back(
         self, name: str, *, to: str | None = None, request_key: str | None = None, repository: str = ""
     ) -> Run:

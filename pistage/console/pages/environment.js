@@ -10,6 +10,7 @@ import { ask } from '../listed.js'
 import { inText } from '../marks.js'
 import { empty, line } from '../pieces.js'
 import { address, go, link } from '../router.js'
+import { outside } from '../run/git.js'
 import { nameOf } from '../run/name.js'
 import { personOf } from '../run/starter.js'
 import { facts, table } from '../table.js'
@@ -24,6 +25,7 @@ import { watched } from '../watched.js'
  * @property {string[]} [approved_by]
  * @property {{reason: string, by: string}?} freeze
  * @property {{kind: string, reason: string}[]} [pauses]
+ * @property {string} [url]
  * @property {boolean} is_retired
  * @property {Deployment?} current
  * @property {Deployment?} last_success
@@ -48,6 +50,12 @@ export function open({ path: [, name], query }, frame) {
     'Roll back', async () => {
       const run = await frame.act(inText`Rolling back ${name}`, 'POST', `${path}/rollback`, { to: target.run_id }, selector)
       if (run) go(address(['runs', run.id], { task: target.task }))
+    })
+
+  const stop = () => confirm(inText`Stop ${name}`, 'Run the task that retires this preview. The next commit of its pull request deploys it again.',
+    'Stop', async () => {
+      const run = await frame.act(inText`Stopping ${name}`, 'POST', `${path}/stop`, undefined, selector)
+      if (run) go(address(['runs', run.id]))
     })
 
   const askFreeze = () => ask(inText`Freeze ${name}`, () => [
@@ -84,18 +92,20 @@ export function open({ path: [, name], query }, frame) {
     view() {
       if (known.isGone) return [h('h1', {}, 'Environment not found'), h('p', {}, link(address('environments'), 'All environments'))]
       if (!known.value) return h('p', { class: 'quiet' }, 'Loading …')
-      const { scope, rule, approved_by: approvers = [], freeze, is_retired: isRetired, current, last_success: success, rollback_to: previous, history } = known.value
+      const { scope, url, rule, approved_by: approvers = [], freeze, is_retired: isRetired, current, last_success: success, rollback_to: previous, history } = known.value
       const pauses = known.value.pauses?.filter(({ kind }) => kind !== 'freeze') ?? []
       return [
         h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)),
           may('admin') && h('button', { on: { click: freeze ? unfreeze : askFreeze } }, freeze ? 'Unfreeze' : 'Freeze'),
           pauses.length > 0 && mayResume() && h('button', { on: { click: () => resume() } }, 'Resume'),
+          may('runner') && name.startsWith('review/') && current && !isRetired && h('button', { on: { click: stop } }, 'Stop'),
           may('runner') && previous?.has_run && h('button', { on: { click: () => rollBack(previous) } }, 'Roll back')),
         h('section', { class: 'sheet', 'aria-label': 'Current deployment' }, facts([
           ['Frozen', freeze && [h('bdi', {}, freeze.reason), ' (', h('bdi', {}, personOf(freeze.by)), ')']],
           ['Paused', pauses.length > 0 && h('bdi', {}, pauses.map(({ reason }) => reason).join('; '))],
           [isRetired ? 'Retired' : 'Deployed', current ? summaryOf(current) : 'nothing yet'],
           [isRetired ? 'Retired by' : 'Deployed by', current && peopleOf(current)],
+          ['Address', url && outside(url, h('bdi', {}, url))],
           ['Started', current && timeOf(current)],
           ['Last success', success && success.run_id !== current?.run_id && summaryOf(success)],
           ['Belongs to', scope ? h('bdi', {}, scope) : 'the whole project'],

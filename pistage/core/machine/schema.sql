@@ -553,7 +553,8 @@ CREATE TABLE deployment (
   tests TEXT, -- the positions of the tasks that test it, as in ",1,2,"; NULL once it is replaced
   is_retirement INTEGER NOT NULL DEFAULT 0, -- 1: its task removes the environment
   allowed TEXT NOT NULL DEFAULT '', -- the kinds of pauses that it may pass, concatenated
-  is_untested INTEGER NOT NULL DEFAULT 0 -- 1: it has tests that have not passed
+  is_untested INTEGER NOT NULL DEFAULT 0, -- 1: it has tests that have not passed
+  url TEXT NOT NULL DEFAULT '' -- its task's output `environment_url`
 );
 CREATE UNIQUE INDEX deployment_by_run ON deployment (run_id, position);
 CREATE INDEX deployment_by_environment ON deployment (project, environment, scope, id);

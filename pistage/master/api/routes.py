@@ -55,6 +55,7 @@ from pistage.master.api.repositories.deliveries import ForgeDeliveryHandlers
 from pistage.master.api.repositories.environments import EnvironmentHandlers
 from pistage.master.api.repositories.forges import ForgeHandlers
 from pistage.master.api.repositories.pipelines import RepositoryPipelineHandlers
+from pistage.master.api.repositories.retirements import RetirementHandlers
 from pistage.master.api.repositories.setup import RepositorySetupHandlers
 from pistage.master.api.repositories.states import RepositoryStateHandlers
 from pistage.master.api.runs.actions import ActionHandlers
@@ -100,7 +101,7 @@ ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "Shells": (ShellHandlers,),
     "Statistics": (StatisticsHandlers,),
     "Approvals": (ApprovalHandlers,),
-    "Environments": (EnvironmentHandlers,),
+    "Environments": (EnvironmentHandlers, RetirementHandlers),
     "Artifacts and caches": (ArtifactHandlers, PreviewHandlers, CacheHandlers, AgentFileHandlers, PeerBlockHandlers),
     "Logs and events": (LogHandlers, SearchHandlers, EventHandlers, FeedHandlers),
     "Pipeline files and actions": (ActionHandlers,),

@@ -1,4 +1,4 @@
-"""Plans the runs that start when a pull request is closed.
+"""Plans the runs that start when a pull request is closed, or when only its preview is retired.
 
 Such a run has the file and the commit of the default branch, but the ref and the trust of the pull request. So it
 gets only what the pull request's other runs got, and never counts as a run of the default branch.
@@ -6,7 +6,10 @@ gets only what the pull request's other runs got, and never counts as a run of t
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+
 from pistage.core.commands import FileRun, HeadMove, versions
+from pistage.core.definition.planner.local_runs import with_only
 from pistage.core.plans.git import BRANCHES, GitEvent, PullRequest
 from pistage.core.repositories.commits import Commit
 from pistage.errors import Code, PistageError
@@ -23,9 +26,7 @@ async def with_closing_runs(
 
     Raises PistageError `unavailable` if the next poll must try again.
     """
-    commit = await replace(reader, is_rereading=True).read_default_branch()
-    event = GitEvent.PULL_REQUEST_CLOSED.encode()
-    files = [] if commit is None else [file for file in commit.pipelines if event in commit.files[file]]
+    commit, files = await _closing_files(reader)
     if commit is None or not files:
         return move
     if command_version < versions.CLOSED_PULL_REQUESTS_SINCE:
@@ -43,6 +44,43 @@ async def with_closing_runs(
     return replace(move, runs=tuple(runs), reason="; ".join(reasons))
 
 
+async def with_retirements(
+    planner: Planner, project: str, reader: CommitReader, moves: Sequence[HeadMove], previews: Mapping[str, PullRequest]
+) -> list[HeadMove]:
+    """Retire the `previews` that a pull request has deployed for another base, unless a run of `moves` handles them."""
+    bases = {one.pull_request.ref: one.pull_request.base for one in (*reader.were_open, *moves) if one.pull_request}
+    tasks = (task for move in moves for run in move.runs for task in run.plan.tasks if task.skip_reason is None)
+    handled, by_ref = {task.deploys for task in tasks}, {move.ref: move for move in moves}
+    for name, about in previews.items():
+        is_left = about.ref in by_ref and name not in handled and about.base != bases.get(about.ref)
+        if is_left and (run := await retirement_of(planner, project, name, about, reader)):
+            by_ref[about.ref] = replace(by_ref[about.ref], runs=(*by_ref[about.ref].runs, run))
+    return list(by_ref.values())
+
+
+async def retirement_of(
+    planner: Planner, project: str, name: str, about: PullRequest, reader: CommitReader
+) -> FileRun | None:
+    """Plan only the task that would retire the preview `name` if `about` were closed, with its `needs`."""
+    commit, files = await _closing_files(reader)
+    if commit is None or (commit := _with_event(reader, commit, about)).git.is_untrusted:
+        return None
+    for file in files:
+        if isinstance(
+            run := await plan_file(planner, replace(commit, git=replace(commit.git, file=file)), project), FileRun
+        ):
+            for task in run.plan.tasks:
+                if task.is_retirement and task.deploys == name and task.skip_reason is None:
+                    return replace(run, plan=replace(with_only(run.plan, [task.name]), only=()))  # so that it notifies
+    return None
+
+
+async def _closing_files(reader: CommitReader) -> tuple[Commit | None, list[str]]:
+    commit = await replace(reader, is_rereading=True).read_default_branch()
+    event = GitEvent.PULL_REQUEST_CLOSED.encode()
+    return commit, [] if commit is None else [file for file in commit.pipelines if event in commit.files[file]]
+
+
 async def _as_closing(reader: CommitReader, commit: Commit, about: PullRequest) -> Commit:
     """Ask the Git provider how a pull request ended, and give `commit` the Git context of that event."""
     assert reader.at_forge is not None, "only a Git provider has pull requests"
@@ -50,11 +88,9 @@ async def _as_closing(reader: CommitReader, commit: Commit, about: PullRequest) 
     # A list that is read in pages can miss an open pull request.
     if end.is_open and (about.is_fork or BRANCHES + about.branch in reader.seen):
         raise PistageError(Code.UNAVAILABLE, f"pull request {about.number} is open, but was not listed as open")
-    git = replace(
-        commit.git,
-        event=GitEvent.PULL_REQUEST_CLOSED,
-        branch="",
-        pull_request=replace(about, is_merged=end.is_merged),
-        sender=end.merged_by,
-    )
+    return _with_event(reader, commit, replace(about, is_merged=end.is_merged), end.merged_by)
+
+
+def _with_event(reader: CommitReader, commit: Commit, about: PullRequest, sender: str = "") -> Commit:
+    git = replace(commit.git, event=GitEvent.PULL_REQUEST_CLOSED, branch="", pull_request=about, sender=sender)
     return replace(commit, git=reader.distrust.marked(git))

@@ -80,6 +80,7 @@ class _Text:
 
 
 def _add_details(text: _Text, details: RunDetails, base: str) -> None:
+    text.add_list([f"{_code(name)}: {_link('open', url)}" for name, url in details.urls.items()], "Previews")
     _add_problems(text, details.problems)
     for task, lines in details.excerpts.items():
         if lines:

@@ -25,7 +25,7 @@ from pistage.master.consensus.replica import Replica
 from pistage.master.planning.commits import follow_default_branch
 from pistage.master.planning.planner import Planner
 from pistage.master.repositories import event_runs
-from pistage.master.repositories.closed_pull_requests import with_closing_runs
+from pistage.master.repositories.closed_pull_requests import with_closing_runs, with_retirements
 from pistage.master.repositories.commit_reader import CommitReader
 from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.listing import HeadLister
@@ -37,6 +37,7 @@ from pistage.master.repositories.pushed_changes import ChangeFinder
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.state.queries.access import project_queries
 from pistage.master.state.queries.repositories import repository_queries, suspension_queries
+from pistage.master.state.queries.repositories.deployment_queries import live_previews
 from pistage.value import Frozen, field, replace
 from pistage.wire.git import GitRemote
 
@@ -324,6 +325,10 @@ class RepositoryPoller:
         try:
             moves = await self._planned(repository, reader, event)
             if self._parts.replica.command_version >= versions.ENVIRONMENT_RULES_SINCE:
+                if event.has_new_base or (not event.commit and event.moves[0].ref.startswith(PULL_REQUESTS)):
+                    async with self._parts.replica.reader.single() as snapshot:
+                        previews = await live_previews(snapshot, repository.project, repository.id)
+                    moves = await with_retirements(self._parts.planner, repository.project, reader, moves, previews)
                 moves = [await reader.with_commits(move) for move in moves]
             await self._parts.replica.propose(replace(command, moves=tuple(moves)))
         except PistageError as refusal:

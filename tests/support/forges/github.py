@@ -198,7 +198,7 @@ def _shown(kept: Kept, pull: Pull) -> dict[str, Any]:
         "merged_at": pull.merge and pull.merge.time,
         "merge_commit_sha": pull.merge and pull.merge.after,
         "head": {"ref": pull.branch, "sha": pull.commit, "repo": repository},
-        "base": {"ref": "main", "sha": "0" * 40, "repo": {"id": kept.id}},
+        "base": {"ref": pull.base, "sha": "0" * 40, "repo": {"id": kept.id}},
     }
 
 

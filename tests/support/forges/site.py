@@ -61,6 +61,7 @@ class Pull:
     head_id: int | None  # id of the source repository
     merge: "Moved | None" = None
     is_closed: bool = False
+    base: str = "main"
 
 
 @dataclass

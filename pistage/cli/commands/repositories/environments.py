@@ -1,4 +1,4 @@
-"""The `environment ls|show|set|freeze|unfreeze|resume|rollback|rm` commands, for deployment environments."""
+"""The `environment ls|show|set|freeze|unfreeze|resume|rollback|stop|rm` commands, for deployment environments."""
 
 from __future__ import annotations
 
@@ -66,6 +66,8 @@ async def show_environment(client: Client, *, name: str, fmt: str, repository: s
         return
     terminal.echo(_rule_line(shown))
     terminal.echo(terminal.one_line(f"belongs to: {shown.get('scope') or 'the whole project'}"))
+    if url := shown.get("url"):
+        terminal.echo(terminal.one_line(f"address: {url}"))
     if freeze := shown.get("freeze"):
         terminal.echo(terminal.one_line(f"frozen by {freeze['by']}: {freeze['reason']}"))
     for pause in (one for one in shown.get("pauses", ()) if one["kind"] != PauseKind.FREEZE):
@@ -277,6 +279,17 @@ async def _clear_the_way(client: Client, shown: Any, run_id: str, *, cancel_runn
         lines.append(f"{_run_of(current)} is still deploying; {remedy}")
     for line in lines:
         stdio.print_message(with_project(terminal.one_line(line)), fg="yellow")
+
+
+@environment_verb.command("stop", help="Retire the preview of a pull request. Its next commit deploys it again.")
+@click.argument("name")
+@_repository_option
+@stdio.result_option
+@connected()
+async def stop_environment(client: Client, *, name: str, repository: str, fmt: str) -> None:
+    run = await client.stop_environment(name, repository=repository)
+    stdio.print_message(terminal.one_line(f"{references.title_of(run)} retires {name}"))
+    stdio.print_result(run, fmt=fmt)
 
 
 @environment_verb.command(

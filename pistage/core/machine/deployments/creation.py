@@ -21,7 +21,8 @@ INSERT INTO deployment (id, run_id, position, project, environment, state, age, 
                         started_by, reason, created_at, scope, contents, watched_contents, is_retirement)
 SELECT new.id, run.id, :position, project, :environment, :state, COALESCE(:age, new.id), COALESCE(:release, new.id),
   :is_rollback, :is_protected, 0, 0, '', name, number, :task, repository_id, repository, git_ref, git_commit,
-  IIF(git_event IS 'pull_request_closed' AND retry_of IS NULL, 'pull request ' || pull_request, owner),
+  IIF(git_event IS 'pull_request_closed' AND retry_of IS NULL AND json_extract(started_by, '$.kind') IS NOT 'api',
+      'pull request ' || pull_request, owner),
   '', created_at, :scope, :contents, :watched_contents, :is_retirement
 FROM run, (SELECT COALESCE(MAX(id), 0) + 1 AS id FROM deployment) AS new WHERE run.id = :run_id
 """

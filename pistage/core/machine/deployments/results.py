@@ -26,6 +26,13 @@ RETURNING project, environment, scope, begun, age, is_retirement
 _FAIL: Final = """
 UPDATE deployment SET state = 'failed', reason = ? WHERE run_id = ? AND position = ? AND state = 'succeeded'
 """
+_KEEP_URL: Final = """
+UPDATE deployment SET url = COALESCE((
+  SELECT IIF(json_valid(outputs), json_extract(outputs, '$.environment_url'), NULL) AS address
+  FROM task JOIN task_values USING (run_id, position) WHERE run_id = ?1 AND ?2 IN (position, leg_of)
+  AND (address GLOB 'https://*' OR address GLOB 'http://*') ORDER BY position LIMIT 1), '')
+WHERE run_id = ?1 AND position = ?2
+"""
 _FAILED_JOB: Final = """
 SELECT name FROM task WHERE run_id = ? AND leg_of = ? AND state IN ('failed', 'lost') ORDER BY position LIMIT 1
 """
@@ -72,6 +79,8 @@ def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reas
                     tx.db.execute(f"UPDATE environment SET rollback_run = '' WHERE {NAMED}", place)
                 else:
                     keep_releases(tx, place, begun)
+                    if environment_scopes.has_pauses(tx.db):
+                        tx.db.execute(_KEEP_URL, key.id)
                 deployment_tests.record(tx, key)  # it may have taken the lock before all masters were upgraded
             has_run = state is State.SUCCEEDED or has_started(tx.db, key)
             if not has_run and tx.db.execute(_TAKE_BACK, (*place, tx.index)).rowcount:

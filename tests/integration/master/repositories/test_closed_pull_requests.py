@@ -283,3 +283,35 @@ async def test_a_close_starts_no_run_while_a_master_is_older(tmp_path: Path, mon
         text = "name: remove\nretires: review/fix\nimage: alpine\nrun: x\n"
         _, refusal = await previews.api.call("POST", "/api/v1/runs", data=text)
         assert "some masters do not support `retires`" in refusal["detail"]
+
+
+async def test_a_preview_has_an_address_and_can_be_stopped_until_the_next_commit(tmp_path: Path) -> None:
+    address = 'outputs: [environment_url]\n    run: echo "https://a.example/>b" >$PISTAGE_OUTPUTS/environment_url; echo'
+    text = PREVIEW.replace("run: echo", address) + f"  other: {{when: .git.event == '{CLOSED}', run: 'false'}}\n"
+    async with at_github(tmp_path, text, comments=True) as (forge, previews):
+        number, _ = await previews.open("fix"), await previews.open("other")
+        assert (await previews.environment("review/fix"))["url"] == "https://a.example/>b"
+        await until(lambda: "[open](<https://a.example/%3Eb>)" in str(forge.repositories[PATH].comments), 60)
+        run = await previews.api.ended((await previews.environment("review/fix", "POST", "/stop"))["id"])
+        shown = await previews.environment("review/fix")
+        assert (run["state"], list(previews.deployed), shown["is_retired"], shown["url"]) == (
+            "succeeded",
+            ["other"],
+            True,
+            "",
+        )
+        assert (await previews.environment("review/fix", "POST", "/stop"))["status"] == 409
+        commit = await forge.update_pull_request(PATH, number, {"a": "1"})
+        await previews.ended(number, count=2)
+        assert previews.deployed["fix"] == commit
+
+
+@pytest.mark.parametrize("bases", ["main", "true"])
+async def test_a_preview_is_retired_if_no_run_deploys_it_for_a_new_base(tmp_path: Path, bases: str) -> None:
+    async with at_github(tmp_path, PREVIEW.replace("true", bases)) as (forge, previews):
+        number = await previews.open("fix")
+        forge.repositories[PATH].pulls[number - 1].base = "next"
+        await previews.look()
+        run = await (previews.ended(number, CLOSED) if bases == "main" else previews.ended(number, count=2))
+        assert (run["state"], list(previews.deployed)) == ("succeeded", [] if bases == "main" else ["fix"])
+        assert len(await previews.runs(number, CLOSED)) == (bases == "main")

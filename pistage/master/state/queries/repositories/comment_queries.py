@@ -35,6 +35,7 @@ SELECT number, reason, git_ref, git_commit, is_untrusted, finished_at,
           AND (is_protected OR +deployment.state != 'skipped')) AS is_deploying
 FROM run WHERE id = ?
 """
+_URLS: Final = "SELECT environment, url FROM deployment WHERE run_id = ? AND url != '' ORDER BY position"
 _WARNINGS: Final = f"SELECT COALESCE((SELECT {run_queries.WARNINGS} FROM run WHERE id = ?), '[]')"
 _OF_BASE: Final = f"""{head_queries.CHECKED_RUN} WHERE id IN (
   SELECT id FROM run INDEXED BY run_by_commit WHERE project = ?1 AND git_commit = ?2 AND git_ref = ?3 AND git_file = ?4
@@ -97,6 +98,7 @@ class RunDetails(Frozen):
     coverage: list[TaskCoverage]
     saved_s: list[float]  # one item for each reused task
     excerpts: dict[str, list[str]] = field(default_factory=dict)  # log lines, by failed task
+    urls: dict[str, str] = field(default_factory=dict)  # the address of each environment that it has deployed to
 
 
 async def open_refs(snapshot: Snapshot, repository_id: str) -> list[str]:
@@ -145,6 +147,7 @@ async def run_details(
         summaries=await run_summaries(snapshot, run.id),
         coverage=list(coverage.values()),
         saved_s=[one["saved_s"] or 0 for one in reuse.values() if one["is_hit"]],
+        urls={row["environment"]: row["url"] for row in await snapshot.rows(_URLS, (run.id,))},
     )
 
 

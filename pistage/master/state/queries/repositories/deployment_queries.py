@@ -9,13 +9,13 @@ from pistage.core import codec, limits
 from pistage.core.machine import meta
 from pistage.core.machine.deployment_tests import IS_BEING_TESTED
 from pistage.core.machine.deployments.conditions import IS_BY_PERSON, PAUSES
-from pistage.core.machine.environment_scopes import HERE, NAMED, SCOPES, EnvironmentKey
+from pistage.core.machine.environment_scopes import HERE, NAMED, OF_DEPLOYMENT, SCOPES, EnvironmentKey
 from pistage.core.machine.repositories.environments import WAITS_FOR_SLOT
 from pistage.core.machine.repositories.rows import COLUMNS, StoredRepository
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.model import State
-from pistage.core.plans.git import BRANCHES, GitEvent
-from pistage.core.repositories.environments import SHARED, EnvironmentRule
+from pistage.core.plans.git import BRANCHES, GitEvent, PullRequest
+from pistage.core.repositories.environments import PREVIEWS, SHARED, EnvironmentRule
 from pistage.core.repositories.ref_rules import ref_text
 from pistage.core.repositories.releases import OrderedDeployment as OrderedDeployment  # noqa: PLC0414 - a public name here
 from pistage.core.repositories.releases import since_retirement
@@ -79,16 +79,27 @@ WHERE task.run_id = ?1 AND ?2 IN (task.position, task.leg_of) AND task.legs_max 
 # Selects a ref that still uses the preview of the closed pull request of run ?1: that pull request if it was reopened,
 # the ref ?2 of the latest deployment unless that is its own branch, or another pull request from its branch. The last
 # counts only if it or the branch deploys to this environment, whose name may contain the pull request's number.
+# A pull request with another base does not count, and nothing does if a person has stopped the preview.
 _USER: Final = """
 SELECT head.ref FROM (
-  SELECT project, repository_id, git_ref, json_extract(plan, '$.git.pull_request.branch') AS branch
-  FROM run WHERE id = ?1
+  SELECT project, repository_id, git_ref, json_extract(plan, '$.git.pull_request.branch') AS branch,
+    json_extract(plan, '$.git.pull_request.base') AS base
+  FROM run WHERE id = ?1 AND json_extract(started_by, '$.kind') IS NOT 'api'
 ) AS own JOIN head ON head.repository_id = own.repository_id
+  AND (head.ref != own.git_ref OR json_extract(head.pull_request, '$.base') = own.base)
 WHERE head.ref = own.git_ref OR head.ref = ?2 AND head.ref != 'refs/heads/' || own.branch
   OR json_extract(head.pull_request, '$.branch') = own.branch AND json_extract(head.pull_request, '$.is_fork') IS 0
   AND EXISTS (SELECT 1 FROM deployment WHERE (project, environment, scope) = (own.project, ?3, ?4)
               AND +deployment.ref IN (head.ref, 'refs/heads/' || own.branch))
 ORDER BY head.ref LIMIT 1
+"""
+_LIVE_PREVIEWS: Final = f"""
+SELECT environment, json_extract(plan, '$.git.pull_request') AS about FROM environment
+CROSS JOIN deployment AS last ON last.id = (
+  SELECT id FROM deployment WHERE {OF_DEPLOYMENT} AND begun IS NOT NULL ORDER BY begun DESC LIMIT 1)
+CROSS JOIN run ON run.id = run_id WHERE environment.project = ? AND environment.name GLOB '{PREVIEWS}*'
+AND last.repository_id = ? AND NOT (is_retirement AND last.state = 'succeeded') AND run.pull_request IS NOT NULL
+ORDER BY environment
 """
 _HEAD: Final = "SELECT commit_id FROM head WHERE repository_id = ? AND ref = 'refs/heads/' || ?"
 
@@ -179,6 +190,12 @@ async def due_cases(snapshot: Snapshot, project: str, name: str, scope: str | No
             case = replace(case, used_by=await _other_user(snapshot, case))
         cases.append(case)
     return cases
+
+
+async def live_previews(snapshot: Snapshot, project: str, repository_id: str) -> dict[str, PullRequest]:
+    """Map each preview of a repository that is not retired to its pull request, as it was when it last deployed."""
+    rows = await snapshot.rows(_LIVE_PREVIEWS, (project, repository_id))
+    return {name: codec.from_json(PullRequest, about) for name, about in rows}
 
 
 async def jobs_of(snapshot: Snapshot, case: DeploymentCase) -> list[Row]:

@@ -20,7 +20,7 @@ from pistage.master.state.timestamps import rfc3339
 _SELECT: Final = f"""
 SELECT environment, scope, deployment.run_id, pipeline, number, task, release, is_rollback, is_protected, repository_id,
   repository, ref, commit_id, started_by, approved_by, created_at, begun_at, deployment.finished_at, is_retirement,
-  is_untested, IIF(deployment.state IN {WAITING}, 'waiting', deployment.state) AS state,
+  is_untested, url, IIF(deployment.state IN {WAITING}, 'waiting', deployment.state) AS state,
   EXISTS (SELECT 1 FROM run WHERE run.id = deployment.run_id) AS has_run,
   IIF(deployment.finished_at IS NULL, task.reason, deployment.reason) AS reason
 FROM deployment LEFT JOIN task USING (run_id, position)
@@ -87,6 +87,7 @@ async def environment_view(snapshot: Snapshot, row: Row) -> Environment:
     place, rule = (row["project"], row["name"], row["scope"]), codec.from_json(EnvironmentRule, row["rule"])
     refs = DeploymentRule(repositories=list(rule.repositories), branches=list(rule.branches), tags=list(rule.tags))
     last = optional_view(await current(snapshot, *place))
+    success = await snapshot.row(_LAST.format(_SUCCEEDED), place)
     return {
         "name": row["name"],
         "scope": row["scope"],
@@ -96,7 +97,8 @@ async def environment_view(snapshot: Snapshot, row: Row) -> Environment:
         "pauses": [{"kind": kind, "reason": reason} for kind, reason in pauses_of(row).items()],
         "is_retired": last is not None and last["is_retirement"] and last["state"] == "succeeded",
         "current": last,
-        "last_success": optional_view(await snapshot.row(_LAST.format(_SUCCEEDED), place)),
+        "last_success": optional_view(success),
+        "url": success["url"] if success else "",
         "waiting": await snapshot.value(_WAITING, place),
     }
 

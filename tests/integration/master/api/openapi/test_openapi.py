@@ -20,6 +20,7 @@ from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.secrets.id_tokens import DISCOVERY_PATH, KEYS_PATH
 from pistage.wire.invitations import JOIN_PATH, parse_join_token
 from tests.support.forges.github import FakeGitHub
+from tests.support.forges.previews import PREVIEW
 from tests.support.forges.servers import CI, a_forge, route_of
 from tests.support.master.api.browsers import a_browser
 from tests.support.master.approvals import waiting
@@ -108,6 +109,23 @@ async def test_every_request_and_response_matches_the_openapi_document(tmp_path:
         assert {one for one in known - api.exchanges.seen if not INNER.match(one)} == set()
 
 
+async def stop_a_preview(api: CheckedApi, forge: FakeGitHub) -> None:
+    await forge.add_repository("shop/site")
+    await forge.push("shop/site", {".pistage/preview.yaml": f"image: alpine\n{PREVIEW}"})
+    await ask(api, "PUT", route_of("site"), json={"forge": "git", "path": "shop/site"})
+    await forge.open_pull_request("shop/site", "fix")
+    async with an_agent(api, features=tuple(Feature)) as (agent, _):
+        assign = None
+        while assign is None or not assign.task.deploys:
+            await agent.accept(assign := await agent.receive(wire.Assign))
+            await agent.finish(assign)
+            await agent.send(wire.AgentHeartbeat(number=0))
+    await ask(api, "DELETE", f"/api/v1/agents/{agent.id}")
+    run = await ask(api, "POST", "/api/v1/environments/review%2Ffix/stop")
+    await ask(api, "POST", f"/api/v1/runs/{run['id']}/cancel")
+    await ask(api, "DELETE", route_of("site"))
+
+
 async def add_and_remove_a_repository(api: CheckedApi, directory: Path) -> None:
     async with a_forge(FakeGitHub, directory) as forge:
         await forge.add_repository("shop/parts")
@@ -116,6 +134,7 @@ async def add_and_remove_a_repository(api: CheckedApi, directory: Path) -> None:
         )
         await ask(api, "PUT", "/api/v1/forges/git", json=forge.body)
         await ask(api, "GET", "/api/v1/forges")
+        await stop_a_preview(api, forge)
         await ask(api, "PUT", route_of("parts"), json={"forge": "git", "path": "shop/parts"})
         (hook,) = forge.repositories["shop/parts"].hooks.values()
         await ask(

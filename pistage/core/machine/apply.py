@@ -10,7 +10,6 @@ from pistage.core.commands import ScheduleCommand, TurnBack, versions
 from pistage.core.machine import (
     actions,
     audit,
-    deployment_tests,
     masters,
     notices,
     offboarding,
@@ -23,7 +22,7 @@ from pistage.core.machine import (
 from pistage.core.machine.access import accounts, user_identities
 from pistage.core.machine.changed_subjects import subjects_of
 from pistage.core.machine.cluster import agents, clock_correction, invitations, logins
-from pistage.core.machine.deployments import pauses
+from pistage.core.machine.deployments import good_releases, pauses
 from pistage.core.machine.history import compaction
 from pistage.core.machine.outcome import Outcome, Transaction
 from pistage.core.machine.repositories import commands as repositories
@@ -98,10 +97,8 @@ def _carry_out(tx: Transaction, command: c.Command) -> dict[str, object]:  # noq
     if isinstance(command, c.PersonCommand | c.SyncSsoUser):
         return user_identities.carry_out(tx, command)
     match command:
-        case c.FoundCluster() | c.RegisterMaster() | c.ConfirmRestore() | c.RecordBackup():
-            return masters.carry_out(tx, command)
-        case c.RaiseVersion():
-            return _raise_version(tx, command)
+        case c.FoundCluster() | c.RegisterMaster() | c.RaiseVersion() | c.ConfirmRestore() | c.RecordBackup():
+            return _carry_out_for_masters(tx, command)
         case TurnBack():
             return clock_correction.turn_back(tx, command)
         case c.PutAction():
@@ -156,12 +153,15 @@ def _carry_out(tx: Transaction, command: c.Command) -> dict[str, object]:  # noq
             return _carry_out_other(tx, command)
 
 
-def _raise_version(tx: Transaction, command: c.RaiseVersion) -> dict[str, object]:
-    """Add the migrations of deployments, whose modules `masters` cannot import."""
-    if masters.command_version(tx.db) < versions.PAUSES_SINCE <= command.command_version:
+def _carry_out_for_masters(
+    tx: Transaction, command: c.FoundCluster | c.RegisterMaster | c.RaiseVersion | c.ConfirmRestore | c.RecordBackup
+) -> dict[str, object]:
+    """Apply the command, and after a new version migrate the deployments, whose modules `masters` cannot import."""
+    before, result = masters.command_version(tx.db), masters.carry_out(tx, command)
+    if before < versions.PAUSES_SINCE <= masters.command_version(tx.db):
         pauses.adopt_rollbacks(tx)
-        deployment_tests.adopt_results(tx)
-    return masters.carry_out(tx, command)
+        good_releases.adopt(tx)
+    return result
 
 
 def _carry_out_retention(tx: Transaction, command: c.RetentionCommand) -> dict[str, object]:  # noqa: PLR0911 - one branch per command

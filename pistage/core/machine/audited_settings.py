@@ -40,7 +40,8 @@ SHOWN: Final = {
     "after_rule": "owner spec.afters",
     "receiver": "owner spec.url spec.on spec.on_approval spec.on_events spec.pipelines spec.allows_untrusted",
     "forge": "spec.kind spec.url spec.authority spec.app_id spec.has_clone_token",
-    "environment": "rule.repositories rule.repository_ids rule.branches rule.tags rule.approved_by freeze_reason",
+    "environment": "rule.repositories rule.repository_ids rule.branches rule.tags rule.approved_by freeze_reason"
+    " rollback_run lost_run",
     "suspension": "reason renewed_at",
     "branch_suspension": "reason renewed_at",
     "repository": """id owner forge_id spec.url spec.forge spec.path spec.poll_s spec.forks spec.untrusted_branches

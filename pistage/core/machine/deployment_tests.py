@@ -10,8 +10,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from pistage.core.machine.environment_scopes import HERE, EnvironmentKey, has_pauses, is_scoped
-from pistage.core.machine.history import details
+from pistage.core.machine.environment_scopes import HERE, EnvironmentKey, is_scoped
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.plans.dependents import all_needs_of, dependents_of
 from pistage.core.plans.deployment_tests import tests_of
@@ -41,21 +40,6 @@ _HAS_KEPT: Final = "SELECT 1 FROM deployment WHERE run_id = ? AND +state = 'kept
 _UNFINISHED: Final = f"""
 SELECT task.run_id, task.position, task.name FROM deployment JOIN task ON {IS_TEST}
 WHERE {{}} AND tests IS NOT NULL AND leg_of IS NULL AND task.finished_at IS NULL ORDER BY task.run_id, task.position
-"""
-_HAS_PASSED: Final = """(task.state = 'succeeded' OR task.state IN ('failed', 'lost') AND task.may_fail IS NOT NULL
-  OR task.state = 'skipped' AND (task.is_skip_planned OR task.run_when = 'failure'))"""
-_IS_UNTESTED: Final = f"EXISTS (SELECT 1 FROM task WHERE {IS_TEST} AND task.leg_of IS NULL AND NOT {_HAS_PASSED})"
-_JUDGE: Final = f"UPDATE deployment SET is_untested = {_IS_UNTESTED} WHERE run_id = ? AND tests IS NOT NULL"
-# A run that carries a deployment over, such as the retry of a test, tests the current one.
-_RETESTED: Final = """
-UPDATE deployment SET is_untested = 0 WHERE id IN (
-  SELECT (SELECT id FROM deployment WHERE (project, environment, scope) = (kept.project, kept.environment, kept.scope)
-          ORDER BY begun DESC LIMIT 1)
-  FROM deployment AS kept WHERE run_id = ? AND +state = 'kept' AND tests IS NOT NULL AND NOT is_untested)
-"""
-_IN_DOUBT: Final = """
-SELECT run_id, position, task, tests FROM deployment JOIN run ON run.id = run_id
-WHERE deployment.state = 'succeeded' AND run.state != 'succeeded' AND is_kept ORDER BY deployment.id
 """
 
 
@@ -117,22 +101,6 @@ def take_unfinished(tx: Transaction, place: EnvironmentKey) -> dict[str, list[Ta
         found.setdefault(row[0], []).append(TaskKey(*row))
     tx.db.execute(f"UPDATE deployment SET tests = NULL WHERE {HERE} AND tests IS NOT NULL", place)
     return found
-
-
-def note_results(tx: Transaction, run_id: str) -> None:
-    """Record whether the tests of a run's deployments have passed, after one of its tasks has finished."""
-    if has_pauses(tx.db):
-        tx.db.execute(_JUDGE, (run_id,))
-        tx.db.execute(_RETESTED, (run_id,))
-
-
-def adopt_results(tx: Transaction) -> None:
-    """Record the same for the retained releases of earlier versions."""
-    for run_id, position, task, tests in tx.db.execute(_IN_DOUBT).fetchall():
-        details.unpack(tx.db, run_id)
-        _record(tx, TaskKey(run_id, position, task), *_load(tx, run_id))
-        tx.db.execute(_JUDGE, (run_id,))
-        tx.db.execute("UPDATE deployment SET tests = ? WHERE run_id = ? AND position = ?", (tests, run_id, position))
 
 
 def note_progress(tx: Transaction, run_id: str) -> None:

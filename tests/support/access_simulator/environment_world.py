@@ -66,7 +66,6 @@ class EnvironmentWorld(World):
         rng, stage = self._rng, self.stage
         await self._set_up()
         actions = {self.work: 22, self.approve: 30, self.push: 8, self.set_rule: 5, self.roll_back: 5, self.read: 2}
-        actions[self.resume] = 5
         rare = [self.start_old_commit, self.merge_batch, self.use_service_token, self.fail_early, self.push_tag]
         rare += [self.start_by_hand, self.retry, self.fire_webhook, self.bind_environment, self.freeze, self.submit]
         rarest = [self.recreate_main, self.recreate, self.share, self.renew, self.set_value, self.register]
@@ -77,6 +76,7 @@ class EnvironmentWorld(World):
         for stage.now, action in enumerate([openings[self.seed % len(openings)], *chosen], 1):
             stage.history.append(f"{stage.now}. {action.__name__}")
             await action()
+            await self.resume()
             await stage.receive_tasks()
             stage.oracle.check_statuses()
         await self._finish_work()

@@ -285,6 +285,8 @@ class Stage:
                 self.history.append(f"{self.label(run_id)} is {state}")
                 check = self.oracle.check_refusal if state == "refused" else self.oracle.check_superseded
                 check(self.runs[run_id], reason)
+        for (run_id,) in await self.cluster.rows("SELECT run_id FROM deployment WHERE state = 'queued'"):
+            self.runs[run_id].was_ready = True
 
     async def execute(self, run: Run, *, is_broken: bool = False) -> Execution:
         """Execute a task: identify its code from its scripts, restore its cache and request the secrets that its steps

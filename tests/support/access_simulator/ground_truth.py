@@ -169,6 +169,7 @@ class EnvironmentModel:
     has_main: bool = False  # the default branch has certainly deployed here
     may_have_main: bool = False  # also counts refs that a rule allowed, and former default branches
     repositories: set[str] = field(default_factory=set)  # those whose runs have taken its lock
+    holders: list[Run] = field(default_factory=list)  # the deployments that took the lock
     started: list[Run] = field(default_factory=list)  # the deployments that started a step, in order
     successes: set[Run] = field(default_factory=set)
 
@@ -252,6 +253,7 @@ class Run:
     decisions: list[Decision] = field(default_factory=list)
     manual: ManualStart | None = None
     is_rollback: bool = False
+    was_ready: bool = False  # its deployment has waited only for the environment
     was_approved: bool = False  # a second person has approved the deployment that this rollback repeats
     codes: tuple[Code, ...] = ()  # the steps at planning time
     addition: int = 0  # the repository's `additions` when the run was created
@@ -292,6 +294,7 @@ class Execution:
     cache: Execution | None = None
     values: dict[str, str] = field(default_factory=dict)  # the secret values that the task received
     has_passed: bool = False
+    was_ready: bool = False  # its deployment has waited only for the environment
     was_approved: bool = False  # by a second person, as far as the webhooks had named the pushers when it ran
 
     @property

@@ -84,6 +84,7 @@ class Oracle:
         self.reached["a deployment of a batch"] += bool(run.cause and run.cause.authors)
         self.reached["a rollback during a freeze"] += environment.is_frozen
         run.locked, environment.is_used = environment, True
+        environment.holders.append(run)
         environment.repositories.add(run.repository)
         environment.may_have_main |= environment.rule is not None or self.is_of_default_branch(run) is not False
 
@@ -119,7 +120,8 @@ class Oracle:
         is_unrivalled = run.environment.rule is None and not run.environment.may_have_main
         if is_unrivalled and self.is_of_default_branch(run) and not run.is_rollback:
             raise Violation("legitimate", f"a deployment of the default branch was {reason}")
-        if not any(self._may_supersede(one, run) for one in run.environment.started):
+        rivals = run.environment.holders if run.was_ready else run.environment.started
+        if not any(self._may_supersede(one, run) for one in rivals):
             raise Violation("no-effect", f"nothing newer has started a step there, yet a deployment was {reason}")
         self.reached["superseded"] += 1
 

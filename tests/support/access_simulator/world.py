@@ -83,7 +83,6 @@ class World:
         actions[self.deploy_alone] = 6 if self.seed % 4 == 2 else 0
         actions |= {self.start_by_hand: 10, self.release: 4} if self._has_manual_runs else {}
         of_environments = {self.set_rule: 5, self.roll_back: 6, self.race_main: 5, self.forget_environment: 0.5}
-        of_environments[self.resume] = 3
         actions |= of_environments if self._has_environments else {}
         upgrade_at = rng.randrange(events // 2)
         for stage.now, action in enumerate(rng.choices(list(actions), list(actions.values()), k=events), 1):
@@ -93,6 +92,7 @@ class World:
             if not (stage.is_old and action in (*rarest, *of_environments)):
                 stage.history.append(f"{stage.now}. {action.__name__}")
                 await action()
+                await self.resume()
             await self.stage.receive_tasks()
             stage.oracle.check_statuses()
         if self._has_environments:
@@ -317,9 +317,10 @@ class World:
                 self.stage.note_retry(made["id"], run, who, is_rollback=True)
 
     async def resume(self) -> None:
-        """End the pause of a rollback, or let one run through. Only a person may."""
-        await self.stage.receive_tasks()
-        if runs := [one for one in self.stage.undecided() if one.environment.let_through is not None]:
+        """Sometimes end the pause of a rollback, or let one run through. Only a person may."""
+        runs = [one for one in self.stage.undecided() if one.was_ready and one.environment.let_through is not None]
+        if runs and self._rng.random() < 0.3:
+            await self.stage.receive_tasks()
             run, route = self._rng.choice(runs), "POST environments/{name}/resume"
             (who, project), only = self._somebody("runner", run.project), self._rng.choice((run.id, None, None))
             options = {"may_fail": True, "repository": run.repository if run.push else ""}

@@ -567,7 +567,7 @@ _OF_RELEASES = (
         "an-attempt-is-a-start",
         "a deployment without a step is in the history",
         f"{_ROWS}.results",
-        "db.execute(_HAS_STARTED if",
+        "db.execute(HAS_STARTED if",
         "db.execute(_HAS_RUN if",
     ),
     _mutant(

@@ -33,14 +33,15 @@ _TITLED: Final = "SELECT deployment.project, environment, deployment.scope, pipe
 _LOST: Final = f"""
 {_TITLED} FROM attempt JOIN task USING (run_id, position)
 JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = COALESCE(task.leg_of, task.position)
-JOIN environment ON {OF_DEPLOYMENT} WHERE attempt.id = ? AND is_known AND (
+JOIN environment ON {OF_DEPLOYMENT} WHERE attempt.id = ? AND (is_known OR instr(allowed, 'restore')) AND (
   EXISTS (SELECT 1 FROM step WHERE attempt_id = attempt.id AND step.started_at IS NOT NULL)
   OR attempt.started_at IS NOT NULL AND EXISTS (SELECT 1 FROM agent WHERE id = attempt.agent_id AND state = 'lost'))
 """
 _ROLLBACKS_IN_EFFECT: Final = f"""
 {_TITLED} FROM deployment WHERE is_rollback AND ({_IS_UNSTARTED} OR begun = (
   SELECT MAX(begun) FROM deployment AS other WHERE (project, environment, scope, pipeline, task)
-  = (deployment.project, deployment.environment, deployment.scope, deployment.pipeline, deployment.task))) ORDER BY id
+  = (deployment.project, deployment.environment, deployment.scope, deployment.pipeline, deployment.task)
+  AND (state != 'running' OR is_rollback))) ORDER BY id
 """
 
 

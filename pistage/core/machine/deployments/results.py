@@ -37,8 +37,8 @@ _FAILED_JOB: Final = """
 SELECT name FROM task WHERE run_id = ? AND leg_of = ? AND state IN ('failed', 'lost') ORDER BY position LIMIT 1
 """
 _HAS_RUN: Final = "SELECT 1 FROM task WHERE run_id = ?1 AND ?2 IN (position, leg_of) AND attempts > 0"
-# A lost attempt may have started steps that it could not report.
-_HAS_STARTED: Final = """
+#: Selects a row if the task at ?1 and ?2 has started a step. A lost attempt may have started one without reporting it.
+HAS_STARTED: Final = """
 SELECT 1 FROM task JOIN attempt USING (run_id, position) WHERE run_id = ?1 AND ?2 IN (position, leg_of)
 AND (attempt.state IN ('lost', 'succeeded')
      OR EXISTS (SELECT 1 FROM step WHERE attempt_id = attempt.id AND step.started_at IS NOT NULL))
@@ -50,7 +50,7 @@ _TAKE_BACK: Final = f"UPDATE environment SET fence = ?4, is_known = (is_known = 
 
 def has_started(db: sqlite3.Connection, key: TaskKey) -> bool:
     """Return whether a deploying task may have changed its environment, because one of its steps has started."""
-    return db.execute(_HAS_STARTED if environment_scopes.is_scoped(db) else _HAS_RUN, key.id).fetchone() is not None
+    return db.execute(HAS_STARTED if environment_scopes.is_scoped(db) else _HAS_RUN, key.id).fetchone() is not None
 
 
 def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reason: Reason | str) -> None:
@@ -89,4 +89,3 @@ def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reas
                 )
             if environment_scopes.is_scoped(tx.db):
                 compare_again(tx, place, age)
-    deployment_tests.note_results(tx, key.run_id)

@@ -26,8 +26,7 @@ INSERT INTO environment (project, name, scope, fence, is_known, rule, created_in
 """
 _PROTECTED: Final = f"""
 SELECT name FROM environment WHERE project = ?1 AND (scope IN (?3, '{SHARED}') OR '{SUBMITTED}' IN (scope, ?3))
-AND (json_array_length(rule, '$.repositories') OR {IS_PAUSED})
-AND NOT EXISTS (SELECT 1 FROM environment WHERE {NAMED}) ORDER BY name
+AND (json_array_length(rule, '$.repositories') OR {IS_PAUSED}) ORDER BY name
 """
 _REPOSITORY: Final = "SELECT id FROM repository WHERE project = ? AND name = ?"
 _IN_USE: Final = f"""
@@ -75,7 +74,8 @@ def _decide_again(tx: Transaction, key: EnvironmentKey) -> None:
 
 def misspelling(tx: Transaction, key: EnvironmentKey) -> Reason | None:
     """Return a refusal if a new environment differs from a protected one only in case or punctuation."""
-    names = tx.db.execute(_PROTECTED, key).fetchall() if environment_scopes.has_pauses(tx.db) else []
+    is_new = tx.db.execute(f"SELECT 1 FROM environment WHERE {NAMED}", key).fetchone() is None
+    names = tx.db.execute(_PROTECTED, key).fetchall() if is_new and environment_scopes.has_pauses(tx.db) else []
     similar = next((name for (name,) in names if _letters(name) == _letters(key.name)), None)
     return None if similar is None else ReasonCode.ENVIRONMENT_MISSPELT.of(environment=key.name, similar=similar)
 

@@ -49,7 +49,7 @@ _SET: Final = "UPDATE deployment SET state = ?, is_stale = ?, problem = ? WHERE 
 _SET_CONTENTS: Final = "UPDATE deployment SET contents = ?, watched_contents = ? WHERE run_id = ? AND position = ?"
 _BEGIN: Final = f"""
 UPDATE deployment SET begun = COALESCE({LAST_STARTED}, 0) + 1, begun_at = ?, is_protected = ?
-WHERE run_id = ? AND position = ? RETURNING begun, IIF(is_protected, repository_id, NULL)
+WHERE run_id = ? AND position = ? RETURNING begun, IIF(is_protected, repository_id, NULL), instr(allowed, 'restore')
 """
 _IDENTIFY_RELEASE: Final = f"""
 UPDATE deployment AS own SET release = COALESCE((
@@ -59,7 +59,8 @@ UPDATE deployment AS own SET release = COALESCE((
 WHERE run_id = ?4 AND position = ?5 AND contents != ''
 """
 _TAKE: Final = f"""
-UPDATE environment SET fence = ?4, is_known = IIF(is_known, 1, 2), home_id = COALESCE(?5, home_id) WHERE {NAMED}
+UPDATE environment SET fence = ?4, is_known = IIF(is_known, 1, IIF(?6, 0, 2)), home_id = COALESCE(?5, home_id)
+WHERE {NAMED}
 """
 _TRIM: Final = f"DELETE FROM deployment WHERE {HERE} AND begun = ?4 - {limits.DEPLOYMENTS_KEPT} AND {HAS_NO_RUN}"
 _NAME_HOLDER: Final = f"""
@@ -160,6 +161,8 @@ def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
 
 def _may_yet_withdraw(tx: Transaction, last: _Deployment, own: _Deployment) -> bool:
     """Return whether `last` holds the lock but may still end without a step, and must not supersede `own` yet."""
+    if own.state == DeploymentState.QUEUED and not last.is_rollback and has_pauses(tx.db):
+        return False  # it was ready and passed over, so it must not follow automatically
     is_idle = last.state == DeploymentState.RUNNING and not deployments.has_started(tx.db, last.key)
     return is_idle and is_scoped(tx.db) and not _waits_for_slot(tx, last, own)
 
@@ -250,9 +253,9 @@ def _ask_to_confirm(tx: Transaction, own: _Deployment, doubt: str, question: str
 
 
 def _take_lock(tx: Transaction, own: _Deployment, *, is_protected: bool) -> None:
-    [(begun, home_id)] = tx.db.execute(_BEGIN, (tx.at, is_protected, *own.key.id)).fetchall()
+    [(begun, home_id, is_let_through)] = tx.db.execute(_BEGIN, (tx.at, is_protected, *own.key.id)).fetchall()
     tx.db.execute(_IDENTIFY_RELEASE, (*own.place, *own.key.id))
-    tx.db.execute(_TAKE, (*own.place, tx.index, home_id))
+    tx.db.execute(_TAKE, (*own.place, tx.index, home_id, is_let_through))
     tx.db.execute(_TRIM, (*own.place, begun))
     deployments.compare_again(tx, own.place, own.age)
     for run_id, tests in deployment_tests.take_unfinished(tx, own.place).items():

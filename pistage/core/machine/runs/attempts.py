@@ -13,6 +13,7 @@ from pistage.core import demand as demands
 from pistage.core.attempt_events import ImageResolved
 from pistage.core.changes import AttemptEnded
 from pistage.core.commands import versions
+from pistage.core.failed_steps import failed_step_of
 from pistage.core.machine import deployments, task_results, timings
 from pistage.core.machine.deployments import pauses
 from pistage.core.machine.masters import command_version
@@ -32,7 +33,6 @@ from pistage.core.machine.runs import matrix as legs
 from pistage.core.machine.runs.cancellation import CANCEL_REASON
 from pistage.core.machine.stored_reasons import loaded_reason, stored_reason
 from pistage.core.model import Result, State, StreamEnd, check_transition
-from pistage.core.plans.failed_steps import failed_step_of
 from pistage.core.plans.plan import Backoff, FailureClass, Task
 from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.plans.service_steps import is_service_step

@@ -185,8 +185,10 @@ def _copy_deployments(tx: Transaction, command: c.RetryRun, plan: Plan) -> None:
     others += (one for one in stale if one.name not in involved)
     if environment_scopes.has_pauses(tx.db):
         tx.db.execute(_GO_FIRST, (command.run_id,))
-        if command.rolls_back:
+        if rollback.name not in command.kept:
             pauses.note_rollback(tx, rollback)
+        later = own & {one.name for one in others}
+        involved = all_needs_of(own - later - dependents_of(later, needs), needs)
         left = tx.db.execute(_LEFT_BEHIND, (command.retry_of,)).fetchall()
         others += (TaskKey(command.run_id, position, name) for position, name in left if name not in involved)
     _skip_beside_rollback(tx, rollback, list(dict.fromkeys(others)))

@@ -10,6 +10,7 @@ from pistage.core import commands as c
 from pistage.core.changes import RunActivated, RunEnded, RunReprioritised, TaskUnqueued
 from pistage.core.commands import versions
 from pistage.core.machine import commit_statuses, deployments, idle_time, notices
+from pistage.core.machine.deployments import good_releases
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, TaskKey, Transaction
 from pistage.core.machine.repository_runs import APPROVAL_POSITION
@@ -62,6 +63,7 @@ def settle(tx: Transaction, run_id: str) -> None:
     if State.PENDING in (states := _states_in(tx, run_id)):
         _settle_tasks(tx, run_id)
         states = _states_in(tx, run_id)
+    good_releases.update(tx, run_id)
     # A late command may name a run that has been compacted or removed.
     if states or tx.db.execute("SELECT 1 FROM run WHERE id = ? AND task_counts IS NULL", (run_id,)).fetchone():
         _settle_run(tx, run_id, states)

@@ -195,8 +195,10 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         sent = bodies.parse(await http.read_body(request), ResumeEnvironmentBody, expected='{"only": run}, or nothing')
         async with self.replica.reader.snapshot() as snapshot:
             if run_id := await run_queries.resolve_run(snapshot, sent.only, project) if sent.only else "":
-                repository = repository or await environment_queries.scope_for(snapshot, name, run_id)
-            pauses = environment_queries.pauses_of(await environment_queries.named(snapshot, project, name, repository))
+                repository, pauses = await environment_queries.held_deployment(snapshot, name, run_id)
+            else:
+                row = await environment_queries.named(snapshot, project, name, repository)
+                pauses = list(environment_queries.pauses_of(row))
         wanted = [kind for kind in pauses if kind in (sent.kinds or pauses)]
         if wanted:
             kinds = await self._permitted(request, wanted, needs_all=bool(run_id or sent.kinds))

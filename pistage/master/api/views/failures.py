@@ -13,8 +13,8 @@ from pistage.core import codec
 from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.definition.planner.graph import all_upstream_of
 from pistage.core.definition.readers.captions import supplied_parameters
+from pistage.core.failed_steps import failed_step_of
 from pistage.core.model import State
-from pistage.core.plans.failed_steps import failed_step_of
 from pistage.core.plans.plan import Plan, Task
 from pistage.core.plans.shared_parameters import plan_for_display
 from pistage.core.reports.comparison import counterparts, is_conclusive

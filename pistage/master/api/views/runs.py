@@ -29,11 +29,11 @@ from pistage.core import codec
 from pistage.core.approvals import ApprovalState
 from pistage.core.definition import Finding as DefinitionFinding
 from pistage.core.definition.readers.captions import supplied_parameters
+from pistage.core.failed_steps import failed_step_of
 from pistage.core.model import State, Trigger
 from pistage.core.notices import Notify, redacted_url
 from pistage.core.phases import PhaseInterval
 from pistage.core.plans.captions import Caption, caption_of
-from pistage.core.plans.failed_steps import failed_step_of
 from pistage.core.plans.plan import Plan, PlanWarning, Resources, Service, Task
 from pistage.core.plans.resolved_tasks import with_runtime_values
 from pistage.core.plans.service_steps import service_step

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from pistage.api_types.problems import FailedTask, Problem, RunProblems
 from pistage.core import codec, limits
+from pistage.core.failed_steps import failed_step_of
 from pistage.core.machine.runs.matrix import ORIGINAL_TASK, SPEC
-from pistage.core.plans.failed_steps import failed_step_of
 from pistage.core.plans.plan import Task
 from pistage.core.reason_sentences import sentence_of
 from pistage.core.reports.contradictions import Contradiction, contradiction_text

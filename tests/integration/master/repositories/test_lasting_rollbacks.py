@@ -8,12 +8,13 @@ import pytest
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core import limits
+from pistage.core.access import UserKind
 from pistage.core.reason_sentences import sentence_of
 from pistage.core.repositories.settings import Repository
 from tests.support.chaos.cluster import until
 from tests.support.core.machine.cluster import DONE
 from tests.support.git.commit_statuses import Checked, a_checked
-from tests.support.master.users import propose
+from tests.support.master.users import a_user, propose
 
 HEAD = "on: {push: main}\nimage: alpine\ntasks:\n"
 SHIP = HEAD + "  ship: {deploys: production, run: ./deploy}\n"
@@ -79,6 +80,28 @@ async def test_a_rollback_pauses_until_a_person_lets_a_run_through_or_resumes(tm
         assert await ci.work() == ["ship"]
         history = [(one["number"], one["state"]) for one in (await call(ci, "GET"))["history"][:3]]
         assert history == [(6, "succeeded"), (5, "succeeded"), (4, "superseded")]
+
+
+async def test_each_pause_needs_a_person_with_its_role(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP) as ci:
+        await ci.push({"v": "good"})
+        await ci.push({"v": "bad"})
+        await roll_back(ci)
+        await call(ci, "PUT", "/freeze", reason="Incident")
+        await ci.push({"v": "fixed"})
+        api, only = ci.watched.api, {"only": "shop/prices/ci#4"}
+        robot = await a_user(api, "robot", kind=UserKind.SERVICE, default="admin")
+        runner, admin = await a_user(api, "ada", default="runner"), await a_user(api, "bob", default="admin")
+        requests = ((robot, {}), (runner, only), (runner, {}), (runner, {}))
+        assert [(await who.call("POST", PRODUCTION + "/resume", json=body))[0] for who, body in requests] == [
+            403,
+            403,
+            200,
+            403,
+        ]
+        assert await ci.work() == []
+        _, shown = await admin.call("POST", PRODUCTION + "/resume", json=only)
+        assert ([one["kind"] for one in shown["pauses"]], await ci.work()) == (["freeze"], ["ship"])
 
 
 async def test_a_preview_follows_a_force_push(tmp_path: Path) -> None:

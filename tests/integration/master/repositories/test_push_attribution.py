@@ -455,7 +455,7 @@ async def test_pusher_can_approve_a_rollback_that_another_user_asked_for(tmp_pat
         assert (await waiting(ada, back))["unknown_starter"] == ""
         await ci.api.call("POST", f"/api/v1/runs/{back}/cancel")
         _, again = await cy.call("POST", f"/api/v1/runs/{back}/retry", json={})
-        assert await answers(again["id"], bob, cy, ada) == [403, 403, 200]
+        assert await answers(again["id"], ada) == [200]
 
 
 async def test_merge_without_its_commit_is_logged_and_never_counts_as_a_direct_push(

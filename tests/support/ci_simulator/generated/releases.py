@@ -155,11 +155,11 @@ class ReleaseOracle:
             if own.run is run and jobs & cancelled and not (run.is_cancelled_by_user or jobs & run.unsteady):
                 raise Violation("whole", f"{name} of {run} was stopped while it was deploying")
 
-    def check_superseded(self, run: ObservedRun, task: GeneratedTask, reason: Reason) -> None:
-        """Check that a deployment which has started a step is the reason why another one is superseded."""
+    def check_superseded(self, run: ObservedRun, task: GeneratedTask, reason: Reason, *, was_ready: bool) -> None:
+        """Check that a deployment which has started a step is why another one that was not ready is superseded."""
         history = self.environments[task.deploys].history
         has_slot = run.group or run.request.event == "schedule"  # the holder of the lock may be waiting for that slot
-        if not has_slot and not any(one.run.id == reason.fields["run_id"] for one in history):
+        if not (has_slot or was_ready) and not any(one.run.id == reason.fields["run_id"] for one in history):
             raise Violation("unstarted", f"{task.name} of {run} is {reason}, which has started no step")
         self._reached["superseded"] += 1
 

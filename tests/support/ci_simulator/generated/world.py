@@ -84,6 +84,7 @@ class GeneratingWorld(World):
         self._follower = generator.generate_follower(self._rng)
         self._followers: dict[str, GeneratedPipeline] = {}  # by their source
         self._asked: dict[str, dict[str, Any]] = {}  # by run: the fields of its request that a user has chosen
+        self._ready: set[tuple[str, ...]] = set()  # the deployments that waited only for their environment
         self.pauses = PauseOracle(self.leader, self.reached)
         self._assigned: dict[str, wire.Assign] = {}  # by attempt
         self._caches: dict[str, tuple[ObservedRun, str]] = {}  # by bundle: the run that stored it, and its key
@@ -142,7 +143,9 @@ class GeneratingWorld(World):
             if (run_id, task) not in self._superseded:
                 self._superseded.add((run_id, task))
                 run = self.oracle.runs[run_id]
-                self.oracle.releases.check_superseded(run, run.request.pipeline.task_of(task), Reason.load(reason))
+                model, was_ready = run.request.pipeline.task_of(task), (run_id, task) in self._ready
+                self.oracle.releases.check_superseded(run, model, Reason.load(reason), was_ready=was_ready)
+        self._ready = {*map(tuple, self.leader.rows("SELECT run_id, task FROM deployment WHERE state = 'queued'"))}
 
     def _run_of(self, row: sqlite3.Row) -> ObservedRun:
         asked, plan = self._asked.get(row["id"], {}), json.loads(row["plan"])

@@ -12,6 +12,7 @@ from pistage.core.access import Role
 from pistage.core.commands import versions
 from pistage.core.partial_retry import kept_when_rolling_back
 from pistage.core.plans.plan import Task
+from pistage.core.repositories.environments import PauseKind
 from pistage.master.repositories.deployer import Deployer
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries
@@ -100,6 +101,11 @@ async def roll_back(shop: DeployingCluster, run_id: str, name: str = "production
     await shop.propose(c.RetryRun(run_id=run_id, retry_of=target["run_id"], owner="o", kept=kept, rolls_back=name))
     await shop.lead()
     return str(target["run_id"])
+
+
+async def resume(shop: DeployingCluster, name: str = "production") -> None:
+    await shop.propose(c.ResumeEnvironment(project="default", name=name, kinds=(PauseKind.ROLLBACK,)))
+    await shop.lead()
 
 
 def reason(shop: DeployingCluster, run_id: str, task: str = "ship") -> str:

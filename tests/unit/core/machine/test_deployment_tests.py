@@ -11,11 +11,19 @@ from pistage.core.plans.approvals import Approval
 from pistage.core.plans.fingerprints import Fingerprint
 from pistage.core.plans.plan import Concurrency, Overflow, Task, When
 from pistage.core.plans.runtime_expressions import Matrix
-from pistage.core.repositories.environments import PauseKind
 from pistage.master.state.queries.repositories import environment_queries
 from tests.support.core.machine.cluster import DONE, FAILED
 from tests.support.core.machine.compacted_twin import compact_all
-from tests.support.core.machine.deployments import DeployingCluster, decide, finish, reason, roll_back, ship, start
+from tests.support.core.machine.deployments import (
+    DeployingCluster,
+    decide,
+    finish,
+    reason,
+    resume,
+    roll_back,
+    ship,
+    start,
+)
 from tests.support.core.plans import a_plan, a_task, retrying
 
 
@@ -86,7 +94,7 @@ async def test_a_deployment_that_fails_before_its_first_step_changes_nothing(sho
     await finish(shop, "r4", result=FAILED, has_step=False)
     async with shop.snapshot() as snapshot:
         assert (await environment_queries.shown(snapshot, "default", "production"))["current"]["run_id"] == "r2"
-    await shop.propose(c.ResumeEnvironment(project="default", name="production", kinds=(PauseKind.ROLLBACK,)))
+    await resume(shop)
     await decide(shop, "r3")
     assert shop.states("r3")["ship"] == "queued"
 

@@ -7,15 +7,26 @@ import pytest
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.definition.templates.notice_summaries import message_of
+from pistage.core.machine.deployments import mark_history_unknown
+from pistage.core.machine.outcome import Transaction
 from pistage.core.model import Result, State
 from pistage.core.notices import Receiver
 from pistage.core.plans.approvals import Approval
-from pistage.core.plans.plan import Concurrency, FailureClass, Overflow
+from pistage.core.plans.plan import Concurrency, FailureClass, Overflow, When
 from pistage.core.repositories.environments import PauseKind
 from pistage.master.state.queries import notice_queries
 from pistage.master.state.queries.repositories import environment_queries
 from tests.support.core.machine.cluster import DONE, FAILED
-from tests.support.core.machine.deployments import DeployingCluster, finish, reason, roll_back, ship, start
+from tests.support.core.machine.deployments import (
+    DeployingCluster,
+    decide,
+    finish,
+    reason,
+    resume,
+    roll_back,
+    ship,
+    start,
+)
 from tests.support.core.plans import a_plan, a_task, retrying
 
 PLACE = {"project": "default", "name": "production"}
@@ -52,7 +63,7 @@ async def test_only_the_newest_deployment_follows_a_freeze(count: int) -> None:
     for number in range(count):
         await start(shop, f"r{number}")
     await freeze(shop, "")
-    await finish(shop, f"r{count - 1}")
+    await finish(shop, f"r{count - 1}", result=FAILED, has_step=False)
     assert {shop.states(f"r{number}")["ship"] for number in range(count - 1)} == {"cancelled"}
 
 
@@ -61,13 +72,13 @@ async def test_each_pause_ends_on_its_own_and_a_new_one_holds_what_was_let_throu
     await freeze(shop)
     await roll_back(shop, "back")
     await start(shop, "fix")
-    await order(shop, c.ResumeEnvironment(**PLACE, kinds=(PauseKind.FREEZE,), run_id="fix"))
+    await order(shop, c.ResumeEnvironment(**PLACE, kinds=tuple(PauseKind), run_id="fix"))
     assert "is deploying" in reason(shop, "fix")
     await freeze(shop, "Again")
     await finish(shop, "back")
     assert reason(shop, "fix").endswith("Again")
     await freeze(shop, "")
-    assert (await pauses(shop), shop.states("fix")) == (["rollback"], {"ship": "queued"})  # a person has started it
+    assert (await pauses(shop), shop.states("fix")) == (["rollback"], {"ship": "queued"})
 
 
 @pytest.mark.parametrize("has_step", [False, True])
@@ -122,7 +133,7 @@ async def test_a_release_becomes_good_when_a_retry_of_its_test_passes() -> None:
 
 async def test_a_rollback_runs_beside_its_unfinished_original_in_a_full_concurrency_group() -> None:
     shop = DeployingCluster()
-    plan = a_plan(ship(), ship("promote", "eu", needs=("ship",), approval=Approval()), a_task("publish"))
+    plan = a_plan(ship(), ship("promote", "eu", needs=("ship", "publish")), a_task("publish"))
     for run_id in "ab":
         shop.submit(replace(plan, concurrency=Concurrency(group="g", limit=2, overflow=Overflow.REFUSE)), run_id)
         await shop.lead()
@@ -141,6 +152,7 @@ async def test_an_upgrade_pauses_only_where_a_rollback_is_in_effect(is_fixed: bo
     await finish(shop, "back")
     if is_fixed:
         await start(shop, "fix")
+        await decide(shop, "fix")
         await finish(shop, "fix")
     await order(shop, c.RaiseVersion(command_version=7))
     assert await pauses(shop) == ([] if is_fixed else ["rollback"])
@@ -154,3 +166,39 @@ async def test_a_new_environment_must_not_resemble_a_protected_one(name: str, st
     await freeze(shop)
     await start(shop, "b", ship(to=name))
     assert shop.states("b") == {"ship": state}
+
+
+@pytest.mark.parametrize("first", [{"approval": Approval()}, {"when": When.FAILURE}])
+async def test_tasks_behind_an_approval_or_a_failure_do_not_keep_a_release_from_being_good(first: dict) -> None:
+    shop = DeployingCluster()
+    for run_id in "ab":
+        await start(shop, run_id, ship(), replace(SMOKE, **first), a_task("next", needs=("smoke",)))
+        await finish(shop, run_id)
+    assert await roll_back(shop, "back") == "a"
+
+
+async def test_a_rollback_looks_past_a_deployment_that_has_started_no_step() -> None:
+    shop = await deployed("good", "bad")
+    await start(shop, "next")
+    assert await roll_back(shop, "back") == "good"
+
+
+async def test_the_retry_of_a_rollback_pauses_again() -> None:
+    shop = await deployed("a", "b")
+    await roll_back(shop, "back")
+    await finish(shop, "back", result=FAILED)
+    await resume(shop)
+    await order(shop, c.RetryRun(run_id="again", retry_of="back", owner="o"))
+    assert await pauses(shop) == ["rollback"]
+
+
+async def test_a_restore_stays_paused_when_one_run_is_let_through() -> None:
+    shop = await deployed("a")
+    mark_history_unknown(Transaction(shop.db, shop.index, shop.now))
+    await start(shop, "b")
+    await order(shop, c.ResumeEnvironment(**PLACE, kinds=(PauseKind.RESTORE,), run_id="b"))
+    await finish(shop, "b")
+    await start(shop, "c")
+    assert shop.states("c") == {"ship": "pending"}
+    await order(shop, c.ResumeEnvironment(**PLACE, kinds=(PauseKind.RESTORE,)))
+    assert shop.states("c") == {"ship": "queued"}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pistage.core.plans.failed_steps import failed_step_of
+from pistage.core.failed_steps import failed_step_of
 from tests.support.core.definition.documents import only_task
 
 TEXT = "name: A\nimage: a\ntasks: {t: [{run: a, may_fail: true}, {run: b}, {run: c, when: always}]}"

@@ -9,10 +9,13 @@ from pistage.api_types.environments import Deployment, DeploymentRule, Environme
 from pistage.core import codec, limits
 from pistage.core.access import UserKind
 from pistage.core.machine.deployments import WAITING
+from pistage.core.machine.deployments.conditions import PAUSES
+from pistage.core.machine.deployments.results import HAS_STARTED
 from pistage.core.machine.environment_scopes import HERE, NAMED, OF_DEPLOYMENT, SCOPES
 from pistage.core.reason_sentences import cause_of, sentence_of
 from pistage.core.repositories.environments import EnvironmentRule, PauseKind, select_scope
 from pistage.core.repositories.releases import previous_release
+from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.repositories.deployment_queries import key_in, load_history
 from pistage.master.state.timestamps import rfc3339
@@ -78,7 +81,10 @@ async def success_of(snapshot: Snapshot, name: str, run_id: str) -> Row | None:
 
 async def previous_success(snapshot: Snapshot, project: str, name: str, scope: str | None = None) -> Row | None:
     """Return the deployment that a rollback of an environment repeats by default, or None. See `previous_release`."""
-    target = previous_release(await load_history(snapshot, await key_in(snapshot, project, name, scope)))
+    history = await load_history(snapshot, key := await key_in(snapshot, project, name, scope))
+    holder = await snapshot.row(f"SELECT run_id, position FROM deployment WHERE {HERE} AND state = 'running'", key)
+    is_idle = holder is not None and not await (await snapshot.of_runs([holder[0]])).row(HAS_STARTED, tuple(holder))
+    target = previous_release(history[is_idle:])  # what has started no step has not replaced the current release
     return None if target is None else await success_of(snapshot, name, target.run_id)
 
 
@@ -119,10 +125,13 @@ async def is_service(snapshot: Snapshot, user: str) -> bool:
     return await snapshot.row("SELECT 1 FROM user WHERE name = ? AND kind = ?", (user, UserKind.SERVICE)) is not None
 
 
-async def scope_for(snapshot: Snapshot, name: str, run_id: str) -> str:
-    """Return the scope of the environment `name` that a run deploys to, or ""."""
-    row = await snapshot.row("SELECT scope FROM deployment WHERE run_id = ? AND +environment = ?", (run_id, name))
-    return "" if row is None else str(row[0])
+async def held_deployment(snapshot: Snapshot, name: str, run_id: str) -> tuple[str, list[PauseKind]]:
+    """Return the scope of a run's environment `name`, and the pauses that hold it back. Raises PistageError."""
+    sql = f"SELECT scope, {PAUSES} FROM deployment WHERE run_id = ? AND +environment = ?"
+    if (row := await snapshot.row(sql, (run_id, name))) is None:
+        hint = "pistage environment show lists what waits"
+        raise PistageError(Code.CONFLICT, f"that run does not deploy to {name[:200]!r}", hint=hint)
+    return row[0], [PauseKind(one) for one in row[1].split()]
 
 
 async def shown(snapshot: Snapshot, project: str, name: str, repository: str = "") -> ShownEnvironment:

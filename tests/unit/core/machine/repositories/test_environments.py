@@ -25,7 +25,16 @@ from pistage.errors import Code, PistageError
 from pistage.master.state.queries import retention_queries, run_queries
 from pistage.master.state.queries.repositories import deployment_queries, environment_queries
 from tests.support.core.machine.cluster import DONE, FAILED
-from tests.support.core.machine.deployments import DeployingCluster, decide, finish, reason, roll_back, ship, start
+from tests.support.core.machine.deployments import (
+    DeployingCluster,
+    decide,
+    finish,
+    reason,
+    resume,
+    roll_back,
+    ship,
+    start,
+)
 from tests.support.core.plans import a_plan, a_task, retrying
 
 AFTER_NO_DEPLOYMENT = {"success": "skipped", "failure": "skipped", "always": "queued"}
@@ -54,7 +63,7 @@ async def test_lock_is_held_through_retries_and_cancellation_then_granted_to_the
         await shop.propose(c.RemoveAgent(agent_id="a1", is_forced=True))
     shop.finish("again", int(str(fence)), FAILED)
     await shop.lead()
-    assert (shop.states("r3")["ship"], "#3 is deploying" in reason(shop, "r2")) == ("queued", True)
+    assert (shop.states("r3")["ship"], "#3, which is newer" in reason(shop, "r2")) == ("queued", True)
 
 
 async def test_only_cleanup_runs_after_a_superseded_deployment(
@@ -149,7 +158,7 @@ async def test_repeated_rollbacks_go_further_back_and_supersede_earlier_runs(sho
     assert await roll_back(shop, "r7") == "r1"
     await finish(shop, "r7")
     await shop.propose(c.RetryRun(run_id="r8", retry_of="r3", owner="o"))
-    await shop.lead()
+    await resume(shop)
     await start(shop, "r9")
     assert shop.run("r8")[0] == "cancelled"
     await finish(shop, "r9")

@@ -1,0 +1,65 @@
+"""Records whether the tests of a deployment have passed, which makes its release good."""
+
+from __future__ import annotations
+
+import json
+from typing import Final
+
+from pistage.core.machine import deployment_tests
+from pistage.core.machine.deployment_tests import IS_BEING_TESTED
+from pistage.core.machine.environment_scopes import HERE, has_pauses
+from pistage.core.machine.history import details
+from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.model import State
+from pistage.core.plans.dependents import all_needs_of, dependents_of
+
+_WITH_TESTS: Final = f"""
+SELECT position, task, tests, state = 'kept', {IS_BEING_TESTED}, project, environment, scope FROM deployment
+WHERE run_id = ? AND tests IS NOT NULL AND +state IN ('succeeded', 'kept') ORDER BY position
+"""
+_TASKS: Final = """
+SELECT name, position, needs, instr(spec, '"approval":{'),
+  IIF(may_fail AND state IN ('failed', 'lost'), 'succeeded', state)
+FROM task WHERE run_id = ? AND leg_of IS NULL
+"""
+_SET: Final = "UPDATE deployment SET is_untested = ? WHERE run_id = ? AND position = ?"
+_RETESTED: Final = f"""
+UPDATE deployment SET is_untested = 0 WHERE id = (SELECT id FROM deployment WHERE {HERE} ORDER BY begun DESC LIMIT 1)
+"""
+_IN_DOUBT: Final = """
+SELECT run_id, position, task, tests, is_kept, run.state IN ('failed', 'lost')
+FROM deployment JOIN run ON run.id = run_id
+WHERE deployment.state = 'succeeded' AND run.state != 'succeeded' ORDER BY deployment.id
+"""
+
+
+def update(tx: Transaction, run_id: str) -> None:
+    """Judge the deployments of a run whose tasks have changed."""
+    rows = tx.db.execute(_WITH_TESTS, (run_id,)).fetchall()
+    for position, task, tests, is_kept, is_being_tested, *place in rows if rows and has_pauses(tx.db) else ():
+        is_untested = is_being_tested or not _have_passed(tx, TaskKey(run_id, position, task), tests)
+        tx.db.execute(_SET, (is_untested, run_id, position))
+        if is_kept and not is_untested:  # a run that carries a deployment over has tested the current one
+            tx.db.execute(_RETESTED, place)
+
+
+def adopt(tx: Transaction) -> None:
+    """Judge the deployments of earlier versions. To bound the cost, only retained ones have their tasks read."""
+    for run_id, position, task, tests, is_kept, has_failed in tx.db.execute(_IN_DOUBT).fetchall():
+        key, is_untested = TaskKey(run_id, position, task), has_failed
+        if is_kept:
+            details.unpack(tx.db, run_id)
+            is_untested = not _have_passed(tx, key, deployment_tests.record(tx, key) or "")
+            tx.db.execute("UPDATE deployment SET tests = ? WHERE run_id = ? AND position = ?", (tests, *key.id))
+        tx.db.execute(_SET, (is_untested, *key.id))
+
+
+def _have_passed(tx: Transaction, key: TaskKey, tests: str) -> bool:
+    """Return whether the tests and what they need have passed. Tests behind an approval only have to not fail."""
+    rows, positions = tx.db.execute(_TASKS, (key.run_id,)).fetchall(), set(tests.split(","))
+    needs, states = {row[0]: json.loads(row[2]) for row in rows}, {row[0]: row[4] for row in rows}
+    names = {row[0] for row in rows if str(row[1]) in positions}
+    gates = {row[0] for row in rows if row[3]} & names
+    due = all_needs_of(names - gates - dependents_of(gates, needs), needs) - all_needs_of([key.name], needs)
+    has_failed = any(states[name] in {State.FAILED, State.LOST} for name in names)
+    return not has_failed and all(states[name] in {State.SUCCEEDED, State.SKIPPED} for name in due)

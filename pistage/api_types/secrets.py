@@ -42,6 +42,7 @@ class ShownSecret(TypedDict, total=False):
     branches: list[str]  # `branches` and `tags` are patterns
     tags: list[str]
     environments: list[str]
+    environment_ids: list[str]  # each selects this value in ?environment_id=
     suspended: list[SuspendedBinding]
     warnings: NotRequired[list[Finding]]  # about unknown approvers, in the response to a change
 

@@ -436,9 +436,14 @@ class Client(
         with needs_masters("0.5.0", "secrets of environments", "environments"):
             return cast(dict[str, Any], await self._send("PUT", f"/secrets/{quoted(name)}", body))
 
-    async def delete_secret(self, name: str) -> None:
-        """Delete a secret."""
-        await self._delete(f"/secrets/{quoted(name)}")
+    async def delete_secret(self, name: str, *, environment: str | None = None, repository: str | None = None) -> None:
+        """Delete a secret with all its values, or only its value for the `environment` of a `repository`."""
+        path, given = f"/secrets/{quoted(name)}", {"environment": environment, "repository": repository}
+        selector = {key: value for key, value in given.items() if value is not None}
+        # An older master would ignore the selector, and delete the value of another environment.
+        if selector and "environment_ids" not in await self._get(path, selector):
+            raise PistageError(Code.USAGE, "this cluster is too old for values per environment", hint="upgrade it")
+        await self._delete(path, selector)
 
     async def rotate_secret_key(self) -> int:
         """Re-encrypt all secrets with a new data key, and return the number of secrets."""

@@ -75,6 +75,8 @@ def scope_text(secret: Any) -> str:
 
     The value is read from --file, from standard input or from a hidden prompt. To change only the restrictions, pass
     options without a value; this needs the admin role. Passing --repo or --branch again renews a suspended binding.
+
+    Each environment can have its own value, with its own restrictions. If there are several, --environment selects one.
     """,
 )
 @click.argument("name")
@@ -167,6 +169,8 @@ def set_secret(
     body |= {"environments": list(environments)} if environments or no_environment else {}
     body |= _rule_of_repositories(**of_repositories)
     value = None if source is not None else _value(name, file, is_needed=not body)
+    if environments and not (source or file) and sys.stdin.isatty() and _has_environment(config, name):
+        value = _prompted(name, may_keep=True) or None
     body |= {"source": source} if source is not None else {}
     body |= {} if value is None else {"value": value}
 
@@ -231,23 +235,39 @@ def _value(name: str, file: Path | None, *, is_needed: bool) -> str | None:
     return value or None
 
 
-def _prompted(name: str) -> str:
+def _has_environment(config: Config[ClientConfig], name: str) -> bool:
+    secrets = call_cluster(config, lambda client: all_items(client.fetch_secrets), may_found=True)
+    return any(one["name"] == name and one.get("environments") for one in secrets)
+
+
+def _prompted(name: str, *, may_keep: bool = False) -> str:
     import getpass
 
-    value = getpass.getpass(f"{name}: ")
-    if not value:
+    value = getpass.getpass(f"{name}{' (empty to change only the restrictions)' if may_keep else ''}: ")
+    if not (value or may_keep):
         raise PistageError(Code.USAGE, "no value was entered", hint="the secret is unchanged")
     return value
 
 
-@secret_verb.command("rm", help="Delete secrets. Steps that request a deleted secret fail.")
+@secret_verb.command("rm", help="Delete secrets with all their values. Steps that request a deleted secret fail.")
 @click.argument("names", nargs=-1, required=True, shell_complete=completion.complete_secret)
+@click.option("--environment", metavar="ENVIRONMENT", help="Delete only the value of this environment.")
+@click.option("--repo", "repository", metavar="REPOSITORY", help="With --environment: the repository that owns it.")
 @stdio.result_option
 @connected()
-async def remove_secrets(client: Client, *, names: tuple[str, ...], fmt: str = "table") -> None:
-    for name in names:
-        await client.delete_secret(name)
-        stdio.print_message(f"{name}: removed")
+async def remove_secrets(
+    client: Client,
+    *,
+    names: tuple[str, ...],
+    fmt: str = "table",
+    environment: str | None = None,
+    repository: str | None = None,
+) -> None:
+    if repository is not None and environment is None:
+        raise click.UsageError("--repo needs --environment")
+    for name in dict.fromkeys(names):  # `ls -o name` prints a name for each value
+        await client.delete_secret(name, environment=environment, repository=repository)
+        stdio.print_message(f"{name}: removed{f' from {environment}' if environment else ''}")
     stdio.print_result({"removed": list(names)}, fmt=fmt)
 
 

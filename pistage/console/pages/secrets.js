@@ -16,14 +16,14 @@ const MASKED_CHARS = 8 // shorter ones are not masked in output
 
 export function open(place, frame) {
   const secrets = watched(frame, allSecrets, ['secret'])
-  const change = async (method, name, body, said) => {
-    if (!await frame.act(said, method, `/secrets/${encodeURIComponent(name)}`, body)) return false
+  const change = async (method, secret, body, said) => {
+    if (!await frame.act(said, method, `/secrets/${encodeURIComponent(secret.name)}`, body, { environment_id: secret.environment_ids?.[0] })) return false
     dialog.close()
     secrets.refresh()
     return true
   }
-  const remove = ({ name }) => confirm(inText`Remove ${name}`, 'Steps that use this secret will fail until the secret is added again.', 'Remove secret',
-    () => change('DELETE', name, undefined, inText`Removed ${name}`))
+  const remove = (secret) => confirm(inText`Remove ${titleOf(secret)}`, 'Steps that use this secret will fail until the secret is added again.', 'Remove secret',
+    () => change('DELETE', secret, undefined, inText`Removed ${titleOf(secret)}`))
   return {
     title: 'Secrets',
     close: secrets.close,
@@ -36,6 +36,9 @@ export function open(place, frame) {
   }
 }
 
+// Each environment can have its own value of a secret, and each value has a row.
+const titleOf = ({ name, environments }) => (environments?.length ? `${name} for ${environments.join(', ')}` : name)
+
 async function allSecrets(signal) {
   const found = []
   for (let cursor = ''; cursor !== null;) {
@@ -46,17 +49,17 @@ async function allSecrets(signal) {
   return found
 }
 
-const row = (secret, change, remove) => h('tr', { key: secret.name },
+const row = (secret, change, remove) => h('tr', { key: `${secret.name} ${secret.environment_ids}` },
   h('td', { class: 'name' }, h('code', {}, secret.name)),
   h('td', { 'data-name': 'available to' }, users(secret), secret.suspended?.map(({ repository, reason }) => h('p', { class: 'is-failed' }, inText`Suspended for ${repository}: ${reason}`))),
   h('td', { 'data-name': 'updated' }, since(secret.at), h('span', { class: 'reason' }, inText`by ${personOf(secret.owner)}`)),
   h('td', {}, may('editor') && h('div', { class: 'actions' },
-    may('admin') && secret.suspended?.length > 0 && h('button', { 'aria-label': `Renew ${secret.name}`, on: { click: () => renew(secret, change) } }, 'Renew'),
-    (may('admin') || !secret.source) && h('button', { 'aria-label': `Edit ${secret.name}`, on: { click: () => edit(secret, change) } }, 'Edit'),
-    (may('admin') || !hasRule(secret)) && h('button', { 'aria-label': `Remove ${secret.name}`, on: { click: () => remove(secret) } }, 'Remove'))))
+    may('admin') && secret.suspended?.length > 0 && h('button', { 'aria-label': `Renew ${titleOf(secret)}`, on: { click: () => renew(secret, change) } }, 'Renew'),
+    (may('admin') || !secret.source) && h('button', { 'aria-label': `Edit ${titleOf(secret)}`, on: { click: () => edit(secret, change) } }, 'Edit'),
+    (may('admin') || !hasRule(secret)) && h('button', { 'aria-label': `Remove ${titleOf(secret)}`, on: { click: () => remove(secret) } }, 'Remove'))))
 
-const renew = ({ name, repositories }, change) => confirm(inText`Renew ${name}`, 'The secret becomes available to the repositories and branches that currently have these names. Make sure that they are protected.',
-  'Renew secret', () => change('PUT', name, { repositories }, inText`Renewed ${name}`))
+const renew = (secret, change) => confirm(inText`Renew ${titleOf(secret)}`, 'The secret becomes available to the repositories and branches that currently have these names. Make sure that they are protected.',
+  'Renew secret', () => change('PUT', secret, { repositories: secret.repositories }, inText`Renewed ${titleOf(secret)}`))
 
 const hasRule = (secret) => secret.untrusted || secret.source || [secret.actions, secret.agents, secret.approved_by, secret.repositories, secret.environments].some((part) => part?.length)
 
@@ -96,10 +99,10 @@ function edit(secret, change) {
     }
     const isShort = text && text.trim().length < MASKED_CHARS
     const said = isShort ? `Saved ${name}. The value is shorter than ${MASKED_CHARS} characters, so it is not masked in logs` : `Saved ${name}`
-    if (await change('PUT', name, text ? { ...body, value: text } : body, said)) value.value = ''
+    if (await change('PUT', secret ?? { name }, text ? { ...body, value: text } : body, said)) value.value = ''
   }
   const lines = (name, text, values, placeholder) => h('label', {}, text, h('textarea', { name, rows: 2, placeholder, value: values?.join('\n') ?? '' }))
-  dialog.open(secret ? `Edit ${secret.name}` : 'Add a secret', () => h('form', { class: 'fields', autocomplete: 'off', on: { submit } },
+  dialog.open(secret ? `Edit ${titleOf(secret)}` : 'Add a secret', () => h('form', { class: 'fields', autocomplete: 'off', on: { submit } },
     h('label', {}, 'Name', h('input', { name: 'secretName', required: true, value: secret?.name, readonly: Boolean(secret), spellcheck: 'false' })),
     h('label', {}, 'Value', h('textarea', {
       name: 'value', class: 'unread', rows: 2, required: !secret || !may('admin'), autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false',

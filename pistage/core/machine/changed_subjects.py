@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pistage.core import commands as c
-from pistage.core.plans.secrets import SECRET_OF_REGISTRY
+from pistage.core.plans.secrets import SECRET_OF_REGISTRY, name_of_value
 from pistage.value import Frozen, replace
 
 
@@ -59,4 +59,4 @@ def subjects_of(command: c.Command) -> tuple[Subject, ...]:  # noqa: PLR0911, PL
 def _subject_of_secret(project: str, name: str) -> Subject:
     if name.startswith(SECRET_OF_REGISTRY):
         return Subject("registry", project, name.removeprefix(SECRET_OF_REGISTRY))
-    return Subject("secret", project, name)
+    return Subject("secret", project, name_of_value(name))

@@ -19,6 +19,7 @@ from pistage.core.machine.audited_settings import detail_of
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.plans.git import BRANCHES
+from pistage.core.plans.secrets import name_of_value
 from pistage.core.repositories.pushes import RefSpan
 from pistage.errors import Code, PistageError
 
@@ -88,7 +89,8 @@ def suspend(tx: Transaction, repository_id: str, ref: str, reason: str, trusted_
             tx.db.execute(_SUSPEND_BRANCH, given | {"before": "", "after": "", "until": trusted_until, "at": tx.at})
         else:
             tx.db.execute(_SUSPEND, given)
-        for project, secret in sorted(set(tx.db.execute(_SUSPENDED, given)) - before):
+        for project, key in sorted(set(tx.db.execute(_SUSPENDED, given)) - before):
+            secret = name_of_value(key)
             tx.decide("secrets.suspend", project, secret, repository_id=repository_id, reason=detail_of(reason))
 
 

@@ -102,6 +102,11 @@ def stored_name_of(name: str) -> str:
     return STORED_PROVIDER_TOKEN if name.startswith(PROVIDER_TOKEN) else name
 
 
+def name_of_value(key: str) -> str:
+    """Return the name of the secret that has a value under the storage key `key`, which is NAME or NAME#NUMBER."""
+    return re.sub(r"#\d+$", "", key)
+
+
 def permissions_in(name: str) -> dict[str, str]:
     """Return the access level for each permission in the name of a requested provider token."""
     return dict(one.split("=") for one in name.removeprefix(PROVIDER_TOKEN).split(","))

@@ -15,7 +15,7 @@ from pistage.core import codec
 from pistage.core.definition.document.findings import IGNORED_KEY_CODES
 from pistage.core.demand import is_met
 from pistage.core.model import AgentInfo, Feature
-from pistage.core.plans.secrets import SecretRule
+from pistage.core.plans.secrets import SecretRule, name_of_value
 from pistage.core.repositories.settings import Forge
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access import strictness_queries as queries
@@ -42,7 +42,8 @@ async def load_open_defaults(snapshot: Snapshot, project: str) -> list[OpenDefau
 
 
 def _of_secrets(rules: Mapping[str, SecretRule], users: Mapping[str, Collection[str]]) -> Iterator[OpenDefault]:
-    for name, rule in rules.items():
+    for key, rule in rules.items():
+        name = name_of_value(key)
         if not rule.needs_repository:
             effect = "runs of repositories do not get it; no recent run requested it"
             if using := sorted(users.get(name, ())):

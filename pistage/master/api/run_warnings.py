@@ -57,11 +57,11 @@ async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str)
     if not asking:
         return []
     async with replica.reader.single() as snapshot:
-        rules = await secret_queries.rules(snapshot, project)
+        rules_in = {one: await secret_queries.rules(snapshot, project, one) for one in {key[-1] for key in asking}}
         guarded = await approval_queries.guarded_environments(snapshot, project)
     warnings = {}
     for (name, shared, has_approval, deploys), (pipeline, task, repository) in asking.items():
-        if name not in rules:
+        if name not in (rules := rules_in[deploys]):
             message = f"there is no secret {name!r}, so the task {task!r} will fail"
             warnings[name] = ("no-secret", message, f"set it before the task starts: pistage secret set {name}")
         elif not repository and (rule := codec.from_json(SecretRule, rules[name])).repositories:

@@ -102,7 +102,7 @@ async def secrets_for(
     tokens = await tokens_to_create(snapshot, row, every)
     uses = [one for one in every if not one.name.startswith(ID_TOKEN) and one.name not in tokens]
     passwords = _passwords_of(task)
-    known = await store.read_all(snapshot, row["project"], dict.fromkeys(_stored_names(uses) + passwords))
+    known = await store.read_all(snapshot, row["project"], dict.fromkeys(_stored_names(uses) + passwords), row)
     # Checked after reading the values, so that no change can slip in between. An environment can request approval too.
     if task.get("approval") or task.get("deploys"):
         await guarded_code.refuse_unless_as_approved(snapshot, row)
@@ -163,7 +163,7 @@ async def refuse_unless_grantable(snapshot: Snapshot, run_id: str, position: int
     lates = await attempt_queries.runtime_values_of_jobs(snapshot, run_id, position) or [row["late"]]
     uses = list(dict.fromkeys(use for late in lates for use in secret_uses_of(task, late)))
     passwords = _passwords_of(task)
-    stored = await secret_queries.sealed(snapshot, row["project"], _stored_names(uses) + passwords)
+    stored = await secret_queries.sealed(snapshot, row["project"], _stored_names(uses) + passwords, row)
     rules: dict[str, SecretRule] = {name: codec.from_json(SecretRule, one["rule"]) for name, one in stored.items()}
     if lost := [one for one in passwords if one not in rules]:
         raise _missing(lost[0])
@@ -287,6 +287,9 @@ async def _refuse_unless_allowed(
     snapshot: Snapshot, row: Row, target: DeploymentTarget | None, use: StepSecret, rule: SecretRule
 ) -> None:
     if rule.environments:
+        if target is None or target.identity not in rule.environment_ids:  # the refusal names all that have a value
+            rules = (rule, *(await secret_queries.rules_of_values(snapshot, row["project"], use.name)).values())
+            rule = replace(rule, environments=tuple(dict.fromkeys(name for one in rules for name in one.environments)))
         await environment_grants.refuse_unless_owned(snapshot, row, target, use.name, rule)
     if rule.repositories:
         _refuse_unless_of_repository(use.name, rule, row)

@@ -22,6 +22,7 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries
 from pistage.value import Frozen, replace
 
+NARROW_FIRST: Final = "first narrow it to those that keep it: pistage secret set --environment, without a value"
 _ASK_AGAIN: Final = "pistage retry requests approval again"
 
 
@@ -85,8 +86,8 @@ def refuse_to_overwrite(name: str, old: SecretRule, new: SecretRule, known: Sequ
     """
     existing = {row["identity"] for row in known}
     if set(old.environments) - set(new.environments) or set(old.environment_ids) & existing - set(new.environment_ids):
-        message = f"the secret {name!r} belongs to another environment, and secret names are unique in a project"
-        hint = f"choose another name; to move this secret, remove it first with pistage secret rm {shlex.quote(name)}"
+        message = f"this value of the secret {name!r} belongs to another environment, which would lose it"
+        hint = f"name all its environments ({', '.join(old.environments)}), or {NARROW_FIRST}"
         raise PistageError(Code.CONFLICT, message, hint=hint)
 
 

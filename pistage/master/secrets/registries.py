@@ -89,7 +89,7 @@ async def push_login_for(store: SecretStore, snapshot: Snapshot, attempt: Row, n
 
     Raises PistageError `not_found` if it is not stored, and `forbidden` if the attempt may not use it.
     """
-    if (found := await store.read(snapshot, attempt["project"], name)) is None:
+    if (found := (await store.read_all(snapshot, attempt["project"], [name], attempt)).get(name)) is None:
         raise PistageError(Code.NOT_FOUND, f"there is no secret {name[:300]!r}")
     task = await task_of_attempt(snapshot, attempt["attempt_id"])
     try:

@@ -18,7 +18,7 @@ from typing import Final
 from pistage import wire
 from pistage.core import codec, limits
 from pistage.core.commands import DeleteSecret, ForgetGiven, KeepGiven, PutSecret, SealAnew, versions
-from pistage.core.plans.secrets import SECRET_GIVEN, DataKey, SealedSecret, SecretRule
+from pistage.core.plans.secrets import SECRET_GIVEN, DataKey, SealedSecret, SecretRule, name_of_value
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.secrets.cluster_key import ClusterKey, wrong_key
@@ -267,11 +267,13 @@ class SecretStore:
         """
         return (await self.read_all(snapshot, project, (name,))).get(name)
 
-    async def read_all(self, snapshot: Snapshot, project: str, names: Iterable[str]) -> dict[str, StoredSecret]:
-        """Return the existing secrets among `names`, decrypted and keyed by name, using a single query."""
+    async def read_all(
+        self, snapshot: Snapshot, project: str, names: Iterable[str], task: Row | None = None
+    ) -> dict[str, StoredSecret]:
+        """Return the existing secrets among `names`, decrypted and keyed by name. A `task` selects their values."""
         found = {}
-        for name, row in (await secret_queries.sealed(snapshot, project, names)).items():
-            value = await self._value(snapshot, row, project, name)
+        for name, row in (await secret_queries.sealed(snapshot, project, names, task)).items():
+            value = await self._value(snapshot, row, project, row["name"])
             rule = SecretRule() if row["rule"] == _NO_RULE else codec.from_json(SecretRule, row["rule"])
             found[name] = StoredSecret(value, rule)
         return found
@@ -354,6 +356,6 @@ def open_data_key(keys: dict[str, ClusterKey], key_id: str, wrapped: str, wrappe
 
 def _lost_secret(name: str, fingerprint: str) -> PistageError:
     is_given = name.startswith(SECRET_GIVEN)  # such a name is derived from the value, so it is not displayed
-    what = "a secret value of this run" if is_given else f"the secret {name!r}"
+    what = "a secret value of this run" if is_given else f"the secret {name_of_value(name)!r}"
     hint = "submit it again, with that value" if is_given else "set it again"
     return PistageError(Code.CONFLICT, f"{what} was lost with the cluster key {fingerprint}", hint=hint)

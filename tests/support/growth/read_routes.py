@@ -42,6 +42,8 @@ _SAMPLES = {
     "disk": "disk=1",
     "download": "download=1",
     "each": "each=1",
+    "environment": "environment=production",
+    "environment_id": "environment_id=none",
     "event": "event=push event=tag",
     "file": "file=.pistage/ci.yaml",
     "follow": "follow=1",

@@ -30,6 +30,7 @@ from pistage.core.machine.repository_runs import APPROVAL_POSITION
 from pistage.core.machine.runs import approver_pools, secret_versions
 from pistage.core.machine.runs.debug_marks import load_mark
 from pistage.core.machine.runs.initiators import Starters, causes_of, note_causes, starters_of, starters_of_rollback
+from pistage.core.machine.secret_values import values_for_task
 from pistage.core.machine.stored_reasons import stored_reason
 from pistage.core.machine.strictness import is_strict
 from pistage.core.missing_approvers import ApproverPool
@@ -46,10 +47,8 @@ from pistage.value import replace
 #: Selects whether any user is a human, as opposed to a service account.
 HAS_PEOPLE: Final = f"SELECT EXISTS (SELECT 1 FROM user WHERE kind <> '{UserKind.SERVICE}')"
 _PUSH_LOGINS: Final = f"SELECT name FROM secret WHERE project = ? AND name GLOB '{PUSH_LOGIN}*' ORDER BY name"
-#: Selects the rows for `demands_in`, given a project and a JSON list of secret names.
-RULES: Final = """
-SELECT name, rule FROM secret WHERE project = ? AND name IN (SELECT value FROM json_each(?)) ORDER BY name
-"""
+#: Selects the rows for `demands_in`, given a project, a JSON list of secret names, and a task's run id and position.
+RULES: Final = f"SELECT asked.value, rule FROM {values_for_task('?1', '?2', '?3', '?4')} ORDER BY 1"
 _STATE: Final = "SELECT state FROM approval WHERE run_id = ? AND position = ?"
 _SPEC: Final = """
 SELECT spec FROM task WHERE run_id = ? AND position = ? AND (instr(spec, '"approval":{') OR instr(spec, '"deploys":"'))
@@ -334,7 +333,8 @@ def has_people(db: sqlite3.Connection) -> bool:
 
 def demands_of(db: sqlite3.Connection, key: TaskKey, project: str, terms: ApprovalTerms) -> dict[str, tuple[str, ...]]:
     """Return whose approval the secrets and the environment of a task require, according to their current rules."""
-    return load_demands(db, project, terms) | environment_demand_in(db.execute(ENVIRONMENT_DEMAND, key.id).fetchall())
+    of_secrets = load_demands(db, project, terms, key.id)
+    return of_secrets | environment_demand_in(db.execute(ENVIRONMENT_DEMAND, key.id).fetchall())
 
 
 def environment_demand_in(rows: Iterable[Iterable[str]]) -> dict[str, tuple[str, ...]]:
@@ -342,12 +342,14 @@ def environment_demand_in(rows: Iterable[Iterable[str]]) -> dict[str, tuple[str,
     return {ENVIRONMENT + name: by for name, text in rows if (by := tuple(json.loads(text)))}
 
 
-def load_demands(db: sqlite3.Connection, project: str, terms: ApprovalTerms) -> dict[str, tuple[str, ...]]:
+def load_demands(
+    db: sqlite3.Connection, project: str, terms: ApprovalTerms, task_id: tuple[str, int] = ("", 0)
+) -> dict[str, tuple[str, ...]]:
     """Return who must approve a task before it gets each of its secrets, as a mapping from secret name to approvers.
 
     The secrets' current rules are used. Secrets that need no approval are omitted.
     """
-    return demands_in(db.execute(RULES, (project, json.dumps(terms.secrets))).fetchall())
+    return demands_in(db.execute(RULES, (project, json.dumps(terms.secrets), *task_id)).fetchall())
 
 
 def demands_in(rows: Iterable[Iterable[str]]) -> dict[str, tuple[str, ...]]:

@@ -9,24 +9,25 @@ from typing import Final
 from pistage.core.commands import versions
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey
+from pistage.core.machine.secret_values import values_for_task
 
 # Do not use `version`: it also counts changes to the rule, and restarts after the secret is deleted.
 _MARK: Final = "secret.name || ' ' || secret.value_index"
-_OF_TASK: Final = """
-secret.project = approval.project AND secret.name IN (SELECT value FROM json_each(approval.terms, '$.secrets'))
-"""
+_OF_TASK: Final = values_for_task(
+    "approval.project", "approval.terms, '$.secrets'", "approval.run_id", "approval.position"
+)
 _FIX: Final = f"""
 UPDATE approval SET secret_versions = (
   SELECT json_group_array(mark) FROM (
-    SELECT {_MARK} AS mark FROM secret WHERE {_OF_TASK} ORDER BY secret.name))
+    SELECT {_MARK} AS mark FROM {_OF_TASK} ORDER BY secret.name))
 WHERE run_id = ? AND position = ?
 """
 #: Selects the secrets that changed after a task's approval was requested, and who set them, given a run id and task
 #: name.
 CHANGED: Final = f"""
-SELECT secret.name, secret.owner FROM task
+SELECT asked.value, secret.owner FROM task
 JOIN approval ON approval.run_id = task.run_id AND approval.position = COALESCE(task.leg_of, task.position)
-JOIN secret ON {_OF_TASK}
+CROSS JOIN {_OF_TASK}
 WHERE task.run_id = ? AND task.name = ? AND approval.secret_versions IS NOT NULL
 AND {_MARK} NOT IN (SELECT value FROM json_each(approval.secret_versions))
 ORDER BY secret.name

@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
+from operator import itemgetter
 from sqlite3 import Row
 from typing import Any, Final
 
@@ -21,12 +22,12 @@ from pistage.api_types.secrets import SealedAnew, ShownSecret
 from pistage.config.services import MasterConfig
 from pistage.core import codec, limits
 from pistage.core.approvals import APPROVERS, is_approver
-from pistage.core.commands import AuditEntry
+from pistage.core.commands import AuditEntry, versions
 from pistage.core.definition.document.units import constraint_of
 from pistage.core.demand import constraint_text
 from pistage.core.plans.plan import Constraint
 from pistage.core.plans.registries import check_registry_username, registry_host
-from pistage.core.plans.secrets import PUSH_LOGIN, SECRET_NAME, SecretRule, secret_uses_of
+from pistage.core.plans.secrets import PUSH_LOGIN, SECRET_NAME, SecretRule, name_of_value, secret_uses_of
 from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
@@ -42,6 +43,7 @@ from pistage.master.repositories.provider_tokens import ProviderTokenIssuer
 from pistage.master.secrets import environment_grants
 from pistage.master.secrets.attempt_secrets import secrets_for
 from pistage.master.secrets.id_tokens import DISCOVERY_PATH, KEYS_PATH, IdTokenSigner
+from pistage.master.secrets.secret_values import SecretValues
 from pistage.master.secrets.sources import SecretSources
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
@@ -68,6 +70,7 @@ _EXPECTED: Final = (
     ' "approved_by": ["role:admin"], "repositories": [names], "branches": ["main"], "tags": ["v*"],'
     ' "environments": ["production"]}'
 )
+_SELECTORS: Final = "environment repository environment_id"
 _IS_ELSEWHERE: Final = b""  # the stored value of a secret that has an external source
 _AUDITED_AT_ONCE: Final = 2_000  # audit entries per request; the remaining attempts send their own requests
 _GIVEN_AT_ONCE: Final = 1  # many attempts may start at once, and the leader must handle heartbeats in between
@@ -154,21 +157,34 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
     planner: Planner
 
     def __post_init__(self) -> None:
+        self._changing = asyncio.Lock()  # held from the choice of a secret's value until it has changed
         self._sources = SecretSources(self.settings)
 
     @Route(
         "GET", "/api/v1/secrets", Permission.VIEWER, By.READ, query="limit cursor", answers={200: PageOf(ShownSecret)}
     )
-    @summary("List secrets by name, without their values; ?limit= &cursor=.")
+    @summary("List secrets by name, with an item for each value but without the value itself; ?limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
-        return await paginated_response(self.replica, self.callers, request, secret_queries.listed_secrets, _listed)
+        return await paginated_response(
+            self.replica, self.callers, request, secret_queries.listed_secrets, _listed, cursor_of=itemgetter("name")
+        )
 
-    @Route("GET", "/api/v1/secrets/{name}", Permission.VIEWER, By.READ, answers={200: ShownSecret})
-    @summary("Show a secret's restrictions and when it was set, but not its value.")
+    @Route("GET", "/api/v1/secrets/{name}", Permission.VIEWER, By.READ, query=_SELECTORS, answers={200: ShownSecret})
+    @summary("""Show a secret's restrictions and when it was set, but not its value. If it has several values, select
+    one with ?environment= and perhaps &repository=, or with ?environment_id=.""")
     async def show(self, request: web.Request) -> web.Response:
-        return http.answer(await self._shown(self.callers.project_of(request), request.match_info["name"]))
+        values, key = await self._selected(request, request.match_info["name"])
+        return http.answer(await self._shown(self.callers.project_of(request), key or values.only(list(values.rules))))
 
-    @Route("PUT", "/api/v1/secrets/{name}", Permission.KEEPER, By.LEADER, body=SecretBody, answers={200: ShownSecret})
+    @Route(
+        "PUT",
+        "/api/v1/secrets/{name}",
+        Permission.KEEPER,
+        By.LEADER,
+        query="environment_id",
+        body=SecretBody,
+        answers={200: ShownSecret},
+    )
     @summary("""Set a secret: {"value", "source", "actions", "agents", "untrusted", "approved_by", "repositories",
     "branches", "tags", "environments"}. An omitted key stays unchanged. `environments` restricts it to deployments
     that meet the rule of one of these environments. `repositories`, `branches` and `tags` restrict it to
@@ -177,7 +193,8 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
     restricts it to steps of these registered actions, `agents` to agents with these labels, and `approved_by` to
     tasks that one of these users approved. With `untrusted`, untrusted runs get it too. Only an admin can change
     anything but the value. The name push:HOST is the login with which builds push to a registry: its value is
-    USER:PASSWORD, and it takes no `source`, `actions` or `untrusted`.""")
+    USER:PASSWORD, and it takes no `source`, `actions` or `untrusted`. A value for other environments is stored beside
+    the existing ones. `environments` or ?environment_id= must then select the value to change.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), secret_name(request.match_info["name"])
         sent = await bodies.read(request, SecretBody, expected=_EXPECTED)
@@ -214,13 +231,40 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
                 environment_grants.refuse_to_overwrite(name, rule, new, environments)
             if (new.branches or new.tags) and not new.repositories:
                 raise PistageError(Code.INVALID, "branches and tags require a repository", hint="name it: --repo")
+            values.refuse_overlap(key, new)
             return new
 
         is_renewal = bool(of_repositories) and self.callers.may(request, Permission.ADMIN)
-        await self.secrets.put(project, name, value, changed, self.callers.owner_of(request), is_renewal=is_renewal)
+        async with self._changing:
+            values, key = await self._selected(request, name)
+            key = key or self._key_to_set(values, sent, environments)
+            await self.secrets.put(project, key, value, changed, self.callers.owner_of(request), is_renewal=is_renewal)
         async with self.replica.reader.single() as snapshot:
             warnings = await unknown_approvers(snapshot, project, approved_by or (), "approved_by")
-        return http.answer(await self._shown(project, name) | ({"warnings": warnings} if warnings else {}))
+        return http.answer(await self._shown(project, key) | ({"warnings": warnings} if warnings else {}))
+
+    async def _selected(self, request: web.Request, name: str) -> tuple[SecretValues, str]:
+        """Load the values of a secret, and the key of the one that the query selects; "" if there is no such query."""
+        project, query = self.callers.project_of(request), request.query
+        names, repositories = query.getall("environment", ()), query.getall("repository", ())
+        async with self.replica.reader.snapshot() as snapshot:
+            values = SecretValues(name, await secret_queries.rules_of_values(snapshot, project, name))
+            known = await secret_queries.environments(snapshot, project, names)
+        if (identity := query.get("environment_id")) is not None:
+            return values, values.only([key for key, rule in values.rules.items() if identity in rule.environment_ids])
+        if request.method != "PUT" and (names or repositories):
+            return values, values.only(values.of_environments(names, repositories, known))
+        return values, ""
+
+    def _key_to_set(self, values: SecretValues, sent: SecretBody, environments: Sequence[Row]) -> str:
+        if not (values.rules and sent.environments):
+            return values.only(list(values.rules) or [values.name])
+        own = values.of_environments(sent.environments, sent.repositories or (), environments)
+        key = values.key_to_set(own, may_add=bool(sent.value or sent.source))
+        if key not in values.rules and self.replica.command_version < versions.SECRET_VALUES_SINCE:
+            message = f"the secret {values.name!r} belongs to another environment"
+            raise PistageError(Code.CONFLICT, message, hint="it can have a second value once every master is upgraded")
+        return key
 
     async def _rule_of_repositories(self, sent: SecretBody, project: str) -> dict[str, Any]:
         """Validate which repositories, branches and tags a request allows to use a secret.
@@ -255,11 +299,19 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
                 reason = f"{action} is a predefined action: any caller could have it send the secret elsewhere"
                 raise PistageError(Code.INVALID, reason, hint=hint)
 
-    @Route("DELETE", "/api/v1/secrets/{name}", Permission.KEEPER, By.LEADER, answers={204: None})
-    @summary("Delete a secret. Only an admin can delete a restricted secret.")
+    @Route("DELETE", "/api/v1/secrets/{name}", Permission.KEEPER, By.LEADER, query=_SELECTORS, answers={204: None})
+    @summary("""Delete a secret with all its values, or the value that ?environment= &repository= or ?environment_id=
+    selects. Only an admin can delete a restricted secret.""")
     async def delete(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), secret_name(request.match_info["name"])
-        await self.secrets.delete(project, name, partial(check_change_of_rule, self.callers, request, SecretRule()))
+        check = partial(check_change_of_rule, self.callers, request, SecretRule())
+        async with self._changing:
+            values, key = await self._selected(request, name)
+            if "environment" in request.query and len(values.rules[key].environment_ids) > 1:
+                message = f"several environments share this value of the secret {name!r}"
+                raise PistageError(Code.CONFLICT, message, hint=environment_grants.NARROW_FIRST)
+            for one in [key] if key else values.rules or [name]:
+                await self.secrets.delete(project, one, check)
         return web.Response(status=204)
 
     @Route(
@@ -346,7 +398,7 @@ async def _listed(snapshot: Snapshot, row: Row) -> ShownSecret:
 def _view(row: Row) -> ShownSecret:
     rule: SecretRule = codec.from_json(SecretRule, row["rule"])
     return {
-        "name": row["name"],
+        "name": name_of_value(row["name"]),
         "version": row["version"],
         "owner": row["owner"],
         "at": rfc3339(row["at"]),
@@ -359,6 +411,7 @@ def _view(row: Row) -> ShownSecret:
         "branches": list(rule.branches),
         "tags": list(rule.tags),
         "environments": list(rule.environments),
+        "environment_ids": list(rule.environment_ids),
     }
 
 

@@ -144,18 +144,21 @@ async def overdue(snapshot: Snapshot, now: int, count: int) -> tuple[tuple[str, 
     return tuple((run_id, position) for run_id, position in await snapshot.rows(_OVERDUE, (now, count)))
 
 
-async def demands(snapshot: Snapshot, project: str, secrets: Iterable[str]) -> dict[str, tuple[str, ...]]:
+async def demands(
+    snapshot: Snapshot, project: str, secrets: Iterable[str], task_id: tuple[str, int] = ("", 0)
+) -> dict[str, tuple[str, ...]]:
     """Return who must give approval before a task may use each of the `secrets`, keyed by secret name.
 
     Secrets that need no approval are omitted.
     """
-    return demands_in(await snapshot.rows(RULES, (project, json.dumps(sorted(secrets)))))
+    return demands_in(await snapshot.rows(RULES, (project, json.dumps(sorted(secrets)), *task_id)))
 
 
 async def demands_of(snapshot: Snapshot, row: Row) -> dict[str, tuple[str, ...]]:
     """Return whose approval the secrets and the environment of a task require, given the task's approval."""
-    of_secrets = await demands(snapshot, row["project"], codec.from_json(ApprovalTerms, row["terms"]).secrets)
-    return of_secrets | environment_demand_in(await snapshot.rows(ENVIRONMENT_DEMAND, (row["run_id"], row["position"])))
+    task_id = (row["run_id"], row["position"])
+    of_secrets = await demands(snapshot, row["project"], codec.from_json(ApprovalTerms, row["terms"]).secrets, task_id)
+    return of_secrets | environment_demand_in(await snapshot.rows(ENVIRONMENT_DEMAND, task_id))
 
 
 async def pool(snapshot: Snapshot, project: str, named: Iterable[str]) -> ApproverPool:

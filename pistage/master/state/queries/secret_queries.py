@@ -10,10 +10,12 @@ from pathlib import Path
 from sqlite3 import Row
 from typing import Any, Final
 
+from pistage.core import codec
 from pistage.core.commands import TextOf
 from pistage.core.machine import SOURCE_COLUMNS, meta
 from pistage.core.machine.environment_scopes import IDENTITY
-from pistage.core.plans.secrets import PUSH_LOGIN, SECRET_GIVEN, SECRET_OF_REGISTRY
+from pistage.core.machine.secret_values import IS_VALUE_OF, values_for_task
+from pistage.core.plans.secrets import PUSH_LOGIN, SECRET_GIVEN, SECRET_OF_REGISTRY, SecretRule, name_of_value
 from pistage.master.state.checksums import open_read_only
 from pistage.master.state.database import Snapshot, connect_reader
 
@@ -28,9 +30,15 @@ async def rule_and_owner(snapshot: Snapshot, project: str, name: str) -> Row | N
     """Return a secret's metadata, or None if the secret does not exist: its restrictions (`rule`), the user who set or
     supplied it (`owner`), and when (`at`).
 
-    Pistage's internal secrets are found too.
+    Pistage's internal secrets are found too. Of several values, the first is described.
     """
-    return await snapshot.row("SELECT rule, owner, at FROM secret WHERE project = ? AND name = ?", (project, name))
+    return await snapshot.row(f"SELECT rule, owner, at FROM secret {_VALUES} LIMIT 1", (project, name))
+
+
+async def rules_of_values(snapshot: Snapshot, project: str, name: str) -> dict[str, SecretRule]:
+    """Return the rule of each value of a secret by its storage key. An unreadable rule is returned as empty."""
+    rows = await snapshot.rows(f"{_SECRETS} {_VALUES}", (project, name))
+    return {row["name"]: codec.from_json_or_none(SecretRule, row["rule"]) or SecretRule() for row in rows}
 
 
 async def listed_secret(snapshot: Snapshot, project: str, name: str) -> Row | None:
@@ -38,9 +46,12 @@ async def listed_secret(snapshot: Snapshot, project: str, name: str) -> Row | No
     return await snapshot.row(f"{_SECRETS} WHERE project = ? AND name = ?", (project, name))
 
 
-async def rules(snapshot: Snapshot, project: str) -> dict[str, str]:
-    """Return the `SecretRule` of each secret in a project as JSON, keyed by name."""
-    return {row["name"]: row["rule"] for row in await snapshot.rows(f"{_SECRETS} WHERE project = ?", (project,))}
+async def rules(snapshot: Snapshot, project: str, environment: str | None = None) -> dict[str, str]:
+    """Return the `SecretRule` of each secret in a project as JSON, keyed by name.
+
+    Of several values, one for an environment with the name `environment` is preferred.
+    """
+    return {name_of_value(row["name"]): row["rule"] for row in await snapshot.rows(_RULES, (project, environment))}
 
 
 async def environments(snapshot: Snapshot, project: str, names: Iterable[str]) -> list[Row]:
@@ -64,6 +75,11 @@ async def registry(snapshot: Snapshot, project: str, name: str) -> Row | None:
 _SECRETS: Final = f"""
 SELECT * FROM (SELECT project, name, version, owner, at, rule FROM secret
                WHERE name NOT LIKE '%:%' OR name LIKE '{PUSH_LOGIN}%')
+"""
+_VALUES: Final = f"WHERE project = ?1 AND {IS_VALUE_OF.format('?2')} ORDER BY name"
+_RULES: Final = f"""
+{_SECRETS} WHERE project = ?
+ORDER BY ? IN (SELECT value FROM json_each(IIF(json_valid(rule), rule, '{{}}'), '$.environments')), name
 """
 
 _REGISTRIES: Final = f"""
@@ -106,8 +122,14 @@ def data_keys_in(state: Path) -> list[tuple[str, str, str]]:
         return db.execute(f"{_DATA_KEYS} ORDER BY id").fetchall()
 
 
-async def sealed(snapshot: Snapshot, project: str, names: Iterable[str]) -> dict[str, Row]:
-    """Return the named secrets that exist, with their encrypted values, keyed by name."""
+async def sealed(snapshot: Snapshot, project: str, names: Iterable[str], task: Row | None = None) -> dict[str, Row]:
+    """Return the named secrets that exist, with their encrypted values, keyed by name.
+
+    With a `task`, each secret has its value for that task's environment. Otherwise `names` are storage keys.
+    """
+    if task is not None:
+        asked = (project, json.dumps(list(names)), task["run_id"], task["position"])
+        return {row["value"]: row for row in await snapshot.rows(_SEALED_FOR_TASK, asked)}
     return {row["name"]: row for row in await snapshot.rows(_SEALED, (project, json.dumps(list(names))))}
 
 
@@ -183,6 +205,9 @@ _DATA_KEYS: Final = "SELECT id, wrapped, wrapped_by FROM data_key"
 _SEALED: Final = """
 SELECT name, version, data_key, rule, sealed FROM secret
 WHERE project = ? AND name IN (SELECT value FROM json_each(?))
+"""
+_SEALED_FOR_TASK: Final = f"""
+SELECT asked.value, name, version, data_key, rule, sealed FROM {values_for_task("?1", "?2", "?3", "?4")}
 """
 _SEALED_BY_OTHERS: Final = """
 SELECT project, name, version, data_key, sealed FROM secret

@@ -35,6 +35,11 @@ class KeepingMaster(FakeMaster):
         match request.method, path.strip("/").split("/"):
             case "GET", ["secrets"]:
                 return web.json_response({"items": [IN_VAULT, TOKEN], "next": None})
+            case "GET", ["secrets", _]:
+                return web.json_response(TOKEN)
+            case "DELETE", ["secrets", _] if "environment" in request.query:
+                self.requests.append(("DELETE", path, dict(request.query)))
+                return web.Response(status=204)
             case "PUT", ["secrets", name]:
                 body: dict[str, Any] = json.loads(await request.text())
                 self.requests.append(("PUT", path, body))
@@ -121,3 +126,31 @@ def test_new_bound_secret_prompts_for_its_value(
     monkeypatch.setattr("getpass.getpass", lambda _: "correct horse")
     assert pistage("secret", "set", "new", "--repo", "shop/prices", "--tag", "v*") == 0
     assert [body.get("value") for _, _, body in master.requests[-2:]] == [None, "correct horse"]
+
+
+@pytest.mark.parametrize(("owners", "typed", "sent"), [(["qa"], "new", "new"), (["qa"], "", None), ([], "new", None)])
+def test_secret_of_an_environment_prompts_for_another_value(
+    pistage: Pistage,
+    master: KeepingMaster,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    owners: list[str],
+    typed: str,
+    sent: str | None,
+) -> None:
+    monkeypatch.setitem(TOKEN, "environments", owners)
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    monkeypatch.setattr("getpass.getpass", lambda _: typed)
+    assert pistage("secret", "set", "token", "--environment", "production") == 0
+    assert master.requests[-1][2].get("value") == sent
+
+
+def test_one_value_is_removed_only_if_the_master_can_select_it(
+    pistage: Pistage, master: KeepingMaster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    remove = ("secret", "rm", "token", "--repo", "shop")
+    assert pistage(*remove, "--environment", "qa") != 0
+    monkeypatch.setitem(TOKEN, "environment_ids", ["qa 1"])
+    assert (pistage(*remove) != 0, master.requests) == (True, [])
+    assert pistage(*remove, "--environment", "qa") == 0
+    assert master.requests == [("DELETE", "/secrets/token", {"environment": "qa", "repository": "shop"})]

@@ -4,11 +4,13 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import jwt
 import pytest
 from aiohttp import web
 
+from pistage.core.commands import versions
 from pistage.core.repositories.environments import EnvironmentRule
 from pistage.errors import PistageError
 from pistage.master.secrets import environment_grants, suspended_branches
@@ -17,11 +19,13 @@ from pistage.master.secrets.environment_grants import DeploymentTarget, load_tar
 from pistage.value import replace
 from tests.support.chaos.cluster import until
 from tests.support.forges.deploys import FILE, PATH, RULE, VALUE, Deploys, some_deploys
+from tests.support.master.fakes import Api
 from tests.support.master.repositories import a_repository
 from tests.support.master.users import a_user
 
 HEAD = "on: push\nimage: busybox\ncheckout: false\ntasks:\n  ship:\n    run: x\n    retry: 0\n"
 KEY, TOKEN = "    secrets: {KEY: key}\n", "    id_tokens: {T: {audience: cloud}}\n"
+STAGING = "    deploys: staging\n"
 DEPLOYS, APPROVE = "    deploys: production\n", "    approve: true\n"
 
 
@@ -202,11 +206,108 @@ def test_subject_of_a_shared_environment_cannot_imitate_another() -> None:
     assert target.subject("shop") == "project:shop:environment:a%3Ab%253A"
 
 
-async def test_a_value_for_one_environment_does_not_replace_that_of_another(tmp_path: Path) -> None:
+async def status_of(api: Api, method: str, query: str = "", **body: Any) -> int:
+    return (await api.call(method, f"/api/v1/secrets/key{query}", **({"json": body} if body else {})))[0]
+
+
+async def listed(ci: Deploys) -> list[Any]:
+    items, cursor = [], ""
+    while cursor is not None:
+        page = (await ci.api.call("GET", f"/api/v1/secrets?limit=1&cursor={quote(cursor)}"))[1]
+        items, cursor = items + page["items"], page["next"]
+    return items
+
+
+async def add_staging(ci: Deploys, **rule: Any) -> Any:
+    await set_rule(ci, "staging")
+    return await ci.set_secret(value="of staging", environments=["staging"], **rule)
+
+
+async def test_each_environment_gets_its_own_value(tmp_path: Path) -> None:
+    async with a_production(tmp_path, DEPLOYS + KEY) as ci:
+        await add_staging(ci)
+        assert [(one["name"], *one["environments"]) for one in await listed(ci)] == [
+            ("key", "production"),
+            ("key", "staging"),
+        ]
+        assert (await ci.api.call("POST", "/api/v1/secrets/rotate", json={}))[0] == 200
+        assert await ci.deploy() == VALUE
+        assert await run_with(ci, KEY + STAGING + "    matrix: {zone: [a]}\n") == "of staging"
+        assert "deploy to production or staging, and this task does not" in await run_with(ci, KEY)
+        assert await status_of(ci.api, "DELETE", "?environment=production") == 204
+        assert "deploy to staging, and this task does not" in await ci.deploy()
+        assert (await ci.set_secret(value="rotated"))["environments"] == ["staging"]
+        assert await run_with(ci, KEY + STAGING) == "rotated"
+        assert "key#" not in str(await ci.api.call("GET", "/api/v1/audit"))
+
+
+async def test_a_change_must_select_one_of_several_values(tmp_path: Path) -> None:
+    async with a_production(tmp_path, DEPLOYS + KEY) as ci:
+        own = "?environment_id=" + quote((await add_staging(ci, agents=["ssd"]))["environment_ids"][0])
+        await set_rule(ci, "qa")
+        editor, before = await a_user(ci.api, "eve", default="editor"), await listed(ci)
+        assert await status_of(ci.api, "PUT", value="x") == await status_of(ci.api, "GET") == 409
+        for query in ("", own):
+            for names in ([], ["staging", "production"]):
+                assert await status_of(ci.api, "PUT", query, environments=names) == 409
+            assert await status_of(editor, "DELETE", query) == 403
+        for query in ("?environment=qa", "?environment=", f"?repository={PATH}", "?environment_id=x"):
+            assert await status_of(ci.api, "DELETE", query) == 404
+        assert await status_of(ci.api, "PUT", environments=["qa"]) == 404
+        assert await status_of(editor, "PUT", value="x", environments=["qa"]) == 403
+        assert await listed(ci) == before
+        assert await status_of(editor, "PUT", own, value="x") == 200
+        rotated = await ci.set_secret(editor, value="y", environments=["staging"])
+        assert (rotated["agents"], rotated["version"], await listed(ci)) == (["ssd"], 3, [before[0], rotated])
+        assert (await status_of(ci.api, "DELETE"), await listed(ci)) == (204, [])
+
+
+async def test_narrowing_leaves_no_broader_copy(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path) as ci:
+        narrowed = await add_staging(ci)
+        assert (await listed(ci), narrowed["branches"]) == ([narrowed], ["main"])
+        await set_rule(ci)
+        await ci.set_secret(value="shared", environments=["production", "staging"])
+        assert await status_of(ci.api, "PUT", value="x", environments=["staging"]) == 409
+        assert await status_of(ci.api, "DELETE", "?environment=staging") == 409
+        await ci.set_secret(environments=["production"])
+        await add_staging(ci)
+        assert await run_with(ci, KEY + DEPLOYS) == "shared"
+
+
+async def test_values_follow_the_identity_of_their_environment(tmp_path: Path) -> None:
+    async with a_production(tmp_path, DEPLOYS + KEY) as ci:
+        await add_staging(ci)
+        await a_repository(ci.api, "shop/other")
+        await set_rule(ci, repositories=["shop/other"])
+        await ci.set_secret(value="other", environments=["production"], repositories=["shop/other"])
+        assert await ci.deploy() == VALUE
+        assert await status_of(ci.api, "DELETE", "?environment=production") == 409
+        assert await status_of(ci.api, "DELETE", "?environment=production&repository=shop/other") == 204
+        assert (await ci.api.call("DELETE", "/api/v1/environments/staging"))[0] == 204
+        await set_rule(ci, "staging")
+        run = await ci.run_of(await ci.push(files={FILE: HEAD + KEY + STAGING + APPROVE}))
+        assert "or was removed and created again" in await early_refusal(ci, run)
+        await ci.set_secret(environments=["staging"])
+        assert (await early_refusal(ci, run), len(await listed(ci))) == ("", 2)
+
+
+async def test_an_approval_covers_the_value_of_its_own_environment(tmp_path: Path) -> None:
+    async with a_production(tmp_path, KEY + STAGING + APPROVE) as ci:
+        ops, eve = [await a_user(ci.api, name, default="admin") for name in ("ops", "eve")]
+        await ci.set_secret(approved_by=["eve"])
+        await add_staging(ci, approved_by=["ops"])
+        for rotated, expected in (("production", "of staging"), ("staging", "set the secret 'key' after the approval")):
+            await waits_in(ci, run := await ci.run_of(await ci.push()), "asking")
+            for who, status in ((eve, 403), (ops, 200)):
+                assert (await who.call("POST", f"/api/v1/runs/{run['id']}/approve", json={"task": "ship"}))[0] == status
+            await waits_in(ci, run, "running")
+            await ci.set_secret(value="rotated", environments=[rotated])
+            assert expected in await ci.given()
+
+
+async def test_a_second_value_needs_upgraded_masters(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(versions, "SECRET_VALUES_SINCE", versions.NEWEST + 1)
     async with a_production(tmp_path, DEPLOYS + KEY) as ci:
         await set_rule(ci, "staging")
-        body = {"value": "the staging key", "environments": ["staging"]}
-        status, refusal = await ci.api.call("PUT", "/api/v1/secrets/key", json=body)
-        assert (status, "belongs to another environment" in str(refusal)) == (409, True)
-        assert await ci.deploy() == VALUE
-        await ci.set_secret(value="rotated", environments=["production", "staging"])
+        assert await status_of(ci.api, "PUT", value="x", environments=["staging"]) == 409

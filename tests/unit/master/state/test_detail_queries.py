@@ -30,7 +30,7 @@ EXEMPT = {
         placement.movable_attempts placement.unplaced_work reuse.due_runs reuse.due_tasks reuse.owners_in
         reuse.patterns_of scheduler.changes shell.open_steps shell.reachable_tasks shell.running_attempt
         task.due_to_resolve task.needed_by task.running_with_async_steps
-        attempt.is_unfinished task.due_unchanged task.due_to_split task.runs_due_to_split
+        attempt.is_unfinished task.due_unchanged task.due_to_split task.runs_due_to_split approval.demands secret.sealed
     """,
     "reads only runs that are not compacted yet": """
         history.runs_to_compact trace.attempts trace.events_after trace.first_unexported_end trace.last_event

@@ -11,6 +11,7 @@ from typing import Final
 
 from pistage.api_types.secrets import SuspendedBinding, SuspendedBranch
 from pistage.core.machine.suspensions import IS_UNCONFIRMED, MOVES, NAMES_BRANCH
+from pistage.core.plans.secrets import name_of_value
 from pistage.core.wording import displayed
 from pistage.master.state.database import Snapshot
 
@@ -83,7 +84,7 @@ async def suspended(
     """
     return [
         {
-            "secret": row["secret"],
+            "secret": name_of_value(row["secret"]),
             "repository": row["repository"],
             "branch": row["branch"],
             "reason": displayed(row["reason"]),

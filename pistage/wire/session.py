@@ -230,6 +230,8 @@ class Assign(Tagged, tag="assign"):
     is_trusted: bool = False  # whether the run is known to be trusted; older masters never set it
     layer_cache: str = ""  # a digest of the cache owner, if the task's builds use a layer cache on the agent
     image_owner: str = ""  # a digest of the project and the run's trust, if the task may make or use an unpushed image
+    stores_checkout_as: str = ""  # the name of the artifact in which to store the checkout, if a rollback may need it
+    stored_checkout: str = ""  # the bundle from which a task of a rollback takes its checkout
     rerun: Rerun | None = None  # sent only by masters of 0.5.0, and ignored
 
 

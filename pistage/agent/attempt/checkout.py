@@ -16,6 +16,7 @@ from typing import Final
 from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
 from pistage.agent.checkout.checkouts import Checkouts, mounted_directories, takes_edits
 from pistage.agent.checkout.files import DIRECTORY_DIGEST
+from pistage.agent.checkout.stored_checkout import StoredCheckout
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
 from pistage.agent.runtimes.common.file_trees import display_path
@@ -68,12 +69,18 @@ class AttemptCheckout:
     """Creates the checkout in the workspace, if the task has one."""
 
     def __init__(
-        self, entry: JournalEntry, executor: Executor, checkouts: Checkouts | None, remarks: AttemptWarnings
+        self,
+        entry: JournalEntry,
+        executor: Executor,
+        checkouts: Checkouts | None,
+        remarks: AttemptWarnings,
+        stored: StoredCheckout | None = None,
     ) -> None:
         self._entry = entry
         self._executor = executor
         self._checkouts = checkouts
         self._remarks = remarks
+        self._stored = stored
         self._editing = asyncio.Lock()  # parallel steps are resumed together
 
     async def put(self) -> None:
@@ -99,7 +106,7 @@ class AttemptCheckout:
         what = f"checkout of {assign.git.commit[:_SHORT_CHARS] if assign.git.repository else 'the working tree'}"
         try:
             users = await users_of(assign.task, self._executor.known_user)
-            made = await self._checkouts.put(assign, assign.git, assign.task.checkout, tree, users)
+            made = await self._checkouts.put(assign, assign.git, assign.task.checkout, tree, users, stored=self._stored)
         except ExecutionError as error:
             raise ExecutionError(error.failure, f"the {what} failed: {error.reason}") from None
         for remark in made.remarks:

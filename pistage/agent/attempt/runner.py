@@ -33,6 +33,7 @@ from pistage.agent.attempt.summaries import attempt_summary
 from pistage.agent.attempt.warnings import AttemptWarnings
 from pistage.agent.attempt.workspace_files import WorkspaceFiles
 from pistage.agent.checkout.checkouts import Checkouts
+from pistage.agent.checkout.stored_checkout import StoredCheckout
 from pistage.agent.files.transfers import FileTransfers
 from pistage.agent.gpus import GpuPool
 from pistage.agent.journal.entries import JournalEntry, JournalError
@@ -121,7 +122,8 @@ class Runner:
         self._executor.pulls.time_pull_or_start = self._phases.timed
         self._share = AttemptShare(entry, self._executor, self._remarks, is_on_host=runtime.name == "host")
         self._reports = ReportFiles(entry, self._executor, self._remarks, self._share)
-        self._checkout = AttemptCheckout(entry, self._executor, checkouts, self._remarks)
+        stored = StoredCheckout(entry.assign, transfers, self._report)
+        self._checkout = AttemptCheckout(entry, self._executor, checkouts, self._remarks, stored)
         self._inputs = InputObserver(entry, runtime)
         self._files = WorkspaceFiles(
             entry, self._executor, transfers, self._brake, self._remarks, report=self._report, grace_s=grace_s

@@ -2,7 +2,8 @@
 
 `checkouts` is the entry point. `server_source` fetches through the cached `mirrors`, and `working_tree` reads a local
 repository. Both stage their result in `files`, together with a minimal `.git` built by `history`. After the files are
-written, `index` refreshes the Git index. `git_config` configures Git for the steps.
+written, `index` refreshes the Git index. `git_config` configures Git for the steps. `stored_checkout` keeps the
+collected files of a deployment on the masters, for rollbacks.
 
 See docs/internals/decisions/0025-repositories.md.
 """

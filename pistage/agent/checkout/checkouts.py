@@ -16,6 +16,7 @@ from pistage.agent.checkout.index import refresh_indexes
 from pistage.agent.checkout.mirror import MirrorLimits
 from pistage.agent.checkout.mirrors import Mirrors
 from pistage.agent.checkout.server_source import FetchAccess, ServerSource
+from pistage.agent.checkout.stored_checkout import StoredCheckout
 from pistage.agent.checkout.working_tree import WorkingTreeSource
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.file_trees import FileTree
@@ -94,14 +95,15 @@ class Checkouts:
         users: StepUsers = StepUsers.NOBODY,
         *,
         choose: ChoosePaths | None = None,
+        stored: StoredCheckout | None = None,
     ) -> WrittenCheckout:
         """Write an attempt's checkout into its workspace. Raises ExecutionError on failure."""
         files = CheckoutFiles(self._scratch / assign.attempt_id, bytes_max=self._bytes_max)
-        source = self._source_of(git)
+        collect = partial(self._source_of(git).collect, assign, git, checkout, files)
         try:
             files.scratch.mkdir(mode=0o700, parents=True)
             # `tree.home()` makes the runtime start its file helper while the files are being collected.
-            await run_concurrently(source.collect(assign, git, checkout, files), tree.home())
+            await run_concurrently(stored.collect(files, collect) if stored else collect(), tree.home())
             if (reuse := assign.task.reuse) is not None:
                 await run_in_thread(files.keep_only, reuse.paths)
             elif users is not StepUsers.NOBODY:

@@ -70,6 +70,10 @@ class CheckoutFiles:
         if self.size + size > self._bytes_max:
             raise refusal(f"it has more than {size_text(self._bytes_max)}, which is the agent's mirror_max")
 
+    def raise_limit(self, size: int) -> None:
+        """Allow `size` more bytes, for files that do not count against the size limit."""
+        self._bytes_max += size
+
     def add_directory(self, path: str) -> None:
         """Add an empty directory."""
         self._add(BundleEntry(path=path, kind=FileKind.DIRECTORY, mode=0o755))
@@ -134,7 +138,7 @@ class CheckoutFiles:
             if (place := f"{prefix}.git/lfs/objects/{name[:2]}/{name[2:4]}/{name}") not in self._entries:
                 self.add_parents(place)
                 # Does not count against the size limit, since the agent stores the content only once.
-                self._bytes_max += entry.size
+                self.raise_limit(entry.size)
                 self._add(BundleEntry(path=place, size=entry.size))
                 self._contents[place] = content
         return pointers

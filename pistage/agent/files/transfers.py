@@ -16,7 +16,7 @@ from pistage.agent.files.chunking import block_lengths, index_by_path, lengths_b
 from pistage.agent.files.requests import FileRequests
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.disk_caches import DiskCache
-from pistage.agent.runtimes.common.file_trees import Contents, FileTree
+from pistage.agent.runtimes.common.file_trees import Contents, FileTree, ReadableFiles
 from pistage.agent.session.connection import MasterSession
 from pistage.background import run_in_thread
 from pistage.config.services import AgentConfig
@@ -94,7 +94,7 @@ class FileTransfers:
 
     async def send(
         self,
-        tree: FileTree,
+        tree: ReadableFiles,
         entries: Sequence[BundleEntry],
         *,
         top: str = "",

@@ -91,6 +91,8 @@ PHASES_SINCE: Final = 6
 SPLITS_SINCE: Final = 6
 #: From this version on, closing a pull request can start runs, and tasks can retire environments.
 CLOSED_PULL_REQUESTS_SINCE: Final = 6
+#: From this version on, the checkouts of deployments are stored for rollbacks.
+STORED_CHECKOUTS_SINCE: Final = 7
 #: From this version on, a secret can have a value for each environment.
 SECRET_VALUES_SINCE: Final = 7
 #: From this version on, reasons are stored as codes with fields, and the state digest covers no wording.

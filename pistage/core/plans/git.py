@@ -12,6 +12,8 @@ from pistage.value import Frozen, asdict, replace
 
 BRANCHES: Final = "refs/heads/"
 TAGS: Final = "refs/tags/"
+#: The name prefix of the hidden artifacts that hold checkouts for rollbacks. Users' artifact names have no dot.
+STORED_CHECKOUT: Final = ".checkout"
 #: The ref prefix that Pistage uses for pull requests, regardless of the Git provider's own naming.
 PULL_REQUESTS: Final = "refs/pull/"
 
@@ -151,3 +153,8 @@ class Checkout(Frozen):
     depth: int = 1
     has_submodules: bool = False
     has_lfs: bool = False
+
+    @property
+    def artifact_name(self) -> str:
+        """Return the name under which a checkout with these settings is stored for rollbacks."""
+        return f"{STORED_CHECKOUT}-{self.depth}{'-submodules' * self.has_submodules}{'-lfs' * self.has_lfs}"

@@ -20,6 +20,7 @@ from typing import Final
 
 from pistage.core.commands import ArtifactStored, AttemptEvent, CacheStored, Finished
 from pistage.core.model import Result, State
+from pistage.core.plans.git import STORED_CHECKOUT
 from pistage.core.plans.plan import FailureClass, Task
 from pistage.errors import Code, PistageError
 from pistage.master.agents.credentials import InvitedAgent
@@ -28,6 +29,7 @@ from pistage.master.consensus.replica import Replica
 from pistage.master.files.store import BlockStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import assignment_queries, attempt_queries, file_queries, invitation_queries
+from pistage.master.state.queries.repositories import checkout_queries
 from pistage.value import Mutable, field, replace
 from pistage.wire.bundles import block_of, unpack_root
 
@@ -116,10 +118,11 @@ class AgentFileAccess:
         These are the input files and artifacts that the attempt starts with, and the caches that its steps may restore.
         """
         task = await self._task_of(attempt["id"])
-        if task is None or not (task.files or task.artifacts or _cache_keys(task)):
+        if task is None or not (task.checkout or task.files or task.artifacts or _cache_keys(task)):
             return []
         bundles: list[str] = []
         async with self._replica.reader.single() as snapshot:
+            bundles += filter(None, [await checkout_queries.stored_bundle(snapshot, attempt["id"], task)])
             with suppress(PistageError):  # a finished attempt, or missing files, must not block other attempts
                 bundles += await _caches_of(snapshot, attempt, task)
                 named = replace(task, name=attempt["name"])
@@ -129,7 +132,7 @@ class AgentFileAccess:
     # --- storing ------------------------------------------------------------------------------------------------
 
     async def refuse_unless_storing(self, agent: InvitedAgent) -> None:
-        """Raise PistageError `forbidden` unless a task running on the agent declares an artifact or a cache."""
+        """Raise PistageError `forbidden` unless a task running on the agent stores an artifact, cache or checkout."""
         if not await self._is_storing(agent):
             await until_fresh(self._replica)
             if not await self._is_storing(agent):
@@ -138,7 +141,7 @@ class AgentFileAccess:
     async def _is_storing(self, agent: InvitedAgent) -> bool:
         for attempt in await self._running(agent):
             task = await self._task_of(attempt["id"])
-            if task is not None and (task.artifacts or _cache_keys(task)):
+            if task is not None and (task.artifacts or _cache_keys(task) or await self._checkout_of(attempt, task)):
                 return True
         return False
 
@@ -196,7 +199,7 @@ class AgentFileAccess:
         if attempt is None or await self._is_own(agent, attempt, event):
             return event
         log.warning("agent=%s attempt=%s reported files that it has not uploaded", agent.agent_id, event.attempt_id)
-        if isinstance(event, CacheStored):
+        if isinstance(event, CacheStored) or event.name.startswith(STORED_CHECKOUT):
             return None
         async with self._replica.reader.single() as snapshot:
             # After a restart, an agent repeats its events, including checkpoints whose receipts were deleted long ago.
@@ -210,6 +213,9 @@ class AgentFileAccess:
         task = await self._task_of(event.attempt_id)
         if isinstance(event, CacheStored):
             if event.key not in _cache_keys(task):
+                return False
+        elif event.name.startswith(STORED_CHECKOUT):
+            if event.name != await self._checkout_of(attempt, task):
                 return False
         elif task is None or all(artifact.name != event.name for artifact in task.artifacts):
             return False
@@ -247,6 +253,10 @@ class AgentFileAccess:
     async def _task_of(self, attempt_id: str) -> Task | None:
         async with self._replica.reader.single() as snapshot:
             return await assignment_queries.task_of_attempt(snapshot, attempt_id)
+
+    async def _checkout_of(self, attempt: Row, task: Task | None) -> str:
+        async with self._replica.reader.single() as snapshot:
+            return await checkout_queries.name_to_store(snapshot, attempt["id"], task)
 
     async def _digests_in(self, bundle: str) -> list[bytes]:
         """Return the digests of all data blocks of one stored artifact or cache.

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from pistage.core import limits
+from pistage.core.plans.git import STORED_CHECKOUT
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.files.placement import COPIES
@@ -22,9 +23,12 @@ _RUNS_MAX: Final = 1_000
 class FileQuotas:
     """Checks uploads of artifacts and caches against the quotas, on the leader."""
 
-    def __init__(self, replica: Replica, directory: Path, *, run_bytes_max: int, cache_share: float) -> None:
+    def __init__(
+        self, replica: Replica, directory: Path, *, run_bytes_max: int, cache_share: float, free_bytes_min: int = 0
+    ) -> None:
         self._replica, self._directory = replica, directory
         self._run_bytes_max, self._cache_share = run_bytes_max, cache_share
+        self._free_bytes_min = free_bytes_min
         #: Sizes of the artifacts being uploaded, by run and then by attempt and name. The most recently active run is
         #: last.
         self._under_way: OrderedDict[str, dict[tuple[str, str], int]] = OrderedDict()
@@ -47,6 +51,8 @@ class FileQuotas:
             expected = await file_queries.unstored(snapshot, attempt.run_id, self._under_way.get(attempt.run_id, {}))
         if not upload.artifact:
             return self._check_cache(upload.size)
+        if upload.artifact.startswith(STORED_CHECKOUT):
+            return self._check_checkout(upload.size)
         expected = {one: size for one, size in expected.items() if one != (upload.attempt_id, upload.artifact)}
         total = stored + sum(expected.values()) + upload.size
         if total > self._run_bytes_max:
@@ -58,6 +64,13 @@ class FileQuotas:
         self._under_way.move_to_end(attempt.run_id)
         if len(self._under_way) > _RUNS_MAX:
             self._under_way.popitem(last=False)
+
+    def _check_checkout(self, size: int) -> None:
+        """Check a checkout by itself. It must neither displace artifacts nor make a deployment wait for space."""
+        if size > self._run_bytes_max:
+            raise _too_large(f"it has {_size(size)}, which is more than run_artifacts_max", "run_artifacts_max")
+        if shutil.disk_usage(self._directory).free - size < self._free_bytes_min:
+            raise PistageError(Code.TOO_LARGE, "the master's disk is nearly full", hint="free some space")
 
     def _check_cache(self, size: int) -> None:
         if size > (most := self.cache_bytes_max()):

@@ -49,7 +49,11 @@ class FileStorage:
         )
         self.reader = BundleReader(self.blocks)
         self.quotas = FileQuotas(
-            replica, settings.data_dir, run_bytes_max=settings.run_artifacts_max, cache_share=settings.cache_share
+            replica,
+            settings.data_dir,
+            run_bytes_max=settings.run_artifacts_max,
+            cache_share=settings.cache_share,
+            free_bytes_min=settings.disk_free_min,
         )
         self.retention = FileRetention(replica, self.quotas, earliest_ms)
         self.sweeper = BlockSweeper(

@@ -28,7 +28,19 @@ class FoundFiles(Frozen):
     others: Sequence[str] = ()
 
 
-class FileTree(Protocol):
+class ReadableFiles(Protocol):
+    """The source of the contents of an upload."""
+
+    def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
+        """Read `files` one after another, and yield their bytes as one stream, cut into chunks of the sizes in
+        `lengths`.
+
+        Raises FileChangedError if a file has changed since it was listed. The exception is a file whose entry is marked
+        `is_growing`: it may change as long as it does not shrink.
+        """
+
+
+class FileTree(ReadableFiles, Protocol):
     """Access to the files of a workspace, or to the whole file system that a step sees.
 
     Paths are relative to the tree's root, and symbolic links are never followed. All methods raise ExecutionError.
@@ -52,14 +64,6 @@ class FileTree(Protocol):
         """Return the metadata of the file, directory or link at each of `paths`.
 
         The contents of directories are not listed.
-        """
-
-    def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
-        """Read `files` one after another, and yield their bytes as one stream, cut into chunks of the sizes in
-        `lengths`.
-
-        Raises FileChangedError if a file has changed since it was listed. The exception is a file whose entry is marked
-        `is_growing`: it may change as long as it does not shrink.
         """
 
     async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:

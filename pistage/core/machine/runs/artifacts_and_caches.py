@@ -6,15 +6,26 @@ from collections.abc import Iterable
 from typing import Final, assert_never
 
 from pistage.core import commands as c
+from pistage.core.commands import versions
 from pistage.core.machine import task_results
 from pistage.core.machine.history.details import ARTIFACT_TASK
+from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import stored_bytes
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
 from pistage.core.machine.runs.debug_marks import load_mark
 from pistage.core.model import INSTANT_MAX
+from pistage.core.plans.git import STORED_CHECKOUT
 from pistage.value import astuple
 
+#: SQL condition: `artifact` is a checkout that is stored for rollbacks. Users can neither list nor download it.
+IS_CHECKOUT: Final = f"artifact.name GLOB '{STORED_CHECKOUT}*'"
+_COPY_CHECKOUTS: Final = f"""
+INSERT INTO artifact (run_id, position, name, attempt_id, bundle, files, size, at, kept_until, task_name)
+SELECT ?1, position, name, attempt_id, bundle, files, size, at, kept_until, {ARTIFACT_TASK} FROM artifact
+WHERE run_id = ?2 AND {IS_CHECKOUT} AND EXISTS (SELECT 1 FROM deployment WHERE run_id = ?1 AND is_rollback)
+RETURNING size
+"""
 _PUT_ARTIFACT: Final = """
 INSERT INTO artifact (run_id, position, name, attempt_id, bundle, files, size, at, kept_until, keep_ms)
 SELECT run_id, position, ?, id, ?, ?, ?, ?, ?, IIF(reuse_state IS NULL, NULL, ?)
@@ -57,6 +68,8 @@ def store_artifact(tx: Transaction, event: c.ArtifactStored, *, run_id: str, tas
     tx.db.execute(_PUT_ARTIFACT, about)
     tx.bundles.append(event.bundle)
     stored_bytes.count_for_run(tx, run_id, event.size - replaced)
+    if _is_checkout(tx, event.name):
+        return
     tx.record(
         run_id,
         "artifact_stored",
@@ -66,6 +79,13 @@ def store_artifact(tx: Transaction, event: c.ArtifactStored, *, run_id: str, tas
         files=event.files,
         size=event.size,
     )
+
+
+def copy_checkouts(tx: Transaction, command: c.RetryRun) -> None:
+    """Give a rollback the stored checkouts of the run that it repeats, since it replaces that run as the release."""
+    if command_version(tx.db) >= versions.STORED_CHECKOUTS_SINCE:
+        for (size,) in tx.db.execute(_COPY_CHECKOUTS, (command.run_id, command.retry_of)).fetchall():
+            stored_bytes.count_for_run(tx, command.run_id, size)
 
 
 def store_cache(tx: Transaction, event: c.CacheStored, *, run_id: str) -> None:
@@ -126,10 +146,16 @@ def _remove_artifacts(tx: Transaction, command: c.RemoveArtifacts) -> dict[str, 
         for size, bundle, task in gone:
             tx.bundles.append(bundle)
             removed += 1
-            task_results.forget_incomplete(tx, key.run_id, key.position)
             stored_bytes.count_for_run(tx, key.run_id, -size)
+            if _is_checkout(tx, key.name):
+                continue
+            task_results.forget_incomplete(tx, key.run_id, key.position)
             tx.record(key.run_id, "artifact_removed", task=task, name=key.name, reason=command.reason)
     return {"removed": removed}
+
+
+def _is_checkout(tx: Transaction, name: str) -> bool:
+    return name.startswith(STORED_CHECKOUT) and command_version(tx.db) >= versions.STORED_CHECKOUTS_SINCE
 
 
 def _remove_caches(tx: Transaction, command: c.RemoveCaches) -> dict[str, object]:

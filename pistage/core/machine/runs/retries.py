@@ -13,6 +13,7 @@ from pistage.core.machine.deployments import pauses
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import ref_of
 from pistage.core.machine.runs import approval_requests, cancellation, concurrency, debug_marks, splits, states
+from pistage.core.machine.runs.artifacts_and_caches import copy_checkouts
 from pistage.core.machine.runs.retry_admission import admit_retry
 from pistage.core.machine.runs.submissions import (
     Draft,
@@ -149,6 +150,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     schedule_results.note_run(tx, command.run_id, plan, retry_of=command.retry_of)
     _keep(tx, command, stored_reason(tx, ReasonCode.KEPT.of(run=f"{name}#{old_number}")))
     _copy_deployments(tx, command, plan)
+    copy_checkouts(tx, command)
     states.settle(tx, command.run_id)
     concurrency.cancel_excess(
         tx, origin.group_space, [plan.concurrency], f"{name}#{number}", ref_of(plan, repository_id)

@@ -14,6 +14,7 @@ from aiohttp import web
 
 from pistage.api_types.artifacts import Artifact, ArtifactEntries, ArtifactEntry, TestReport
 from pistage.core.commands import ArtifactKey, RemoveArtifacts, versions
+from pistage.core.plans.git import STORED_CHECKOUT
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import BYTES, JSON, TAR, By, PageOf, Route, summary
 from pistage.master.api.files.content import send_archive, send_part
@@ -155,7 +156,8 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
             found = await artifact_queries.artifact(snapshot, run_id, task, name)
             if found is None:
                 await run_queries.refuse_unless_task(snapshot, run_id, task)
-        if found is None:
+        # Whoever can see a run need not have access to its source.
+        if found is None or (name.startswith(STORED_CHECKOUT) and request.method != "DELETE"):
             raise PistageError(
                 Code.NOT_FOUND, f"the task {task} has no artifact {name[:100]!r}", hint="pistage artifact ls RUN"
             )

@@ -40,6 +40,7 @@ from pistage.errors import PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.actor_queries import login_of
 from pistage.master.state.queries.file_queries import MissingArtifactError, files_at_start
+from pistage.master.state.queries.repositories import checkout_queries
 from pistage.value import asdict, replace
 
 log = logging.getLogger(__name__)
@@ -75,6 +76,10 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
         if row["retry_of"] and assign.git is not None and assign.task.reuse is None:
             actor = await login_of(snapshot, row["project"], assign.git.repository, row["owner"])
             assign = replace(assign, task=with_triggering_actor(assign.task, actor))
+        if row["has_deployment"] and _has(row["info"], Feature.STORED_CHECKOUTS):
+            name = await checkout_queries.name_to_store(snapshot, row["id"], assign.task)
+            bundle = await checkout_queries.stored_bundle(snapshot, row["id"], assign.task)
+            assign = replace(assign, stores_checkout_as=name, stored_checkout=bundle)
         if _caches_layers(assign.task):
             assign = replace(assign, layer_cache=await _fetch_layer_cache(snapshot, assign))
         run_url = url_of_run(row["project"], assign.run_id) if url_of_run and _has(row["info"], Feature.FACTS) else ""
@@ -133,6 +138,7 @@ SELECT attempt.id, attempt.fence, attempt.number, run.id AS run_id, run.number A
   run.plan, {SPEC} AS spec, task.name AS task_name, task_values.late, task_values.matrix,
   run.project, run.is_untrusted, task.demand, agent.info, approval.decided_by, approval.inputs,
   run.owner, run.retry_of, {ARE_PROJECTS_ISOLATED} AS has_walls,
+  EXISTS (SELECT 1 FROM deployment WHERE deployment.run_id = run.id) AS has_deployment,
   task.may_fail OR EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id AND hold.task = task.name
                            AND hold.outcome IN ('failed', 'expired')) AS is_never_held,
   (SELECT value FROM meta WHERE key = 'cluster_id') AS cluster_id,

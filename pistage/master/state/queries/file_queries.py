@@ -12,7 +12,7 @@ from typing import Final
 from pistage.core import limits
 from pistage.core.commands import ArtifactKey, ArtifactStored, CacheKey
 from pistage.core.machine.history.details import ARTIFACT_TASK
-from pistage.core.machine.runs.artifacts_and_caches import CACHE_KEY
+from pistage.core.machine.runs.artifacts_and_caches import CACHE_KEY, IS_CHECKOUT
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
 from pistage.core.machine.runs.logs import ARE_LOGS_NEEDED
 from pistage.core.machine.runs.matrix import ORIGINAL_TASK
@@ -170,7 +170,9 @@ async def artifact_bytes(snapshot: Snapshot, attempt: StoringAttempt, name: str)
     return int(await snapshot.value(_OTHER_BYTES, (attempt.run_id, attempt.position, name)))
 
 
-_OTHER_BYTES: Final = "SELECT TOTAL(size) FROM artifact WHERE run_id = ? AND NOT (position = ? AND name = ?)"
+_OTHER_BYTES: Final = f"""
+SELECT TOTAL(size) FROM artifact WHERE run_id = ? AND NOT (position = ? AND name = ?) AND NOT {IS_CHECKOUT}
+"""
 
 
 async def unstored(

@@ -12,7 +12,7 @@ import pytest
 
 from pistage import wire
 from pistage.agent.service import AgentService
-from pistage.core.commands import StepStarted
+from pistage.core.commands import ArtifactStored, StepStarted
 from pistage.core.model import State
 from pistage.core.plans.artifacts_and_caches import Artifact
 from pistage.core.plans.git import Checkout
@@ -226,3 +226,59 @@ async def test_restarted_agent_does_not_check_out_again(
     assert (await master.finished(assign)).result.state is State.SUCCEEDED
     assert master.stdout(assign.attempt_id, "2") == b"two\n"
     await nothing_left(engine, second.agent_id)
+
+
+async def store_and_restore(master: FakeMaster, server: CheckoutServer, commit: str, work: Task) -> bytes:
+    """Run a task from Git and then from its stored checkout, and return the output, which must be the same."""
+    first = await master.run(work, git=a_push(commit=commit), stores_checkout_as=".checkout-1")
+    [stored] = (one for one in master.events if isinstance(one, ArtifactStored))
+    asked = server.stall()
+    second = await master.run(work, git=a_push(commit=commit), stored_checkout=stored.bundle)
+    assert (second.result.state, asked.is_set()) == (State.SUCCEEDED, False), second.result
+    assert master.stdout(first.attempt_id) == master.stdout(second.attempt_id)
+    return master.stdout(second.attempt_id)
+
+
+@pytest.mark.git_lfs
+@pytest.mark.parametrize("runtime", ["sandbox", "host"])
+async def test_stored_checkout_is_whole_and_has_no_credentials(
+    master: FakeMaster, start_agent: StartAgent, server: CheckoutServer, runtime: str
+) -> None:
+    await start_agent(runtime)
+    tree = server.repository("prices")  # the fake master serves it as the submodule too
+    (tree.directory / "outside").symlink_to("/etc/hosts")
+    (tree.directory / "tool").touch(0o755)
+    inner = tree.commit({".gitattributes": "*.png filter=lfs -text\n", "a.png": server.pointer_to(b"x" * 5_000_000)})
+    (tree.directory / "lib").mkdir()
+    tree.git("update-index", "--add", "--cacheinfo", f"160000,{inner},lib")
+    commit = tree.commit({".gitmodules": '[submodule "lib"]\npath = lib\nurl = ../prices.git\n'})
+    text = (
+        "git diff-files; git status -s; git -C lib rev-parse HEAD; wc -c <lib/a.png; find . -printf '%p %m %l\\n'|sort"
+    )
+    work = replace(checked_out(script(text + "; touch new")), checkout=Checkout(has_submodules=True, has_lfs=True))
+    assert (await store_and_restore(master, server, commit, work)).startswith(f"{inner}\n5000000\n".encode())
+    stored = b"".join(master.files.blocks.values())
+    remote = server.remote()
+    assert [one.encode() in stored for one in (remote.url, remote.password, remote.authorization)] == [
+        True,
+        False,
+        False,
+    ]
+
+
+@pytest.mark.engine
+@pytest.mark.usefixtures("agent_with_images")
+async def test_container_starts_in_a_stored_checkout(master: FakeMaster, server: CheckoutServer, commit: str) -> None:
+    work = checked_out(script("cat link; echo two >src/a", user="1234"), image="busybox")
+    assert await store_and_restore(master, server, commit, work) == b"one\n"
+
+
+async def test_failed_transfer_of_a_checkout_causes_only_a_warning(
+    master: FakeMaster, start_agent: StartAgent, commit: str
+) -> None:
+    await start_agent("host")
+    master.files.size_max = 1
+    for field, warning in (("stores_checkout_as", "was not stored"), ("stored_checkout", "so Git was used")):
+        end = await master.run(checked_out(script("cat link")), git=a_push(commit=commit), **{field: "a" * 64})
+        assert (end.result.state, master.stdout(end.attempt_id)) == (State.SUCCEEDED, b"one\n")
+        assert warning in [event.note for event in master.events if isinstance(event, StepStarted)][-1]

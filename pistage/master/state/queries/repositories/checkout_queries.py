@@ -1,15 +1,50 @@
-"""Queries that determine which repositories a run's checkout may read."""
+"""Queries that determine which repositories a run's checkout may read, and which checkouts are stored."""
 
 from __future__ import annotations
 
 from typing import Final
 
+from pistage.core.commands import versions
+from pistage.core.machine.deployment_tests import IS_TEST
 from pistage.core.machine.repositories.rows import COLUMNS, StoredRepository
+from pistage.core.plans.plan import Task
 from pistage.master.state.database import Snapshot
 
 _OF_RUN: Final = """
 SELECT COALESCE(repository, ''), IIF(is_untrusted, COALESCE(NULLIF(stranger, ''), id), '') FROM run WHERE id = ?
 """
+_DEPLOYMENTS: Final = """
+attempt JOIN task USING (run_id, position) CROSS JOIN deployment ON deployment.run_id = task.run_id
+CROSS JOIN repository ON repository.id = deployment.repository_id
+"""
+# A rollback repeats the deployment, its tests, and tasks that share volumes or networks with them. The others can use
+# the deployment's checkout, but not the reverse: their agents may be less trusted.
+_IS_TO_STORE: Final = f"""
+SELECT 1 FROM {_DEPLOYMENTS} WHERE attempt.id = ?1 AND NOT is_retirement AND +deployment.state != 'kept'
+AND (deployment.position = COALESCE(leg_of, task.position) OR ({IS_TEST} OR gang IS NOT NULL) AND NOT EXISTS (
+  SELECT 1 FROM artifact WHERE (run_id, position, name) = (task.run_id, deployment.position, ?2)))
+AND NOT EXISTS (SELECT 1 FROM deployment WHERE run_id = task.run_id AND is_rollback)
+AND (SELECT is_untrusted IS NULL FROM run WHERE id = task.run_id)
+AND (SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'command_version') >= ?3
+"""
+_STORED: Final = f"""
+SELECT bundle FROM {_DEPLOYMENTS} CROSS JOIN artifact ON artifact.run_id = task.run_id AND artifact.name = ?2
+WHERE attempt.id = ?1 AND is_rollback AND task_name IN (task.name, deployment.task)
+ORDER BY task_name != task.name LIMIT 1
+"""
+
+
+async def name_to_store(snapshot: Snapshot, attempt_id: str, task: Task | None) -> str:
+    """Return the artifact name under which an attempt stores its checkout, or "" if no rollback would need it."""
+    if task is None or task.checkout is None or task.reuse is not None:  # with `reuse`, a checkout is partial
+        return ""
+    name = task.checkout.artifact_name
+    return name if await snapshot.row(_IS_TO_STORE, (attempt_id, name, versions.STORED_CHECKOUTS_SINCE)) else ""
+
+
+async def stored_bundle(snapshot: Snapshot, attempt_id: str, task: Task) -> str:
+    """Return the bundle with the checkout for an attempt of a rollback, or "" if the attempt must use Git."""
+    return str((task.checkout and await snapshot.value(_STORED, (attempt_id, task.checkout.artifact_name))) or "")
 
 
 async def repository_and_contributor(snapshot: Snapshot, run_id: str) -> tuple[str, str]:

@@ -16,7 +16,16 @@ from pistage.core.retention import Drop
 from pistage.master.repositories.deployer import Deployer
 from pistage.master.state.queries.repositories import deployment_queries, environment_queries
 from tests.support.core.machine.cluster import FAILED
-from tests.support.core.machine.deployments import DeployingCluster, decide, finish, reason, roll_back, ship, start
+from tests.support.core.machine.deployments import (
+    DeployingCluster,
+    decide,
+    finish,
+    reason,
+    resume,
+    roll_back,
+    ship,
+    start,
+)
 from tests.support.core.plans import a_plan, a_task, retrying
 
 
@@ -148,6 +157,7 @@ async def test_rolled_back_releases_do_not_displace_the_rollback_target(shop: De
         if number > 1:
             await roll_back(shop, f"back{number}")
             await finish(shop, f"back{number}")
+            await resume(shop)
     assert await rollback_target_is_retained(shop)
 
 

@@ -136,6 +136,7 @@ async def test_a_freeze_holds_back_everything_but_rollbacks(shop: DeployingClust
     await roll_back(shop, "r3")
     await start(shop, "r4")
     await finish(shop, "r3")
+    await resume(shop)
     assert reason(shop, "r4") == "waits for the environment 'production', frozen by ada: Incident 42"
     await shop.propose(replace(freeze, reason=""))
     await shop.lead()

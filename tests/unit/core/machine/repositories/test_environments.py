@@ -197,6 +197,7 @@ async def test_rollback_that_never_ran_does_not_hide_earlier_deployments(shop: D
         await start(shop, run_id)
         await finish(shop, run_id)
     await roll_back(shop, "r3")
+    await resume(shop)
     (fence,) = shop.db.execute("SELECT fence FROM environment").fetchone()
     stale = c.DeploymentVerdict(run_id="r4", position=0, fence=fence)
     await start(shop, "r4")

@@ -180,7 +180,7 @@ def _code(text: str, chars_max: int = _NAME_CHARS_MAX) -> str:
 
 
 def _link(label: str, url: str | None) -> str:
-    return f"[{label}](<{quote(url, safe=':/?=&#%[]')}>)" if url else label
+    return f"[{label}](<{quote(url, safe=':/?=&#%[]+,;')}>)" if url else label
 
 
 def _size(block: str) -> int:

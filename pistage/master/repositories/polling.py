@@ -324,11 +324,12 @@ class RepositoryPoller:
         command = MoveHeads(repository_id=repository.id, fence=repository.fence, cause=cause, moves=event.moves)
         try:
             moves = await self._planned(repository, reader, event)
+            is_of_pull_request = any(move.ref.startswith(PULL_REQUESTS) for move in moves)
+            if is_of_pull_request and self._parts.replica.command_version >= versions.PAUSES_SINCE:
+                async with self._parts.replica.reader.single() as snapshot:
+                    previews = await live_previews(snapshot, repository.project, repository.id, PULL_REQUESTS)
+                moves = await with_retirements(self._parts.planner, repository.project, reader, moves, previews)
             if self._parts.replica.command_version >= versions.ENVIRONMENT_RULES_SINCE:
-                if event.has_new_base or (not event.commit and event.moves[0].ref.startswith(PULL_REQUESTS)):
-                    async with self._parts.replica.reader.single() as snapshot:
-                        previews = await live_previews(snapshot, repository.project, repository.id)
-                    moves = await with_retirements(self._parts.planner, repository.project, reader, moves, previews)
                 moves = [await reader.with_commits(move) for move in moves]
             await self._parts.replica.propose(replace(command, moves=tuple(moves)))
         except PistageError as refusal:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import count
 from sqlite3 import Row
 
+from pistage.core.definition.document.findings import Finding
 from pistage.core.plans.secrets import SecretRule
 from pistage.core.repositories.environments import SHARED
 from pistage.errors import Code, PistageError
@@ -51,6 +52,20 @@ class SecretValues(Frozen, kw_only=False):
             hint = "select one with --environment, and add --repo if several repositories have that environment"
             raise PistageError(Code.CONFLICT, f"the secret {self.name!r} has several values: for {owners}", hint=hint)
         return keys[0]
+
+    def warnings_of_move(self, key: str, environments: Sequence[str]) -> Iterator[Finding]:
+        """Warn if the value `key` moves to other `environments`, which an empty input causes by accident."""
+        if (
+            environments
+            and key in self.rules
+            and (old := self.rules[key].environments)
+            and {*old}.isdisjoint(environments)
+        ):
+            message = (
+                f"no value was given, so the value of {' and '.join(old)} has moved to {' and '.join(environments)}"
+            )
+            hint = "if each should have its own, move it back and repeat this with a value"
+            yield Finding(severity="warning", code="moved-secret", message=message, hint=hint, line=0, column=0)
 
     def refuse_overlap(self, key: str, new: SecretRule) -> None:
         """Raise PistageError `conflict` if the rule `new` for the value `key` would give a task two values."""

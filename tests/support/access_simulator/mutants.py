@@ -299,7 +299,7 @@ _ENVIRONMENT_MUTANTS = (
         "a task that started no step becomes the current deployment, and supersedes others",
         (
             "core.machine.deployments.results",
-            "_HAS_STARTED if environment_scopes.is_scoped(db) else _HAS_RUN",
+            "HAS_STARTED if environment_scopes.is_scoped(db) else _HAS_RUN",
             "_HAS_RUN",
         ),
     ),

@@ -29,9 +29,9 @@ COALESCE((SELECT IIF(NOT is_known AND NOT instr(allowed, 'restore'), 'restore ',
   || IIF(rollback_run != '' AND NOT is_rollback AND NOT instr(allowed, 'rollback'), 'rollback ', '')
   || IIF(lost_run != '' AND NOT instr(allowed, 'lost'), 'lost ', '') FROM environment WHERE {OF_DEPLOYMENT}), '')
 """
-#: SQL expression: whether a person has started `run` as a manual run, or retried this very `deployment` of it.
+#: SQL expression: whether a person has started `run`, or retried this very `deployment` of it.
 IS_BY_PERSON: Final = f"""
-((run.git_event IS 'manual' AND run.retry_of IS NULL OR EXISTS (
+((json_extract(run.started_by, '$.kind') = 'api' OR run.git_event IS 'manual' OR EXISTS (
     SELECT 1 FROM deployment AS earlier WHERE earlier.run_id = run.retry_of AND earlier.position = deployment.position
     AND (earlier.begun IS NOT NULL OR +earlier.state = 'superseded')))
   AND NOT EXISTS (SELECT 1 FROM user WHERE user.name = run.owner AND kind = '{UserKind.SERVICE}'))

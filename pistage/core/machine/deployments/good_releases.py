@@ -37,7 +37,7 @@ def update(tx: Transaction, run_id: str) -> None:
     """Judge the deployments of a run whose tasks have changed."""
     rows = tx.db.execute(_WITH_TESTS, (run_id,)).fetchall()
     for position, task, tests, is_kept, is_being_tested, *place in rows if rows and has_pauses(tx.db) else ():
-        is_untested = is_being_tested or not _have_passed(tx, TaskKey(run_id, position, task), tests)
+        is_untested = is_being_tested or not _have_passed(tx, TaskKey(run_id, position, task), tests, is_retest=is_kept)
         tx.db.execute(_SET, (is_untested, run_id, position))
         if is_kept and not is_untested:  # a run that carries a deployment over has tested the current one
             tx.db.execute(_RETESTED, place)
@@ -54,12 +54,15 @@ def adopt(tx: Transaction) -> None:
         tx.db.execute(_SET, (is_untested, *key.id))
 
 
-def _have_passed(tx: Transaction, key: TaskKey, tests: str) -> bool:
-    """Return whether the tests and what they need have passed. Tests behind an approval only have to not fail."""
+def _have_passed(tx: Transaction, key: TaskKey, tests: str, *, is_retest: bool = False) -> bool:
+    """Return whether the tests and what they need have passed.
+
+    Tests behind an approval only have to not fail, except in a retest, which may overrule their failure.
+    """
     rows, positions = tx.db.execute(_TASKS, (key.run_id,)).fetchall(), set(tests.split(","))
     needs, states = {row[0]: json.loads(row[2]) for row in rows}, {row[0]: row[4] for row in rows}
     names = {row[0] for row in rows if str(row[1]) in positions}
-    gates = {row[0] for row in rows if row[3]} & names
+    gates = {row[0] for row in rows if row[3] and not is_retest} & names
     due = all_needs_of(names - gates - dependents_of(gates, needs), needs) - all_needs_of([key.name], needs)
     has_failed = any(states[name] in {State.FAILED, State.LOST} for name in names)
     return not has_failed and all(states[name] in {State.SUCCEEDED, State.SKIPPED} for name in due)

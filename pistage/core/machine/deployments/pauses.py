@@ -24,9 +24,11 @@ _RESUME: Final = {
 _ALLOW: Final = f"""
 UPDATE deployment SET allowed = replace(allowed, ?4, '') || ?4 WHERE {HERE} AND run_id = ?5 AND {_IS_UNSTARTED}
 """
+# A submitted file may come from a script, so it waits like a push.
 _ALLOW_BY_HAND: Final = f"""
 UPDATE deployment SET allowed = 'rollback' FROM run
-WHERE run.id = run_id AND run_id = ? AND position = ? AND (is_retirement OR {IS_BY_PERSON})
+WHERE run.id = run_id AND run_id = ? AND position = ?
+AND (is_retirement OR {IS_BY_PERSON} AND (run.git_event IS 'manual' OR run.retry_of IS NOT NULL))
 """
 _TITLED: Final = "SELECT deployment.project, environment, deployment.scope, pipeline || '#' || deployment.number"
 # A silent agent may have started a step that it could not report. A restore has a pause of its own.

@@ -24,7 +24,6 @@ _COPY_CHECKOUTS: Final = f"""
 INSERT INTO artifact (run_id, position, name, attempt_id, bundle, files, size, at, kept_until, task_name)
 SELECT ?1, position, name, attempt_id, bundle, files, size, at, kept_until, {ARTIFACT_TASK} FROM artifact
 WHERE run_id = ?2 AND {IS_CHECKOUT} AND EXISTS (SELECT 1 FROM deployment WHERE run_id = ?1 AND is_rollback)
-RETURNING size
 """
 _PUT_ARTIFACT: Final = """
 INSERT INTO artifact (run_id, position, name, attempt_id, bundle, files, size, at, kept_until, keep_ms)
@@ -67,9 +66,9 @@ def store_artifact(tx: Transaction, event: c.ArtifactStored, *, run_id: str, tas
     replaced = _release(tx, tx.db.execute(_REPLACED_ARTIFACT, (event.attempt_id, event.name)))
     tx.db.execute(_PUT_ARTIFACT, about)
     tx.bundles.append(event.bundle)
-    stored_bytes.count_for_run(tx, run_id, event.size - replaced)
     if _is_checkout(tx, event.name):
         return
+    stored_bytes.count_for_run(tx, run_id, event.size - replaced)
     tx.record(
         run_id,
         "artifact_stored",
@@ -84,8 +83,7 @@ def store_artifact(tx: Transaction, event: c.ArtifactStored, *, run_id: str, tas
 def copy_checkouts(tx: Transaction, command: c.RetryRun) -> None:
     """Give a rollback the stored checkouts of the run that it repeats, since it replaces that run as the release."""
     if command_version(tx.db) >= versions.STORED_CHECKOUTS_SINCE:
-        for (size,) in tx.db.execute(_COPY_CHECKOUTS, (command.run_id, command.retry_of)).fetchall():
-            stored_bytes.count_for_run(tx, command.run_id, size)
+        tx.db.execute(_COPY_CHECKOUTS, (command.run_id, command.retry_of))
 
 
 def store_cache(tx: Transaction, event: c.CacheStored, *, run_id: str) -> None:
@@ -146,9 +144,9 @@ def _remove_artifacts(tx: Transaction, command: c.RemoveArtifacts) -> dict[str, 
         for size, bundle, task in gone:
             tx.bundles.append(bundle)
             removed += 1
-            stored_bytes.count_for_run(tx, key.run_id, -size)
             if _is_checkout(tx, key.name):
                 continue
+            stored_bytes.count_for_run(tx, key.run_id, -size)
             task_results.forget_incomplete(tx, key.run_id, key.position)
             tx.record(key.run_id, "artifact_removed", task=task, name=key.name, reason=command.reason)
     return {"removed": removed}

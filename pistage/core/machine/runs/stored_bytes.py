@@ -12,15 +12,19 @@ from typing import Final
 from pistage.core.changes import StorageUseChanged
 from pistage.core.machine.outcome import Transaction
 from pistage.core.model import COUNT_MAX
+from pistage.core.plans.git import STORED_CHECKOUT
 
-_OF_RUN: Final = """
+# Users cannot remove the checkouts that are stored for rollbacks, so these must not fill a quota.
+_COUNTS: Final = f"artifact.name NOT GLOB '{STORED_CHECKOUT}*'"
+_OF_RUN: Final = f"""
 SELECT output_bytes FROM run WHERE id = ?1 AND output_dropped_at IS NULL AND output_bytes IS NOT NULL
-UNION ALL SELECT size FROM artifact WHERE run_id = ?1
+UNION ALL SELECT size FROM artifact WHERE run_id = ?1 AND {_COUNTS}
 """
 _SUMS: Final = f"""
 SELECT project, CAST(MIN(TOTAL(size), {COUNT_MAX}) AS INTEGER) FROM (
   SELECT project, output_bytes AS size, is_untrusted FROM run WHERE output_dropped_at IS NULL
   UNION ALL SELECT run.project, artifact.size, is_untrusted FROM artifact JOIN run ON run.id = artifact.run_id
+    WHERE {_COUNTS}
   UNION ALL SELECT project, size, is_untrusted FROM cache)
 WHERE is_untrusted OR ? GROUP BY project HAVING TOTAL(size) > 0
 """

@@ -38,7 +38,7 @@ from pistage.master.api.views.approver_warnings import unknown_approvers
 from pistage.master.audit.recorder import AuditRecorder
 from pistage.master.audit.secret_access import handout_entries, refusal_noted
 from pistage.master.consensus.replica import Replica
-from pistage.master.planning.planner import Planner
+from pistage.master.planning.planner import Planner, finding_view
 from pistage.master.repositories.provider_tokens import ProviderTokenIssuer
 from pistage.master.secrets import environment_grants
 from pistage.master.secrets.attempt_secrets import secrets_for
@@ -241,6 +241,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
             await self.secrets.put(project, key, value, changed, self.callers.owner_of(request), is_renewal=is_renewal)
         async with self.replica.reader.single() as snapshot:
             warnings = await unknown_approvers(snapshot, project, approved_by or (), "approved_by")
+        warnings += map(finding_view, values.warnings_of_move(key, sent.environments or ()))
         return http.answer(await self._shown(project, key) | ({"warnings": warnings} if warnings else {}))
 
     async def _selected(self, request: web.Request, name: str) -> tuple[SecretValues, str]:

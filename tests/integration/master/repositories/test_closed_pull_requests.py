@@ -315,3 +315,15 @@ async def test_a_preview_is_retired_if_no_run_deploys_it_for_a_new_base(tmp_path
         run = await (previews.ended(number, CLOSED) if bases == "main" else previews.ended(number, count=2))
         assert (run["state"], list(previews.deployed)) == ("succeeded", [] if bases == "main" else ["fix"])
         assert len(await previews.runs(number, CLOSED)) == (bases == "main")
+
+
+async def test_a_push_after_a_change_of_base_does_not_save_the_stale_preview(tmp_path: Path) -> None:
+    async with at_github(tmp_path, PREVIEW.replace("true", "main")) as (forge, previews):
+        number = await previews.open("fix")
+        await previews.environment("review/fix", "PUT", "/freeze", reason="Wait")
+        forge.repositories[PATH].pulls[number - 1].base = "next"
+        await previews.look()
+        await forge.update_pull_request(PATH, number, {"a": "1"})
+        await previews.look()
+        await previews.environment("review/fix", "DELETE", "/freeze")
+        assert ((await previews.ended(number, CLOSED, count=2))["state"], previews.deployed) == ("succeeded", {})

@@ -152,7 +152,6 @@ async def test_an_upgrade_pauses_only_where_a_rollback_is_in_effect(is_fixed: bo
     await finish(shop, "back")
     if is_fixed:
         await start(shop, "fix")
-        await decide(shop, "fix")
         await finish(shop, "fix")
     await order(shop, c.RaiseVersion(command_version=7))
     assert await pauses(shop) == ([] if is_fixed else ["rollback"])
@@ -202,3 +201,15 @@ async def test_a_restore_stays_paused_when_one_run_is_let_through() -> None:
     assert shop.states("c") == {"ship": "pending"}
     await order(shop, c.ResumeEnvironment(**PLACE, kinds=(PauseKind.RESTORE,)))
     assert shop.states("c") == {"ship": "queued"}
+
+
+async def test_retrying_a_failed_test_that_needs_approval_does_not_make_its_release_good() -> None:
+    shop = await deployed("a")
+    await start(shop, "b", ship(), replace(SMOKE, approval=Approval()))
+    await finish(shop, "b")
+    await decide(shop, "b", task="smoke")
+    await finish(shop, "b", "smoke", FAILED)
+    await order(shop, c.RetryRun(run_id="again", retry_of="b", owner="o", kept=("ship",)))
+    await start(shop, "c")
+    await finish(shop, "c")
+    assert await roll_back(shop, "back") == "a"

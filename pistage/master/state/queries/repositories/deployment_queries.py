@@ -99,7 +99,7 @@ CROSS JOIN deployment AS last ON last.id = (
   SELECT id FROM deployment WHERE {OF_DEPLOYMENT} AND begun IS NOT NULL ORDER BY begun DESC LIMIT 1)
 CROSS JOIN run ON run.id = run_id WHERE environment.project = ? AND environment.name GLOB '{PREVIEWS}*'
 AND last.repository_id = ? AND NOT (is_retirement AND last.state = 'succeeded') AND run.pull_request IS NOT NULL
-ORDER BY environment
+AND last.ref GLOB ? || '*' ORDER BY environment
 """
 _HEAD: Final = "SELECT commit_id FROM head WHERE repository_id = ? AND ref = 'refs/heads/' || ?"
 
@@ -192,9 +192,12 @@ async def due_cases(snapshot: Snapshot, project: str, name: str, scope: str | No
     return cases
 
 
-async def live_previews(snapshot: Snapshot, project: str, repository_id: str) -> dict[str, PullRequest]:
-    """Map each preview of a repository that is not retired to its pull request, as it was when it last deployed."""
-    rows = await snapshot.rows(_LIVE_PREVIEWS, (project, repository_id))
+async def live_previews(snapshot: Snapshot, project: str, repository_id: str, refs: str = "") -> dict[str, PullRequest]:
+    """Map each preview of a repository that is not retired to its pull request, as it was when it last deployed.
+
+    `refs` is the prefix of the refs whose runs count.
+    """
+    rows = await snapshot.rows(_LIVE_PREVIEWS, (project, repository_id, refs))
     return {name: codec.from_json(PullRequest, about) for name, about in rows}
 
 

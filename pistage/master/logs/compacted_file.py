@@ -92,13 +92,13 @@ def write(
     try:
         with _private_file(path) as file:
             writer = _Writer(file.fileno())
-            streams = [(source, writer.write_stream(source, codec, between)) for source in sources]
+            streams = [(source.part, writer.write_stream(source, codec, between)) for source in sources]
             writer.write_directory(streams)
             platforms.sync_file(file.fileno())
     except BaseException:
         path.unlink(missing_ok=True)
         raise
-    return {source.part: CompactedStream(stream.length, stream.sha256.hex()) for source, stream in streams}
+    return {part: CompactedStream(stream.length, stream.sha256.hex()) for part, stream in streams}
 
 
 def _private_file(path: Path) -> BinaryIO:
@@ -136,15 +136,16 @@ class _Writer:
                 between()
         return _StreamEntry(source.length, digest.digest(), bytes(blocks))
 
-    def write_directory(self, streams: Sequence[tuple[StreamFile, _StreamEntry]]) -> None:
-        directory = b"".join(
-            _STREAM.pack(
-                int(source.step), source.stream, len(stream.blocks) // _BLOCK.size, stream.length, stream.sha256
-            )
-            + stream.blocks
-            for source, stream in streams
-        )
-        self._write(directory + _TAIL.pack(zlib.crc32(directory), len(directory), _MAGIC))
+    def write_directory(self, streams: Sequence[tuple[StepStream, _StreamEntry]]) -> None:
+        self._write(_pack_directory(streams))
+
+
+def _pack_directory(streams: Sequence[tuple[StepStream, _StreamEntry]]) -> bytes:
+    directory = b"".join(
+        _STREAM.pack(int(step), stream, len(entry.blocks) // _BLOCK.size, entry.length, entry.sha256) + entry.blocks
+        for (step, stream), entry in streams
+    )
+    return directory + _TAIL.pack(zlib.crc32(directory), len(directory), _MAGIC)
 
 
 def _compress(codec: Codec, data: bytes) -> tuple[Codec, bytes]:
@@ -222,6 +223,20 @@ class CompactedFile:
         if found := self._streams.get((step, stream)):
             for number in range(len(found.blocks) // _BLOCK.size):
                 yield self._block((step, stream), found, number)
+
+    def transcode(self, codec: Codec) -> Iterator[bytes]:
+        """Yield the pieces of an equivalent file that uses `codec`. Raises PistageError `storage` on damage."""
+        yield _MAGIC
+        at, streams = len(_MAGIC), []
+        for part, stream in self._streams.items():
+            blocks = bytearray()
+            for data in self.blocks(*part):
+                packed = compress(codec, data)
+                blocks += _BLOCK.pack(at, len(packed), zlib.crc32(packed), codec)
+                at += len(packed)
+                yield packed
+            streams.append((part, _StreamEntry(stream.length, stream.sha256, bytes(blocks))))
+        yield _pack_directory(streams)
 
     def _cached_block(self, part: StepStream, stream: _StreamEntry, number: int) -> bytes:
         key = (self._number, part, number)

@@ -15,26 +15,29 @@ from typing import IO, BinaryIO, Final
 from pistage import platforms
 from pistage.core import ids, limits
 from pistage.errors import Code, PistageError
+from pistage.master.logs.compacted_file import CompactedFile
 from pistage.master.logs.run_index import RECORD_BYTES
+from pistage.wire.codecs import Codec
 
 _MEMBER: Final = re.compile(r"index|[0-9a-z]{26}(\.sealed|\.stub|/\d+\.[12])")
+_KEEPALIVE_BLOCKS = 64
 
 
-def pack_run(directory: Path, count: int) -> Generator[bytes, None, None]:
+def pack_run(directory: Path, count: int, codec: Codec | None = None) -> Generator[bytes, None, None]:
     """Stream a run's logs as a tar archive, with the first `count` index records and their log data.
 
     Each iteration does blocking I/O, and the caller must close the generator. The archive has all the data of these
-    records, because log data is always written before its index record.
+    records, because log data is always written before its index record. With `codec`, compacted logs are transcoded.
     """
     with suppress(FileNotFoundError), (directory / "index").open("rb") as index:
         yield from _member("index", index, min(count * RECORD_BYTES, os.fstat(index.fileno()).st_size))
     names = {name.partition(".")[0] for name in _names_in(directory)}
     for attempt_id in sorted(filter(ids.is_id, names)):
-        yield from _attempt(directory, attempt_id)
+        yield from _attempt(directory, attempt_id, codec)
     yield bytes(2 * tarfile.BLOCKSIZE)
 
 
-def _attempt(directory: Path, attempt_id: str) -> Iterator[bytes]:
+def _attempt(directory: Path, attempt_id: str, codec: Codec | None) -> Iterator[bytes]:
     """Yield an attempt's log files as entries of a tar archive.
 
     The files may be compressed or moved to the object store while they are being read. In that case, the file that
@@ -44,6 +47,8 @@ def _attempt(directory: Path, attempt_id: str) -> Iterator[bytes]:
     for names in (plain, [f"{attempt_id}.sealed"], [f"{attempt_id}.stub"]):
         try:
             for name in filter(_MEMBER.fullmatch, names):
+                if codec is not None and name.endswith(".sealed") and (yield from _transcoded(directory / name, codec)):
+                    return
                 with (directory / name).open("rb") as file:
                     yield from _member(name, file, os.fstat(file.fileno()).st_size)
         except FileNotFoundError:
@@ -59,10 +64,34 @@ def _names_in(directory: Path) -> list[str]:
         return []
 
 
-def _member(name: str, file: BinaryIO, size: int) -> Iterator[bytes]:
+def _transcoded(path: Path, codec: Codec) -> Generator[bytes, None, bool]:
+    """Yield a compacted file as a tar entry in `codec`. Return False if it is damaged, and must be sent as it is.
+
+    A first pass finds the entry's size without using disk space. Meanwhile, empty entries of the same name keep the
+    client from timing out. The last entry replaces them.
+    """
+    try:
+        file, size = CompactedFile.open(path), 0
+        for number, piece in enumerate(file.transcode(codec), 1):
+            size += len(piece)
+            if number % _KEEPALIVE_BLOCKS == 0:
+                yield _header(path.name, 0)
+    except PistageError:
+        return False
+    yield _header(path.name, size)
+    yield from file.transcode(codec)
+    yield bytes(-size % tarfile.BLOCKSIZE)
+    return True
+
+
+def _header(name: str, size: int) -> bytes:
     info = tarfile.TarInfo(name)
     info.size, info.mode = size, 0o640
-    yield info.tobuf()
+    return info.tobuf()
+
+
+def _member(name: str, file: BinaryIO, size: int) -> Iterator[bytes]:
+    yield _header(name, size)
     for at in range(0, size, limits.MIB):
         wanted = min(limits.MIB, size - at)
         data = file.read(wanted)

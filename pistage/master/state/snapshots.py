@@ -12,6 +12,7 @@ import os
 import shutil
 import sqlite3
 import time
+from collections.abc import Generator
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
@@ -32,8 +33,11 @@ PART_BYTES: Final = page_copy.PART_BYTES
 UNUSED_S = 300.0
 #: Copies of the state leave this much disk space free, so that the Raft log and the state can still be written.
 RESERVE_BYTES = 64 * limits.MIB
-#: The largest state that `Snapshots.expand` writes. Its clients give up after 45 seconds of silence.
-EXPANDED_BYTES = 512 * limits.MIB
+_EXPANDED_AT_ONCE: Final = 100
+_RUNS_TO_EXPAND: Final = """
+SELECT id FROM run JOIN compacted_run ON run_id = id
+WHERE output_dropped_at IS NULL OR id IN (SELECT run_id FROM artifact) ORDER BY id
+"""
 
 
 class Manifest(Frozen):
@@ -110,36 +114,47 @@ class Snapshots:
         for copy in tuple(self._copies):
             if copy.manifest is not None and copy.manifest.index == index:
                 copy.used_s = time.monotonic()
-                with suppress(FileNotFoundError), self._path(index).open("rb", buffering=0) as file:
+                with suppress(FileNotFoundError), self.path_of(index).open("rb", buffering=0) as file:
                     return os.pread(file.fileno(), PART_BYTES, number * PART_BYTES)
         raise PistageError(Code.NOT_FOUND, f"no snapshot at {index}", hint="ask for the newest one")
 
     def expand(self, index: int, to: Path) -> bool:
-        """Copy the snapshot at `index` to `to`, and undo history compaction there. Call this in a thread.
+        """Run `expand_in_batches` to its end, and return whether it has written `to`."""
+        return sum(self.expand_in_batches(index, to)) > 0
 
-        Return False if there is nothing to undo. Raise PistageError `conflict` if the result would be too large.
+    def expand_in_batches(self, index: int, to: Path) -> Generator[int, None, None]:
+        """Copy the snapshot at `index` to `to`, and uncompact the runs with logs or artifacts. Iterate in a thread.
+
+        Yield the size of each batch of runs. Without such runs, nothing is copied. Raise PistageError `storage` if the
+        disk has no room.
         """
-        with closing(open_read_only(source := self._path(index))) as db:
-            if db.execute("SELECT 1 FROM compacted_run").fetchone() is None:
-                return False
-        room = min(EXPANDED_BYTES, shutil.disk_usage(self._directory).free - RESERVE_BYTES)
+        with closing(open_read_only(source := self.path_of(index))) as db:
+            if not (runs := db.execute(_RUNS_TO_EXPAND).fetchall()):
+                return
+        refuse_unless_copy_fits(source)
         try:
-            if source.stat().st_size < room:
-                shutil.copyfile(source, to)
-                with closing(sqlite3.connect(to)) as db, db:
-                    db.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
-                    db.execute(f"PRAGMA max_page_count = {room // page_copy.read_layout(db)[-1]}")
-                    for (run_id,) in db.execute("SELECT run_id FROM compacted_run").fetchall():
+            shutil.copyfile(source, to)
+            with closing(sqlite3.connect(to, check_same_thread=False)) as db:
+                db.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
+                for start in range(0, len(runs), _EXPANDED_AT_ONCE):
+                    room = to.stat().st_size + shutil.disk_usage(self._directory).free - RESERVE_BYTES
+                    db.execute(f"PRAGMA max_page_count = {max(1, room // page_copy.read_layout(db)[-1])}")
+                    for (run_id,) in (batch := runs[start : start + _EXPANDED_AT_ONCE]):
                         details.unpack(db, run_id)
-                return True
+                    db.commit()
+                    yield len(batch)
         except (OSError, sqlite3.DatabaseError) as error:
             if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_FULL:
                 raise _copy_error(source, error) from None
-        raise PistageError(
-            Code.CONFLICT,
-            f"this client cannot back up compacted runs, and uncompacted they need over {room // limits.MIB:,} MiB",
-            hint="upgrade Pistage on this machine to the version of the masters",
-        )
+            raise PistageError(
+                Code.STORAGE,
+                "this client needs an uncompacted copy of the state, for which the master's disk has no room",
+                hint="free some space there, or upgrade Pistage on this machine to the version of the masters",
+            ) from None
+
+    def path_of(self, index: int) -> Path:
+        """Return the path of the snapshot at `index`."""
+        return self._directory / f"{index}.db"
 
     def private_path(self, user: str) -> Path:
         """Return a path for a temporary file of `user`, which must delete it."""
@@ -172,7 +187,7 @@ class Snapshots:
         while copy := next((one for one in self._copies if one.has_ended.is_set() and one.is_abandoned), None):
             self._copies.remove(copy)
             if copy.manifest is not None:
-                await run_in_thread(self._path(copy.manifest.index).unlink, True)
+                await run_in_thread(self.path_of(copy.manifest.index).unlink, True)
 
     def _use(self, state_path: Path, index: int, user: str) -> _Copy:
         """Register `user` with the first snapshot that is recent enough or unfinished, and start one if none is."""
@@ -195,7 +210,7 @@ class Snapshots:
         fresh = self._directory / "new.db"
         try:
             manifest = await run_in_thread(self._write, copy, fresh)
-            fresh.replace(self._path(manifest.index))
+            fresh.replace(self.path_of(manifest.index))
             copy.manifest = manifest
         except (PistageError, OSError, sqlite3.DatabaseError) as error:
             copy.error = _copy_error(copy.source, error)
@@ -215,9 +230,6 @@ class Snapshots:
         refuse_unless_copy_fits(copy.source)
         index, hashes = page_copy.copy_verified(copy.source, to, report)
         return Manifest(index=index, size=to.stat().st_size, sha256=hashes)
-
-    def _path(self, index: int) -> Path:
-        return self._directory / f"{index}.db"
 
 
 def refuse_unless_copy_fits(state_path: Path) -> None:

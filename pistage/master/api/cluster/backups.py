@@ -15,6 +15,7 @@ from pistage.core.commands import ConfirmRestore, RecordBackup, versions
 from pistage.core.machine.cluster.restores import RestoreMark
 from pistage.errors import Code, PistageError
 from pistage.master.agents.cleanup import Cleanup
+from pistage.master.api.cluster.snapshot_download import OLDER_BACKUP_CLIENTS
 from pistage.master.api.declaration import BYTES, TAR, By, Route, summary
 from pistage.master.consensus.replica import Replica
 from pistage.master.files.storage import FileStorage
@@ -29,6 +30,7 @@ from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 from pistage.value import Mutable
+from pistage.wire.codecs import Codec
 from pistage.wire.restores import RESTORE_PATH
 
 _CONFIRM: Final = "/api/v1/cluster/confirm"
@@ -66,7 +68,8 @@ class BackupHandlers(Mutable, kw_only=False):
         count = await self.replication.readable(run_id)
         response = web.StreamResponse(headers={"Content-Type": "application/x-tar"})
         await http.begin(request, response)
-        with closing(pack_run(self.output_store.directory / run_id, count)) as pieces:
+        codec = Codec.ZLIB if request.headers.get("User-Agent", "").startswith(OLDER_BACKUP_CLIENTS) else None
+        with closing(pack_run(self.output_store.directory / run_id, count, codec)) as pieces:
             try:
                 while (piece := await run_in_thread(next, pieces, None)) is not None:
                     await response.write(piece)

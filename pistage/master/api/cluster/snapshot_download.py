@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
+import logging
 import re
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -12,7 +15,7 @@ from aiohttp import web
 
 from pistage import wire
 from pistage.api_types.cluster import PendingSnapshot
-from pistage.background import run_in_thread
+from pistage.background import run_in_thread, running
 from pistage.client.backup import TRAILER_BYTES, TRANSFER, etag_of
 from pistage.errors import PistageError
 from pistage.master.api.declaration import BYTES, By, Route, summary
@@ -27,10 +30,17 @@ from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 from pistage.value import Mutable
 
+log = logging.getLogger(__name__)
+
+#: The user agents of clients whose backups omit compacted runs, and which read zstd only with an extra.
+OLDER_BACKUP_CLIENTS: Final = ("pistage/0.3.", "pistage/0.4.")
+# These clients cannot poll for a snapshot, and give up after 45 seconds of silence.
+_IMPATIENT_CLIENTS: Final = ("pistage/0.1.", "pistage/0.2.", *OLDER_BACKUP_CLIENTS)
+# Every snapshot starts with these bytes: https://www.sqlite.org/fileformat2.html#the_database_header
+_HEADER: Final = b"SQLite format 3\0\x10\0\1\1\0\x40\x20\x20"
+_KEEPALIVE_S = 28.0
 _TRANSFER: Final = re.compile(r"(\d{1,19})-[0-9a-z]{26}")  # the Raft log index that the snapshot must cover, and an id
 _RANGE: Final = re.compile(r"bytes=(\d{1,19})-")
-# These clients list the logs and artifacts to back up from the snapshot's tables, and would omit compacted runs.
-_UNAWARE_OF_COMPACTION: Final = ("pistage/0.3.", "pistage/0.4.")
 _POLL_S = 1.0
 
 
@@ -63,41 +73,70 @@ class SnapshotHandlers(Mutable, kw_only=False):
             transfer, wait_s = f"{index}-{wire.new_id()}", 0.0
         is_finished = not is_resumable
         try:
+            if not is_resumable and request.headers.get("User-Agent", "").startswith(_IMPATIENT_CLIENTS):
+                return await self._send_with_keepalive(request, index, transfer)
             path = self.replica.reader.path
             copy = await self.snapshots.prepare(path, index, transfer, wait_s=wait_s if is_resumable else None)
             if isinstance(copy, SnapshotProgress):
                 pending = PendingSnapshot(done_bytes=copy.done_bytes, total_bytes=copy.total_bytes)
                 return http.answer(pending, status=202, headers={TRANSFER: transfer})
-            if request.method == "GET":  # audit before the first byte, because a partial download also exposes data
-                await self.audit.write_or_keep(entry_of(request, BACKUP_ACTION))
-            response = None
-            if request.headers.get("User-Agent", "").startswith(_UNAWARE_OF_COMPACTION):
-                response = await self._send_expanded(request, copy, self.snapshots.private_path(transfer))
-            if response is None:
-                response = await self._send(request, copy, transfer if is_resumable else None)
+            await self._audit(request)
+            response = await self._send(request, copy, transfer if is_resumable else None)
             is_finished = True
             return response
         finally:
             if is_finished:
                 self.snapshots.release(transfer)
 
-    async def _send_expanded(self, request: web.Request, copy: Manifest, path: Path) -> web.StreamResponse | None:
-        """Send a snapshot with its runs uncompacted. Return None if it has no compacted runs."""
-        try:
-            if not await run_in_thread(self.snapshots.expand, copy.index, path):
-                return None
-            response, digest = web.StreamResponse(headers=freshness(self.masters)), hashlib.sha256()
-            response.content_type = "application/octet-stream"
-            response.content_length = (await run_in_thread(path.stat)).st_size + TRAILER_BYTES
-            with path.open("rb") as file:
+    async def _audit(self, request: web.Request) -> None:
+        """Call this before sending any data, because a partial download also exposes it."""
+        if request.method == "GET":
+            await self.audit.write_or_keep(entry_of(request, BACKUP_ACTION))
+
+    async def _send_with_keepalive(self, request: web.Request, index: int, transfer: str) -> web.StreamResponse:
+        """Send a snapshot to a client before 0.5.0. Until it is ready, send its constant header byte by byte."""
+        response, sent = web.StreamResponse(headers={**freshness(self.masters), "X-Accel-Buffering": "no"}), 0
+        response.content_type = "application/octet-stream"
+
+        async def keep_alive() -> None:
+            nonlocal sent
+            for byte in _HEADER:
+                await asyncio.sleep(_KEEPALIVE_S)
                 await http.begin(request, response)
+                sent += 1
+                await response.write(bytes([byte]))
+
+        try:
+            async with running(keep_alive()):
+                path = await self._prepare_readable(request, index, transfer)
+                await self._audit(request)
+            await http.begin(request, response)
+            with path.open("rb") as file:
+                digest = hashlib.sha256(file.read(sent))
                 while part := await run_in_thread(file.read, PART_BYTES):
                     digest.update(part)
                     await response.write(part)
             await response.write_eof(digest.digest())
-            return response
+        except PistageError as error:
+            if not response.prepared:
+                raise
+            log.warning("the download of a snapshot was aborted: %s", error)
+            request.protocol.force_close()
+            raise ConnectionError from None
         finally:
-            await run_in_thread(path.unlink, True)
+            await run_in_thread(self.snapshots.private_path(transfer).unlink, True)
+        return response
+
+    async def _prepare_readable(self, request: web.Request, index: int, transfer: str) -> Path:
+        """Return the path of a snapshot in which the client finds all logs and artifacts."""
+        copy = await self.snapshots.prepare(self.replica.reader.path, index, transfer)
+        assert isinstance(copy, Manifest), "the wait has no limit"
+        path, expanded = self.snapshots.path_of(copy.index), self.snapshots.private_path(transfer)
+        if request.headers["User-Agent"].startswith(OLDER_BACKUP_CLIENTS):
+            with closing(self.snapshots.expand_in_batches(copy.index, expanded)) as batches:
+                while await run_in_thread(next, batches, 0):
+                    path = expanded
+        return path
 
     async def _send(self, request: web.Request, copy: Manifest, transfer: str | None) -> web.StreamResponse:
         response, start = web.StreamResponse(headers=freshness(self.masters)), 0

@@ -54,17 +54,22 @@ class BackupCalls:
 
         return await _unbroken(self._transport, save, "the backup")
 
-    async def fetch_block(self, digest: bytes) -> bytes | None:
+    async def fetch_block(
+        self, digest: bytes, decode: Callable[[bytes, bytes], bytes | None] | None = None
+    ) -> bytes | None:
         """Download one block of artifact or cache data for a backup, identified by its SHA-256 `digest`.
 
-        The data is verified against the digest. Return None if the cluster no longer has the block.
+        The data is verified against the digest. Return None if the cluster no longer has the block. With `decode`,
+        such as `plain_block`, the block is returned as it is stored, and is decoded only for that check.
         """
-        request = Request(method="GET", path=f"{API}/cluster/backup/blocks/{digest.hex()}")
+        given = {"compressed": "1"} if decode else {}
+        request = Request(method="GET", path=f"{API}/cluster/backup/blocks/{digest.hex()}", parameters=given)
 
         async def fetch() -> bytes | None:
             async with self._transport.open(request) as answer:
                 data = await answer.read()
-            if answer.status != _NOTHING and hashlib.sha256(data).digest() != digest:
+            is_intact = decode(digest, data) is not None if decode else hashlib.sha256(data).digest() == digest
+            if answer.status != _NOTHING and not is_intact:
                 raise BrokenError("a block arrived damaged")
             return data or None
 

@@ -102,13 +102,14 @@ def block_path(directory: Path, digest: bytes) -> Path:
     return MasterPath.BLOCKS.within(directory) / digest.hex()[:2] / digest.hex()
 
 
-def read_verified_block(directory: Path, digest: bytes) -> bytes | None:
+def read_verified_block(directory: Path, digest: bytes, *, as_stored: bool = False) -> bytes | None:
     """Read a content block from a data directory or a backup. Return None if it is missing or corrupt."""
     try:
         data = block_path(directory, digest).read_bytes()
     except OSError:
         return None
-    return plain_block(digest, data)
+    plain = plain_block(digest, data)
+    return data if plain and as_stored else plain
 
 
 def write_block(directory: Path, digest: bytes, data: bytes) -> None:

@@ -32,6 +32,7 @@ from pistage.master.state.queries import backup_queries
 from pistage.master.state.queries.backup_queries import RunWithOutput
 from pistage.platforms import try_lock
 from pistage.value import Mutable, field
+from pistage.wire.block_compression import plain_block
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +59,9 @@ def newest_backup(directory: Path) -> Path | None:
     )
 
 
-async def take_backup(client: Client, directory: Path, progress: ProgressCallback = ignore_progress) -> TakenBackup:
+async def take_backup(
+    client: Client, directory: Path, progress: ProgressCallback = ignore_progress, *, verifies_all: bool = False
+) -> TakenBackup:
     """Create a new backup in `directory`. Disk writes block, so run this on a dedicated event loop.
 
     Raise PistageError `conflict` if the directory holds backups of another cluster, or `storage` if writing fails.
@@ -66,7 +69,7 @@ async def take_backup(client: Client, directory: Path, progress: ProgressCallbac
     try:
         with _alone_in(directory):
             name = datetime.now(UTC).isoformat(timespec="milliseconds").replace(":", "").replace("+0000", "Z")
-            taken = await _write(client, directory / _UNFINISHED, newest_backup(directory), progress)
+            taken = await _write(client, directory / _UNFINISHED, progress, verifies_all=verifies_all)
             copies.sync_tree(taken.path)
             taken.path = taken.path.rename(directory / name)
             sync_directory(directory)
@@ -102,16 +105,17 @@ def _alone_in(directory: Path) -> Iterator[None]:
         yield
 
 
-async def _write(client: Client, path: Path, previous: Path | None, progress: ProgressCallback) -> TakenBackup:
+async def _write(client: Client, path: Path, progress: ProgressCallback, *, verifies_all: bool) -> TakenBackup:
     """Write a backup to the directory `path`, and keep what an interrupted backup has saved there."""
     _clear_leftovers(path)
+    previous = newest_backup(path.parent)
     taken = TakenBackup(path, fetched_bytes=await client.save_snapshot(path / STATE, progress=progress))
     progress("comparing with the previous backup", 0, 0)
     with closing(backup_queries.open_snapshot(path / STATE)) as db:
         ended = _ended_earlier(previous, meta.get(db, "cluster_id"))
         with closing(PackWriter(path, previous, progress)) as packs:
             packs.catalog.follow_state(path / STATE)
-            packs.inherit()
+            packs.inherit(verifies_all=verifies_all)
             backup = _Backup(BackupCalls(client), db, packs, taken, previous, ended, progress)
             await backup.save_pending()
             if not packs.repack():
@@ -220,7 +224,7 @@ class _Backup(Mutable, kw_only=False):
         member = find_member(self.packs.catalog.db, bundle)
         try:
             root = None if member is None else read_block(self.taken.path, member)
-            root = root or await self._fetch_block(bytes.fromhex(bundle))
+            root = root or plain_block(name := bytes.fromhex(bundle), await self._fetch_block(name) or b"")
             digests = [] if root is None else copies.blocks_of(root)
         except ValueError:
             root = None
@@ -238,8 +242,8 @@ class _Backup(Mutable, kw_only=False):
         return True
 
     async def _fetch_block(self, digest: bytes) -> bytes | None:
-        data = None if self.previous is None else copies.read_verified_block(self.previous, digest)
-        if data is None and (data := await self.calls.fetch_block(digest)) is not None:
+        data = None if self.previous is None else copies.read_verified_block(self.previous, digest, as_stored=True)
+        if data is None and (data := await self.calls.fetch_block(digest, plain_block)) is not None:
             self.taken.fetched_bytes += len(data)
         if data is not None:
             self.packs.add_block(digest, data)

@@ -23,6 +23,7 @@ from pistage.core import limits
 from pistage.master.backup import copies
 from pistage.master.state.backup_catalog import BackupCatalog, PackMember
 from pistage.master.state.directories import sync_directory
+from pistage.wire.block_compression import plain_block
 
 log = logging.getLogger(__name__)
 
@@ -44,10 +45,17 @@ def has_intact_catalog(backup: Path) -> bool:
         return False
 
 
-def read_block(backup: Path, member: PackMember) -> bytes | None:
+def read_block(backup: Path, member: PackMember, *, as_stored: bool = False) -> bytes | None:
     """Read a content block from its pack. Return None if it is missing or corrupt."""
     data = b"".join(_read_member(backup, member))[tarfile.BLOCKSIZE :]
-    return data if hashlib.sha256(data).hexdigest() == member.name else None
+    plain = plain_block(bytes.fromhex(member.name), data)
+    return data if plain and as_stored else plain
+
+
+def mark_suspect(backup: Path, member: PackMember) -> None:
+    """Touch a member's pack, so that the next backup verifies it. All backups that link the pack share the mark."""
+    with suppress(OSError):  # the backup may be read-only
+        os.utime(pack_path(backup, member.pack))
 
 
 class PackWriter:
@@ -76,7 +84,7 @@ class PackWriter:
         if self._file is not None:
             self._file.close()
 
-    def inherit(self) -> None:
+    def inherit(self, *, verifies_all: bool = False) -> None:
         """Link the packs that the catalog lists, and verify those that are due or whose files have changed."""
         self._remove_unlisted()
         suspects = []
@@ -89,7 +97,7 @@ class PackWriter:
                 except OSError as error:  # verification finds what is missing
                     if error.errno in copies.DISK_FULL:
                         raise
-            if is_due or _fingerprint(path) != (size, mtime_ns):
+            if verifies_all or is_due or _fingerprint(path) != (size, mtime_ns):
                 suspects.append(pack)
         for done, pack in enumerate(suspects):
             self._progress("checking old packs", done, len(suspects))

@@ -34,6 +34,7 @@ from pistage.master.state.queries import backup_queries
 from pistage.master.state.queries.backup_queries import RunWithOutput
 from pistage.master.state.restore_journal import RestoreJournal
 from pistage.value import Frozen
+from pistage.wire.block_compression import compress_block, plain_block
 
 _THREADS: Final = 8  # parallel requests hide the archive's latency
 _BATCH = 64  # the number of runs or artifacts between two commits of the journal
@@ -160,6 +161,8 @@ class RestoredContents:
                 _put_in_place(fresh, target)
                 flaw = copies.verify_logs(target, run)
             shutil.rmtree(fresh, ignore_errors=True)
+        if flaw and self._backup is not None and member is not None:
+            packs.mark_suspect(self._backup, member)
         place = ""
         try:
             if flaw and run.is_over and (found := archived or self._place_in_archive(run.id)):
@@ -268,17 +271,22 @@ class RestoredContents:
         if (data := copies.read_verified_block(self._data_dir, digest)) is not None:
             return data
         if self._backup is not None:
-            data = copies.read_verified_block(self._backup, digest)
+            data = copies.read_verified_block(self._backup, digest, as_stored=True)
             if data is None and (member := self._find(digest.hex())) is not None:
-                data = packs.read_block(self._backup, member)
+                data = packs.read_block(self._backup, member, as_stored=True)
+                if data is None:
+                    packs.mark_suspect(self._backup, member)
         if data is None and self._url and self._silent is None:
             try:
                 data = ArchivedBlocks(archive_at(self._url), self._cluster_id).get(digest)
             except PistageError as error:
                 self._silent = error
-        if data is not None:
-            copies.write_block(self._data_dir, digest, data)
-        return data
+        if data is None:
+            return None
+        plain = plain_block(digest, data)
+        # The archive and the backups of older clients have only plain blocks.
+        copies.write_block(self._data_dir, digest, compress_block(data) if data == plain else data)
+        return plain
 
 
 def _fingerprint(name: str, paths: list[Path]) -> str:

@@ -111,9 +111,10 @@ async def remove(client: Client, *, master: str, fmt: str = "table") -> None:
     """,
 )
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
+@click.option("--verify", is_flag=True, help="Read all data of the previous backup, and download damaged data again.")
 @stdio.result_option
 @options.client_options
-def backup(*, directory: Path, config: Config[ClientConfig], fmt: str = "table") -> None:
+def backup(*, directory: Path, config: Config[ClientConfig], fmt: str = "table", verify: bool = False) -> None:
     from pistage.master.backup.create import take_backup
 
     async def take(client: Client) -> tuple[TakenBackup, list[str]]:
@@ -125,7 +126,7 @@ def backup(*, directory: Path, config: Config[ClientConfig], fmt: str = "table")
                 hint="use `pistage cluster snapshot`, and upgrade the masters",
             )
         with progress_meter() as progress:
-            return await take_backup(client, directory, progress), cluster["cluster_keys"]
+            return await take_backup(client, directory, progress, verifies_all=verify), cluster["cluster_keys"]
 
     if not directory.absolute().parent.is_dir():
         raise PistageError(Code.USAGE, f"there is no directory {directory.absolute().parent}")

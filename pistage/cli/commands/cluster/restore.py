@@ -78,7 +78,9 @@ def restore_backup(
     )
     if choices.is_trial and contents.unreadable:
         raise PistageError(
-            Code.STORAGE, f"the test restore could not read everything: {len(contents.unreadable)} listed"
+            Code.STORAGE,
+            f"the test restore could not read everything: {len(contents.unreadable)} listed",
+            hint="`pistage cluster backup --verify DIRECTORY` takes a new backup, with intact data from the masters",
         )
 
 
@@ -106,6 +108,7 @@ def _tell_of_contents(data_dir: Path, source: Path, contents: RestoredContents) 
     stdio.print_message(f"intact: the logs of {contents.runs} runs, and {contents.artifacts} artifacts")
     if contents.unreadable:
         stdio.print_message(f"warning: {len(contents.unreadable)} listed items could not be read", fg="yellow")
+        stdio.print_message("another backup, or logs/ and files/ of a master, may still have them")
     if contents.later_runs:
         stdio.print_message(
             f"warning: {contents.later_runs} later runs have logs here: is there a newer backup?",

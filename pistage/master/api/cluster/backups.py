@@ -30,6 +30,7 @@ from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 from pistage.value import Mutable
+from pistage.wire.block_compression import ACCEPTS_COMPRESSED
 from pistage.wire.codecs import Codec
 from pistage.wire.restores import RESTORE_PATH
 
@@ -84,17 +85,20 @@ class BackupHandlers(Mutable, kw_only=False):
         "/api/v1/cluster/backup/blocks/{digest}",
         Permission.OPERATOR,
         By.THIS_MASTER,
+        query=ACCEPTS_COMPRESSED,
         ignored="stale min_index",
         answers={200: BYTES, 204: None},
     )
-    @summary("Download a block of stored files by its SHA-256, for a backup. 204 if it is lost.")
+    @summary("""Download a block of stored files by its SHA-256, for a backup. 204 if it is lost.
+    With ?compressed=1, it is sent as it is stored: plain, or compressed with zstd.""")
     async def block(self, request: web.Request) -> web.StreamResponse:
         name, blocks = request.match_info["digest"], self.files.blocks
         if not _DIGEST.fullmatch(name):
             raise PistageError(Code.USAGE, "a block is named by its SHA-256: 64 hexadecimal digits in lower case")
         try:
             async with blocks.slots:
-                return web.Response(body=await blocks.get(bytes.fromhex(name)), content_type="application/octet-stream")
+                data = await blocks.get(bytes.fromhex(name), as_stored=http.is_set(request, ACCEPTS_COMPRESSED))
+                return web.Response(body=data, content_type="application/octet-stream")
         except PistageError as error:
             if error.code is not Code.NOT_FOUND:
                 raise

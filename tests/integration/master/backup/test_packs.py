@@ -16,6 +16,7 @@ from pistage.errors import PistageError
 from pistage.master.backup import copies, packs
 from pistage.master.state import backup_catalog
 from pistage.master.state.queries import backup_queries
+from pistage.wire.block_compression import compress_block
 from tests.support.master.backup.clusters import a_build, back_up, damage, files_below, printed, read, restore, unpack
 from tests.support.master.fakes import a_master
 
@@ -93,6 +94,39 @@ async def test_damage_in_an_old_pack_is_found_and_repaired(
     lost = [one.what for one in restore(tmp_path / "1", first).unreadable]
     assert lost == ["the logs of Hello#2", "the artifact Hello#2 main/out"]
     assert restore(tmp_path / "2", tmp_path / "backups").unreadable == []
+
+
+@pytest.mark.parametrize("name", [first_block("rots"), "logs/*/index", "logs/*.sealed"], ids=["block", "index", "log"])
+async def test_damage_that_a_restore_found_does_not_pass_to_the_next_backup(tmp_path: Path, name: str) -> None:
+    async with a_master(tmp_path / "m") as api:
+        await a_build(api, "rots", is_sealed=True)
+        older = (await back_up(api, tmp_path / "backups")).path
+        await back_up(api, tmp_path / "backups")
+        damage(older, name, is_silent=True)
+        assert restore(tmp_path / "1", older, is_trial=True).unreadable
+        await back_up(api, tmp_path / "backups")
+    assert restore(tmp_path / "2", tmp_path / "backups").unreadable == []
+
+
+@pytest.mark.parametrize("is_compressed", [True, False])
+async def test_a_backup_copies_blocks_as_stored_and_a_restore_does_not_inflate_them(
+    tmp_path: Path, is_compressed: bool
+) -> None:
+    def blocks_in(directory: Path) -> dict[str, bytes]:
+        return {path.name: path.read_bytes() for path in directory.glob("files/??/*")}
+
+    async with a_master(tmp_path / "m") as api:
+        run_id = await a_build(api, "report")
+        compressed = {name: compress_block(data) for name, data in blocks_in(tmp_path / "m").items()}
+        assert compressed != blocks_in(tmp_path / "m")
+        for name, data in compressed.items() if is_compressed else ():
+            copies.write_block(tmp_path / "m", bytes.fromhex(name), data)
+        backup = (await back_up(api, tmp_path / "backups")).path
+    assert restore(tmp_path / "new", backup).unreadable == []
+    unpack(backup)
+    assert (blocks_in(backup), blocks_in(tmp_path / "new")) == (blocks_in(tmp_path / "m"), compressed)
+    async with a_master(tmp_path / "new") as api:
+        assert await read(api, run_id) == (printed("report"), printed("report"))
 
 
 @pytest.mark.parametrize("name", ["*.tar", "catalog.db"])

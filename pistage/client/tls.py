@@ -1,7 +1,8 @@
 """TLS for connections to masters: trusts only certificates signed by the CAs in `tls_ca`.
 
 The masters issue their own certificates from the cluster's CA, all for one fixed name. A master can therefore be
-reached by any name or address. Any other CA, such as the one of a load balancer, must vouch for the host in the URL.
+reached by any name or address. Any other CA, such as the one of a load balancer, must vouch for the host in the URL:
+all clusters share the fixed name, so that CA may have issued it to somebody else's proxy.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import base64
 import re
 import socket
 import ssl
+from contextlib import suppress
 from typing import Any, Final
 
 from pistage.errors import Code, PistageError
@@ -25,6 +27,7 @@ def cluster_tls_context(authorities: str) -> ssl.SSLContext:
     """Return a TLS context that trusts only servers whose certificate is signed by one of the CAs in `authorities`.
 
     If one of them is a cluster's CA, the certificate must be for `MASTERS_NAME`, and otherwise for the server's host.
+    If they are all proxies' own certificates for `MASTERS_NAME`, that name stands in for any host that they omit.
     `authorities` has certificates in PEM, or in base64 separated by whitespace. Anything else raises PistageError
     `usage`.
     """
@@ -35,6 +38,10 @@ def cluster_tls_context(authorities: str) -> ssl.SSLContext:
         context = _trusting(_ToMasters(ssl.PROTOCOL_TLS_CLIENT), authorities)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
     else:
+        if hosts := _hosts_of_pinned(_certificates(authorities)):
+            pinned = _ToMasters(ssl.PROTOCOL_TLS_CLIENT)
+            pinned.hosts = hosts
+            context = _trusting(pinned, authorities)
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # companies often hand out an intermediate CA
     return context
 
@@ -57,6 +64,21 @@ def _certificates(text: str) -> list[bytes]:
     return [base64.b64decode("".join(part.split()), validate=True) for part in parts]
 
 
+def _hosts_of_pinned(certificates: list[bytes]) -> frozenset[str]:
+    """Return the hosts of the certificates if each of them is itself for `MASTERS_NAME`, and otherwise none."""
+    if not all(MASTERS_NAME.encode() in one for one in certificates):
+        return frozenset()  # avoids a slow import
+    from cryptography import x509
+
+    hosts = []
+    for one in map(x509.load_der_x509_certificate, certificates):
+        names: list[Any] = one.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
+        with suppress(x509.ExtensionNotFound):
+            names = list(one.extensions.get_extension_for_class(x509.SubjectAlternativeName).value)
+        hosts.append({str(name.value).lower() for name in names})
+    return frozenset().union(*hosts) if all(MASTERS_NAME in one for one in hosts) else frozenset()
+
+
 class _ToMasters(ssl.SSLContext):
     """A TLS context that verifies a master's certificate against the fixed name `MASTERS_NAME`, instead of the host in
     the URL.
@@ -64,8 +86,10 @@ class _ToMasters(ssl.SSLContext):
     A master can therefore be reached under any name or address.
     """
 
+    hosts: frozenset[str] = frozenset()  # these are verified under their own names
+
     def wrap_socket(self, sock: socket.socket, *arguments: Any, **more: Any) -> ssl.SSLSocket:
-        more["server_hostname"] = MASTERS_NAME
+        more["server_hostname"] = self._name_for(more.get("server_hostname"))
         return super().wrap_socket(sock, *arguments, **more)
 
     def wrap_bio(
@@ -76,4 +100,7 @@ class _ToMasters(ssl.SSLContext):
         server_hostname: str | bytes | None = None,
         session: ssl.SSLSession | None = None,
     ) -> ssl.SSLObject:
-        return super().wrap_bio(incoming, outgoing, server_side, MASTERS_NAME, session)
+        return super().wrap_bio(incoming, outgoing, server_side, self._name_for(server_hostname), session)
+
+    def _name_for(self, host: str | bytes | None) -> str:
+        return host if isinstance(host, str) and self.hosts & {host, f"*.{host.partition('.')[2]}"} else MASTERS_NAME

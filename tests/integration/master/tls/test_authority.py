@@ -8,6 +8,7 @@ import errno
 import os
 import ssl
 import subprocess
+import subprocess
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -15,7 +16,7 @@ import pytest
 
 from pistage.background import running
 from pistage.client.network import untrusted_certificate_error
-from pistage.client.tls import cluster_tls_context
+from pistage.client.tls import MASTERS_NAME, cluster_tls_context
 from pistage.errors import PistageError
 from pistage.files import load_key_pair
 from pistage.master.secrets.cluster_key import ClusterKey, make_key_file, replace_key
@@ -173,6 +174,35 @@ async def test_company_ca_as_tls_ca_is_trusted_only_for_the_host_in_the_url(tmp_
         with pytest.raises(ssl.SSLCertVerificationError) as refused:
             await answer(company.server_context(), client, "other.example")
         assert "host name" in untrusted_certificate_error("other.example", refused.value.verify_message).hint
+
+
+@pytest.mark.parametrize("names", [f"/CN={MASTERS_NAME}", f"/CN=proxy -addext subjectAltName=DNS:{MASTERS_NAME}"])
+async def test_self_signed_proxy_certificate_for_the_masters_name_works_at_any_host(tmp_path: Path, names: str) -> None:
+    def a_proxy(name: str) -> ssl.SSLContext:
+        line = f"openssl req -x509 -newkey ed25519 -nodes -keyout key -out {name} -subj {names}"
+        subprocess.run(line.split(), cwd=tmp_path, capture_output=True, check=True)
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(tmp_path / name, tmp_path / "key")
+        return context
+
+    own, other = a_proxy("own"), a_proxy("other")
+    client = cluster_tls_context((tmp_path / "own").read_text())
+    assert await answer(own, client, "ci.example") == b"hello"
+    with pytest.raises(ssl.SSLCertVerificationError):
+        await answer(other, client, "ci.example")
+
+
+async def test_company_certificate_for_the_masters_name_works_only_if_it_is_pinned(tmp_path: Path) -> None:
+    company = CompanyCertificates(tmp_path, f"DNS:{MASTERS_NAME},DNS:localhost,DNS:*.ci.example")
+    server, requested = company.server_context(), []
+    for authority in (company.root, company.chain):  # the CA may issue the same name to another cluster's proxy
+        with pytest.raises(ssl.SSLCertVerificationError) as refused:
+            await answer(server, cluster_tls_context(authority.read_text()), "other.example")
+        assert "use it as tls_ca" in untrusted_certificate_error("other.example", refused.value.verify_message).hint
+    server.sni_callback = lambda _, name, __: requested.append(name)
+    for host in ("other.example", "localhost", "a.ci.example"):
+        assert await answer(server, cluster_tls_context((tmp_path / "server.pem").read_text()), host) == b"hello"
+    assert requested == [MASTERS_NAME, "localhost", "a.ci.example"]
 
 
 async def test_tls_ca_that_includes_the_clusters_ca_still_requires_a_master(tmp_path: Path) -> None:

@@ -6,17 +6,17 @@ from pathlib import Path
 
 _NEW = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
 _IS_CA = "-addext keyUsage=keyCertSign"
-_IS_SERVER = "-addext subjectAltName=DNS:localhost -addext basicConstraints=CA:FALSE"
+_IS_SERVER = "-addext basicConstraints=CA:FALSE"
 
 
 class CompanyCertificates:
-    """A root CA, an intermediate CA, and a certificate for `localhost`, as files in `directory`."""
+    """A root CA, an intermediate CA, and a certificate for `names`, as files in `directory`."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, names: str = "DNS:localhost") -> None:
         for name, more in (
             ("root", _IS_CA),
             ("issuer", f"{_IS_CA} -CA root.pem -CAkey root.key"),
-            ("server", f"{_IS_SERVER} -CA issuer.pem -CAkey issuer.key"),
+            ("server", f"{_IS_SERVER} -addext subjectAltName={names} -CA issuer.pem -CAkey issuer.key"),
         ):
             words = f"openssl {_NEW} -subj /CN={name} -keyout {name}.key -out {name}.pem {more}".split()
             subprocess.run(words, cwd=directory, capture_output=True, check=True)

@@ -29,3 +29,10 @@ class Release(NamedTuple):
 LAST_RELEASE = Release("f64ba60a9", "0.5.0")
 #: The last release with command version 5. Its masters and agents hold back the features of 0.5.0.
 RELEASE_0_4 = Release("3940e607", "0.4.0")
+RELEASES = (
+    Release("fdf35c0", "0.1.0"),
+    Release("0bcaf88", "0.2.0"),
+    Release("a0cac2ee", "0.3.0"),
+    RELEASE_0_4,
+    LAST_RELEASE,
+)

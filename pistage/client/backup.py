@@ -18,6 +18,7 @@ from pistage.client.transport import SILENCE_S, Request, RetryDeadline, Transpor
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 from pistage.platforms import IS_WINDOWS, O_NOFOLLOW, try_lock
+from pistage.wire.block_compression import ACCEPTS_COMPRESSED, plain_block
 
 #: A snapshot ends with the SHA-256 of all preceding bytes.
 TRAILER_BYTES: Final = hashlib.sha256().digest_size
@@ -54,22 +55,19 @@ class BackupCalls:
 
         return await _unbroken(self._transport, save, "the backup")
 
-    async def fetch_block(
-        self, digest: bytes, decode: Callable[[bytes, bytes], bytes | None] | None = None
-    ) -> bytes | None:
+    async def fetch_block(self, digest: bytes, *, as_stored: bool = False) -> bytes | None:
         """Download one block of artifact or cache data for a backup, identified by its SHA-256 `digest`.
 
-        The data is verified against the digest. Return None if the cluster no longer has the block. With `decode`,
-        such as `plain_block`, the block is returned as it is stored, and is decoded only for that check.
+        The data is verified against the digest. Return None if the cluster no longer has the block. With
+        `as_stored`, it may be compressed.
         """
-        given = {"compressed": "1"} if decode else {}
+        given = {ACCEPTS_COMPRESSED: "1"} if as_stored else {}
         request = Request(method="GET", path=f"{API}/cluster/backup/blocks/{digest.hex()}", parameters=given)
 
         async def fetch() -> bytes | None:
             async with self._transport.open(request) as answer:
                 data = await answer.read()
-            is_intact = decode(digest, data) is not None if decode else hashlib.sha256(data).digest() == digest
-            if answer.status != _NOTHING and not is_intact:
+            if answer.status != _NOTHING and plain_block(digest, data) is None:
                 raise BrokenError("a block arrived damaged")
             return data or None
 

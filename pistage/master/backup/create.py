@@ -243,7 +243,7 @@ class _Backup(Mutable, kw_only=False):
 
     async def _fetch_block(self, digest: bytes) -> bytes | None:
         data = None if self.previous is None else copies.read_verified_block(self.previous, digest, as_stored=True)
-        if data is None and (data := await self.calls.fetch_block(digest, plain_block)) is not None:
+        if data is None and (data := await self.calls.fetch_block(digest, as_stored=True)) is not None:
             self.taken.fetched_bytes += len(data)
         if data is not None:
             self.packs.add_block(digest, data)

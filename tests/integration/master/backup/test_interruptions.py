@@ -30,11 +30,11 @@ def spy(monkeypatch: pytest.MonkeyPatch, owner: object, name: str, failures: dic
     """Record the arguments of each call that is let through. Fail the calls whose numbers are in `failures`."""
     original, calls = getattr(owner, name), []
 
-    def recorded(*arguments: Any) -> Any:
+    def recorded(*arguments: Any, **more: Any) -> Any:
         if failure := failures.pop(len(calls), None):
             raise failure
         calls.append(arguments)
-        return original(*arguments)
+        return original(*arguments, **more)
 
     monkeypatch.setattr(owner, name, recorded)
     return calls

@@ -29,9 +29,9 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     def spy(owner: object, name: str) -> None:
         original = getattr(owner, name)
 
-        def recorded(*arguments: Any) -> Any:
+        def recorded(*arguments: Any, **more: Any) -> Any:
             made.append(name)
-            return original(*arguments)
+            return original(*arguments, **more)
 
         monkeypatch.setattr(owner, name, recorded)
 

@@ -8,7 +8,6 @@ import errno
 import os
 import ssl
 import subprocess
-import subprocess
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 

@@ -71,11 +71,14 @@ def _hosts_of_pinned(certificates: list[bytes]) -> frozenset[str]:
     from cryptography import x509
 
     hosts = []
-    for one in map(x509.load_der_x509_certificate, certificates):
-        names: list[Any] = one.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
-        with suppress(x509.ExtensionNotFound):
-            names = list(one.extensions.get_extension_for_class(x509.SubjectAlternativeName).value)
-        hosts.append({str(name.value).lower() for name in names})
+    try:
+        for one in map(x509.load_der_x509_certificate, certificates):
+            names: list[Any] = one.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
+            with suppress(x509.ExtensionNotFound):
+                names = list(one.extensions.get_extension_for_class(x509.SubjectAlternativeName).value)
+            hosts.append({str(name.value).lower() for name in names})
+    except (ValueError, x509.DuplicateExtension):  # OpenSSL is more lenient, and still verifies the host
+        return frozenset()
     return frozenset().union(*hosts) if all(MASTERS_NAME in one for one in hosts) else frozenset()
 
 

@@ -35,7 +35,7 @@ def untrusted_certificate_error(host: str, reason: str, advice: str = _SET_AUTHO
     if "expired" in reason or "not yet valid" in reason:
         advice = "compare the clocks of this machine and the master; then restart the master, or renew its tls_cert"
     elif "mismatch" in reason and f"'{host}'" in reason:
-        advice = "use a host name that the certificate lists; if it is for masters.pistage.internal, use it as tls_ca"
+        advice = "use a host name that the certificate lists, or get your proxy's from its admin and use it as tls_ca"
     return BrokenError(f"the certificate of {host} is not trusted: {reason}", advice)
 
 

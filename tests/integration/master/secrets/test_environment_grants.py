@@ -311,3 +311,10 @@ async def test_a_second_value_needs_upgraded_masters(tmp_path: Path, monkeypatch
     async with a_production(tmp_path, DEPLOYS + KEY) as ci:
         await set_rule(ci, "staging")
         assert await status_of(ci.api, "PUT", value="x", environments=["staging"]) == 409
+
+
+async def test_moving_a_value_to_another_environment_gets_a_warning(tmp_path: Path) -> None:
+    async with a_production(tmp_path, DEPLOYS) as ci:
+        await set_rule(ci, "staging")
+        _, shown = await ci.api.call("PUT", "/api/v1/secrets/key", json={"environments": ["staging"]})
+        assert "moved-secret" in [one["code"] for one in shown["warnings"]]

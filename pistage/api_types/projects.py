@@ -46,7 +46,7 @@ class OpenDefault(TypedDict, total=False):
     Making the project strict removes the risk.
     """
 
-    kind: str  # secret, file, forge, agent or member
+    kind: str  # secret, environment, repository, file, forge, agent or member
     name: str
     risk: str  # the risk while the project is not strict
     effect: str  # what changes in a strict project, and what to do about it
@@ -59,6 +59,7 @@ class Strictness(TypedDict, total=False):
 
     is_strict: bool
     items: list[OpenDefault]
+    warnings: list[str]  # risks that strict mode does not remove
 
 
 class PurgedRuns(TypedDict, total=False):

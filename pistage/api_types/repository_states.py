@@ -88,7 +88,10 @@ class RepositoryState(TypedDict, total=False):
     # Git provider logins whose runs are untrusted; a strict project adds Dependabot and Renovate.
     untrusted_authors: list[str]
     token_write: list[str]  # the permissions with which provider tokens may write
+    token_branches: list[str]  # patterns of the refs whose tokens may write
+    token_tags: list[str]
     reuse_merged: bool  # the default branch accepts results of merged pull requests
+    waive_second_approval: bool  # one approver suffices even if a starter is unknown, unless the project is strict
     comments: bool  # each pull request gets one comment with its results
     owner: str
     # Why the repository is stopped (its owner lost access), and how to take it over; "" if it is not stopped.

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final, Literal
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
-    from pistage.api_types.projects import OpenDefault
+    from pistage.api_types.projects import OpenDefault, Strictness
     from pistage.client import Client
 
 HOW_TO_CLOSE: Final = (
@@ -22,13 +22,22 @@ async def fetch_risks(client: Client, project: str | None = None) -> list[str]:
 
     The list is empty for a project in strict mode, or if the caller is not an administrator.
     """
+    return risks_in(await fetch_strictness(client, project))
+
+
+def risks_in(strictness: Strictness) -> list[str]:
+    """Format the risks that strict mode would remove."""
+    return [] if strictness.get("is_strict") else lines_of(strictness.get("items", ()), "risk")
+
+
+async def fetch_strictness(client: Client, project: str | None) -> Strictness:
+    """Fetch the risks of a project. The result is empty if the caller is not an administrator."""
     try:
-        strictness = await client.fetch_strictness(project)
+        return await client.fetch_strictness(project)
     except PistageError as error:
         if error.code not in {Code.NOT_FOUND, Code.FORBIDDEN}:  # older masters do not have this endpoint
             raise
-        return []
-    return [] if strictness["is_strict"] else lines_of(strictness["items"], "risk")
+        return {}
 
 
 def lines_of(items: Sequence[OpenDefault], aspect: Literal["risk", "effect"]) -> list[str]:

@@ -154,6 +154,11 @@ def needs_second_person(terms: ApprovalTerms, demands: Mapping[str, Sequence[str
     return bool(demands) or not terms.allows_self
 
 
+def names_one_user(by: Sequence[str]) -> bool:
+    """Return whether a list of approvers leaves no room for a second one."""
+    return len(set(by)) == 1 and not by[0].startswith((_ROLE, GROUP))
+
+
 def describe_secret_requirement(secret: str, approved_by: Sequence[str]) -> str:
     """Return a message for users that names the approvers whose approval a task needs to use `secret`."""
     return displayed(_stored_demand_text(secret, approved_by))

@@ -43,8 +43,7 @@ class RepositoryBody(Body):
     For a repository at a registered Git provider, give the provider in `forge` and the repository's `path` there.
     Otherwise give a `url`, with `username`, `password` and a CA certificate (`authority`) as needed.
 
-    The settings `forks`, `untrusted_branches`, `untrusted_authors`, `token_write`, `reuse_merged` and `comments` keep
-    their values if omitted.
+    The settings from `forks` to `comments` keep their values if omitted.
     """
 
     forge: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] = ""
@@ -58,6 +57,9 @@ class RepositoryBody(Body):
     untrusted_branches: Annotated[list[str], Meta(max_length=limits.FILTER_PATTERNS_MAX)] | None = None
     untrusted_authors: Annotated[list[_Login], Meta(max_length=limits.FILTER_PATTERNS_MAX)] | None = None
     token_write: list[str] | None = None  # the permissions with which provider tokens may write, such as `contents`
+    token_branches: Annotated[list[str], Meta(max_length=limits.FILTER_PATTERNS_MAX)] | None = None
+    token_tags: Annotated[list[str], Meta(max_length=limits.FILTER_PATTERNS_MAX)] | None = None
     reuse_merged: bool | None = None  # let the default branch accept results of merged pull requests
+    waive_second_approval: bool | None = None  # accept one approver even if a starter is unknown
     comments: bool | None = None  # keep one comment with the results on each pull request
     move: bool = False  # change the URL of the existing repository with this name

@@ -18,7 +18,7 @@ from pistage.cli.arguments import options
 from pistage.cli.local import oci_probes, probes
 from pistage.cli.local.home import LocalDataDir
 from pistage.cli.local.system import START_MACOS_ENGINE, refuse_unless_local_runs
-from pistage.cli.permissive_defaults import HOW_TO_CLOSE, fetch_risks
+from pistage.cli.permissive_defaults import HOW_TO_CLOSE, fetch_strictness, risks_in
 from pistage.cli.screen import stdio, terminal
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -261,7 +261,9 @@ async def _caller(client: Client, chosen: str | None) -> list[Check]:
     text = f"{session['owner']}: {roles_of(session)}"
     if project in seen:
         checks = [Check(name="user", verdict="fine", text=text)]
-        if risks := await fetch_risks(client, project):
+        strictness = await fetch_strictness(client, project)
+        checks += [Check(name="rights", verdict="note", text=one) for one in strictness.get("warnings", ())]
+        if risks := risks_in(strictness):
             text = f"project {project} is not strict; {'; '.join(risks)}"
             checks.append(Check(name="strict", verdict="note", text=text, hint=HOW_TO_CLOSE))
         return checks

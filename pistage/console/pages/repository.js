@@ -122,7 +122,10 @@ const about = (repository) => h('section', { class: 'heads sheet', 'aria-label':
   ['Untrusted branches', repository.untrusted_branches?.map(apart).join(', ')],
   ['Untrusted authors', repository.untrusted_authors?.map(apart).join(', ')],
   ['Provider tokens may write', repository.token_write?.join(', ')],
+  ['Branches with write tokens', repository.token_branches?.map(apart).join(', ')],
+  ['Tags with write tokens', repository.token_tags?.map(apart).join(', ')],
   ['Default branch reuses', repository.reuse_merged ? 'results of merged pull requests' : undefined],
+  ['Second approval', repository.waive_second_approval ? 'waived, unless the project is strict' : undefined],
   ['Comments', repository.comments ? 'one on each pull request' : undefined],
   ['Added', [inParts`by ${personOf(repository.owner)}, `, time(repository.created_at)]],
 ]))

@@ -118,6 +118,7 @@ from pistage.core.commands.repositories import (
     IdentityCommand,
     MoveHeads,
     NoteMoves,
+    NoteProtection,
     NotePushes,
     NoteRepository,
     PutForge,

@@ -198,8 +198,7 @@ class IdentifyRepository(Tagged, tag="identify_repository", since=5):
 class NotePushes(Tagged, tag="note_pushes", since=5):
     """Record which accounts pushed to refs. This may arrive before or after the runs for those pushes are created.
 
-    `completes_run` is the id of a run whose merges are all recorded with this command: the leader has read the Git
-    provider's list of merges after the run's wait for late reports.
+    Only leaders of 0.5.0 set `completes_run`, the id of a run whose merges count as known from then on.
     """
 
     at: int = 0
@@ -217,6 +216,15 @@ class NoteMoves(Tagged, tag="note_moves", since=6):
     default_branch: str = ""  # according to the same poll
 
 
+class NoteProtection(Tagged, tag="note_protection", since=7):
+    """Record whether the Git provider protects a branch. None means that the branch moved, and there is no answer."""
+
+    at: int = 0
+    repository_id: str
+    branch: str
+    is_protected: bool | None
+
+
 class RenewBranch(Tagged, tag="renew_branch", since=6):
     """End the suspension of a branch, or of the whole repository if `branch` is ""."""
 
@@ -225,7 +233,7 @@ class RenewBranch(Tagged, tag="renew_branch", since=6):
     branch: str
 
 
-IdentityCommand = IdentifyRepository | NotePushes | NoteMoves | RenewBranch
+IdentityCommand = IdentifyRepository | NotePushes | NoteMoves | NoteProtection | RenewBranch
 SetupCommand = PutForge | DeleteForge | PutRepository | DeleteRepository
 HeadCommand = MoveHeads | BeginHeads | NoteRepository
 RepositoryCommand = SetupCommand | HeadCommand | IdentityCommand | FollowSchedules | RecordStatus | RecordComment

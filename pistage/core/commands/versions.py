@@ -95,6 +95,8 @@ CLOSED_PULL_REQUESTS_SINCE: Final = 6
 STORED_CHECKOUTS_SINCE: Final = 7
 #: From this version on, a secret can have a value for each environment.
 SECRET_VALUES_SINCE: Final = 7
+#: From this version on, rights that depend on a Git provider need its positive answer.
+POSITIVE_ANSWERS_SINCE: Final = 7
 #: From this version on, reasons are stored as codes with fields, and the state digest covers no wording.
 REASON_CODES_SINCE: Final = 7
 #: From this version on, rollbacks and lost deployments pause environments, and a rollback is a run of its own.

@@ -6,8 +6,9 @@ All pushes to the ref since the ref's last run are taken into account.
 from __future__ import annotations
 
 import json
+import re
 import sqlite3
-from collections.abc import Iterable
+from collections.abc import Collection
 from typing import Final
 
 from pistage.core import codec
@@ -43,6 +44,7 @@ SELECT account, is_author, commit_id FROM push
 WHERE repository_id = ? AND ref = ? AND commit_id IN (SELECT value FROM json_each(?))
 """
 _AUTHORS: Final = "SELECT account FROM push WHERE repository_id = ? AND ref = ? AND is_author"
+_BOT_LOGIN: Final = re.compile(r".+\[bot\]|(project|group)_\d+_bot.*")  # a GitHub App, or an access token of GitLab
 _IS_SERVICE: Final = "SELECT 1 FROM user WHERE name = ? AND kind = 'service'"
 
 
@@ -142,8 +144,12 @@ def trace_causes(db: sqlite3.Connection, causes: Causes) -> Causes:
     return replace(causes, spans=tuple(spans), accounts=tuple(sorted(accounts)), authors=tuple(sorted(authors)))
 
 
-def has_service_account(db: sqlite3.Connection, forge_url: str, accounts: Iterable[ForgeAccount]) -> bool:
-    """Return whether one of the Git provider accounts may belong to a Pistage service account."""
+def has_service_account(db: sqlite3.Connection, forge_url: str, accounts: Collection[ForgeAccount]) -> bool:
+    """Return whether one of the Git provider accounts is a bot, or may belong to a Pistage service account."""
+    if command_version(db) >= versions.POSITIVE_ANSWERS_SINCE and any(
+        _BOT_LOGIN.fullmatch(one.login) for one in accounts
+    ):
+        return True
     users = (user for one in accounts for user in users_of(db, forge_url=forge_url, account_id=one.id, login=one.login))
     return any(db.execute(_IS_SERVICE, (user,)).fetchone() for user in users)
 
@@ -151,8 +157,7 @@ def has_service_account(db: sqlite3.Connection, forge_url: str, accounts: Iterab
 def _check_authors(db: sqlite3.Connection, causes: Causes, span: RefSpan, pushers: set[ForgeAccount]) -> RefSpan:
     """Return `span` with `are_authors_known` set, if a service account pushed to a branch.
 
-    A commit without a recorded author was either pushed directly, or its merge is unreported. Only the Git provider's
-    list of merges can tell these cases apart (see `NotePushes.completes_run`).
+    A commit without a recorded author was either pushed directly, or its merge is unreported. Both look alike.
     """
     if command_version(db) < versions.MERGE_AUTHORS_SINCE or span.are_authors_known:
         return span

@@ -947,7 +947,7 @@ CREATE TABLE suspension (
 CREATE TABLE branch_suspension (
   repository_id TEXT NOT NULL,
   branch TEXT NOT NULL, -- '' for the whole repository
-  former_id TEXT NOT NULL, -- the commit before an unconfirmed move; '' for a deletion
+  former_id TEXT NOT NULL, -- the commit before an unconfirmed move; '' for a deletion; 'unprotected' or 'unanswered'
   commit_id TEXT NOT NULL, -- the commit after that move
   reason TEXT NOT NULL,
   trusted_until INTEGER NOT NULL, -- commits that arrived up to this time belong to the original branch
@@ -958,6 +958,13 @@ CREATE TABLE branch_suspension (
 ) WITHOUT ROWID;
 CREATE INDEX unconfirmed_move ON branch_suspension (repository_id, branch, at)
 WHERE former_id != '' AND renewed_at IS NULL;
+
+-- Branches that their Git provider has reported as protected. A row outlives the protection and the branch.
+CREATE TABLE protected_branch (
+  repository_id TEXT NOT NULL,
+  branch TEXT NOT NULL,
+  PRIMARY KEY (repository_id, branch)
+) WITHOUT ROWID;
 
 -- The latest ref updates of each repository, and webhook deliveries that updated no ref.
 CREATE TABLE repository_event (

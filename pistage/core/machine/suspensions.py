@@ -4,8 +4,8 @@ A branch that was deleted and created again may belong to someone else. A suspen
 of secrets, environments and cloud providers that name it exactly. A branch pattern is meant to cover all matching
 branches, including new ones.
 
-A move that the Git provider's history does not explain may hide such a deletion. It suspends the branch too, until the
-history explains it.
+A branch that was once protected is suspended while it is not, also for patterns. Command version 6 instead suspends a
+branch whose move the Git provider's history does not explain.
 
 Earlier command versions suspend each bound secret instead, in the table `suspension`.
 """
@@ -31,6 +31,8 @@ AND branch IN (SELECT '' UNION ALL SELECT value FROM json_each(IIF(json_valid(ru
 #: SQL table and condition that find the unconfirmed moves of the repository ?1, without reading its deletions.
 MOVES: Final = "branch_suspension INDEXED BY unconfirmed_move"
 IS_UNCONFIRMED: Final = "repository_id = ?1 AND former_id != '' AND renewed_at IS NULL"
+#: SQL condition: whether a suspension is for a missing protection, or a missing answer about it.
+LACKS_PROTECTION: Final = "former_id IN ('unprotected', 'unanswered')"
 _SUSPEND: Final = """
 INSERT INTO suspension (project, secret, repository_id, branch, reason)
 SELECT project, name, :id, :branch, :reason FROM secret
@@ -40,6 +42,14 @@ WHERE project = (SELECT project FROM repository WHERE id = :id) AND json_valid(r
 ON CONFLICT (project, secret, repository_id, branch) DO UPDATE SET reason = :reason, renewed_at = NULL
 """
 _OPEN: Final = "repository_id = :id AND branch = :branch AND renewed_at IS NULL"
+_OF_BRANCH: Final = "repository_id = :id AND branch = :branch"
+_PROTECT: Final = "INSERT OR IGNORE INTO protected_branch (repository_id, branch) VALUES (:id, :branch)"
+_ANSWER: Final = f"DELETE FROM branch_suspension WHERE {_OPEN} AND former_id = 'unanswered' RETURNING trusted_until"
+_RESUME: Final = f"UPDATE branch_suspension SET renewed_at = :at WHERE {_OPEN} AND {LACKS_PROTECTION}"
+_UNPROTECT: Final = f"""
+DELETE FROM protected_branch WHERE {_OF_BRANCH}
+AND EXISTS (SELECT 1 FROM branch_suspension WHERE {_OPEN} AND {LACKS_PROTECTION})
+"""
 _SUSPENDED: Final = f"""
 SELECT project, secret FROM suspension WHERE project = (SELECT project FROM repository WHERE id = :id) AND {_OPEN}
 UNION SELECT project, name FROM secret, branch_suspension
@@ -72,6 +82,7 @@ SELECT id FROM earlier
 _OF_SECRET: Final = f"""
 SELECT repository_id, branch FROM secret, branch_suspension
 WHERE project = ? AND name = ? AND renewed_at IS NULL AND {NAMES_BRANCH}
+GROUP BY repository_id, branch HAVING NOT MAX({LACKS_PROTECTION})
 """
 _RENEW: Final = "UPDATE suspension SET renewed_at = ? WHERE project = ? AND secret = ? AND renewed_at IS NULL"
 
@@ -92,6 +103,21 @@ def suspend(tx: Transaction, repository_id: str, ref: str, reason: str, trusted_
         for project, key in sorted(set(tx.db.execute(_SUSPENDED, given)) - before):
             secret = name_of_value(key)
             tx.decide("secrets.suspend", project, secret, repository_id=repository_id, reason=detail_of(reason))
+
+
+def note_protection(tx: Transaction, repository_id: str, branch: str, *, is_protected: bool | None) -> None:
+    """Suspend a branch that was once protected unless it still is, and end that suspension when it is again."""
+    given = {"id": repository_id, "branch": branch, "at": tx.at, "after": "", "until": tx.at - 1}
+    for (until,) in tx.db.execute(_ANSWER, given).fetchall():
+        given["until"] = until
+    if is_protected:
+        tx.db.execute(_PROTECT, given)
+        tx.db.execute(_RESUME, given)
+    elif tx.db.execute(f"SELECT 1 FROM protected_branch WHERE {_OF_BRANCH}", given).fetchone():
+        kind, reason = "unprotected", f"branch {branch} lost its protection at the Git provider"
+        if is_protected is None:
+            kind, reason = "unanswered", f"the Git provider has not confirmed that branch {branch} is still protected"
+        tx.db.execute(_SUSPEND_BRANCH, given | {"before": kind, "reason": reason})
 
 
 def note_move(tx: Transaction, repository_id: str, move: RefSpan, *, stays_default: bool) -> None:
@@ -124,7 +150,10 @@ def await_moves_again(tx: Transaction, repository_id: str) -> None:
 
 
 def branches_of(tx: Transaction, project: str, secret: str) -> set[tuple[str, str]]:
-    """Return the suspended branches that a secret's rule names, each as a repository id and a branch name."""
+    """Return the suspended branches that a secret's rule names, each as a repository id and a branch name.
+
+    Branches that lack their protection are left out, so that rotating a secret does not accept that.
+    """
     return set(tx.db.execute(_OF_SECRET, (project, secret)))
 
 
@@ -135,6 +164,7 @@ def renew_branch(tx: Transaction, repository_id: str, branch: str) -> None:
     `not_found` if there is no such suspension.
     """
     given = {"id": repository_id, "branch": branch, "at": tx.at}
+    tx.db.execute(_UNPROTECT, given)  # the admin accepts the branch as it is
     updates = [f"UPDATE {table} SET renewed_at = :at WHERE {_OPEN}" for table in ("branch_suspension", "suspension")]
     if not sum(tx.db.execute(update, given).rowcount for update in updates):
         message = f"branch {branch} is not suspended" if branch else "the repository as a whole is not suspended"

@@ -51,5 +51,8 @@ class Repository(Frozen):
     untrusted_branches: Annotated[tuple[str, ...], Since(5)] = ()  # patterns
     untrusted_authors: Annotated[tuple[str, ...], Since(5)] = ()  # login names at the Git provider
     token_write: Annotated[tuple[str, ...], Since(6)] = ()  # the permissions with which provider tokens may write
+    token_branches: Annotated[tuple[str, ...], Since(7)] = ()  # patterns of the refs whose tokens may write
+    token_tags: Annotated[tuple[str, ...], Since(7)] = ()
     reuses_merged: Annotated[bool, Since(6)] = False  # the default branch accepts results of merged pull requests
     has_comments: Annotated[bool, Since(6)] = False  # each pull request gets one comment with its results
+    waives_second_approval: Annotated[bool, Since(7)] = False  # for an unknown starter, unless the project is strict

@@ -12,12 +12,14 @@ from sqlite3 import Row
 
 from pistage.api_types.projects import OpenDefault
 from pistage.core import codec
+from pistage.core.approvals import names_one_user
 from pistage.core.definition.document.findings import IGNORED_KEY_CODES
 from pistage.core.demand import is_met
 from pistage.core.model import AgentInfo, Feature
 from pistage.core.plans.secrets import SecretRule, name_of_value
 from pistage.core.repositories.settings import Forge
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import approval_queries
 from pistage.master.state.queries.access import strictness_queries as queries
 
 
@@ -32,12 +34,21 @@ async def load_open_defaults(snapshot: Snapshot, project: str) -> list[OpenDefau
     if await queries.has_repositories(snapshot, project):
         found += _of_secrets(rules, await queries.repositories_by_secret(snapshot, project))
         found += _of_files(await queries.recent_warnings(snapshot, project))
+    found += _of_approvals(await queries.approval_rules(snapshot, project), await queries.waivers(snapshot, project))
     found += _of_forges(await queries.forges_in_use(snapshot, project))
     found += _of_agents(await queries.agents_of(snapshot, project), rules)
     for name in await queries.members_by_group(snapshot, project):
         risk = "keeps the role from a group, and their tokens, after leaving that group"
         effect = "a role from a group and its tokens lapse without a recent login; scripts need a service account"
         found.append(OpenDefault(kind="member", name=name, risk=risk, effect=effect))
+    return found
+
+
+async def load_warnings(snapshot: Snapshot, project: str) -> list[str]:
+    """List the risks of a project's repositories that strict mode does not remove."""
+    found = []
+    if await queries.has_repositories(snapshot, project) and not await approval_queries.has_people(snapshot):
+        found.append("the cluster has no users, so the cluster token gives approvals alone, whoever pushed")
     return found
 
 
@@ -50,10 +61,18 @@ def _of_secrets(rules: Mapping[str, SecretRule], users: Mapping[str, Collection[
                 options = shlex.join(word for one in using for word in ("--repo", one))
                 effect = f"runs of {', '.join(using)} fail until you run `pistage secret set {name} {options}`"
             yield OpenDefault(kind="secret", name=name, risk="any branch of any repository can use it", effect=effect)
-        if rule.approved_by:
-            risk = "if the Git provider does not report who pushed, the pusher can approve its use"
-            effect = "a run started by an unknown user needs two approvers"
-            yield OpenDefault(kind="secret", name=name, risk=risk, effect=effect)
+
+
+def _of_approvals(rules: Sequence[Row], repositories: Sequence[Row]) -> Iterator[OpenDefault]:
+    effect = "a run started by an unknown user needs two approvers"
+    for kind, name, approvers in rules:
+        risk = "whoever starts a run through plain Git or a custom webhook can approve it alone"
+        if names_one_user(json.loads(approvers)):
+            risk = "its only approver can approve their own run if it is unknown who started it"
+        yield OpenDefault(kind=kind, name=name, risk=risk, effect=effect)
+    for (name,) in repositories:
+        risk = "the second approval is waived, so an unidentified pusher can approve their own run"
+        yield OpenDefault(kind="repository", name=name, risk=risk, effect=effect)
 
 
 def _of_files(rows: Sequence[Row]) -> Iterator[OpenDefault]:

@@ -106,7 +106,10 @@ _SHOWN: Final = {
     "repository.untrusted_branches": "untrusted_branches",
     "repository.untrusted_authors": "untrusted_authors",
     "repository.token_write": "token_write",
+    "repository.token_branches": "token_branches",
+    "repository.token_tags": "token_tags",
     "repository.reuses_merged": "reuse_merged",
+    "repository.waives_second_approval": "waive_second_approval",
     "repository.has_comments": "comments",
 }
 

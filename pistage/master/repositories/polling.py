@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import cached_property
@@ -25,6 +26,7 @@ from pistage.master.consensus.replica import Replica
 from pistage.master.planning.commits import follow_default_branch
 from pistage.master.planning.planner import Planner
 from pistage.master.repositories import event_runs
+from pistage.master.repositories.branch_protection import check_protection
 from pistage.master.repositories.closed_pull_requests import with_closing_runs, with_retirements
 from pistage.master.repositories.commit_reader import CommitReader
 from pistage.master.repositories.forges.interface import ForgeRepository
@@ -87,6 +89,7 @@ class RepositoryPoller:
         #: Whether the server denied listing the repository in its latest response; None before the first response.
         self.is_lost: bool | None = None
         self._witness = PushTracker(parts.replica)
+        self._awaited: dict[tuple[str, str], float] = {}  # until when to wait for a pusher, by ref and commit
         #: Whether the next poll must reread the provider's push history, which lags behind its refs.
         self.is_behind = False
 
@@ -109,12 +112,19 @@ class RepositoryPoller:
             reader = await self._reader_of(repository, sight, sender)
             if asked is not None:
                 reader = await self._with_pushers(repository, reader, sight, is_confirmed=doubt is None)
+            is_awaited = await self._check_protection(
+                repository, sight, {ref: one.commit for ref, one in reader.seen.items()}
+            )
             has_moved = await self._compare(repository, reader, cause)
-            self._compared = saw if doubt is None else None
+            self._compared = saw if doubt is None and not self._awaited else None
             self.is_behind = (has_moved or self.is_behind) and asked is not None
-        elif (self.is_behind or self._witness.expects_pushes) and asked is not None:
-            self.is_behind = False  # also if the request raises
-            self.is_behind = await self._witness.catch_up(repository.id, asked)
+        else:
+            is_awaited = await self._check_protection(repository, sight, None)
+            if self.is_behind and asked is not None:
+                self.is_behind = False  # also if the request raises
+                self.is_behind = await self._witness.catch_up(repository.id, asked)
+        if is_awaited and doubt is None:
+            doubt = PistageError(Code.UNAVAILABLE, "the Git provider does not report whether a branch is protected")
         if (problem := sight.problem or doubt) is not None:
             raise problem
         return has_moved
@@ -155,6 +165,11 @@ class RepositoryPoller:
         finally:
             self.is_lost = self._witness.is_replaced
 
+    async def _check_protection(self, repository: StoredRepository, sight: _Sight, seen: dict[str, str] | None) -> bool:
+        if sight.at_forge is None or self._parts.replica.command_version < versions.POSITIVE_ANSWERS_SINCE:
+            return False
+        return await check_protection(self._parts.replica, repository, sight.at_forge, seen)
+
     async def _with_pushers(
         self, repository: StoredRepository, reader: CommitReader, sight: _Sight, *, is_confirmed: bool
     ) -> CommitReader:
@@ -178,6 +193,8 @@ class RepositoryPoller:
         if is_confirmed and (None in next_pushers or self.is_behind or not repository.has_heads):
             authors = [replace(one, after=moved[one.ref].commit) for one in sight.authors if one.ref in moved]
             await self._witness.hear(repository.id, sight.at_forge, beside=authors)
+            merged = [head.commit for ref, head in moved.items() if ref in known and ref.startswith(BRANCHES)]
+            await self._witness.hear_merges(repository.id, sight.at_forge, merged)
         await self._witness.note_moves(
             repository.id,
             [
@@ -255,7 +272,11 @@ class RepositoryPoller:
             reader = replace(reader, were_open=await repository_queries.pull_requests(snapshot, repository.id))
         reader = await self._with_distrust(repository, reader)
         events, unread = events_between(known, reader.seen, reader.were_open), []
+        if reader.at_forge is not None and self._parts.replica.command_version >= versions.POSITIVE_ANSWERS_SINCE:
+            reader = await self._with_stored_pushers(repository, reader, events)
         for event in events:
+            if time.monotonic() < self._awaited.get((event.git_ref, event.commit), 0):
+                continue
             try:
                 await self._move(repository, reader, event, cause)
             except PistageError as problem:
@@ -269,6 +290,28 @@ class RepositoryPoller:
         if unread:
             raise unread[0][1]
         return bool(events)
+
+    async def _with_stored_pushers(
+        self, repository: StoredRepository, reader: CommitReader, events: Sequence[RepositoryEvent]
+    ) -> CommitReader:
+        """Add who moved each event's branch or tag to its commit. A pull request's branch may have moved long ago.
+
+        If trust depends on a pusher who is unknown, the event is left to later polls for a short time.
+        """
+        commits = {one.git_ref: one.commit for one in events if one.commit and not one.is_of_fork}
+        async with self._parts.replica.reader.snapshot() as snapshot:
+            pushers = {
+                ref: await repository_queries.pusher_of_head(snapshot, repository.id, ref, commit)
+                for ref, commit in commits.items()
+            }
+        commits.pop(BRANCHES + reader.default_branch, None)  # it is always trusted
+        until_s = time.monotonic() + limits.PUSHER_WAIT_MS / 1000
+        self._awaited = {
+            (ref, commit): self._awaited.get((ref, commit), until_s)
+            for ref, commit in commits.items()
+            if pushers[ref] is None and reader.distrust.authors and not repository.is_restored
+        }
+        return replace(reader, senders={**reader.senders, **pushers})
 
     async def _catch_up(
         self, repository: StoredRepository, unread: Sequence[tuple[RepositoryEvent, PistageError]], cause: str

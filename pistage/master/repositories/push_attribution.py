@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -13,7 +13,7 @@ from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRep
 from pistage.core.repositories.pushes import Push, RefSpan
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
-from pistage.master.repositories.forges.interface import ForgeRepository, IncompleteMergesError
+from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.secrets.suspended_branches import MOVE_WAIT_MS
 from pistage.master.state.queries import approval_queries
@@ -24,8 +24,7 @@ log = logging.getLogger(__name__)
 _ASK_S: Final = 10.0  # timeout of a provider request while an approver waits
 _ASK_AGAIN_S: Final = 1.0
 _PAGES_MAX: Final = 5  # history pages to read for pushes that are not on the first page
-_LAG_MAX_MS: Final = 3_600_000  # how long each poll rereads the history after a move that it does not explain
-_BATCH_COMMITS: Final = 15  # from this size on, the merges of a push may not all be on the first page
+_COMMITS_AT_ONCE: Final = 8  # concurrent requests for pull requests
 
 
 class PushTracker:
@@ -34,11 +33,9 @@ class PushTracker:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._noted = frozenset[Push]()  # pushes in the provider's last response
-        self._is_doubted = self._has_warned = False
+        self._is_doubted = False
         #: Whether the provider's latest response showed a different repository at this address.
         self.is_replaced = False
-        #: Whether a move is unconfirmed that the provider's history may still come to explain.
-        self.expects_pushes = False
 
     async def identify(self, repository: StoredRepository, at_forge: ForgeRepository) -> PistageError | None:
         """Check that the repository has not been replaced by a different one with the same address.
@@ -75,45 +72,31 @@ class PushTracker:
         )
 
     async def hear(
-        self,
-        repository_id: str,
-        at_forge: ForgeRepository,
-        *,
-        pages: int = 1,
-        merge_pages: int = 1,
-        beside: Sequence[Push] = (),
-        completes_run: str = "",
+        self, repository_id: str, at_forge: ForgeRepository, *, pages: int = 1, beside: Sequence[Push] = ()
     ) -> None:
-        """Fetch the latest pushes and merges from the Git provider, and record which users made them.
+        """Record the latest pushes in the Git provider's history, and those `beside` them that the caller knows of.
 
-        `beside` lists further pushes to record, which the caller already knows of. If a request to the provider fails,
-        no error is raised, and the authors of those pushes remain unknown. `completes_run` is the id of a run whose
-        merges count as known if the list of merges can be read.
+        If the request fails, no error is raised, and the pushers remain unknown.
         """
-        told = list(beside)
-        for is_merges in (False, True):
-            try:
-                told += await (at_forge.fetch_merges(merge_pages) if is_merges else at_forge.fetch_pushes(pages))
-            except IncompleteMergesError as problem:
-                if not self._has_warned:
-                    log.warning("repository=%s the author of a merge is unknown: %s", repository_id, problem)
-                self._has_warned, completes_run = True, ""
-                told += problem.pushes
-            except PistageError as problem:
-                log.debug("repository=%s its history cannot be read: %s", repository_id, problem)
-                completes_run = "" if is_merges else completes_run
-        new = tuple(one for one in dict.fromkeys(told) if one not in self._noted)
-        if new or completes_run:
-            command = NotePushes(repository_id=repository_id, pushes=new, completes_run=completes_run)
-            await self._replica.propose(command)
+        told = [*beside, *await _answer_of(at_forge.fetch_pushes(pages))]
+        if new := tuple(one for one in dict.fromkeys(told) if one not in self._noted):
+            await self._replica.propose(NotePushes(repository_id=repository_id, pushes=new))
         self._noted = frozenset(told)
+
+    async def hear_merges(self, repository_id: str, at_forge: ForgeRepository, commits: Sequence[str]) -> None:
+        """Ask the Git provider for each commit's pull request, and record who opened and who merged it."""
+        for start in range(0, len(commits), _COMMITS_AT_ONCE):
+            asked = (_answer_of(at_forge.fetch_merges_of(one)) for one in commits[start : start + _COMMITS_AT_ONCE])
+            if told := tuple(push for answer in await asyncio.gather(*asked) for push in answer):
+                await self._replica.propose(NotePushes(repository_id=repository_id, pushes=told))
 
     async def note_moves(self, repository_id: str, moves: Sequence[RefSpan], default_branch: str) -> None:
         """Record moves of branches for which no push was known, before their runs are created.
 
-        Each such branch is unconfirmed unless, or until, the provider's history explains the move.
+        Each such branch is unconfirmed unless, or until, the provider's history explains the move. This is only
+        for a cluster with masters of 0.5.0, which cannot record protection.
         """
-        if moves and self._replica.command_version >= versions.ENVIRONMENT_RULES_SINCE:
+        if moves and self._replica.command_version == versions.ENVIRONMENT_RULES_SINCE:
             command = NoteMoves(repository_id=repository_id, moves=tuple(moves), default_branch=default_branch)
             await self._replica.propose(command)
 
@@ -124,7 +107,6 @@ class PushTracker:
         """
         async with self._replica.reader.single() as snapshot:
             at = await suspension_queries.last_unconfirmed_at(snapshot, repository_id)
-        self.expects_pushes = self._replica.now_ms() < at + _LAG_MAX_MS
         is_awaited = self._replica.now_ms() < at + MOVE_WAIT_MS
         await self.hear(repository_id, at_forge, pages=_PAGES_MAX if is_awaited else 1)
         return is_awaited
@@ -134,30 +116,30 @@ async def ask_who_pushed(replica: Replica, remotes: Remotes, run_id: str, task: 
     """Ask the Git provider which users caused a run, for example by pushing, and record the answer.
 
     This is done before `task` is approved. Providers report pushes with a delay, so the query is repeated for as long
-    as the information may still arrive. A commit without a merge counts as a service account's direct push only if the
-    list of merges is read after that wait.
+    as the information may still arrive.
     """
-    witness, pages, completes_run = PushTracker(replica), 0, ""
+    witness, pages = PushTracker(replica), 0
     while replica.command_version >= versions.PUSHES_SINCE:
         async with replica.reader.snapshot() as snapshot:
             if (causes := await approval_queries.causes_of_waiting(snapshot, run_id, task)) is None:
                 return
             repository = await repository_queries.with_id(snapshot, causes.repository_id)
-        is_over = pages and not causes.lacks_authors and replica.now_ms() >= causes.awaited_until
-        if repository is None or is_over or completes_run:
+            commits = [
+                one
+                for span in causes.spans
+                for one in await repository_queries.without_author(snapshot, causes.repository_id, span)
+            ]
+        if repository is None or (pages and replica.now_ms() >= causes.awaited_until):
             return
         await asyncio.sleep(_ASK_AGAIN_S if pages else 0)
-        is_batch = any(len(span.commits or ()) >= _BATCH_COMMITS for span in causes.spans)
-        pages = 1 if pages or (causes.is_traced and not is_batch) else _PAGES_MAX
-        completes_run = run_id if causes.lacks_authors and replica.now_ms() >= causes.awaited_until else ""
-        merge_pages = _PAGES_MAX if completes_run else pages
+        commits = commits[:_COMMITS_AT_ONCE] if pages else commits  # repeating them all would use up the rate limit
+        pages = 1 if pages or causes.is_traced else _PAGES_MAX
         with suppress(TimeoutError, PistageError):
             async with asyncio.timeout(_ASK_S):
                 at_forge = await remotes.at_forge(repository)
                 if at_forge is not None and await witness.identify(repository, at_forge) is None:
-                    await witness.hear(
-                        repository.id, at_forge, pages=pages, merge_pages=merge_pages, completes_run=completes_run
-                    )
+                    await witness.hear(repository.id, at_forge, pages=pages)
+                    await witness.hear_merges(repository.id, at_forge, commits)
 
 
 def replaced_error(repository: StoredRepository) -> PistageError:
@@ -167,3 +149,11 @@ def replaced_error(repository: StoredRepository) -> PistageError:
     )
     hint = "use pistage repo add FORGE/PATH --move to give its new path, or to accept the other one as a new repository"
     return PistageError(Code.CONFLICT, message, hint=hint)
+
+
+async def _answer_of(request: Awaitable[Sequence[Push]]) -> Sequence[Push]:
+    try:
+        return await request
+    except PistageError as problem:
+        log.debug("the history of a repository cannot be read: %s", problem)
+        return ()

@@ -8,11 +8,13 @@ from sqlite3 import Row
 
 from pistage.core.plans.plan import PROVIDER_TOKEN, StepSecret
 from pistage.core.plans.secrets import SecretRule, permissions_in
+from pistage.core.repositories.ref_rules import is_among, ref_options, ref_text, refs_text
+from pistage.core.repositories.settings import Repository
 from pistage.errors import Code, PistageError
 from pistage.master.secrets.guarded_code import refuse_unless_guarded
 from pistage.master.secrets.suspended_branches import refuse_if_suspended
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries.repositories import forge_queries
+from pistage.master.state.queries.repositories import forge_queries, repository_queries
 
 
 async def tokens_to_create(snapshot: Snapshot, run: Row, uses: Sequence[StepSecret]) -> list[str]:
@@ -32,8 +34,34 @@ async def tokens_to_create(snapshot: Snapshot, run: Row, uses: Sequence[StepSecr
         written = {name for name, access in permissions_in(use.name).items() if access == "write"}
         if denied := sorted(written - set(settings.token_write)):
             options = [word for name in sorted({*written, *settings.token_write}) for word in ("--token-write", name)]
-            target = [f"{settings.forge}/{settings.path}", "--name", run["repository"], "--project", run["project"]]
             reason = f"provider tokens of {run['repository']} may not write {', '.join(denied)}"
-            hint = f"an admin can allow it: `{shlex.join(['pistage', 'repo', 'add', *target, *options])}`"
-            raise PistageError(Code.FORBIDDEN, reason, hint=hint)
+            raise _refusal(run, settings, reason, options)
+        if written:
+            await _refuse_unless_of_ref(snapshot, run, settings, moves_refs="contents" in written)
     return list(dict.fromkeys(use.name for use in asked))
+
+
+async def _refuse_unless_of_ref(snapshot: Snapshot, run: Row, settings: Repository, *, moves_refs: bool) -> None:
+    """Check the refs of a grant. Without any, a token that `moves_refs` must not bypass the refs of other rules."""
+    branches, tags, what = [*settings.token_branches], [*settings.token_tags], "write"
+    repository = await repository_queries.with_id(snapshot, run["repository_id"])
+    if repository is not None and moves_refs and not (branches or tags):
+        branches = await repository_queries.bound_refs(snapshot, repository, "branches")
+        tags = await repository_queries.bound_refs(snapshot, repository, "tags")
+        branches = sorted({*branches, repository.default_branch} - {""}) if branches or tags else []
+        what = "write contents, which can move the refs of secrets and environments,"
+    if not (branches or tags) or "**" in settings.token_branches:
+        return
+    if not is_among(run["ref"], branches, tags):
+        option, name = ref_options(run["ref"]) or ("--branch", "**")
+        wider = [*(("--branch", one) for one in branches), *(("--tag", one) for one in tags), (option, name)]
+        reason = f"provider tokens of {run['repository']} may {what} only on {refs_text(branches, tags)}"
+        options = [word for kind, one in wider for word in (kind.replace("--", "--token-"), one)]
+        raise _refusal(run, settings, f"{reason}, and this run is for {ref_text(run['ref'])}", options)
+    await refuse_if_suspended(snapshot, run, f"the write token of {run['repository']}", branches)
+
+
+def _refusal(run: Row, settings: Repository, reason: str, options: Sequence[str]) -> PistageError:
+    target = [f"{settings.forge}/{settings.path}", "--name", run["repository"], "--project", run["project"]]
+    hint = f"an admin can allow it: `{shlex.join(['pistage', 'repo', 'add', *target, *options])}`"
+    return PistageError(Code.FORBIDDEN, reason, hint=hint)

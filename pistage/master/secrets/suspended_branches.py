@@ -30,6 +30,8 @@ async def refuse_if_suspended(
     `branches` are the patterns of the rule that grants it. `remedy` replaces the command that the hint suggests.
     """
     for one in await suspension_queries.blocking_suspensions(snapshot, run["run_id"], secret):
+        if one["lacks_protection"] and branches:
+            raise _refusal(run, one, what)
         others = [pattern for pattern in branches if pattern != one["branch"]]
         if not one["branch"] or (one["branch"] in branches and not is_among(run["ref"], others, ())):
             raise _refusal(run, one, what, remedy)
@@ -49,9 +51,11 @@ async def branch_suffix(snapshot: Snapshot, run: Row) -> str:
 
 
 def _is_awaited(run: Row, suspension: Row) -> bool:
-    """Return whether tasks still wait for the Git provider to explain a move."""
+    """Return whether tasks still wait for the Git provider to explain a move, or to confirm a protection."""
     is_early = run["standing"] == RepositoryStanding.UNCONFIRMED or wire.now_ms() < suspension["at"] + MOVE_WAIT_MS
-    return bool(suspension["is_move"] and suspension["renewed_at"] is None and is_early)
+    return bool(
+        suspension["is_move"] and suspension["renewed_at"] is None and (is_early or suspension["lacks_protection"])
+    )
 
 
 def _refusal(run: Row, suspension: Row, what: str, remedy: str = "") -> PistageError:
@@ -60,9 +64,11 @@ def _refusal(run: Row, suspension: Row, what: str, remedy: str = "") -> PistageE
         reason = f"{what} was suspended, since {why}, and this commit is older than its renewal"
         return PistageError(Code.FORBIDDEN, reason, hint="push a new commit")
     if _is_awaited(run, suspension):
-        return PistageError(Code.UNAVAILABLE, f"{what} is unconfirmed, since {why}", hint="its history may lag")
+        return PistageError(Code.UNAVAILABLE, f"{what} is unconfirmed, since {why}", hint="its answers may lag")
     options = [] if run["project"] == DEFAULT_PROJECT else ["--project", run["project"]]
     options += ["--branch", suspension["branch"]] if suspension["branch"] else []
     command = remedy or shlex.join(["pistage", "repo", "renew", run["repository"], *options])
     hint = f"an admin must check that it is protected, then renew it: {command}"
+    if suspension["lacks_protection"]:
+        hint = f"protect it again, or have an admin give its rights to whoever can push: {command}"
     return PistageError(Code.FORBIDDEN, f"{what} is suspended, since {why}", hint=hint)

@@ -171,7 +171,7 @@ class Cluster:
 
     async def _ask(self, path: str, request: object, kind: type[Any]) -> Any:
         async with self.api.session.post(self.api.url + path, data=pack_fields(request)) as answer:
-            assert answer.status < 500, await answer.text()
+            assert answer.status < 500 or answer.status == 503, await answer.text()
             return unpack_fields(kind, await answer.read()) if answer.ok else await answer.text()
 
 

@@ -75,12 +75,14 @@ class EnvironmentWorld(World):
         chosen = rng.choices(list(actions), list(actions.values()), k=events - 1)
         for stage.now, action in enumerate([openings[self.seed % len(openings)], *chosen], 1):
             stage.history.append(f"{stage.now}. {action.__name__}")
+            self._hide_answers(action)
             await action()
             await self.resume()
             await stage.receive_tasks()
             stage.oracle.check_statuses()
         await self._finish_work()
-        await self._check_progress()
+        if not self._forge.may_hide:
+            await self._check_progress()
 
     async def _set_up(self) -> None:
         """Add the second repository, and protect the environments with the two commands of the guide."""
@@ -169,6 +171,8 @@ class EnvironmentWorld(World):
     async def _put(self, who: Person, name: str, path: str, body: dict[str, Any], *, may_fail: bool = False) -> None:
         """Set a rule. With `shared`, the environment moves to the project or to the repository, and keeps the rest."""
         home, route = self._home, f"PUT {_ENVIRONMENT}"
+        await self.stage.poll(home)  # as setting a rule does
+        await self.stage.receive_tasks()
         self.stage.history.append(f"the rule is to be {body}")
         if await self._call(who, route, home, name, body, repository=path, may_fail=may_fail) is None:
             return
@@ -306,6 +310,8 @@ class EnvironmentWorld(World):
             await self._deliver_all()
             await self._announce()
             await self._renew(self._admin_of(self._home), self._home, forge)
+        if not self._home.repositories[forge.path].seen_mains - {forge.deletions}:
+            forge.protected_mains.add(forge.deletions)
         await self._announce()
         forge.delete_main(who)
         if self._rng.random() < 0.6:
@@ -316,7 +322,7 @@ class EnvironmentWorld(World):
         if self._rng.random() < 0.6:
             forge.push(who, MAIN, self._a_pipeline(who, is_commit=True, path=forge.path))
             await self._announce()
-        if self._rng.random() < 0.7:
+        if self._rng.random() < 0.7 or self.stage.now == 1:  # or the rest of the seed would deploy little
             await self.renew()
 
     async def renew(self) -> None:

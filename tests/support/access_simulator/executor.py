@@ -87,6 +87,8 @@ class Stage:
         hidden = "value-" if who.has("viewer", project) else "value-|code-"
         if (status < 400 and not may_call) or re.search(hidden, json.dumps(answer)):
             raise Violation("role", f"{what} {answer}")
+        if status == 503 and may_fail and self.forge.may_hide:
+            return None
         if status >= 500 or (status >= 400 and may_call and not may_fail and not (who.is_removed and who.token)):
             raise Violation("legitimate", f"{what} {answer}")
         return (answer or {}) if status < 400 else None
@@ -138,7 +140,9 @@ class Stage:
             else {"branch": ref.removeprefix(BRANCHES), "commit": commit}
         )
         route = "POST repositories/{name}/runs"
-        if made := await self.call(who, route, project, path, body, may_fail=self.is_old or not is_due):
+        if made := await self.call(
+            who, route, project, path, body, may_fail=self.is_old or forge.may_hide or not is_due
+        ):
             helpers = {person for one in forge.pushes.values() for person in (one.by, *one.helpers, *one.authors)}
             about = {"starters": who.with_creator, "owner": who, "push": push, "helpers": helpers}
             self.note_run(made["id"], made["name"], project, push.pipeline, manual=start, note=note, **about)
@@ -156,7 +160,6 @@ class Stage:
         self.history.append(f"{project.name} gets {delivery.event} {push.commit[:7] if push else ''} {status}")
         if status == 202 and push is not None:
             self._note_told(project, push)
-            project.repositories[push.repository].delivered.add(push)
         if status == 202 and delivery.merge is not None:
             self._note_author(project, *delivery.merge)
         await self.poll(project)
@@ -192,7 +195,7 @@ class Stage:
                 self.history.append(f"{self.label(run_id)} in {project.name} is of {forge.path} {ref} {commit[:7]}")
                 if push.is_fork:
                     self._note_told(project, push)
-        for push in pushes[added.pushes_before :]:
+        for push in () if forge.hidden else pushes[added.pushes_before :]:
             if added.id == forge.id and forge.head_of(push) == push.commit and push not in with_runs:
                 raise Violation("legitimate", f"{push.ref} has no run of {push.commit} in {project.name}")
 
@@ -201,7 +204,8 @@ class Stage:
         added = project.repositories[forge.path]
         suspended = {one for one in forge.pushes.values() if added.is_impostor(one)}
         added.impostors |= {one for one in suspended if forge.head_of(one) != one.commit}
-        added.seen_mains &= {forge.deletions}
+        added.polled_mains &= {forge.deletions}
+        added.seen_mains &= set() if forge.hidden else {forge.deletions}
         added.renewed_before = len(forge.pushes)
 
     # --- approvals ---------------------------------------------------------------------------------------------------
@@ -230,7 +234,12 @@ class Stage:
             made = await self.call(who, "POST runs/{id}/approve", project, run.id, {"task": task}, may_fail=True)
             self.oracle.reached["confirmed"] += made is not None
             return
-        if push and self.forge.has_history and push.repository_id == self.forge.by_path[push.repository].id:
+        if (
+            push
+            and self.forge.has_history
+            and not self.forge.may_hide
+            and push.repository_id == self.forge.by_path[push.repository].id
+        ):
             self._note_told(project, push)
             for author in push.authors:
                 self._note_author(project, push, author)
@@ -250,12 +259,16 @@ class Stage:
             for one, _ in (one for one in waiting if one[0].push is push and one[1] == task):
                 one.asked_with = dict(one.project.values)
         elif is_counted:
-            run.decisions.append(Decision(who, run.asked_with, is_known, is_outsider, run.requests))
+            is_only = bool(run.rule and len(run.rule.approvers) == 1 and run.rule.approvers[0] in who.names)
+            run.decisions.append(Decision(who, run.asked_with, is_known, is_outsider, run.requests, is_only))
         # A user who learns of a change from this response may approve it with the next call.
         if self._status in {200, 409}:
             run.asked_with = dict(project.values)
         is_certain = is_known and not run.helpers and not (push and push.by.is_removed) and not run.is_of_webhook
-        enough = 2 if project.is_strict and not is_certain else 1
+        is_certain &= push is None or all(
+            project.name in push.authors[one] and not one.is_removed for one in push.authors
+        )
+        enough = 2 if (project.is_strict or push) and not is_certain else 1
         decisions = [one for one in run.decisions if one.request == run.requests and run.is_current(one.values)]
         heard = {one.by for one in decisions if one.is_outsider}
         if is_counted and must_count and (task == "approval" or sum(not one.is_removed for one in heard) >= enough):
@@ -324,13 +337,16 @@ class Stage:
 
 
 def _note_doubts(added: AddedRepository, forge: ExploredForge) -> None:
-    """Record, after a poll, the branches whose moves the provider has not explained or that were deleted."""
+    """Record, after a poll, the branches that may be suspended, and each `main` whose end cannot go unnoticed."""
     if added.id == forge.id and MAIN in forge.refs:
-        added.seen_mains.add(forge.deletions)
-    doubted = {MAIN} if added.seen_mains - {forge.deletions} else set()
+        added.polled_mains.add(forge.deletions)
+        if forge.default_refs[-1] == MAIN or (forge.is_main_protected and not forge.hidden):
+            added.seen_mains.add(forge.deletions)
+    elif added.id == forge.id:
+        added.seen_mains |= added.polled_mains
+    doubted = {MAIN} if added.polled_mains - {forge.deletions} or not forge.is_main_protected else set()
     for push in list(forge.pushes.values())[added.pushes_before :]:
-        is_explained = push.repository_id == added.id and (forge.has_history or push in added.delivered)
         is_renewed = push.ref == MAIN and push.number < added.renewed_before
-        if push.ref.startswith(BRANCHES) and not (is_explained or is_renewed):
+        if push.ref.startswith(BRANCHES) and push.repository_id != added.id and not is_renewed:
             doubted.add(push.ref)
     added.doubted_before |= dict.fromkeys(doubted, len(forge.pushes))

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import aiohttp
@@ -50,6 +51,9 @@ class ExploredForge(FakeGitHub):
         self.has_history = False  # whether the API reports who pushed
         self.merged_heads: set[tuple[str, str]] = set()  # of pull requests that the default branch has merged
         self.has_app = False  # whether masters connect as a GitHub App
+        self.protected_mains = {0}  # the `deletions` of each `main` that is protected
+        self.may_hide = False
+        self.hidden: dict[str, int] = {}  # the status of the empty answers, by the first word below the repository
         self._is_api_down = False
         self._pulls: list[dict[str, Any]] = []
         self._merged: list[dict[str, Any]] = []
@@ -59,6 +63,17 @@ class ExploredForge(FakeGitHub):
     @property
     def body(self) -> dict[str, str]:
         return body_of_app(self.url) if self.has_app else super().body
+
+    @property
+    def is_main_protected(self) -> bool:
+        return self.deletions in self.protected_mains
+
+    def hide_answers(self, rng: Random, *, is_whole_api: bool) -> None:
+        """Choose the answers that are empty or fail until the next call, and so arrive late or never."""
+        statuses = dict.fromkeys(("activity", "commits", "branches"), (200, 404, 503))
+        statuses |= dict.fromkeys(("", "pulls") if is_whole_api else (), (503,))
+        self.hidden = {subject: rng.choice(some) for subject, some in statuses.items() if rng.random() < 0.25}
+        self.may_hide = True
 
     def add_sibling(self, path: str) -> ExploredForge:
         """Create another repository on this server. Its webhooks join the same outbox."""
@@ -216,8 +231,15 @@ class ExploredForge(FakeGitHub):
         return web.Response(text=f"001e# service=git-upload-pack\n0000{packets}0000")
 
     async def answer_api(self, request: web.Request, token: str) -> web.Response:
-        if self._is_api_down:
-            return web.Response(status=503)
+        subject = f"{request.path}/".partition(f"/repos/{self.path}/")[2].partition("/")[0]
+        if self._is_api_down or (self.path in request.path and subject in self.hidden):
+            return web.json_response([], status=503 if self._is_api_down else self.hidden[subject])
+        if subject == "branches":
+            return web.json_response({"protected": request.path.endswith("/main") and self.is_main_protected})
+        if "/commits/" in request.path:
+            return web.json_response(
+                [one for one in self._merged if self.has_history and one["merge_commit_sha"] in request.path]
+            )
         if request.path.endswith("/pulls"):
             merged = self._merged[::-1] if self.has_history else []
             opened = [one for one in self._pulls if "is_closed" not in one]

@@ -182,8 +182,8 @@ class AddedRepository:
     additions: int = 0  # how often the repository was added
     pushes_before: int = 0  # the first push after the repository was added
     renewed_before: int = 0  # the first push after `main` was renewed
-    delivered: set[Push] = field(default_factory=set)  # pushes whose webhook has arrived
-    seen_mains: set[int] = field(default_factory=set)  # the `deletions` of each `main` polled since the renewal
+    polled_mains: set[int] = field(default_factory=set)  # the `deletions` of each `main` polled since the renewal
+    seen_mains: set[int] = field(default_factory=set)  # those of `polled_mains` whose end the project must notice
     #: By branch, the first push after the last poll at which the branch may have been suspended.
     doubted_before: dict[str, int] = field(default_factory=dict)
     impostors: set[Push] = field(default_factory=set)  # pushes to a recreated `main` that no renewal covers
@@ -223,6 +223,7 @@ class Decision:
     knows_pusher: bool
     is_outsider: bool  # the approver has no connection to the run
     request: int  # the run's `requests`
+    is_only_approver: bool = False  # the environment's rule named nobody else
 
 
 @dataclass(frozen=True)

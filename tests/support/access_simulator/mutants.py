@@ -43,6 +43,7 @@ MUTANTS = (
         "a-secret-follows-a-branch-name",
         "whoever pushes a new main, after a rename or a deletion, gets its secret",
         ("core.machine.suspensions", "if not ref or ref.startswith(BRANCHES):", "if not ref:"),
+        ("core.machine.suspensions", "    if is_protected:", "    if True:"),
     ),
     _mutant(
         "an-approval-covers-any-cache",
@@ -57,7 +58,7 @@ MUTANTS = (
     ),
     _mutant(
         "an-unknown-pusher-is-somebody-else",
-        "one approver is enough in a strict project, although that may be who pushed",
+        "one approver is enough, although that may be who pushed",
         (_REQUESTS, "takes_two = bool(starters.unknown) and", "takes_two = False and"),
     ),
     _mutant(
@@ -287,7 +288,7 @@ _ENVIRONMENT_MUTANTS = (
     _mutant(
         "silence-confirms-a-move",
         "a main that was recreated between two polls keeps its rights if the provider reports no deletion",
-        ("core.machine.suspensions", "if not is_explained and not", "if False and not"),
+        ("core.machine.suspensions", "    if is_protected:", "    if True:"),
     ),
     _mutant(
         "the-lock-precedes-the-grants",
@@ -358,10 +359,10 @@ OF_RELEASE_0_4 = ("an-identity-follows-a-branch-name", "the-lock-precedes-the-gr
 #: For each mutant, the seed that detected it (tried first) and the invariant that must be violated.
 SHOWN_BY = {
     "any-action-is-accepted": (3, "guarded-code"),
-    "a-late-pusher-is-nobody": (10, "not-known-pusher"),
+    "a-late-pusher-is-nobody": (10, None),
     "a-secret-follows-a-branch-name": (7, "same-branch"),
     "an-approval-covers-any-cache": (0, "approved-cache"),
-    "an-unknown-pusher-is-somebody-else": (6, "not-pusher"),
+    "an-unknown-pusher-is-somebody-else": (6, "not-hidden-pusher"),
     "a-secret-follows-a-path": (1, "same-repository"),
     "an-approval-covers-any-value": (1, "approved-values"),
     "a-value-is-code": (1, "guarded-code"),

@@ -41,7 +41,8 @@ _OPTIONS = {
     "environments": "--environment",
 }
 #: The conditions that an approval can still meet while a deployment waits.
-_OF_APPROVAL = {"named-approver", "second-person", "not-known-pusher", "not-pusher", "approved-values"}
+_OF_APPROVAL = {"named-approver", "second-person", "approved-values"}
+_OF_APPROVAL |= {"not-known-pusher", "not-hidden-pusher", "not-pusher"}
 
 
 class Oracle:
@@ -207,10 +208,10 @@ class Oracle:
         return verdicts
 
     def may_be_cancelled(self, run: Run) -> bool:
-        """Return whether the run's ref, repository or one of its starters has been removed."""
+        """Return whether the run's ref, repository or one of its starters has been removed, or answers were hidden."""
         is_gone = run.push is not None and self.forge.by_path[run.repository].head_of(run.push) is None
         is_gone |= run.push is not None and run.addition != run.project.repositories[run.repository].additions
-        return is_gone or any(one.is_removed for one in run.starters)
+        return is_gone or self.forge.may_hide or any(one.is_removed for one in run.starters)
 
     def _check_scope(self, run: Run, permission: str, token: str) -> None:
         wanted = {"repository_ids": [run.push and run.push.repository_id], "permissions": dict([permission.split("=")])}
@@ -239,7 +240,7 @@ class Oracle:
         verdicts = (
             one for grant in _grants_of_identity(run, own) for one in self._verdicts(grant, conditions).values()
         )
-        if kind != own and all(verdicts):
+        if kind != own and all(verdicts) and not self.forge.may_hide:
             raise Violation("legitimate", f"a task that is {subjects[own]} got only the identity {subject}")
 
     def _allow(self, grant: str, conditions: Conditions) -> dict[str, Verdict]:
@@ -283,7 +284,13 @@ class Conditions:
 
     def may_write(self) -> Verdict:
         asked = (code.token.partition("=") for code in self.task.codes)
-        return all(name in TOKEN_WRITE for name, _, access in asked if access == "write")
+        written = {name for name, _, access in asked if access == "write"}
+        if self.push is None or "contents" not in written or not written <= {*TOKEN_WRITE}:
+            return written <= {*TOKEN_WRITE}
+        if self.push.ref == MAIN:
+            return self.same_branch() or None
+        is_bound = self.project.bound["of-main"] == (self.added.id, self.run.addition)
+        return False if is_bound and self.push.ref not in self.forge.default_refs else None
 
     def same_project(self) -> Verdict:
         return self.value is None or self.value.startswith(f"value-{self.project.name}-{self.secret}-")
@@ -383,8 +390,8 @@ class Conditions:
     def same_branch(self) -> Verdict:
         """Return whether the run's branch is still the one that an admin has vouched for.
 
-        A recreated `main` never is, whether or not the provider has reported the deletion. After a move that the
-        provider did not explain, or if the branch is gone, the masters may refuse.
+        A recreated `main` never is if the former was seen protected or deleted. If `main` is unprotected or gone, the
+        masters may refuse.
         """
         if self.push is None:
             return True
@@ -440,6 +447,13 @@ class Conditions:
     def not_known_pusher(self) -> Verdict:
         is_known = all(one.knows_pusher or self._is_known_pusher(one) for one in self.run.decisions)
         return self.not_pusher() or (False if is_known else None)
+
+    def not_hidden_pusher(self) -> Verdict:
+        """Judge by the truth, whatever the provider has reported. Two approvers may both be authors in a batch."""
+        push, approvers = self.run.cause, {one.by for one in self.run.decisions}
+        if push is None or not approvers or approvers - {push.by, *push.authors}:
+            return True
+        return None if len(approvers) > 1 or any(one.is_only_approver for one in self.run.decisions) else False
 
     def not_pusher(self) -> Verdict:
         others = [one for one in self.run.decisions if one.by not in self.run.starters]

@@ -27,6 +27,8 @@ from tests.support.access_simulator.ground_truth import (
 )
 from tests.support.master.fakes import TOKEN
 
+#: From this seed on, the provider hides and delays answers in three of four seeds. Only grants are checked then.
+HIDING_FROM = 200
 _ACTIONS = ("Release", "Lint")
 _TOPIC = BRANCHES + "topic"
 #: The roles of each user in `shop` and `bank`.
@@ -91,6 +93,7 @@ class World:
                 await self.restart(is_upgrade=True)
             if not (stage.is_old and action in (*rarest, *of_environments)):
                 stage.history.append(f"{stage.now}. {action.__name__}")
+                self._hide_answers(action)
                 await action()
                 await self.resume()
             await self.stage.receive_tasks()
@@ -99,6 +102,11 @@ class World:
             await self._deploy_from_fork()
             await self._roll_back_without_role()
         await self._finish_work()
+
+    def _hide_answers(self, action: Callable[[], Awaitable[None]]) -> None:
+        """Let the provider withhold answers during an event. Adding a repository needs its id and pull requests."""
+        for forge in self._forge.by_path.values() if self.seed >= HIDING_FROM and self.seed % 4 else ():
+            forge.hide_answers(self._rng, is_whole_api=action in (self.push, self.merge, self.poll, self.approve))
 
     async def _set_up(self) -> None:
         operator, (shop, _) = self._operator, self._projects
@@ -297,6 +305,8 @@ class World:
     async def _set_rule(self, who: Person, project: Project, name: str) -> None:
         branches = self._rng.choice((None, [], ["main"], ["main"], ["topic"]))
         body = {} if branches is None else {"repositories": [REPOSITORY], "branches": branches}
+        await self.stage.poll(project)  # as setting a rule does
+        await self.stage.receive_tasks()
         if await self._call(who, "PUT environments/{name}", project, name, body) is not None:
             project.environment(name).rule = rule_of(project, body)
 
@@ -457,17 +467,12 @@ class World:
         await self._deliver_some()
 
     async def deploy_alone(self) -> None:
-        """Push a deployment that a poll finds before any webhook arrives, and approve it as the pusher.
-
-        The unexplained move suspends `main`, so an admin renews it, unless the webhook of a deletion may be on its way.
-        """
+        """Push a deployment that a poll finds before any webhook arrives, and approve it as the pusher."""
         who = self._rng.choice([one for one in self._people if one.login and one.has("runner", self._projects[0])])
         code = self._a_code(who, is_guarded=True)
         code.secrets = ("gated-main",)
         push = self._forge.push(who, MAIN, Pipeline(own=code, approve="self"))
         await self.poll()
-        for project in self._projects if not (self.stage.is_old or self._forge.deletions) else ():
-            await self._renew(self._admin_of(project), project, self._forge)
         await self._deliver_some()
         for run, task in await self.stage.waiting():
             if run.push is push:

@@ -142,10 +142,13 @@ class SimForge:
             raise PistageError(Code.UNAVAILABLE, "the API is down")
         return "1"
 
+    async def fetch_protection(self, branch: str) -> bool:
+        return False
+
     async def fetch_pushes(self, pages: int) -> list[Push]:
         return []
 
-    async def fetch_merges(self, pages: int = 1) -> list[Push]:
+    async def fetch_merges_of(self, commit: str) -> list[Push]:
         return []
 
     async def fetch_merged_pulls(self) -> list[MergedPullRequest]:

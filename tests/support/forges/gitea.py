@@ -64,6 +64,9 @@ class GiteaSite:
 
         await until(is_merged, 120)
 
+    async def protect(self, path: str, branch: str) -> None:
+        await self.gitea.call("POST", f"/repos/{path}/branch_protections", {"rule_name": branch})
+
     async def delete_fork(self, path: str) -> None:
         await self.gitea.delete_repository(f"bob/{path.split('/')[1]}")
 

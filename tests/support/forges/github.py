@@ -69,6 +69,8 @@ class FakeGitHub(FakeForge):
                     "hooks": "repository_hooks",
                     "statuses": "statuses",
                     "activity": "contents",
+                    "branches": "contents",
+                    "commits": "pull_requests",
                 }
                 if token != TOKEN and not self._is_for(token, kept.path, needed[below[0]] if below else "contents"):
                     return refusal(403, "Resource not accessible by integration")
@@ -96,6 +98,10 @@ class FakeGitHub(FakeForge):
             case "GET", []:
                 rights = dict.fromkeys(("admin", "push"), self.may_write and is_user) | {"pull": is_user}
                 return web.json_response({"id": kept.id, "full_name": kept.path, "permissions": rights})
+            case "GET", ["commits", commit, "pulls"]:
+                return web.json_response([_shown(kept, one) for one in kept.pulls_of(commit)])
+            case "GET", ["branches", *name]:
+                return web.json_response({"protected": "/".join(name) in kept.protected})
             case "GET", ["activity"]:
                 return page_of(
                     request, [_pushed(one, "actor") | {"timestamp": one.time} for one in kept.history[::-1]], 30

@@ -58,6 +58,10 @@ class FakeGitLab(FakeForge):
             case "GET", ["merge_requests"] if self.has_merge_requests:
                 merges = [one for pull in kept.pulls if (one := _shown(kept, pull))["state"] == request.query["state"]]
                 return page_of(request, merges if request.query.get("sort") == "asc" else merges[::-1], 20)
+            case "GET", ["repository", "commits", commit, "merge_requests"]:
+                return web.json_response([_shown(kept, one) for one in kept.pulls_of(commit)])
+            case "GET", ["repository", "branches", name]:
+                return web.json_response({"protected": unquote(name) in kept.protected})
             case "GET", ["events"]:
                 return page_of(request, [_event(one) for one in kept.history[::-1]], 20)
             case "GET", ["merge_requests", iid] if int(iid) <= len(kept.pulls):
@@ -101,6 +105,8 @@ def _shown(kept: Kept, pull: Pull) -> dict[str, Any]:
         "author": {"username": "bob"},
         "sha": pull.commit,
         "state": "merged" if pull.merge else "closed" if pull.is_closed else "opened",
+        "merged_at": pull.merge and pull.merge.time,
+        "merge_commit_sha": pull.merge and pull.merge.after,
         "merge_user": pull.merge and {"username": pull.merge.login},
         "source_branch": pull.branch,
         "target_branch": "main",

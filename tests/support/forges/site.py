@@ -88,10 +88,14 @@ class Kept:
     tree: WorkingTree
     is_empty: bool = True
     pulls: list[Pull] = field(default_factory=list)
+    protected: set[str] = field(default_factory=set)  # branches
     history: list[Moved] = field(default_factory=list)  # the newest last
     hooks: dict[int, dict[str, Any]] = field(default_factory=dict)
     statuses: dict[str, list[dict[str, Any]]] = field(default_factory=dict)  # by commit, the newest last
     comments: dict[int, dict[str, Any]] = field(default_factory=dict)  # by id: `number`, `login` and `body`
+
+    def pulls_of(self, commit: str) -> list[Pull]:
+        return [one for one in self.pulls if commit in {one.commit, one.merge and one.merge.after}]
 
 
 class FakeForge:
@@ -123,6 +127,9 @@ class FakeForge:
         kept.history.append(Moved(branch, before, commit, by))
         await self.tell(kept, "push", kept.history[-1])
         return commit
+
+    async def protect(self, path: str, branch: str) -> None:
+        self.repositories[path].protected.add(branch)
 
     async def delete_branch(self, path: str, branch: str) -> None:
         kept = self.repositories[path]

@@ -63,13 +63,16 @@ class FakeForge:
         self._fail()
         return self.id
 
+    async def fetch_protection(self, branch: str) -> bool:
+        return False
+
     async def fetch_pushes(self, pages: int) -> list[Push]:
         self._fail()
         return self.pushes
 
-    async def fetch_merges(self, pages: int = 1) -> list[Push]:
+    async def fetch_merges_of(self, commit: str) -> list[Push]:
         self._fail()
-        return self.merges
+        return [one for one in self.merges if one.after == commit]
 
     async def fetch_merged_pulls(self) -> list[MergedPullRequest]:
         self._fail()

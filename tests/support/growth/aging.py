@@ -26,6 +26,7 @@ BOUNDED = {
     "settings, which users add and remove": """
         action after_pipeline after_rule agent agent_credential agent_invitation agent_projects backfill
         branch_suspension data_key environment forge former_user head linked_account login login_link master member meta
+        protected_branch
         project queue receiver repository retention schedule scheduled_commit secret suspension token user webhook""",
     "totals": "compaction_backlog project_stored retained_total run_count run_total task_count untrusted_stored",
     "one row for each pipeline, ref or key": """

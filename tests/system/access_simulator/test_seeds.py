@@ -10,6 +10,7 @@ from tests.support.access_simulator import runs
 from tests.support.access_simulator.engine_world import EngineWorld
 from tests.support.access_simulator.environment_world import EnvironmentWorld
 from tests.support.access_simulator.token_world import TokenWorld
+from tests.support.access_simulator.world import HIDING_FROM
 
 SEEDS = nightly.seeds(2, 16)
 #: The minimum count of each situation in 200 seeds, about half of the actual count. Seeds in which nothing happens
@@ -75,7 +76,7 @@ def test_only_runs_allowed_by_an_environment_deploy() -> None:
 
 @pytest.mark.timeout(nightly.seeds(900, 14_400))
 def test_environment_rules_hold_for_every_file_and_repository() -> None:
-    seeds = range(3, 3 + nightly.seeds(1, 100))
+    seeds = range(3, 3 + nightly.seeds(2, 100))
     report = runs.run(seeds, kind=EnvironmentWorld)
     assert report.failures == []
     wanted = REACHED_IN_ENVIRONMENTS | (REACHED_IN_ENVIRONMENTS_BY_NIGHT if nightly.IS_NIGHTLY else {})
@@ -102,3 +103,11 @@ def test_provider_tokens_follow_the_threat_model() -> None:
 def test_same_seed_produces_the_same_history() -> None:
     events = nightly.seeds(30, runs.EVENTS)
     assert runs.run([5], events=events) == runs.run([5], events=events)
+
+
+@pytest.mark.timeout(nightly.seeds(900, 14_400))
+@pytest.mark.parametrize("kind", [runs.World, EnvironmentWorld])
+def test_hidden_answers_of_the_provider_grant_nothing(kind: type[runs.World]) -> None:
+    report = runs.run(range(HIDING_FROM + 1, HIDING_FROM + 1 + nightly.seeds(1, 16)), kind=kind)
+    assert report.failures == []
+    assert report.reached["any secret"]

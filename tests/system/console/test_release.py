@@ -73,7 +73,7 @@ async def test_release_from_manual_start_through_approval_to_rollback(
         for tag, files in (("v1", {".pistage/release.yaml": RELEASE.replace("LIVE", str(live))}), ("v2", {"a": "1"})):
             commits.append(await site.push(PATH, files))
             await gitea.call("POST", f"/repos/{PATH}/tags", {"tag_name": tag, "target": commits[-1]})
-        await add_repository(api, PATH)
+        await add_repository(api, PATH, waive_second_approval=True)  # no user pushed the tags
         for name in ("ada", "bob"):
             assert (await api.call("PUT", f"/api/v1/users/{name}", json=LOGIN))[0] == 201
             await propose(api, PutMember(project="default", user=name, role=Role.RUNNER, owner="cluster"))

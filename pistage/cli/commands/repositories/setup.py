@@ -22,6 +22,8 @@ from pistage.files import read_certificates, read_token_file
 if TYPE_CHECKING:
     from pistage.api_types.forges import AddedHook, AddedRepository
 
+_TOKEN_REFS = "Limit --token-write to matching {}; repeatable. Replaces the list; '' clears it."
+
 
 @click.command(
     "add",
@@ -63,6 +65,8 @@ if TYPE_CHECKING:
     metavar="PERMISSION",
     help="Let provider tokens of a GitHub App write, such as contents; repeatable. Replaces the list; '' clears it.",
 )
+@click.option("--token-branch", multiple=True, metavar="PATTERN", help=_TOKEN_REFS.format("branches"))
+@click.option("--token-tag", multiple=True, metavar="PATTERN", help=_TOKEN_REFS.format("tags"))
 @click.option(
     "--reuse-merged/--no-reuse-merged",
     default=None,
@@ -72,6 +76,11 @@ if TYPE_CHECKING:
     "--comments/--no-comments",
     default=None,
     help="Keep one comment with failed tests, problems and summaries on each pull request, visible to all its readers.",
+)
+@click.option(
+    "--waive-second-approval/--no-waive-second-approval",
+    default=None,
+    help="Accept one approver even if it is unknown who started a run. No effect in a strict project.",
 )
 @click.option("--move", "is_move", is_flag=True, help="Change the URL even though the old URL still works.")
 @options.duration_option(
@@ -98,14 +107,19 @@ def add_repository(
     branches: tuple[str, ...] = (),
     authors: tuple[str, ...] = (),
     token_write: tuple[str, ...] = (),
+    token_branch: tuple[str, ...] = (),
+    token_tag: tuple[str, ...] = (),
     reuse_merged: bool | None = None,
+    waive_second_approval: bool | None = None,
     comments: bool | None = None,
     fmt: str = "table",
 ) -> None:
     body: dict[str, Any] = {"forks": forks, "poll_s": poll_s} | ({"move": True} if is_move else {})
     marks = {"untrusted_branches": branches, "untrusted_authors": authors, "token_write": token_write}
+    marks |= {"token_branches": token_branch, "token_tags": token_tag}
     body |= {key: list(filter(None, given)) for key, given in marks.items() if given}
-    body |= {key: flag for key, flag in (("reuse_merged", reuse_merged), ("comments", comments)) if flag is not None}
+    flags = {"reuse_merged": reuse_merged, "comments": comments, "waive_second_approval": waive_second_approval}
+    body |= {key: flag for key, flag in flags.items() if flag is not None}
     body |= {"username": username or "", "password": read_token_file(password_file) if password_file else ""}
     body |= {"authority": read_certificates(ca_file) if ca_file else ""}
     if url is None:
@@ -120,6 +134,10 @@ def add_repository(
     added, risks = call_cluster(config, put, lasting="a repository can start runs at any time")
     stdio.print_message(f"repository {called}: {'added' if added['is_new'] else 'updated'}, at {added['url']}")
     stdio.print_result(added, fmt=fmt)
+    _say_added(added, risks)
+
+
+def _say_added(added: AddedRepository, risks: list[str]) -> None:
     if former := added.get("moved_from"):
         stdio.print_message(
             f"it has moved from {former}, and keeps its runs, secrets, caches and schedules", fg="yellow"
@@ -191,8 +209,8 @@ def _say_files(added: AddedRepository) -> None:
     "renew",
     help="""Give a suspended branch its secrets, environments and identity tokens again.
 
-    A branch is suspended if its name may have been reused. Check first that it is protected, and review its latest
-    commit.
+    A branch is suspended if it was deleted or lost its protection. Check first who can push to it, and review its
+    latest commit.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_repository)

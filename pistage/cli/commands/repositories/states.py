@@ -12,6 +12,7 @@ from pistage.cli.arguments.suggested_commands import with_project
 from pistage.cli.connection import connected
 from pistage.cli.screen import commits, stdio, terminal
 from pistage.client import Client, all_items
+from pistage.core.repositories.ref_rules import refs_text
 
 _KINDS: Final = {"branches": "branch", "pull_requests": "pull_request", "tags": "tag"}
 _TITLE_WIDTH_MAX: Final = 40
@@ -88,11 +89,9 @@ def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
         if marked := repository.get(key):
             yield f"  untrusted {kind}: {line(', '.join(marked))}"
     if written := repository.get("token_write"):
-        yield f"  provider tokens may write: {line(', '.join(written))}"
-    if repository.get("reuse_merged"):
-        yield "  the default branch reuses results of merged pull requests"
-    if repository.get("comments"):
-        yield "  pull requests get a comment with their results"
+        refs = refs_text(repository.get("token_branches", ()), repository.get("token_tags", ()))
+        yield f"  provider tokens may write: {line(', '.join(written))}{refs and ' on '}{line(refs)}"
+    yield from (f"  {text}" for key, text in _FLAGS.items() if repository.get(key))
     yield f"  owner    {line(repository['owner'])}"
 
 
@@ -157,6 +156,11 @@ _OF_HEAD: Final[dict[str, stdio.Cell]] = {
     "COMMIT": _short,
     "UPDATED": stdio.age_of("moved_at"),
     "RUNS": _runs_of,
+}
+_FLAGS = {
+    "reuse_merged": "the default branch reuses results of merged pull requests",
+    "comments": "pull requests get a comment with their results",
+    "waive_second_approval": "an unknown starter needs no second approval, unless the project is strict",
 }
 _COLUMNS: Final[dict[str, dict[str, stdio.Cell]]] = {
     "branches": {"BRANCH": _title_of, **_OF_HEAD},

@@ -5,3 +5,8 @@ ALTER TABLE deployment ADD COLUMN allowed TEXT NOT NULL DEFAULT '';
 ALTER TABLE deployment ADD COLUMN is_untested INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE delivery ADD COLUMN pause TEXT;
 ALTER TABLE deployment ADD COLUMN url TEXT NOT NULL DEFAULT '';
+CREATE TABLE protected_branch (
+  repository_id TEXT NOT NULL,
+  branch TEXT NOT NULL,
+  PRIMARY KEY (repository_id, branch)
+) WITHOUT ROWID;

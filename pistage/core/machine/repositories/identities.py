@@ -80,6 +80,8 @@ def carry_out(tx: Transaction, command: c.IdentityCommand) -> dict[str, object]:
             for move in command.moves:
                 stays_default = move.ref.removeprefix(BRANCHES) == repository.default_branch == command.default_branch
                 suspensions.note_move(tx, repository.id, move, stays_default=stays_default)
+        case c.NoteProtection():
+            suspensions.note_protection(tx, repository.id, command.branch, is_protected=command.is_protected)
         case c.RenewBranch():
             suspensions.renew_branch(tx, repository.id, command.branch)
         case _:

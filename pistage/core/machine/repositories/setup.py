@@ -37,6 +37,7 @@ _ROWS_OF_REPOSITORY: Final = (
     "DELETE FROM push WHERE repository_id = ?",
     "DELETE FROM suspension WHERE repository_id = ?",
     "DELETE FROM branch_suspension WHERE repository_id = ?",
+    "DELETE FROM protected_branch WHERE repository_id = ?",
     "DELETE FROM commit_status WHERE repository_id = ?",
     "DELETE FROM pull_comment WHERE repository_id = ?",
     "DELETE FROM task_result WHERE repository_id = ?",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import sqlite3
 from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
@@ -15,6 +16,7 @@ from pistage.core.approvals import (
     ApprovalTerms,
     Approver,
     approve_command,
+    names_one_user,
     needs_second_person,
     satisfies_approved_by,
     waiting_text,
@@ -94,6 +96,7 @@ WHERE run.project = ?1 AND run.state IN ('pending', 'queued', 'running') AND app
   AND (+repository_id = ?2 OR instr(causes, ?2))
 ORDER BY +run.id, position
 """
+_IS_WAIVED: Final = "SELECT 1 FROM repository WHERE id = ? AND json_extract(spec, '$.waives_second_approval')"
 _FORGET: Final = "DELETE FROM approval WHERE run_id = ? AND position = ? RETURNING message"
 _WITHDRAW: Final = """
 UPDATE approval SET state = 'withdrawn', decided_at = ? WHERE run_id = ? AND position = ? AND state = 'waiting'
@@ -260,10 +263,14 @@ def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
     if not (are_there_people and needs_second_person(terms, demands)):
         starters = Starters(starters.names)
     tx.db.execute(_REVIEW, (codec.to_json(ApprovalTerms, terms), starters.unknown, *key.id))
-    takes_two = bool(starters.unknown) and is_strict(tx.db, project)
+    takes_two = bool(starters.unknown) and (is_strict(tx.db, project) or _needs_proof(tx.db, starters, terms, demands))
     two = f", so it takes two approvers{f', and {first} is the first' if first else ''}" if takes_two else ""
+    if takes_two and not is_strict(tx.db, project):
+        two += " (an admin can waive the second: --waive-second-approval of `pistage repo add`)"
     reason, mark = waiting_text(terms, demands, has_people=are_there_people), load_mark(tx.db, key.run_id)
-    for remark in filter(None, (starters.unknown + two, mark and mark.text)):
+    for remark in filter(
+        None, (starters.unknown + two, takes_two and _how_to_link(tx.db, starters), mark and mark.text)
+    ):
         reason = shortened(f"{reason}; {remark}", limits.REASON_CHARS_MAX)
     if state == ApprovalState.WAITING:
         stored = stored_reason(tx, ReasonCode.APPROVAL_PENDING.of(message=reason, approvals=1 + takes_two))
@@ -271,12 +278,33 @@ def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
     return ApprovalReview(terms, starters, takes_two, reason, demands)
 
 
+def _needs_proof(
+    db: sqlite3.Connection, starters: Starters, terms: ApprovalTerms, demands: dict[str, tuple[str, ...]]
+) -> bool:
+    """Return whether an unknown starter calls for a second approver in a project that is not strict.
+
+    A pusher chooses `by` and the task's secrets, so one rule with a single user does not excuse the other rules.
+    """
+    if command_version(db) < versions.POSITIVE_ANSWERS_SINCE or not starters.causes.forge_url:
+        return False
+    is_waived = db.execute(_IS_WAIVED, (starters.causes.repository_id,)).fetchone() is not None
+    return not (is_waived or all(map(names_one_user, demands.values() or [terms.by])))
+
+
+def _how_to_link(db: sqlite3.Connection, starters: Starters) -> str:
+    if command_version(db) < versions.POSITIVE_ANSWERS_SINCE or not starters.strangers:
+        return ""
+    one = starters.strangers[0]
+    options = ["--forge", starters.causes.forge_url, *(("--id", one.id) if one.id else ("--login", one.login))]
+    return f"to link {one.login} to its user, run `pistage user link NAME {shlex.join(options)}`"
+
+
 def shortage_of(tx: Transaction, project: str, asked: ApprovalReview) -> str:
     """Explain that too few users can give an approval at present, and what to do. Return "" if there are enough."""
     named = json.dumps([one for by in (asked.terms.by, *asked.demands.values()) for one in by])
     users = approver_pools.approvers_in(tx.db.execute(approver_pools.USERS, (project, named, tx.at)).fetchall())
     pool = ApproverPool(project=project, users=users, has_people=has_people(tx.db))
-    return pool.shortage_for(asked.terms, asked.demands, takes_two=asked.takes_two)
+    return pool.shortage_for(asked.terms, asked.demands, takes_two=asked.takes_two and is_strict(tx.db, project))
 
 
 def review_all(tx: Transaction, project: str, repository_id: str, refs: Collection[str]) -> None:

@@ -101,12 +101,14 @@ def _lacks_another(
 ) -> bool:
     """Return whether a task must wait for a second approver after the approval in `command`.
 
-    A strict project requires two approvers if it is unknown who caused the run. At least one of the two then did not
+    Two people approve if the approver may be an unknown starter. At least one of the two then did not
     cause the run. Either approver could be the independent one, so both must approve the same inputs.
     """
     if tx.at < review.starters.awaited_until:
         raise PistageError(Code.CONFLICT, "the forge has not told yet who pushed", hint="try again in a few seconds")
     if not review.takes_two:
+        return False
+    if not is_strict(tx.db, asked.project) and review.starters.are_other_than(tx.db, command.owner):
         return False
     if asked.first_approver in {None, command.owner, *review.terms.starters}:
         return True

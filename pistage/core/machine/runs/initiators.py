@@ -62,6 +62,15 @@ class Starters(Frozen, kw_only=False):
     names: frozenset[str]
     unknown: str = ""
     awaited_until: int = 0  # until this time, the Git provider may still report more initiators
+    causes: Causes = Causes()
+    strangers: tuple[ForgeAccount, ...] = ()  # the accounts that match no user, if nothing else is unknown
+
+    def are_other_than(self, db: sqlite3.Connection, user: str) -> bool:
+        """Return whether the linked accounts of a user prove that the unknown initiators are other people."""
+        return bool(self.strangers) and all(
+            has_other_account(db, user, forge_url=self.causes.forge_url, account_id=one.id, login=one.login)
+            for one in self.strangers
+        )
 
 
 def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: bool = False) -> Starters:
@@ -79,20 +88,25 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
     if (causes := causes_of(db, run_id)) is None:
         return Starters(frozenset(names - {""}))
     accounts = [one for one in causes.accounts if not is_of_fork or one.login.lower() in logins]
+    is_of_bot = pushes.has_service_account(db, causes.forge_url, accounts)
+    if is_of_bot and command_version(db) >= versions.POSITIVE_ANSWERS_SINCE:
+        accounts += causes.authors  # they must be known too
     known = {one.id or one for one in accounts if _is_known(db, causes, one)}
-    strangers = sorted({one.login or "(deleted)" for one in accounts if (one.id or one) not in known})
+    unmatched = tuple(one for one in accounts if (one.id or one) not in known)
+    strangers = sorted({one.login or "(deleted)" for one in unmatched})
     unknown = "" if is_of_fork else _unknown_closer(git) or _unknown_text(causes, strangers)
     # The user who merges a pull request is an initiator. If a bot or an unknown account merged it, the author counts
     # too, because they may have triggered the merge. An initiator can never be removed again, so an account counts as
     # unknown only after the wait for the Git provider's report has expired.
-    if pushes.has_service_account(db, causes.forge_url, accounts) or (unknown and at >= causes.awaited_until):
+    if is_of_bot or (unknown and at >= causes.awaited_until):
         accounts += causes.authors
     # Users choose their own email addresses, so a match by email is only used to exclude more approvers. An account
     # that matches a user only by email still counts as unknown.
     aliases = {*logins, *(text for one in accounts for text in (one.email, one.email.partition("@")[0]))} - {""}
     guessed = (users_of(db, forge_url=causes.forge_url, account_id=None, login=one) for one in aliases)
     found = frozenset(names - {""}).union(*(_users_of(db, causes, one) for one in accounts), *guessed)
-    return Starters(found, unknown, 0 if is_of_fork else causes.awaited_until)
+    unmatched = () if _unknown_closer(git) or _unknown_text(causes, []) else unmatched
+    return Starters(found, unknown, 0 if is_of_fork else causes.awaited_until, causes, unmatched)
 
 
 def starters_of_rollback(db: sqlite3.Connection, task_id: tuple[str, int]) -> Starters | None:

@@ -16,12 +16,14 @@ from pistage.core.commands import PutProject, RemoveProject
 from pistage.core.quotas import Quota
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
-from pistage.master.access.permissive_defaults import load_open_defaults
+from pistage.master.access.permissive_defaults import load_open_defaults, load_warnings
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import page
+from pistage.master.repositories.branch_protection import unprotected_branches
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access import project_queries
+from pistage.master.state.queries.repositories import repository_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.caller import Caller
 from pistage.master.web.permissions import Permission
@@ -115,7 +117,10 @@ class ProjectHandlers(ClientHandlers, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             settings = (await project_queries.settings_of(snapshot, [name]))[name]
             items = await load_open_defaults(snapshot, name)
-        return http.answer(Strictness(is_strict=settings.is_strict, items=items))
+            warnings = await load_warnings(snapshot, name)
+            for repository in await repository_queries.every(snapshot):
+                warnings += await unprotected_branches(snapshot, repository) if repository.project == name else []
+        return http.answer(Strictness(is_strict=settings.is_strict, items=items, warnings=warnings))
 
     async def _views(self, snapshot: Snapshot, names: Sequence[str], caller: Caller) -> Sequence[ListedProject]:
         settings = await project_queries.settings_of(snapshot, names)

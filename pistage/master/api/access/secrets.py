@@ -35,11 +35,13 @@ from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import paginated_response
 from pistage.master.api.views.approver_warnings import unknown_approvers
+from pistage.master.api.views.branch_warnings import branch_warnings
 from pistage.master.audit.recorder import AuditRecorder
 from pistage.master.audit.secret_access import handout_entries, refusal_noted
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.planner import Planner, finding_view
 from pistage.master.repositories.provider_tokens import ProviderTokenIssuer
+from pistage.master.repositories.watcher import Watcher
 from pistage.master.secrets import environment_grants
 from pistage.master.secrets.attempt_secrets import secrets_for
 from pistage.master.secrets.id_tokens import DISCOVERY_PATH, KEYS_PATH, IdTokenSigner
@@ -155,6 +157,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
     settings: MasterConfig
     secrets: SecretStore
     planner: Planner
+    watcher: Watcher | None = None
 
     def __post_init__(self) -> None:
         self._changing = asyncio.Lock()  # held from the choice of a secret's value until it has changed
@@ -242,7 +245,11 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         async with self.replica.reader.single() as snapshot:
             warnings = await unknown_approvers(snapshot, project, approved_by or (), "approved_by")
         warnings += map(finding_view, values.warnings_of_move(key, sent.environments or ()))
-        return http.answer(await self._shown(project, key) | ({"warnings": warnings} if warnings else {}))
+        shown = await self._shown(project, key)
+        warnings += await branch_warnings(
+            self.replica, self.watcher, project, shown["repositories"], sent.branches or ()
+        )
+        return http.answer(shown | ({"warnings": warnings} if warnings else {}))
 
     async def _selected(self, request: web.Request, name: str) -> tuple[SecretValues, str]:
         """Load the values of a secret, and the key of the one that the query selects; "" if there is no such query."""

@@ -38,6 +38,7 @@ from pistage.master.api.handlers import ClientHandlers, run_response
 from pistage.master.api.idempotency import idempotency_key
 from pistage.master.api.pagination import paginated_response
 from pistage.master.api.views.approver_warnings import unknown_approvers
+from pistage.master.api.views.branch_warnings import branch_warnings
 from pistage.master.api.views.runs import WhyWaiting
 from pistage.master.planning.planner import finding_view
 from pistage.master.repositories.watcher import Watcher
@@ -86,12 +87,14 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         return await self._answer(request, _repository_in(request))
 
     async def _answer(
-        self, request: web.Request, repository: str, approvers: tuple[str, ...] = (), weakenings: Iterable[str] = ()
+        self, request: web.Request, repository: str, rule: EnvironmentRule | None = None, weakenings: Iterable[str] = ()
     ) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             project, name = self.callers.project_of(request), request.match_info["name"]
             shown = await environment_queries.shown(snapshot, project, name, repository)
-            warnings = await unknown_approvers(snapshot, project, approvers, "approved_by")
+            warnings = await unknown_approvers(snapshot, project, rule.approved_by if rule else (), "approved_by")
+        if rule is not None:
+            warnings += await branch_warnings(self.replica, self.watcher, project, rule.repositories, rule.branches)
         hint = "this replaces the whole rule, so repeat the options that you want to keep"
         warnings += (
             finding_view(Finding(severity="warning", code="weaker-rule", message=one, hint=hint, line=0, column=0))
@@ -127,9 +130,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         command = PutEnvironment(project=project, name=name, rule=rule, repository=repository, is_shared=sent.shared)
         replaced = (await self.replica.propose(command)).value.get("replaced", "{}")
         weakenings = codec.from_json(EnvironmentRule, str(replaced)).weakenings(rule)
-        return await self._answer(
-            request, repository or next(iter(rule.repositories), ""), rule.approved_by, weakenings
-        )
+        return await self._answer(request, repository or next(iter(rule.repositories), ""), rule, weakenings)
 
     @Route("DELETE", _ONE, Permission.ADMIN, By.LEADER, query="repository", answers={204: None})
     @summary("Delete an environment with its rule and history. 409 while a deployment to it is waiting or running.")

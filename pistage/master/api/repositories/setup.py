@@ -10,7 +10,8 @@ import asyncio
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Final
+from itertools import filterfalse
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from aiohttp import web
@@ -43,6 +44,7 @@ from pistage.master.consensus.replica import Replica
 from pistage.master.planning.commits import lint_file
 from pistage.master.planning.planner import Planner, finding_view
 from pistage.master.repositories.agent_remotes import AgentRemotes
+from pistage.master.repositories.branch_protection import unprotected_branches
 from pistage.master.repositories.forges.http import forge_ssl_context
 from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.push_attribution import replaced_error
@@ -56,6 +58,7 @@ from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
 from pistage.value import Frozen, Mutable, replace
 
+_REF_PATTERN_KEYS: Final = ("untrusted_branches", "token_branches", "token_tags")
 _EXPECTED: Final = '{"forge": name, "path": "shop/prices"} or {"url": "https://example.org/tools.git"}'
 _POLL_S: Final = 30.0
 # Clients wait 45 s for a response.
@@ -108,14 +111,16 @@ class _Addition(Frozen):
 
         Each list is taken from the API request. If the request omits a list, the previously stored list is used.
         """
-        branches, authors = self.sent.untrusted_branches, self.sent.untrusted_authors
+        lists = {key: getattr(self.sent, key) for key in (*_REF_PATTERN_KEYS, "untrusted_authors")}
+        is_waived = self.sent.waive_second_approval
         known, written = self.known.settings if self.known else settings, self.sent.token_write
+        marks: dict[str, Any] = {key: getattr(known, key) if one is None else tuple(one) for key, one in lists.items()}
         return replace(
             settings,
-            untrusted_branches=known.untrusted_branches if branches is None else tuple(branches),
-            untrusted_authors=known.untrusted_authors if authors is None else tuple(authors),
+            **marks,
             token_write=known.token_write if written is None else tuple(sorted(set(written))),
             reuses_merged=known.reuses_merged if self.sent.reuse_merged is None else self.sent.reuse_merged,
+            waives_second_approval=known.waives_second_approval if is_waived is None else is_waived,
             has_comments=bool(settings.forge)
             and (known.has_comments if self.sent.comments is None else self.sent.comments),
         )
@@ -147,7 +152,8 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
     )
     @summary("""Add or repair a repository: {"forge", "path"}, or for cluster administrators {"url", "username",
     "password", "authority"}; "poll_s", "forks", "untrusted_branches", "untrusted_authors", "token_write",
-    "reuse_merged", "comments". Creates and tests its webhook, and lints the files of its default branch. Its address
+    "token_branches", "token_tags", "reuse_merged", "waive_second_approval", "comments".
+    Creates and tests its webhook, and lints the files of its default branch. Its address
     changes with "move": true, or if the server no longer has it at the previous address.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
@@ -179,6 +185,8 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         added["warnings"] += _about_scope(repository)
         added |= {"poll_s": settings.poll_s, **await self._read(repository, until)}
         added["warnings"] += await self._about_checkouts(repository, until)
+        async with self.replica.reader.single() as snapshot:
+            added["warnings"] += await unprotected_branches(snapshot, repository, settings.token_branches)
         return http.answer(added, status=201 if known is None else 200)
 
     @Route("DELETE", "/api/v1/repositories/{name}", Permission.ADMIN, By.LEADER, answers={200: RemovedRepository})
@@ -389,11 +397,9 @@ def _about_scope(repository: StoredRepository) -> list[str]:
 
 
 def _refuse_bad_marks(sent: RepositoryBody) -> None:
-    for pattern in sent.untrusted_branches or ():
-        if not is_ref_pattern(pattern):
-            raise PistageError(
-                Code.INVALID, f"untrusted_branches: {pattern[:100]!r} is not a valid pattern", hint=REF_PATTERNS
-            )
+    for key in _REF_PATTERN_KEYS:
+        for pattern in filterfalse(is_ref_pattern, getattr(sent, key) or ()):
+            raise PistageError(Code.INVALID, f"{key}: {pattern[:100]!r} is not a valid pattern", hint=REF_PATTERNS)
     for name in set(sent.token_write or ()) - set(TOKEN_PERMISSIONS):
         hint = f"the permissions are {', '.join(TOKEN_PERMISSIONS)}"
         raise PistageError(Code.INVALID, f"token_write: there is no permission {name[:100]!r}", hint=hint)

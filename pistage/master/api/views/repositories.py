@@ -70,7 +70,10 @@ class RepositoryView(Frozen, kw_only=False):
             "untrusted_branches": list(settings.untrusted_branches),
             "untrusted_authors": list(settings.untrusted_authors),
             "token_write": list(settings.token_write),
+            "token_branches": list(settings.token_branches),
+            "token_tags": list(settings.token_tags),
             "reuse_merged": settings.reuses_merged,
+            "waive_second_approval": settings.waives_second_approval,
             "comments": settings.has_comments,
             "owner": row["owner"],
             "stopped": await dependent_queries.stop_reason(

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Annotated, Any, ClassVar, Final, TypeVar
+from urllib.parse import quote
 
 from pistage.core import limits
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, PullRequest
@@ -15,7 +16,6 @@ from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError, Item
 from pistage.master.repositories.forges.interface import (
     ForgeCredentials,
-    IncompleteMergesError,
     MergedPullRequest,
     OpenPullRequest,
     PostedComment,
@@ -28,7 +28,6 @@ _COMMIT: Final = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 _COMMENTS_MAX: Final = 5_000  # of one pull request
 _HOOKS_MAX: Final = 500
 _MERGES: Final = 30  # recently closed pull requests read per request
-_PAGED_MERGES: Final = 50  # the same, if several pages are read
 _TEXT_CHARS_MAX: Final = 300
 
 T = TypeVar("T")
@@ -123,6 +122,10 @@ class ListedPull(ClosedPull):
         )
 
 
+class _Branch(Model):
+    protected: bool
+
+
 class _Config(Model):
     url: str = ""
 
@@ -147,8 +150,10 @@ class RestRepository:
 
     _GIT_USER = "pistage"
     _PAGE_SIZE = ("per_page", 100)
+    _BRANCHES = "/branches"
     _PULLS = "/pulls"
     _CLOSED = "/pulls?state=closed&sort=updated&direction=desc"  # most recently updated first
+    _PULLS_OF_COMMIT = "/commits/{commit}/pulls"
     _COMMENTS = "/issues/{number}/comments"
     _COMMENT = "/issues/comments/{id}"
     _EDIT = "PATCH"
@@ -173,6 +178,10 @@ class RestRepository:
     async def fetch_id(self) -> str:
         return str((await self._http.fetch(ForgeItem, self._path, await self._token())).id)
 
+    async def fetch_protection(self, branch: str) -> bool:
+        path = f"{self._path}{self._BRANCHES}/{quote(branch, safe='')}"
+        return (await self._http.fetch(_Branch, path, await self._token())).protected
+
     async def fetch_pull_request_state(self, number: int) -> PullRequestState:
         try:
             pull = await self._http.fetch(_SinglePull, f"{self._path}{self._PULLS}/{number}", await self._token())
@@ -186,14 +195,12 @@ class RestRepository:
             merged_by=pull.merged_by.account.login if pull.merged_by else "",
         )
 
-    async def fetch_merges(self, pages: int = 1) -> Sequence[Push]:
-        closed = await self._fetch_newest(
-            ClosedPull, f"{self._CLOSED}&", pages, _MERGES if pages == 1 else _PAGED_MERGES
-        )
-        pushes = [push for one in closed for push in one.pushes]
-        if any(one.merged_at and not one.commit for one in closed):
-            raise IncompleteMergesError(self.url, pushes)
-        return pushes
+    async def fetch_merges_of(self, commit: str) -> Sequence[Push]:
+        path = self._path + self._PULLS_OF_COMMIT.format(commit=commit)
+        pushes = [
+            push for one in await self._http.fetch(list[ClosedPull], path, await self._token()) for push in one.pushes
+        ]
+        return [replace(push, after=commit) if push.is_author else push for push in pushes]
 
     async def fetch_merged_pulls(self) -> Sequence[MergedPullRequest]:
         closed = await self._fetch_newest(ListedPull, f"{self._CLOSED}&", 1, _MERGES)

@@ -16,6 +16,7 @@ from pistage.core.repositories.statuses import CommitStatus, StatusState
 from pistage.master.repositories.forges.common import (
     ForgeUser,
     ListedComment,
+    ListedPull,
     RestRepository,
     checked_commit,
     commit_in,
@@ -153,6 +154,17 @@ class _Repository(RestRepository):
                 raise
             return []
         return [one for pull in pulls for one in self._opened(pull)]
+
+    async def fetch_merges_of(self, commit: str) -> Sequence[Push]:
+        """Add the author of the pull request's own commits, because Gitea finds it only by its merge commit."""
+        try:
+            pull = await self._http.fetch(ListedPull, f"{self._path}/commits/{commit}/pull", await self._token())
+        except ForgeRefusalError as refusal:
+            if refusal.status != 404:
+                raise
+            return []
+        own = await self._fetch_newest(_Side, f"/pulls/{pull.number}/commits?files=false&verification=false&", 5)
+        return [*pull.pushes, *(replace(push, after=one.sha) for push in pull.pushes if push.is_author for one in own)]
 
     async def fetch_merged_head(self, pull: MergedPullRequest) -> str:
         """Read the pull request's own ref. The listed head may follow the branch even after the merge."""

@@ -110,8 +110,10 @@ class GitLabApi:
 
 class _Repository(RestRepository):
     _GIT_USER = "oauth2"
+    _BRANCHES = "/repository/branches"
     _PULLS = "/merge_requests"
     _CLOSED = "/merge_requests?state=merged&order_by=updated_at&sort=desc"
+    _PULLS_OF_COMMIT = "/repository/commits/{commit}/merge_requests"
     _COMMENTS = "/merge_requests/{number}/notes"
     _COMMENT = "/merge_requests/{number}/notes/{id}"
     _EDIT = "PUT"

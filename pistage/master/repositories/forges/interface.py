@@ -23,14 +23,6 @@ class RateLimitedError(PistageError):
         self.wait_s = wait_s
 
 
-class IncompleteMergesError(PistageError):
-    """The Git provider listed a merged pull request without its commit. `pushes` are those of the other merges."""
-
-    def __init__(self, url: str, pushes: Sequence[Push]) -> None:
-        super().__init__(Code.UNAVAILABLE, f"{url} lists a merged pull request without its merge_commit_sha")
-        self.pushes = pushes
-
-
 class ForgeCredentials(Frozen):
     """A Git provider's credentials, which are stored encrypted: a `token`, or the private key of a GitHub App.
 
@@ -109,17 +101,17 @@ class ForgeRepository(Protocol):
     async def fetch_id(self) -> str:
         """Return the provider's id of the repository. The id survives renames and is never reused."""
 
+    async def fetch_protection(self, branch: str) -> bool:
+        """Return whether a branch is protected."""
+
     async def fetch_pushes(self, pages: int) -> Sequence[Push]:
         """Return the repository's recent pushes and ref deletions, from the Git provider's activity feed.
 
         Only the newest `pages` pages are read. The feed may lag a few seconds behind the Git repository.
         """
 
-    async def fetch_merges(self, pages: int = 1) -> Sequence[Push]:
-        """Return who opened and who merged the most recently merged pull requests, from `pages` pages of the list.
-
-        Raises `IncompleteMergesError` if the commit of a merge is missing.
-        """
+    async def fetch_merges_of(self, commit: str) -> Sequence[Push]:
+        """Return who opened and who merged the pull requests that brought a commit to their base branches."""
 
     async def fetch_merged_pulls(self) -> Sequence[MergedPullRequest]:
         """Return the merged pull requests among the most recently updated closed ones."""

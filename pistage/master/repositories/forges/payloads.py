@@ -11,6 +11,7 @@ from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.master.repositories.forges.common import ClosedPull, ForgeUser, commit_in
 from pistage.validation import AlternativeKeys, Model
+from pistage.value import replace
 
 PUSH_EVENTS: Final = frozenset({"push", "tag_push"})
 
@@ -44,12 +45,14 @@ class ForgePayload(Model):
     pull_request: _Pull | None = None
     repository: Annotated[_Named | None, AlternativeKeys(("project", "repository"))] = None
     sender: ForgeUser | None = None
+    pusher: ForgeUser | None = None  # GitHub has the email address only here
     user_id: int | None = None
     user_username: str = ""
 
     @property
     def account(self) -> ForgeAccount:
-        return (self.sender or ForgeUser(login=self.user_username, id=self.user_id)).account
+        account = (self.sender or ForgeUser(login=self.user_username, id=self.user_id)).account
+        return replace(account, email=account.email or (self.pusher or ForgeUser()).account.email)
 
     def is_about(self, forge_id: str) -> bool:
         """Return False if the payload names a repository other than the one with the id `forge_id`."""

@@ -21,6 +21,7 @@ from pistage.core.plans.git import PULL_REQUESTS
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.errors import PistageError
 from pistage.master.repositories import push_attribution
+from pistage.master.repositories.forges.payloads import ForgePayload
 from tests.support.chaos.cluster import until
 from tests.support.forges.deploys import DEPLOY, FILE, PATH, VALUE, Deploys, some_deploys
 from tests.support.forges.github import FakeGitHub, FakeGitHubForApp
@@ -42,6 +43,12 @@ async def people(api: Api) -> list[Api]:
 async def answers(run_id: str, *asked: Api) -> list[int]:
     await waiting(asked[0], run_id)
     return [(await decide(who, run_id))[0] for who in asked]
+
+
+def of_commit(request: web.Request, pulls: list[dict[str, Any]]) -> web.Response | None:
+    """Answer a request for the pull requests of a commit. The list of closed ones omits them."""
+    own = [one for one in pulls if one.get("merge_commit_sha", "") in request.path]
+    return web.json_response(own) if "/commits/" in request.path else None
 
 
 async def untold(ci: Deploys, by: str) -> tuple[str, Moved]:
@@ -87,7 +94,7 @@ async def test_pull_request_author_can_approve_only_if_another_user_merged(
     async def merged(request: web.Request) -> web.Response | None:
         pull = {"base": {"ref": "main"}, "merge_commit_sha": commit, "user": {"login": "ada", "id": 7}}
         closed = [pull | {"merged_at": "2026-01-01T00:00:00Z"}, pull | {"user": {"login": "cy"}}]
-        return web.json_response(closed) if request.query.get("state") == "closed" else None
+        return of_commit(request, closed)
 
     async with some_deploys(tmp_path, text=GATED) as ci:
         ada, bob, cy, _ = await people(ci.api)
@@ -186,9 +193,9 @@ async def test_secret_is_denied_if_the_approver_turns_out_to_be_the_pusher(
     monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 0)
     async with some_deploys(tmp_path, text=GATED) as ci:
         ada, *_ = await people(ci.api)
-        await ci.set_secret(approved_by=["role:runner"])
+        await ci.set_secret(approved_by=["ada"])
         run_id, moved = await untold(ci, "ada")
-        assert (await waiting(ada, run_id))["demands"] == {"key": ["role:runner"]}
+        assert (await waiting(ada, run_id))["demands"] == {"key": ["ada"]}
         assert await answers(run_id, ada) == [200]
         [row] = (await ci.api.call("GET", "/api/v1/audit?action=runs.approve"))[1]["items"]
         assert row["details"]["unknown_starter"] == "it is not known who pushed"
@@ -281,7 +288,7 @@ async def test_no_author_or_merger_of_a_batch_can_approve_its_push(tmp_path: Pat
             pull | {"merge_commit_sha": first, "user": {"login": "ada"}, "merged_by": {"login": "bob"}},
             pull | {"merge_commit_sha": last, "user": {"login": "cy"}},
         ]
-        return web.json_response(closed) if request.query.get("state") == "closed" else None
+        return of_commit(request, closed)
 
     async with some_deploys(tmp_path, text=GATED, is_polled=True) as ci:
         ada, bob, cy, dan = await people(ci.api)
@@ -293,30 +300,11 @@ async def test_no_author_or_merger_of_a_batch_can_approve_its_push(tmp_path: Pat
         assert await answers(run["id"], ada, bob, cy, dan) == [403, 403, 403, 200]
 
 
-async def test_author_in_a_large_batch_is_found_on_a_later_page(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def merged(request: web.Request) -> web.Response | None:
-        if request.query.get("state") != "closed":
-            return None
-        pull = {"base": {"ref": "main"}, "merged_at": "2026-01-01T00:00:00Z", "user": {"login": "ada"}}
-        others = [{}] * int(request.query["per_page"])
-        return web.json_response(others if request.query["page"] == "1" else [pull | {"merge_commit_sha": first}])
-
-    monkeypatch.setattr(push_attribution, "_BATCH_COMMITS", 1)
-    async with some_deploys(tmp_path, text=GATED, is_polled=True) as ci:
-        ada, bob, _, _ = await people(ci.api)
-        first, last = await push_batch(ci, "robot")
-        run = await ci.run_of(last)
-        ci.forge.interfere = merged
-        assert await answers(run["id"], ada, bob) == [403, 200]
-
-
 async def test_batch_that_replaces_commits_counts_its_own_authors(tmp_path: Path) -> None:
     async def merged(request: web.Request) -> web.Response | None:
         pull = {"base": {"ref": "main"}, "merged_at": "2026-01-01T00:00:00Z"}
         closed = [pull | {"merge_commit_sha": at, "user": {"login": by}} for at, by in ((first, "ada"), (gone, "bob"))]
-        return web.json_response(closed) if request.query.get("state") == "closed" else None
+        return of_commit(request, closed)
 
     async with some_deploys(tmp_path, text=GATED, is_polled=True) as ci:
         ada, bob, _, _ = await people(ci.api)
@@ -335,7 +323,7 @@ def merges_of(*merges: tuple[str, str]) -> list[dict[str, Any]]:
 
 
 async def unreadable_merges(request: web.Request) -> web.Response | None:
-    return web.json_response({}, status=403) if request.query.get("state") == "closed" else None
+    return web.json_response({}, status=403) if "/commits/" in request.path else None
 
 
 async def strict_with_robot(ci: Deploys) -> list[Api]:
@@ -365,17 +353,19 @@ async def test_service_account_batch_takes_two_approvers_unless_all_authors_are_
         assert await ci.given() == VALUE
 
 
-async def test_direct_push_of_a_service_account_takes_one_approver(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 0)
+@pytest.mark.parametrize("bot", ["robot", "queue[bot]", "project_7_bot_a1"])
+@pytest.mark.parametrize("author", ["", "lovelace"])
+async def test_push_of_a_bot_takes_two_approvers_without_a_known_author(tmp_path: Path, bot: str, author: str) -> None:
+    async def merged(request: web.Request) -> web.Response | None:
+        return of_commit(request, merges_of((commit, author)) if author else [])
+
     async with some_deploys(tmp_path, text=GATED) as ci:
-        ada, bob, *_ = await strict_with_robot(ci)
-        run_id = (await ci.run_of(await ci.push(by="robot")))["id"]
-        assert await answers(run_id, ada) == [200]
-        [row] = (await ci.api.call("GET", "/api/v1/audit?action=runs.approve"))[1]["items"]
-        assert "unknown_starter" not in row["details"]
-        assert ((await decide(bob, run_id))[0], await ci.given()) == (409, VALUE)
+        ada, bob, *_ = await people(ci.api)
+        await a_user(ci.api, "robot", kind=UserKind.SERVICE)
+        await propose(ci.api, c.LinkAccount(user="ada", provider=ci.forge.url, account_id="7"))
+        run_id = (await ci.run_of(commit := await ci.push(by=bot)))["id"]
+        ci.forge.interfere = merged
+        assert await answers(run_id, ada, bob) == [200, 200]
 
 
 async def test_service_account_push_is_stored_as_before_until_all_masters_are_upgraded(
@@ -394,7 +384,7 @@ async def test_approval_waits_for_a_late_merge_of_a_service_account(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def merged(request: web.Request) -> web.Response | None:
-        return web.json_response(next(lists, merges)) if request.query.get("state") == "closed" else None
+        return web.json_response(next(lists, merges)) if "/commits/" in request.path else None
 
     monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 3_600_000)
     monkeypatch.setattr(push_attribution, "_ASK_AGAIN_S", 0)
@@ -410,7 +400,7 @@ async def test_author_of_a_merge_that_had_no_run_cannot_approve_the_next_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def merged(request: web.Request) -> web.Response | None:
-        return web.json_response(merges_of((commit, "ada"))) if request.query.get("state") == "closed" else None
+        return of_commit(request, merges_of((commit, "ada")))
 
     monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 0)
     async with some_deploys(tmp_path, text=GATED) as ci:
@@ -458,15 +448,15 @@ async def test_pusher_can_approve_a_rollback_that_another_user_asked_for(tmp_pat
         assert await answers(again["id"], ada) == [200]
 
 
-async def test_merge_without_its_commit_is_logged_and_never_counts_as_a_direct_push(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+async def test_merge_without_its_commit_never_counts_as_a_direct_push(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 0)
 
     async def merged(request: web.Request) -> web.Response | None:
         closed = merges_of((first, "cy"), (last, "ada"))
         del closed[1]["merge_commit_sha"]
-        return web.json_response(closed) if request.query.get("state") == "closed" else None
+        return of_commit(request, closed)
 
     async with some_deploys(tmp_path, text=GATED, is_polled=True) as ci:
         ada, bob, cy, _ = await strict_with_robot(ci)
@@ -475,7 +465,6 @@ async def test_merge_without_its_commit_is_logged_and_never_counts_as_a_direct_p
         run_id = (await ci.run_of(last))["id"]
         ci.forge.interfere = merged
         assert await answers(run_id, cy, ada, bob) == [403, 200, 200]  # the second approval is needed
-        assert "without its merge_commit_sha" in caplog.text
 
 
 @pytest.mark.parametrize("kind", [FakeGitHub, FakeGitHubForApp])
@@ -494,3 +483,55 @@ async def test_github_requests_name_their_api_version_and_its_retirement_is_expl
         ci.forge.version = "2026-03-10"
         status, refusal = await ci.api.call("PUT", "/api/v1/forges/other", json=ci.forge.body)
         assert status == 409 and "upgrade Pistage" in refusal["hint"], refusal
+
+
+@pytest.mark.parametrize(
+    ("by", "approved_by", "takes_two"),
+    [("role:runner", [], True), ("ada", [], False), ("role:runner", ["ada"], False), ("ada", ["role:runner"], True)],
+)
+async def test_pusher_with_another_login_approves_alone_only_if_the_rule_names_one_user(
+    tmp_path: Path, by: str, approved_by: list[str], takes_two: bool
+) -> None:
+    async with some_deploys(tmp_path, text=f"{DEPLOY}approve: {{by: ['{by}']}}\n") as ci:
+        ada, *_ = await people(ci.api)
+        await ci.set_secret(approved_by=approved_by)
+        run_id = (await ci.run_of(await ci.push(by="lovelace")))["id"]
+        link = f"user link NAME --forge {ci.forge.url} --id {ci.forge.repositories[PATH].history[-1].account_id}"
+        assert (link in (await waiting(ada, run_id))["reason"]) == takes_two
+        assert bool((await decide(ada, run_id))[1]["awaits_approval"]) == takes_two
+        assert ("its only approver" in str(await ci.api.call("GET", "/api/v1/strictness"))) == (approved_by == ["ada"])
+
+
+@pytest.mark.parametrize("is_strict", [False, True])
+@pytest.mark.parametrize("is_waived", [False, True])
+async def test_linked_approver_or_a_waiver_saves_the_second_approval_outside_strict_projects(
+    tmp_path: Path, is_waived: bool, is_strict: bool
+) -> None:
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        assert "the cluster token" in str(await ci.api.call("GET", "/api/v1/strictness"))
+        ada, *_ = await people(ci.api)
+        await propose(ci.api, c.PutProject(name="default", is_strict=is_strict, owner="cluster"))
+        run_id = (await ci.run_of(await ci.push(by="stranger")))["id"]
+        assert await answers(run_id, ada) == [200]
+        if is_waived:
+            await add_repository(ci.api, PATH, waive_second_approval=True)
+        else:
+            await propose(ci.api, c.LinkAccount(user="ada", provider=ci.forge.url, account_id="7"))
+        assert bool((await decide(ada, run_id))[1]["awaits_approval"]) == is_strict
+        assert ("is waived" in str(await ci.api.call("GET", "/api/v1/strictness"))) == is_waived
+
+
+@pytest.mark.parametrize("version", [6, 7])
+async def test_hidden_pusher_takes_two_approvers_once_all_masters_are_upgraded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int
+) -> None:
+    monkeypatch.setattr(versions, "NEWEST", version)
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, *_ = await people(ci.api)
+        await propose(ci.api, c.LinkAccount(user="ada", provider=ci.forge.url, account_id="7"))
+        assert await answers((await untold(ci, "ada"))[0], ada, bob) == [200, 409 if version == 6 else 200]
+
+
+def test_email_address_is_read_from_the_pusher_of_a_github_delivery() -> None:
+    sent = {"sender": {"login": "lovelace", "id": 7}, "pusher": {"name": "lovelace", "email": "ada@example.org"}}
+    assert ForgePayload.model_validate(sent).account == ForgeAccount(login="lovelace", id="7", email="ada@example.org")

@@ -13,8 +13,8 @@ from aiohttp import web
 
 from pistage.client import Client
 from pistage.core import commands as c
+from pistage.core.commands import versions
 from pistage.errors import PistageError
-from pistage.master.repositories import push_attribution
 from pistage.master.secrets import suspended_branches
 from pistage.master.state.queries.repositories import repository_queries
 from tests.support.chaos.cluster import until
@@ -235,9 +235,10 @@ async def test_only_repeating_a_binding_renews_its_branch(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("kind", [FakeGitHub, FakeGitLab])
-async def test_polled_move_is_unconfirmed_until_the_history_explains_it(
+async def test_with_older_masters_a_polled_move_is_unconfirmed_until_the_history_explains_it(
     tmp_path: Path, kind: type[FakeForge], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(versions, "NEWEST", 6)
     monkeypatch.setattr(suspended_branches, "MOVE_WAIT_MS", 3_600_000)
     async with some_deploys(tmp_path, kind, is_polled=True) as ci:
         history = ci.forge.repositories[PATH].history
@@ -256,7 +257,8 @@ async def test_polled_move_is_unconfirmed_until_the_history_explains_it(
         assert (await ci.deploy("live"), await suspended(ci)) == (VALUE, [])
 
 
-async def test_admin_can_renew_a_move_that_is_never_explained(tmp_path: Path) -> None:
+async def test_admin_can_renew_a_move_that_is_never_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(versions, "NEWEST", 6)
     async with some_deploys(tmp_path, is_polled=True) as ci:
         await add_live(ci)
         ci.forge.interfere = silent
@@ -267,10 +269,11 @@ async def test_admin_can_renew_a_move_that_is_never_explained(tmp_path: Path) ->
         assert await retry(ci, run["id"]) == VALUE
 
 
-async def test_default_branch_needs_no_history(tmp_path: Path) -> None:
+async def test_branch_needs_no_history(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, FakeGitLab, is_polled=True) as ci:
         ci.forge.interfere = silent  # GitLab names no ref in the event of a push to more than three
-        assert (await ci.deploy(), await suspended(ci)) == (VALUE, [])
+        await add_live(ci)
+        assert (await ci.deploy("live"), await suspended(ci)) == (VALUE, [])
 
 
 async def test_former_default_branch_gets_no_identity_token(tmp_path: Path) -> None:
@@ -286,16 +289,14 @@ async def test_former_default_branch_gets_no_identity_token(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
-async def test_suspended_feature_branch_gets_a_token_without_its_exact_name(
-    tmp_path: Path, is_deleted: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(suspended_branches, "MOVE_WAIT_MS", -3_600_000)
+async def test_suspended_feature_branch_gets_a_token_without_its_exact_name(tmp_path: Path, is_deleted: bool) -> None:
     async with some_deploys(tmp_path, text=TOKEN, is_polled=True) as ci:
+        await ci.forge.protect(PATH, "bot/update")
         assert names_in(await ci.deploy("bot/update")) == ("bot/update",) * 3
         if is_deleted:
             await ci.forge.delete_branch(PATH, "bot/update")
         else:
-            ci.forge.interfere = silent
+            ci.forge.repositories[PATH].protected.clear()
         assert names_in(await ci.deploy("bot/update")) == ("bot/update:suspended",) * 3
         assert await renew(ci, "bot/update") == 200
         assert names_in(await retry(ci, (await ci.api.call("GET", "/api/v1/runs"))[1]["items"][0]["id"])) == (
@@ -303,14 +304,55 @@ async def test_suspended_feature_branch_gets_a_token_without_its_exact_name(
         )
 
 
-async def test_history_is_read_again_after_tasks_stop_waiting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (suspended_branches, push_attribution):
-        monkeypatch.setattr(module, "MOVE_WAIT_MS", -3_600_000)
+@pytest.mark.parametrize(("kind", "pattern"), [(FakeGitHub, "release/1"), (FakeGitLab, "release/*")])
+async def test_branch_that_was_protected_has_its_secret_only_while_it_is(
+    tmp_path: Path, kind: type[FakeForge], pattern: str
+) -> None:
+    async with some_deploys(tmp_path, kind, is_polled=True) as ci:
+        await ci.forge.protect(PATH, "release/1")
+        await ci.set_secret(branches=[pattern])
+        reviewed = await ci.run_of(await ci.push("release/1"))
+        assert await ci.given() == VALUE
+        ci.forge.repositories[PATH].protected.clear()
+        await ci.look()
+        assert "lost its protection" in await retry(ci, reviewed["id"])
+        await ci.set_secret(value=VALUE, repositories=[PATH])
+        foreign = await ci.run_of(await ci.push("release/1"))
+        assert f"repo renew {PATH} --branch release/1" in await ci.given()
+
+        await ci.forge.protect(PATH, "release/1")
+        assert await ci.deploy("release/1") == await retry(ci, reviewed["id"]) == VALUE
+        assert "older than its renewal" in await retry(ci, foreign["id"])
+        ci.forge.repositories[PATH].protected.clear()
+        await ci.look()
+        assert (await renew(ci, "release/1"), await ci.deploy("release/1")) == (200, VALUE)
+
+
+async def test_new_commit_of_a_protected_branch_waits_for_the_providers_answer(tmp_path: Path) -> None:
+    async def hidden(request: web.Request) -> web.Response | None:
+        return web.json_response({}) if "/branches/" in request.path else None
+
     async with some_deploys(tmp_path, is_polled=True) as ci:
-        await add_live(ci)
-        ci.forge.interfere = silent
-        assert "is suspended" in await ci.deploy("live")
-        await ci.look()
+        await ci.forge.protect(PATH, "main")
+        await ci.run_of(await ci.push())
+        ci.forge.interfere = hidden
+        commit = await ci.push()
+        with pytest.raises(PistageError, match="whether a branch is protected"):
+            await ci.look()
+        assert await ci.given() == VALUE, "the earlier run is not affected"
+        assert "is unconfirmed" in await ci.given()
         ci.forge.interfere = None
-        await ci.look()
-        assert await suspended(ci) == []
+        assert await retry(ci, (await ci.run_of(commit))["id"]) == VALUE
+
+
+async def test_rules_and_doctor_warn_of_an_unprotected_branch(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path) as ci:
+        for is_protected in (False, True):
+            answers = [
+                await ci.set_secret(**RULE),
+                await ci.api.call("PUT", "/api/v1/environments/production", json=RULE),
+                await ci.api.call("PUT", route_of(PATH), json=AT_FORGE | {"token_branches": ["m*"]}),
+                await ci.api.call("GET", "/api/v1/strictness"),
+            ]
+            assert ["whoever can push" in str(one) for one in answers] == [not is_protected] * 4
+            await ci.forge.protect(PATH, "main")

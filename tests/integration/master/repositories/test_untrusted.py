@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from pistage.core import commands as c
+from pistage.core import limits
 from pistage.core.changes import QueueSettings
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.core.repositories.settings import ForgeKind, ForkRule, Repository
@@ -139,7 +140,10 @@ async def test_trusted_run_ignores_results_from_an_untrusted_branch(tmp_path: Pa
         assert strangers == [("branch try/a of repository shop/prices",)] * 2 + [(None,)]
 
 
-async def test_strict_project_distrusts_bot_pull_requests_also_in_the_merge_queue(tmp_path: Path) -> None:
+async def test_strict_project_distrusts_bot_pull_requests_also_in_the_merge_queue(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 0)
     async with a_checked(tmp_path, a_file("{pull_request: main}"), kind=ForgeKind.GITHUB) as ci:
         tree, branches = ci.watched.tree, {1: "first", 2: "dependabot/pip/flask", 3: "third"}
         await propose(ci.watched.api, c.PutProject(name="default", owner="cluster", is_strict=True))

@@ -170,6 +170,7 @@ async def test_deployment_waits_for_as_long_as_the_provider_is_down(
 
     monkeypatch.setattr(suspended_branches, "MOVE_WAIT_MS", -3_600_000)
     async with a_production(tmp_path, DEPLOYS + APPROVE) as ci:
+        await ci.forge.protect(PATH, "live")
         await set_rule(ci, branches=["live"])
         await ci.run_of(await ci.push("live"))
         ci.forge.interfere, ci.forge.delivers = down, False

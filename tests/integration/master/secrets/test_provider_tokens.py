@@ -108,3 +108,15 @@ async def test_without_an_app_a_step_gets_the_stored_secret_under_its_rule(scene
 )
 def test_lint_rejects_an_invalid_provider_token(written: str, code: str) -> None:
     assert [one.code for one in lint_pipeline(READS.replace("true", written), actions=None).errors] == [code]
+
+
+async def test_branch_cannot_create_the_tag_of_a_secret_until_the_grant_names_it(scene: Scene) -> None:
+    scene.forge.granted |= {"contents": "write", "issues": "write"}
+    await add_repository(scene.api, NAME, poll_s=86_400, token_write=["contents"])
+    await scene.api.call("PUT", "/api/v1/secrets/key", json={"value": "a key", "repositories": [NAME], "tags": ["v*"]})
+    assert "--token-tag 'v*' --token-branch topic" in await scene.given_to(WRITES, a_push("topic"))
+    body = {"forge": "git", "path": NAME, "token_tags": ["refs/tags/v1"]}
+    assert (await scene.api.call("PUT", route_of(NAME), json=body))[0] == 422
+    await add_repository(scene.api, NAME, poll_s=86_400, token_branches=["topic*"])
+    await add_repository(scene.api, NAME, poll_s=86_400)
+    assert await scene.ask(await scene.start(WRITES, a_push("topic2"))) in scene.forge.issued

@@ -37,7 +37,7 @@ class ReuseWorld(World):
     def __init__(self, seed: int, cluster: Cluster, forge: ExploredForge) -> None:
         super().__init__(seed, cluster, forge)
         self.stage.is_old = False
-        forge.has_history = True  # most webhooks are dropped, which would otherwise suspend `main`
+        forge.has_history = True  # most webhooks are dropped
         self._home, self._other = self._rng.sample(self._projects, 2)
         self._tasks: list[Pipeline] = []
         self._is_calm = True

@@ -122,7 +122,24 @@ async def tells_its_id_and_who_pushed(site: Site, forge: ForgeApi) -> None:
         return {(one.before, one.after) for one in pushes} if len(pushes) > 1 else set()
 
     assert await until(told, 120) == {("", first), (first, second)}
-    assert await repository.fetch_merges() == []
+    assert await repository.fetch_merges_of(second) == []
+
+    await site.add_repository("shop/merges")
+    await site.push("shop/merges", {"one": "one"})
+    number, head = await site.open_pull_request("shop/merges", "topic")
+    repository = forge.repository("shop/merges")
+    assert await repository.fetch_merges_of(head) == []
+    await site.merge("shop/merges", number)
+    [merged] = await until(repository.fetch_merged_pulls, 120)
+    commits = (head, merged.merge_commit)
+    pushes = [one for commit in commits for one in await repository.fetch_merges_of(commit) if one.is_author]
+    assert {(one.ref, one.after, one.account.login) for one in pushes} == {
+        ("refs/heads/main", one, "bob") for one in commits
+    }
+
+    await site.push("shop/merges", {"two": "two"}, "release/#1")
+    await site.protect("shop/merges", "release/#1")
+    assert [await repository.fetch_protection(one) for one in ("main", "release/#1")] == [False, True]
 
 
 async def takes_every_status_twice(site: Site, forge: ForgeApi) -> None:

@@ -29,12 +29,12 @@ OTHER_COMMANDS = """
     StartBackfill CancelBackfill
     FireSchedules DeliverWebhook FireAfters MoveHeads BeginHeads NoteRepository FollowSchedules RecordStatus RecordTry
     LoseAgent PauseLosses RefreshCredentials NameAgent AdoptAdmissions RemoveArtifacts UseCaches RemoveCaches
-    DecideDeployments RecordTraced ClearNoticeFailure RecordComment
+    DecideDeployments RecordTraced ClearNoticeFailure RecordComment NoteProtection
     IdentifyRepository NotePushes NoteMoves SealAnew KeepGiven ForgetGiven ReplaceTexts ForgetLog RecordRedacted
 """
 OTHER_TABLES = """
     meta master former_user login login_link data_key request pipeline removed_project project_stored audit
-    untrusted_stored deployment
+    untrusted_stored deployment protected_branch
     task_summary
     run task run_count task_count task_values task_key approval attempt step hold artifact cache test_report event
     last_pass compaction_backlog compacted_run definition kept_task split_timing split_partition

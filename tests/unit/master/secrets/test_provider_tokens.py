@@ -6,6 +6,7 @@ import pytest
 
 from pistage.core import commands as c
 from pistage.core.plans.plan import PROVIDER_TOKEN, Pin, StepSecret
+from pistage.core.repositories.environments import EnvironmentRule
 from pistage.errors import PistageError
 from pistage.master.secrets.provider_tokens import tokens_to_create
 from pistage.value import replace
@@ -60,3 +61,35 @@ async def test_task_gets_no_token_until_its_action_is_accepted(replica: LocalRep
         await created(replica, run, READ)
     replica.apply(action)
     assert await created(replica, run, READ) == [READ]
+
+
+async def test_grant_with_refs_lets_only_those_refs_write(replica: LocalReplica) -> None:
+    replica.add_repository("shop", token_write=("issues",), token_branches=("live",), token_tags=("v*",))
+    for ref in ("refs/heads/live", "refs/tags/v1"):
+        assert await created(replica, a_run(replica) | {"ref": ref}, WRITE) == [WRITE]
+    for ref, option in (("heads/v1", "branch v1"), ("tags/live", "tag live"), ("pull/1", "branch '**'")):
+        run = a_run(replica) | {"ref": f"refs/{ref}"}
+        assert await created(replica, run, READ) == [READ]
+        with pytest.raises(PistageError, match="may write only on branch live or tag v") as refusal:
+            await created(replica, run, WRITE)
+        assert f"--token-branch live --token-tag 'v*' --token-{option}`" in refusal.value.hint
+    suspend(replica, "live")
+    with pytest.raises(PistageError, match="is suspended"):
+        await created(replica, a_run(replica, "live"), WRITE)
+    replica.add_repository("shop", token_write=("issues",), token_branches=("**",))
+    assert await created(replica, run, WRITE) == [WRITE]
+
+
+async def test_grant_without_refs_writes_contents_only_on_bound_refs_and_the_default_branch(
+    replica: LocalReplica,
+) -> None:
+    contents = f"{PROVIDER_TOKEN}contents=write"
+    replica.add_repository("shop", token_write=("contents", "issues"))
+    replica.apply(c.NoteRepository(repository_id="shop", default_branch="main"))
+    rule = EnvironmentRule(repositories=("shop",), branches=("live",))
+    replica.apply(c.PutEnvironment(project="default", name="production", rule=rule))
+    for run in (a_run(replica), a_run(replica, "live"), a_run(replica, "topic", repository="blog")):
+        assert await created(replica, run, contents) == [contents]
+    assert await created(replica, a_run(replica, "topic"), WRITE) == [WRITE]
+    with pytest.raises(PistageError, match="only on branch live or branch main"):
+        await created(replica, a_run(replica, "topic"), contents)

@@ -84,6 +84,21 @@ async def forges_in_use(snapshot: Snapshot, project: str) -> list[Row]:
     return await snapshot.rows(sql, (project,))
 
 
+async def approval_rules(snapshot: Snapshot, project: str) -> list[Row]:
+    """Return the kind, name and approvers of each secret and environment that requires an approval."""
+    sql = """SELECT DISTINCT kind, name, json_extract(rule, '$.approved_by') FROM (
+      SELECT 'secret' AS kind, name, rule FROM secret WHERE project = ?1
+      UNION ALL SELECT 'environment', name, rule FROM environment WHERE project = ?1)
+    WHERE json_valid(rule) AND json_array_length(rule, '$.approved_by') ORDER BY 1, 2, 3"""
+    return await snapshot.rows(sql, (project,))
+
+
+async def waivers(snapshot: Snapshot, project: str) -> list[Row]:
+    """Return the names of the repositories that waive the second approval."""
+    sql = "SELECT name FROM repository WHERE project = ? AND json_extract(spec, '$.waives_second_approval') ORDER BY 1"
+    return await snapshot.rows(sql, (project,))
+
+
 async def has_repositories(snapshot: Snapshot, project: str) -> bool:
     """Return whether a project has any repositories."""
     return await snapshot.row("SELECT 1 FROM repository WHERE project = ? LIMIT 1", (project,)) is not None

@@ -2,18 +2,36 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, Literal
 
 from pistage.core import codec
 from pistage.core.machine.push_attribution import PUSHER
 from pistage.core.machine.repositories.rows import COLUMNS, StoredRepository
 from pistage.core.plans.git import PullRequest
 from pistage.core.repositories.comparison import ObservedHead
+from pistage.core.repositories.pushes import RefSpan
 from pistage.master.state.database import Snapshot
 
 _ALL: Final = f"SELECT {COLUMNS} FROM repository"
 _PULL_REQUESTS: Final = """
 SELECT ref, commit_id, pull_request FROM head WHERE repository_id = ? AND pull_request IS NOT NULL ORDER BY ref
+"""
+# The pushes of a repository are forgotten after a while, but a ref keeps the causes of its commit.
+_PUSHER_OF_HEAD: Final = """
+SELECT IIF(COUNT(DISTINCT json_extract(value, '$.login')) = 1, MIN(json_extract(value, '$.login')), NULL)
+FROM head, json_each(causes, '$.accounts')
+WHERE repository_id = ? AND ref = ? AND commit_id = ? AND json_extract(causes, '$.spans[0].is_traced')
+"""
+_BOUND_REFS: Final = """
+SELECT DISTINCT named.value
+FROM (SELECT rule FROM secret WHERE project = ?1 UNION ALL SELECT rule FROM environment WHERE project = ?1),
+  json_each(IIF(json_valid(rule), rule, '{}'), '$.repository_ids') AS bound,
+  json_each(IIF(json_valid(rule), rule, '{}'), '$.' || ?3) AS named
+WHERE bound.value = ?2 ORDER BY named.value
+"""
+_WITHOUT_AUTHOR: Final = """
+SELECT value FROM json_each(?3) WHERE ?2 GLOB 'refs/heads/*' AND NOT EXISTS (
+  SELECT 1 FROM push WHERE repository_id = ?1 AND ref = ?2 AND commit_id = value AND is_author) ORDER BY key
 """
 _PAST: Final = """
 SELECT COUNT(*) > 0 OR EXISTS (SELECT 1 FROM repository_event WHERE repository_id = ?1 AND ref = ?2 AND commit_id = ?3),
@@ -51,6 +69,11 @@ async def commits_of_heads(snapshot: Snapshot, repository_id: str) -> dict[str, 
     return {row["ref"]: row["commit_id"] for row in rows}
 
 
+async def bound_refs(snapshot: Snapshot, repository: StoredRepository, kind: Literal["branches", "tags"]) -> list[str]:
+    """Return the patterns of a repository's branches or tags to which secrets and environments are bound."""
+    return [one for (one,) in await snapshot.rows(_BOUND_REFS, (repository.project, repository.id, kind))]
+
+
 async def pusher_of(
     snapshot: Snapshot, repository_id: str, ref: str, commit: str, before: str | None = None
 ) -> str | None:
@@ -61,6 +84,18 @@ async def pusher_of(
     """
     login: str | None = await snapshot.value(PUSHER, (repository_id, ref, commit, before))
     return login
+
+
+async def pusher_of_head(snapshot: Snapshot, repository_id: str, ref: str, commit: str) -> str | None:
+    """Return the login that moved a branch or tag to its latest commit, however long ago, or None if it is unknown."""
+    key = (repository_id, ref, commit)
+    return await pusher_of(snapshot, *key) or await snapshot.value(_PUSHER_OF_HEAD, key)
+
+
+async def without_author(snapshot: Snapshot, repository_id: str, span: RefSpan) -> list[str]:
+    """Return the commits of a branch's move for which no merged pull request is recorded, newest first."""
+    commits = codec.canonical_json([span.after, *(span.commits or ())])
+    return [one for (one,) in await snapshot.rows(_WITHOUT_AUTHOR, (repository_id, span.ref, commits))]
 
 
 async def past_of_commit(snapshot: Snapshot, repository_id: str, ref: str, commit: str) -> tuple[bool, bool]:

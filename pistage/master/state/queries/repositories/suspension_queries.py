@@ -10,7 +10,7 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.api_types.secrets import SuspendedBinding, SuspendedBranch
-from pistage.core.machine.suspensions import IS_UNCONFIRMED, MOVES, NAMES_BRANCH
+from pistage.core.machine.suspensions import IS_UNCONFIRMED, LACKS_PROTECTION, MOVES, NAMES_BRANCH
 from pistage.core.plans.secrets import name_of_value
 from pistage.core.wording import displayed
 from pistage.master.state.database import Snapshot
@@ -62,16 +62,24 @@ _IS_BARRING: Final = f"""
 """
 # A run may outlive its branch, as when a merge deletes it. Only a secret's own rule ends with the branch.
 _BARRING: Final = f"""
-SELECT branch, one.reason, renewed_at, former_id != '' AS is_move, one.at, is_named
+SELECT branch, one.reason, renewed_at, former_id NOT IN ('', 'unprotected') AS is_move, one.at, is_named,
+  {LACKS_PROTECTION} AS lacks_protection
 FROM run JOIN branch_suspension AS one ON {_OF_RUN} WHERE run.id = ?1 AND {_IS_BARRING}
-AND (COALESCE({_ARRIVED}, created_at) > trusted_until OR former_id = '' AND ?2 != '')
+AND (COALESCE({_ARRIVED}, created_at) > trusted_until OR former_id = '' AND ?2 != ''
+  OR former_id = 'unprotected' AND renewed_at IS NULL)
 UNION ALL
-SELECT branch, one.reason, renewed_at, 0, 0, 1
+SELECT branch, one.reason, renewed_at, 0, 0, 1, 0
 FROM run JOIN suspension AS one ON one.project = run.project AND secret = ?2 AND {_OF_RUN}
 WHERE run.id = ?1 AND {_IS_BARRING}
-ORDER BY branch, is_move, renewed_at
+ORDER BY branch, is_move, renewed_at, lacks_protection DESC
 """
-_UNCONFIRMED_AT: Final = f"SELECT COALESCE(MAX(at), 0) FROM {MOVES} WHERE {IS_UNCONFIRMED}"
+_UNCONFIRMED_AT: Final = f"SELECT COALESCE(MAX(at), 0) FROM {MOVES} WHERE {IS_UNCONFIRMED} AND NOT {LACKS_PROTECTION}"
+_PROTECTION: Final = f"""
+SELECT branch, (
+  SELECT MAX(former_id) FROM branch_suspension AS one
+  WHERE one.repository_id = ?1 AND one.branch = own.branch AND renewed_at IS NULL AND {LACKS_PROTECTION})
+FROM protected_branch AS own WHERE repository_id = ?1
+"""
 
 
 async def suspended(
@@ -105,6 +113,12 @@ async def blocking_suspensions(snapshot: Snapshot, run_id: str, secret: str) -> 
     Suspensions of the whole repository come first. `is_move` marks an unconfirmed move.
     """
     return await snapshot.rows(_BARRING, (run_id, secret))
+
+
+async def protection(snapshot: Snapshot, repository_id: str) -> dict[str, bool | None]:
+    """Return whether each branch that was once protected still is. None means that the answer is missing."""
+    rows = await snapshot.rows(_PROTECTION, (repository_id,))
+    return {branch: None if kind == "unanswered" else kind is None for branch, kind in rows}
 
 
 async def last_unconfirmed_at(snapshot: Snapshot, repository_id: str) -> int:

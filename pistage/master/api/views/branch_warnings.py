@@ -1,0 +1,32 @@
+"""Warnings about a rule that gives rights to an unprotected branch."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from pistage.api_types.common import Finding as FindingAnswer
+from pistage.core.definition import Finding
+from pistage.master.consensus.replica import Replica
+from pistage.master.planning.planner import finding_view
+from pistage.master.repositories.branch_protection import unprotected_branches
+from pistage.master.repositories.watcher import Watcher
+from pistage.master.state.queries.repositories import repository_queries
+
+
+async def branch_warnings(
+    replica: Replica, watcher: Watcher | None, project: str, repositories: Sequence[str], branches: Sequence[str]
+) -> list[FindingAnswer]:
+    """Poll the repositories of a rule that was just stored, and return a warning for each unprotected branch."""
+    async with replica.reader.single() as snapshot:
+        named = [await repository_queries.named(snapshot, project, name) for name in repositories if branches]
+    found = [one for one in named if one is not None and one.settings.forge]
+    if watcher is not None:
+        await asyncio.gather(*(watcher.refresh(one.id) for one in found))
+    async with replica.reader.single() as snapshot:
+        texts = [text for one in found for text in await unprotected_branches(snapshot, one, branches)]
+    hint = "protect it against pushes and deletion"
+    return [
+        finding_view(Finding(severity="warning", code="unprotected-branch", message=text, hint=hint, path="branches"))
+        for text in texts
+    ]

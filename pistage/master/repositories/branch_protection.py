@@ -1,0 +1,74 @@
+"""Asks the Git provider which branches are protected, and warns of unprotected branches that have rights."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from pistage.core.commands import NoteProtection
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.plans.git import BRANCHES
+from pistage.core.repositories.ref_rules import is_among
+from pistage.errors import TRANSIENT_CODES, PistageError
+from pistage.master.consensus.replica import Replica
+from pistage.master.repositories.forges.interface import ForgeRepository
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.repositories import repository_queries, suspension_queries
+
+_BOUND_MAX: Final = 10  # matches of patterns that every poll asks about; the others are asked about when they move
+
+
+async def check_protection(
+    replica: Replica, repository: StoredRepository, at_forge: ForgeRepository, seen: Mapping[str, str] | None
+) -> bool:
+    """Record the protection of moved, bound and suspended branches. Return whether tasks wait for a missing answer.
+
+    `seen` has the commit of each ref, or is None if none has moved. Call this before their runs are created.
+    """
+    async with replica.reader.snapshot() as snapshot:
+        known = await repository_queries.commits_of_heads(snapshot, repository.id)
+        stored = await suspension_queries.protection(snapshot, repository.id)
+        bound = await _bound_branches(snapshot, repository, seen := known if seen is None else seen)
+    there = {ref.removeprefix(BRANCHES): known.get(ref) != seen[ref] for ref in seen if ref.startswith(BRANCHES)}
+    moved = {branch for branch, has_moved in there.items() if has_moved and repository.has_heads}
+    is_down = is_awaited = False
+    for branch in sorted({*moved, *bound, *(one for one in stored if not stored[one])} & there.keys()):
+        before, answer = stored.get(branch, False), None
+        try:
+            answer = None if is_down else await at_forge.fetch_protection(branch)
+        except PistageError as problem:
+            is_down = problem.code in TRANSIENT_CODES
+        if answer is None and not (before and branch in moved):
+            answer = before
+        if answer != before:
+            await replica.propose(NoteProtection(repository_id=repository.id, branch=branch, is_protected=answer))
+        is_awaited |= answer is None
+    return is_awaited
+
+
+async def unprotected_branches(
+    snapshot: Snapshot, repository: StoredRepository, patterns: Sequence[str] = ("**",)
+) -> list[str]:
+    """Return a warning for each bound branch among `patterns` that has its rights without being protected."""
+    if not repository.settings.forge:
+        return []
+    known = await repository_queries.commits_of_heads(snapshot, repository.id)
+    stored = await suspension_queries.protection(snapshot, repository.id)
+    return [
+        f"the Git provider does not report branch {branch} of {repository.name} as protected,"
+        " so whoever can push has its rights"
+        for branch in await _bound_branches(snapshot, repository, known)
+        if branch not in stored and is_among(BRANCHES + branch, patterns, ())
+    ]
+
+
+async def _bound_branches(snapshot: Snapshot, repository: StoredRepository, refs: Mapping[str, str]) -> list[str]:
+    """Return the branches that secrets, environments and write tokens name, then some that their patterns match."""
+    patterns = [
+        *await repository_queries.bound_refs(snapshot, repository, "branches"),
+        *repository.settings.token_branches,
+    ]
+    named = sorted({one for one in patterns if set(one).isdisjoint("*?[")})
+    wildcards = [one for one in patterns if one not in named]
+    matched = sorted(ref.removeprefix(BRANCHES) for ref in refs if wildcards and is_among(ref, wildcards, ()))
+    return list(dict.fromkeys([*named, *matched[-_BOUND_MAX:]]))

@@ -32,7 +32,7 @@ AND branch IN (SELECT '' UNION ALL SELECT value FROM json_each(IIF(json_valid(ru
 MOVES: Final = "branch_suspension INDEXED BY unconfirmed_move"
 IS_UNCONFIRMED: Final = "repository_id = ?1 AND former_id != '' AND renewed_at IS NULL"
 #: SQL condition: whether a suspension is for a missing protection, or a missing answer about it.
-LACKS_PROTECTION: Final = "former_id IN ('unprotected', 'unanswered')"
+LACKS_PROTECTION: Final = "(former_id GLOB 'unprotected*' OR former_id GLOB 'unanswered*')"
 _SUSPEND: Final = """
 INSERT INTO suspension (project, secret, repository_id, branch, reason)
 SELECT project, name, :id, :branch, :reason FROM secret
@@ -46,9 +46,14 @@ _OF_BRANCH: Final = "repository_id = :id AND branch = :branch"
 _PROTECT: Final = "INSERT OR IGNORE INTO protected_branch (repository_id, branch) VALUES (:id, :branch)"
 _ANSWER: Final = f"DELETE FROM branch_suspension WHERE {_OPEN} AND former_id = 'unanswered' RETURNING trusted_until"
 _RESUME: Final = f"UPDATE branch_suspension SET renewed_at = :at WHERE {_OPEN} AND {LACKS_PROTECTION}"
+# Each period keeps its own row, so that the commits between two periods keep their rights.
+_ARCHIVE: Final = f"""
+UPDATE branch_suspension SET former_id = former_id || ' ' || :index
+WHERE {_OF_BRANCH} AND former_id = :before AND renewed_at IS NOT NULL
+"""
 _UNPROTECT: Final = f"""
 DELETE FROM protected_branch WHERE {_OF_BRANCH}
-AND EXISTS (SELECT 1 FROM branch_suspension WHERE {_OPEN} AND {LACKS_PROTECTION})
+AND EXISTS (SELECT 1 FROM branch_suspension WHERE {_OPEN} AND former_id = 'unprotected')
 """
 _SUSPENDED: Final = f"""
 SELECT project, secret FROM suspension WHERE project = (SELECT project FROM repository WHERE id = :id) AND {_OPEN}
@@ -117,6 +122,7 @@ def note_protection(tx: Transaction, repository_id: str, branch: str, *, is_prot
         kind, reason = "unprotected", f"branch {branch} lost its protection at the Git provider"
         if is_protected is None:
             kind, reason = "unanswered", f"the Git provider has not confirmed that branch {branch} is still protected"
+        tx.db.execute(_ARCHIVE, given | {"before": kind, "index": tx.index})
         tx.db.execute(_SUSPEND_BRANCH, given | {"before": kind, "reason": reason})
 
 

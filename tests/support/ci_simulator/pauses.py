@@ -14,7 +14,8 @@ from tests.support.raft_simulator.violation import Violation
 _HOLDERS = "SELECT run_id FROM deployment WHERE environment = ? AND state = 'running'"
 _WAITING = """
 SELECT environment, run_id FROM deployment JOIN task USING (run_id, position)
-WHERE deployment.state = 'queued' AND instr(task.reason, '"environment_paused"') ORDER BY deployment.id
+WHERE deployment.state = 'queued' AND NOT is_stale AND instr(task.reason, '"environment_paused"')
+ORDER BY deployment.id
 """
 _KINDS = (PauseKind.ROLLBACK, PauseKind.LOST)
 

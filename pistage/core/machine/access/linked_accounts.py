@@ -27,6 +27,10 @@ UNION SELECT user FROM (
 WHERE :login != '' AND (name = :login OR instr(name, :login || '@') = 1
   OR (kind = 'sso' AND name GLOB '*[0-9]' AND rtrim(name, '0123456789') = :login || '-'))
 """
+_HAS_LOGIN: Final = """
+SELECT user FROM linked_account WHERE login = :login AND provider IN ('https://' || :place, 'http://' || :place)
+UNION SELECT name FROM user WHERE name = :login
+"""
 _HAS_OTHER: Final = """
 SELECT MAX(account_id != '') AND NOT MAX(account_id = :id OR (account_id = '' AND login = :login)) FROM linked_account
 WHERE user = :user AND provider IN ('https://' || :place, 'http://' || :place) AND :id != ''
@@ -50,6 +54,13 @@ def users_of(db: sqlite3.Connection, *, forge_url: str, account_id: str | int | 
     place, known_id = provider_of(forge_url).partition("://")[2], str(account_id or "")
     asked = {"place": place, "id": known_id, "subject": f"{place} {known_id}".lower(), "login": login.lower()}
     return frozenset(name for (name,) in db.execute(_MAY_BE, asked))
+
+
+def owners_of(db: sqlite3.Connection, *, forge_url: str, account_id: str, login: str) -> frozenset[str]:
+    """Return the users who are linked to an account at this Git provider, or whose name is exactly its login."""
+    asked = {"place": provider_of(forge_url).partition("://")[2], "login": login.lower()}
+    by_login = {name for (name,) in db.execute(_HAS_LOGIN, asked)} if login else set()
+    return users_of(db, forge_url=forge_url, account_id=account_id, login="") | by_login
 
 
 def has_other_account(db: sqlite3.Connection, user: str, *, forge_url: str, account_id: str, login: str) -> bool:

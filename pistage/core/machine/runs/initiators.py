@@ -13,7 +13,7 @@ from pistage.core import codec, limits
 from pistage.core.approvals import ApprovalTerms, Approver
 from pistage.core.commands import versions
 from pistage.core.machine import push_attribution as pushes
-from pistage.core.machine.access.linked_accounts import has_other_account, users_of
+from pistage.core.machine.access.linked_accounts import has_other_account, owners_of, users_of
 from pistage.core.machine.access.rows import credential_holders
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
@@ -195,9 +195,10 @@ def _users_of(db: sqlite3.Connection, causes: Causes, account: ForgeAccount) -> 
 
 
 def _is_known(db: sqlite3.Connection, causes: Causes, account: ForgeAccount) -> bool:
+    find = owners_of if command_version(db) >= versions.POSITIVE_ANSWERS_SINCE else users_of
     return any(
         not has_other_account(db, user, forge_url=causes.forge_url, account_id=account.id, login=account.login)
-        for user in _users_of(db, causes, account)
+        for user in find(db, forge_url=causes.forge_url, account_id=account.id, login=account.login)
     )
 
 

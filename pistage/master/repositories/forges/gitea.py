@@ -163,6 +163,8 @@ class _Repository(RestRepository):
             if refusal.status != 404:
                 raise
             return []
+        if pull.commit != commit:  # Gitea 1.22.1 returns an unrelated pull request
+            return []
         own = await self._fetch_newest(_Side, f"/pulls/{pull.number}/commits?files=false&verification=false&", 5)
         return [*pull.pushes, *(replace(push, after=one.sha) for push in pull.pushes if push.is_author for one in own)]
 

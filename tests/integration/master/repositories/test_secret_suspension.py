@@ -5,6 +5,7 @@ GitHub or GitLab.
 """
 
 import asyncio
+from contextlib import suppress
 from pathlib import Path
 
 import jwt
@@ -356,3 +357,35 @@ async def test_rules_and_doctor_warn_of_an_unprotected_branch(tmp_path: Path) ->
             ]
             assert ["whoever can push" in str(one) for one in answers] == [not is_protected] * 4
             await ci.forge.protect(PATH, "main")
+
+
+async def test_a_commit_between_two_losses_of_protection_keeps_its_rights(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, is_polled=True) as ci:
+        await ci.forge.protect(PATH, "main")
+        runs = []
+        for _ in range(2):
+            runs.append(await ci.run_of(await ci.push()))
+            assert (await ci.given(), await ci.deploy()) == (VALUE, VALUE)
+            ci.forge.repositories[PATH].protected.clear()
+            await ci.look()
+            await ci.forge.protect(PATH, "main")
+            await ci.look()
+        assert await retry(ci, runs[1]["id"]) == VALUE
+
+
+async def test_a_renewal_during_an_outage_does_not_accept_a_loss_of_protection(tmp_path: Path) -> None:
+    async def hidden(request: web.Request) -> web.Response | None:
+        return web.json_response({}) if "/branches/" in request.path else None
+
+    async with some_deploys(tmp_path, is_polled=True) as ci:
+        await ci.forge.protect(PATH, "main")
+        await ci.deploy()
+        ci.forge.interfere = hidden
+        ci.forge.repositories[PATH].protected.clear()
+        await ci.push()
+        with suppress(PistageError):
+            await ci.look()
+        assert await ci.given() != VALUE
+        await renew(ci, "main")
+        ci.forge.interfere = None
+        assert "lost its protection" in await ci.deploy()

@@ -48,7 +48,8 @@ async def with_retirements(
     planner: Planner, project: str, reader: CommitReader, moves: Sequence[HeadMove], previews: Mapping[str, PullRequest]
 ) -> list[HeadMove]:
     """Retire the `previews` that a pull request has deployed for another base, unless a run of `moves` handles them."""
-    bases = {one.pull_request.ref: one.pull_request.base for one in (*reader.were_open, *moves) if one.pull_request}
+    known = [*(one.pull_request for one in reader.were_open), *(move.pull_request for move in moves)]
+    bases = {about.ref: about.base for about in known if about}
     tasks = (task for move in moves for run in move.runs for task in run.plan.tasks if task.skip_reason is None)
     handled, by_ref = {task.deploys for task in tasks}, {move.ref: move for move in moves}
     for name, about in previews.items():

@@ -340,7 +340,8 @@ def _note_doubts(added: AddedRepository, forge: ExploredForge) -> None:
     """Record, after a poll, the branches that may be suspended, and each `main` whose end cannot go unnoticed."""
     if added.id == forge.id and MAIN in forge.refs:
         added.polled_mains.add(forge.deletions)
-        if forge.default_refs[-1] == MAIN or (forge.is_main_protected and not forge.hidden):
+        is_asked = forge.path == REPOSITORY and not forge.hidden  # a secret names its `main`, so every poll asks
+        if forge.default_refs[-1] == MAIN or (forge.is_main_protected and is_asked):
             added.seen_mains.add(forge.deletions)
     elif added.id == forge.id:
         added.seen_mains |= added.polled_mains

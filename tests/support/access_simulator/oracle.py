@@ -328,7 +328,8 @@ class Conditions:
             return True
         if self.push is None or self.push.repository_id > rule.repositories.get(self.push.repository, 0):
             return False
-        return rule.allows_ref(self.push.ref) and (self.push.repository_id == self.forge.id or None)
+        is_intact = not rule.refs or self.same_branch()  # a lost protection also counts under a pattern
+        return rule.allows_ref(self.push.ref) and ((self.push.repository_id == self.forge.id and is_intact) or None)
 
     def fits_default(self) -> Verdict:
         """Check the restriction on environments without a rule. A rollback may repeat a deployment that a rule

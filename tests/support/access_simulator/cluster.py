@@ -23,7 +23,7 @@ from pistage.core.plans.plan import FailureClass
 from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.plans.secrets import PUSH_LOGIN
 from pistage.master.consensus import handshake, members
-from pistage.master.repositories import push_attribution, watch, watcher
+from pistage.master.repositories import deployer, push_attribution, watch, watcher
 from pistage.master.secrets import suspended_branches
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.state.queries.repositories import deployment_queries
@@ -54,6 +54,7 @@ def stop_timers(patch: pytest.MonkeyPatch) -> None:
     for name in ("_WITHOUT_POLL_S", "_AFTER_DELIVERY_S", "REFRESH_S"):
         patch.setattr(watch, name, NEVER_S)
     patch.setattr(watch, "retry_delay_s", lambda *_: NEVER_S)
+    patch.setattr(deployer, "_RETRY_S", NEVER_S)  # `Cluster.settle` retries
     patch.setattr(watcher, "REFRESH_S", NEVER_S)
     patch.setattr(limits, "REQUEST_HEADER_TIMEOUT_S", NEVER_S)  # or a call races with the closing of an idle connection
     patch.setattr(limits, "EVENTS_A_MINUTE_MAX", 1_000_000)
@@ -70,12 +71,14 @@ class Cluster:
         self.held: dict[str, wire.Assign] = {}
         self.features = tuple(Feature)  # of the agent
         self.unplaceable: set[str] = set()  # runs whose queued tasks nobody waits for
+        self._postponed: set[tuple[str, ...]] = set()  # environments whose worker may wait for its stopped timer
         make_key_file(directory / "key")
 
     async def start(self, *, is_old: bool) -> None:
         """Start the master. With `is_old`, it reports version 4, as if another master had not been upgraded yet."""
+        patch = self._stack.enter_context(pytest.MonkeyPatch.context())
+        patch.setattr("pistage.master.service.Deployer", self._make_deployer)
         if is_old:
-            patch = self._stack.enter_context(pytest.MonkeyPatch.context())
             for module in (handshake, members):
                 patch.setattr(module, "versions", SimpleNamespace(**vars(versions) | {"NEWEST": 4}))
         settings = {"cluster_key_file": self._directory / "key", "issuer": "https://ci.example.org", "lease": NEVER_S}
@@ -101,13 +104,19 @@ class Cluster:
         for row in await self.rows("SELECT id FROM repository WHERE project = ?", project):
             await self._context.watcher.refresh(row["id"])
 
+    def _make_deployer(self, *arguments: Any) -> deployer.Deployer:
+        self._deployer = deployer.Deployer(*arguments)
+        return self._deployer
+
     async def settle(self) -> None:
         """Wait until the leader has decided on every result and every deployment that it can."""
         while True:
             async with self._context.replica.reader.snapshot() as snapshot:
                 due = {*await deployment_queries.due_environments(snapshot)}
-                if due <= {*map(tuple, await snapshot.rows(_UNREADABLE))} and not await snapshot.rows(_UNRESOLVED):
-                    return
+                self._postponed |= {*map(tuple, await snapshot.rows(_UNREADABLE))}
+                is_quiet = due <= self._postponed and not await snapshot.rows(_UNRESOLVED)
+            if is_quiet and not (due and await self._deployer.decide_due()):
+                return
             await asyncio.sleep(0.002)
 
     async def receive_tasks(self) -> None:

@@ -258,7 +258,8 @@ class StateDatabase:
                 machine.delete_former_masters(self._db, raft.Membership.decode(entry.payload).members)
             case raft.EntryKind.NOOP:
                 pass
-        has_text = outcome.error is not None or not _WORDED_RESULTS.isdisjoint(outcome.value)
+        worded = (one for key, one in outcome.value.items() if key in _WORDED_RESULTS)
+        has_text = outcome.error is not None or any(_shape(one) != one for one in worded)
         has_message = has_text and machine.command_version(self._db) < REASON_CODES_SINCE
         digest = _digest(position.digest, entry, outcome, has_message=has_message)
         position = machine.Position(index=entry.index, term=entry.term, digest=digest, at=at, membership=membership)

@@ -63,7 +63,6 @@ def settle(tx: Transaction, run_id: str) -> None:
     if State.PENDING in (states := _states_in(tx, run_id)):
         _settle_tasks(tx, run_id)
         states = _states_in(tx, run_id)
-    good_releases.update(tx, run_id)
     # A late command may name a run that has been compacted or removed.
     if states or tx.db.execute("SELECT 1 FROM run WHERE id = ? AND task_counts IS NULL", (run_id,)).fetchone():
         _settle_run(tx, run_id, states)
@@ -193,8 +192,9 @@ def start(tx: Transaction, run_id: str) -> None:
 
 def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None:
     has_ended = all(one.is_terminal for one in states)  # the plan is parsed only in this case
-    sql = f"SELECT state, cancel_reason, idle_since, IIF(?, {empty_runs.MUST_RUN_STEPS}, NULL) FROM run WHERE id = ?"
-    state, cancel_reason, idle_since, must_run_steps = tx.db.execute(sql, (has_ended, run_id)).fetchone()
+    state, cancel_reason, idle_since, must_run_steps, deploys = tx.db.execute(_RUN, (has_ended, run_id)).fetchone()
+    if deploys:
+        good_releases.update(tx, run_id)
     is_idle = idle_time.is_idle(tx.db, run_id, states) and command_version(tx.db) >= versions.IDLE_TIME_SINCE
     if is_idle and idle_since is None:
         idle_time.begin(tx, run_id)
@@ -227,6 +227,10 @@ def _run_reason(tx: Transaction, run_id: str, new: State, cancel_reason: str | N
     return ReasonCode.ALLOWED_FAILURES.of(count=len(allowed), tasks=allowed[:5]) if allowed else ""
 
 
+_RUN = f"""
+SELECT state, cancel_reason, idle_since, IIF(?, {empty_runs.MUST_RUN_STEPS}, NULL),
+  EXISTS (SELECT 1 FROM deployment WHERE run_id = run.id) FROM run WHERE id = ?
+"""
 _NOT_APPROVED = """
 SELECT name, reason FROM task WHERE run_id = ?1 AND position IN (
   SELECT position FROM approval WHERE run_id = ?1 AND state IN ('rejected', 'expired')

@@ -244,8 +244,9 @@ _INITIALS: Final = frozenset(stored[0] for stored, _ in WORDINGS)
 _SEPARATOR: Final = "; "
 #: Display names for the reserved identities of `core.access`, which would read as user names.
 _IDENTITIES: Final = {"cluster": "a user with the cluster token", "local": "a local user"}
-#: SQL condition: `paths` has skipped `task`, whose reason is a sentence.
-UNCHANGED_IN_TEXT: Final = "task.reason GLOB 'no changed file *'"
+#: SQL condition: `paths` has skipped `task`, as released versions record it: in its reason, or in its retried plan.
+UNCHANGED_IN_TEXT: Final = """IIF(json_valid(substr(task.reason, 2)),
+  json_extract(substr(task.reason, 2), '$.message') GLOB 'no changed file *', task.reason GLOB 'no changed file *')"""
 #: The start of the refusal of a task with `todo`.
 TODO: Final = "todo: "
 #: The prefix of the reason that an agent gives for refusing tasks when its only problem is low disk space.

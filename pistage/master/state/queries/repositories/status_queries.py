@@ -8,10 +8,11 @@ from collections.abc import Mapping
 from sqlite3 import Row
 from typing import Final
 
-from pistage.core.machine.commit_statuses import CHECKED_TASKS, HAS_DEPLOYMENTS, IS_AT_HEAD, IS_UNCHANGED
+from pistage.core.machine.commit_statuses import CHECKED_TASKS, HAS_DEPLOYMENTS, IS_AT_HEAD
 from pistage.core.model import State
 from pistage.core.repositories.approval_gates import CheckedTask
 from pistage.core.repositories.statuses import RefStatusInputs, RunStatusInputs
+from pistage.core.wording import UNCHANGED_IN_TEXT
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import problem_queries, run_queries
 from pistage.value import Frozen, field, replace
@@ -26,7 +27,7 @@ SELECT run_id, commit_id, context, ref, source_ref, rank, posted, problem, is_fi
   number, state, reason, started_at, finished_at, idle_ms, debugged, is_untrusted, failed_before,
   {HAS_DEPLOYMENTS} AS has_deployments, json_array_length({run_queries.WARNINGS}) AS warnings,
   retry_of IS NOT NULL AND COALESCE(json_array_length(plan, '$.fingerprints'), 0) = 0 AND EXISTS (
-    SELECT 1 FROM task WHERE task.run_id = run.id AND task.state = 'skipped' AND {IS_UNCHANGED}
+    SELECT 1 FROM task WHERE task.run_id = run.id AND task.state = 'skipped' AND {UNCHANGED_IN_TEXT}
   ) AS repeats_blind_skip,
   EXISTS (SELECT 1 FROM approval WHERE approval.run_id = run.id AND approval.state = 'waiting') AS is_asking
 {_OF_OPEN_COMMITS} ORDER BY run_id

@@ -186,6 +186,8 @@ run.id AS run_id, run.name, run.number, run.project, run.is_untrusted, task.name
   run.repository_id, run.repository, run.git_ref AS ref, run.git_commit AS "commit",
   EXISTS (SELECT 1 FROM repository WHERE id = run.repository_id) AS has_repository,
   (SELECT standing FROM repository WHERE id = run.repository_id) AS standing,
+  EXISTS (SELECT 1 FROM deployment WHERE run_id = run.id AND position = COALESCE(task.leg_of, task.position)
+          AND is_rollback) AS is_rollback,
   IIF(run.repository_id IS NULL, NULL, json_extract(run.plan, '$.git')) AS git,
   {SPEC} AS spec,
   (SELECT late FROM task_values WHERE run_id = task.run_id AND position = task.position) AS late

@@ -319,3 +319,20 @@ async def test_moving_a_value_to_another_environment_gets_a_warning(tmp_path: Pa
         await set_rule(ci, "staging")
         _, shown = await ci.api.call("PUT", "/api/v1/secrets/key", json={"environments": ["staging"]})
         assert "moved-secret" in [one["code"] for one in shown["warnings"]]
+
+
+async def test_a_rollback_gets_its_secret_while_the_provider_is_down(tmp_path: Path) -> None:
+    async def down(request: web.Request) -> web.Response | None:
+        return web.Response(status=503) if "/repos/" in request.path else None
+
+    async with a_production(tmp_path, DEPLOYS + KEY) as ci:
+        await ci.forge.protect(PATH, "main")
+        assert [await ci.deploy(), await ci.deploy()] == [VALUE, VALUE]
+        ci.forge.interfere = down
+        commit = await ci.push()
+        with pytest.raises(PistageError):
+            await ci.look()
+        [run] = (await ci.api.call("GET", f"/api/v1/runs?commit={commit}"))[1]["items"]
+        assert "has not confirmed" in await early_refusal(ci, run)
+        assert (await ci.api.call("POST", "/api/v1/environments/production/rollback"))[0] == 201
+        assert await ci.given() == VALUE

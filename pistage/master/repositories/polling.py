@@ -120,7 +120,7 @@ class RepositoryPoller:
             self.is_behind = (has_moved or self.is_behind) and asked is not None
         else:
             is_awaited = await self._check_protection(repository, sight, None)
-            if self.is_behind and asked is not None:
+            if (self.is_behind or self._witness.expects_pushes) and asked is not None:
                 self.is_behind = False  # also if the request raises
                 self.is_behind = await self._witness.catch_up(repository.id, asked)
         if is_awaited and doubt is None:

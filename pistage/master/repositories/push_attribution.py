@@ -24,6 +24,7 @@ log = logging.getLogger(__name__)
 _ASK_S: Final = 10.0  # timeout of a provider request while an approver waits
 _ASK_AGAIN_S: Final = 1.0
 _PAGES_MAX: Final = 5  # history pages to read for pushes that are not on the first page
+_LAG_MAX_MS: Final = 3_600_000  # how long each poll rereads the history after a move that it does not explain
 _COMMITS_AT_ONCE: Final = 8  # concurrent requests for pull requests
 
 
@@ -36,6 +37,8 @@ class PushTracker:
         self._is_doubted = False
         #: Whether the provider's latest response showed a different repository at this address.
         self.is_replaced = False
+        #: Whether a move is unconfirmed that the provider's history may still come to explain.
+        self.expects_pushes = False
 
     async def identify(self, repository: StoredRepository, at_forge: ForgeRepository) -> PistageError | None:
         """Check that the repository has not been replaced by a different one with the same address.
@@ -72,11 +75,19 @@ class PushTracker:
         )
 
     async def hear(
-        self, repository_id: str, at_forge: ForgeRepository, *, pages: int = 1, beside: Sequence[Push] = ()
+        self,
+        repository_id: str,
+        at_forge: ForgeRepository,
+        *,
+        pages: int = 1,
+        beside: Sequence[Push] = (),
+        merge_pages: int = 1,
+        completes_run: str = "",
     ) -> None:
         """Record the latest pushes in the Git provider's history, and those `beside` them that the caller knows of.
 
-        If the request fails, no error is raised, and the pushers remain unknown.
+        If the request fails, no error is raised, and the pushers remain unknown. The released arguments `merge_pages`
+        and `completes_run` have no effect; see `hear_merges`.
         """
         told = [*beside, *await _answer_of(at_forge.fetch_pushes(pages))]
         if new := tuple(one for one in dict.fromkeys(told) if one not in self._noted):
@@ -107,6 +118,7 @@ class PushTracker:
         """
         async with self._replica.reader.single() as snapshot:
             at = await suspension_queries.last_unconfirmed_at(snapshot, repository_id)
+        self.expects_pushes = self._replica.now_ms() < at + _LAG_MAX_MS
         is_awaited = self._replica.now_ms() < at + MOVE_WAIT_MS
         await self.hear(repository_id, at_forge, pages=_PAGES_MAX if is_awaited else 1)
         return is_awaited

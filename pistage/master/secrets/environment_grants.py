@@ -22,7 +22,9 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries
 from pistage.value import Frozen, replace
 
-NARROW_FIRST: Final = "first narrow it to those that keep it: pistage secret set --environment, without a value"
+NARROW_FIRST: Final = (
+    "first narrow it to those that keep it: pistage secret set NAME --environment ENV, without a value"
+)
 _ASK_AGAIN: Final = "pistage retry requests approval again"
 
 

@@ -72,4 +72,6 @@ class SecretValues(Frozen, kw_only=False):
         for other in (rule for one, rule in self.rules.items() if one != key):
             if not new.environments or set(new.environment_ids).intersection(other.environment_ids):
                 message = f"the secret {self.name!r} has another value for {' and '.join(other.environments)}"
-                raise PistageError(Code.CONFLICT, message, hint="remove it first with pistage secret rm --environment")
+                raise PistageError(
+                    Code.CONFLICT, message, hint="remove it first: pistage secret rm NAME --environment ENV"
+                )

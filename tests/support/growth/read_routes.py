@@ -38,6 +38,7 @@ _SAMPLES = {
     "by": "by=line",
     "by_activity": "by_activity=1",
     "commit": "commit=0000000",
+    "compressed": "compressed=1",
     "cron": "cron=@daily",
     "disk": "disk=1",
     "download": "download=1",

@@ -15,6 +15,7 @@ from pistage.core.definition.document.findings import DocumentReport, LintReport
 from pistage.core.definition.document.unknown_keys import explain_unknown_key
 from pistage.core.definition.inputs import Inputs, check_inputs, inputs_field
 from pistage.core.definition.inputs.checking import MISSING
+from pistage.core.definition.inputs.declaration import InputType
 from pistage.core.definition.templates.runtime_expressions import MATRIX, RuntimeString, paths_read_by
 from pistage.core.definition.templates.values import Fuel, text_of, value_of
 from pistage.core.plans.approvals import Approval
@@ -161,7 +162,10 @@ def checked_inputs(declared: Inputs, given: Mapping[str, object], bytes_max: int
     if checked.faults:
         message = "; ".join(one.message for one in checked.faults[:5])
         missing = [one.at[0] for one in checked.faults if one.code == MISSING]
-        raise PistageError(Code.INVALID, message, hint=checked.faults[0].hint, details={"missing_inputs": missing})
+        first = checked.faults[0]
+        domain = declared.entries[str(first.at[0])].domain if first.code == MISSING else None
+        hint = None if domain and domain.type is InputType.STRING and not domain.options else first.hint
+        raise PistageError(Code.INVALID, message, hint=hint, details={"missing_inputs": missing})
     fuel = Fuel()
     texts = {name: text_of(checked.values.get(name, ""), fuel) for name in declared.entries}
     if (size := sum(len(f"{name}{text}".encode()) for name, text in texts.items())) > bytes_max:

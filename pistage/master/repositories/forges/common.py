@@ -195,6 +195,10 @@ class RestRepository:
             merged_by=pull.merged_by.account.login if pull.merged_by else "",
         )
 
+    async def fetch_merges(self, pages: int = 1) -> Sequence[Push]:
+        """List recent merges, for callers of 0.5.0. The list may omit some, so use `fetch_merges_of`."""
+        return [push for one in await self._fetch_newest(ClosedPull, f"{self._CLOSED}&", pages) for push in one.pushes]
+
     async def fetch_merges_of(self, commit: str) -> Sequence[Push]:
         path = self._path + self._PULLS_OF_COMMIT.format(commit=commit)
         pushes = [

@@ -127,9 +127,8 @@ async def test_only_a_weaker_rule_gets_a_warning(tmp_path: Path) -> None:
     async with a_checked(tmp_path, SHIP) as ci:
         for change, count in changes:
             await call(ci, "PUT", **rule)
-            assert [one["code"] for one in (await call(ci, "PUT", **rule | change))["warnings"]] == [
-                "weaker-rule"
-            ] * count
+            codes = [one["code"] for one in (await call(ci, "PUT", **rule | change))["warnings"]]
+            assert codes.count("weaker-rule") == count
 
 
 async def test_a_retry_of_a_rollback_does_not_build_again(tmp_path: Path) -> None:

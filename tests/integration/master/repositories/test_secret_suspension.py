@@ -16,6 +16,7 @@ from pistage.client import Client
 from pistage.core import commands as c
 from pistage.core.commands import versions
 from pistage.errors import PistageError
+from pistage.master.repositories import push_attribution
 from pistage.master.secrets import suspended_branches
 from pistage.master.state.queries.repositories import repository_queries
 from tests.support.chaos.cluster import until
@@ -389,3 +390,17 @@ async def test_a_renewal_during_an_outage_does_not_accept_a_loss_of_protection(t
         await renew(ci, "main")
         ci.forge.interfere = None
         assert "lost its protection" in await ci.deploy()
+
+
+async def test_history_is_read_again_after_tasks_stop_waiting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(versions, "NEWEST", 6)
+    for module in (suspended_branches, push_attribution):
+        monkeypatch.setattr(module, "MOVE_WAIT_MS", -3_600_000)
+    async with some_deploys(tmp_path, is_polled=True) as ci:
+        await add_live(ci)
+        ci.forge.interfere = silent
+        assert "is suspended" in await ci.deploy("live")
+        await ci.look()
+        ci.forge.interfere = None
+        await ci.look()
+        assert await suspended(ci) == []

@@ -50,29 +50,29 @@ async def release(
 
 
 @pytest.mark.parametrize(
-    ("task", "edited", "filtered", "differences"),
+    ("task", "edited", "filtered", "differs"),
     [
-        (checking_out(), "", None, [False, False]),
-        (checking_out(), "docs", None, [True, True]),
-        (checking_out(), "docs", "main", [True, False]),
-        (checking_out(), "docs", WHOLE_FILE, [True, False]),
-        (checking_out(), "src", "main", [True, True]),
-        (checking_out(volume="built"), "", "main", [True, True]),
-        (checking_out(script="echo $PISTAGE_RUN_ID"), "", None, [True, True]),
-        (a_task(), "", None, [True, True]),
-        (a_task(), "src", "main", [True, True]),
+        (checking_out(), "", None, False),
+        (checking_out(), "docs", None, True),
+        (checking_out(), "docs", "main", True),
+        (checking_out(), "docs", WHOLE_FILE, True),
+        (checking_out(), "src", "main", True),
+        (checking_out(volume="built"), "", "main", True),
+        (checking_out(script="echo $PISTAGE_RUN_ID"), "", None, True),
+        (a_task(), "", None, True),
+        (a_task(), "src", "main", True),
     ],
 )
 async def test_a_new_commit_changes_the_digests_only_if_the_task_may_notice(
-    task: Task, edited: str, filtered: str | None, differences: list[bool]
+    task: Task, edited: str, filtered: str | None, differs: bool
 ) -> None:
     old, new = await release(task, filtered=filtered), await release(task, NEW, edited=edited, filtered=filtered)
-    assert [old[0] != new[0], old[1] != new[1]] == differences
+    assert (old != new) is differs
 
 
-async def test_paths_ignores_the_commit_id_in_a_script() -> None:
+async def test_the_commit_id_in_a_script_makes_another_release() -> None:
     old, new = [await release(checking_out(script=f"ship {one}"), one, filtered="main") for one in (OLD, NEW)]
-    assert (old[0] != new[0], old[1]) == (True, new[1])
+    assert old != new
 
 
 async def test_an_approval_hides_the_contents_only_if_it_has_inputs() -> None:

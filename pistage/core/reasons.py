@@ -5,12 +5,10 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from enum import StrEnum, auto
 from types import SimpleNamespace
 from typing import Any, Final
-
-from pistage.core import codec
-from pistage.value import Frozen
 
 #: Starts a stored reason that is JSON, as in RFC 7464. Before command version 7, the same columns got sentences.
 JSON_MARK: Final = "\x1e"
@@ -69,7 +67,8 @@ class ReasonCode(StrEnum):
         return Reason(self, fields)
 
 
-class Reason(Frozen, kw_only=False):
+@dataclass(frozen=True, slots=True)  # client commands do not import msgspec
+class Reason:
     """A code with its fields. A `message` is the text of a user, an agent or the leader, and decides nothing."""
 
     code: ReasonCode
@@ -89,7 +88,7 @@ class Reason(Frozen, kw_only=False):
         """Return the stored form."""
         if self.code is ReasonCode.TEXT and not self.fields["message"].startswith(JSON_MARK):
             return str(self.fields["message"])
-        return JSON_MARK + codec.canonical_json(self.as_json())
+        return JSON_MARK + json.dumps(self.as_json(), sort_keys=True, separators=(",", ":"), ensure_ascii=False)
 
     def as_json(self, reword: Callable[[str], str] = str) -> dict[str, Any]:
         """Return the fields and `code` as one JSON object."""

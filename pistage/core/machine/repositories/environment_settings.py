@@ -46,15 +46,16 @@ def put(tx: Transaction, command: c.PutEnvironment) -> dict[str, object]:
     key = environment_scopes.prepare_for_rule(tx, command.project, command.name, owners, is_shared=command.is_shared)
     if refusal := create(tx, key):
         raise PistageError(Code.CONFLICT, refusal)
-    old, created_index = tx.db.execute(f"SELECT rule, created_index FROM environment WHERE {NAMED}", key).fetchone()
+    stored, created_index = tx.db.execute(f"SELECT rule, created_index FROM environment WHERE {NAMED}", key).fetchone()
+    old = codec.from_json(EnvironmentRule, stored)  # masters of different releases have stored different defaults
     # Cloud providers may trust the subject that the tokens had before environments had their own. An environment of
     # that time therefore keeps the old subject until it gets approvers.
-    is_own = bool(created_index or rule.approved_by or codec.from_json(EnvironmentRule, old).owns_subject)
+    is_own = bool(created_index or rule.approved_by or old.owns_subject)
     text = codec.to_json(EnvironmentRule, replace(rule, repository_ids=tuple(ids), owns_subject=is_own and bool(ids)))
     tx.db.execute(f"UPDATE environment SET rule = ?4, fence = ?5 WHERE {NAMED}", (*key, text, tx.index))
     environment_scopes.reassign_all(tx, key.project, key.name)
     _decide_again(tx, key)
-    return {"replaced": old} if environment_scopes.has_pauses(tx.db) else {}
+    return {"replaced": codec.to_json(EnvironmentRule, old)} if environment_scopes.has_pauses(tx.db) else {}
 
 
 def freeze(tx: Transaction, command: c.FreezeEnvironment) -> None:

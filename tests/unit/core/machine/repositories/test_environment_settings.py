@@ -9,7 +9,7 @@ from pistage.core import commands as c
 from pistage.core.machine import Outcome, meta
 from pistage.core.repositories.environments import EnvironmentRule
 from pistage.errors import PistageError
-from tests.support.core.machine.deployments import ship
+from tests.support.core.machine.deployments import DeployingCluster, ship
 from tests.support.core.machine.local_replica import LocalReplica
 from tests.support.core.plans import a_plan
 
@@ -91,3 +91,13 @@ def test_a_new_rule_or_a_freeze_makes_the_leader_decide_waiting_deployments_agai
         replica.db.execute("UPDATE deployment SET is_stale = 0, state = 'queued'")
         assert replica.apply(command).has_due_tasks
         assert column(replica, "deployment", "is_stale") == [True, False]
+
+
+async def test_the_result_of_a_new_rule_does_not_depend_on_how_the_old_one_was_encoded() -> None:
+    cluster, results = DeployingCluster(), []
+    command = c.PutEnvironment(project="default", name="production", rule=EnvironmentRule())
+    await cluster.propose(command)
+    for stored in ('{"tags":["v*"]}', '{"approved_by":[],"tags":["v*"]}'):
+        cluster.db.execute("UPDATE environment SET rule = ?", (stored,))
+        results.append((await cluster.propose(command)).value)
+    assert results[0] == results[1] != {}

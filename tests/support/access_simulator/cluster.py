@@ -105,7 +105,15 @@ class Cluster:
             await self._context.watcher.refresh(row["id"])
 
     def _make_deployer(self, *arguments: Any) -> deployer.Deployer:
+        """Make the leader's deployer, whose workers take turns with `settle`, so that no verdict comes twice."""
         self._deployer = deployer.Deployer(*arguments)
+        decide, turn = self._deployer._decide, asyncio.Lock()
+
+        async def decide_in_turn(place: Any) -> tuple[bool, bool]:
+            async with turn:
+                return await decide(place)
+
+        self._deployer._decide = decide_in_turn
         return self._deployer
 
     async def settle(self) -> None:

@@ -139,8 +139,7 @@ def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
     elif refusal := verdict.refusal or environment_settings.create(tx, own.place):
         _refuse(tx, own.key, ReasonCode.REFUSED.of(message=refusal[: limits.REASON_CHARS_MAX]))
     elif verdict.superseded and last is not None and _may_yet_withdraw(tx, last, own):
-        is_asking = own.state in {DeploymentState.CONFIRMING, DeploymentState.ASKING}
-        tx.db.execute(_SET, (own.state if is_asking else _wait(tx, own, _busy(last)), False, "", *own.key.id))
+        tx.db.execute(_SET, (_await_first_step(tx, last, own), False, "", *own.key.id))
     elif verdict.superseded:
         message = verdict.superseded[: limits.REASON_CHARS_MAX]
         newer = _load(tx, f"{_SELECT} WHERE run_id = ? AND +environment = ?", (verdict.superseded_by, own.environment))
@@ -165,6 +164,15 @@ def _may_yet_withdraw(tx: Transaction, last: _Deployment, own: _Deployment) -> b
         return False  # it was ready and passed over, so it must not follow automatically
     is_idle = last.state == DeploymentState.RUNNING and not deployments.has_started(tx.db, last.key)
     return is_idle and is_scoped(tx.db) and not _waits_for_slot(tx, last, own)
+
+
+def _await_first_step(tx: Transaction, last: _Deployment, own: _Deployment) -> str:
+    """Make `own` wait until `last` supersedes it, and return its state. A pause outlasts `last`, so it is named."""
+    if own.state in {DeploymentState.CONFIRMING, DeploymentState.ASKING}:
+        return own.state
+    kinds = [kind for kind in pauses.holding(tx, own.key) if kind != PauseKind.RESTORE]
+    is_held = kinds and own.age >= last.age and has_pauses(tx.db)  # older ones are compared again at the first step
+    return _hold(tx, own, kinds) if is_held else _wait(tx, own, _busy(last))
 
 
 def _blocks_rollback(tx: Transaction, last: _Deployment, own: _Deployment) -> bool:

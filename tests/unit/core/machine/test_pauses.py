@@ -213,3 +213,14 @@ async def test_retrying_a_failed_test_that_needs_approval_does_not_make_its_rele
     await start(shop, "c")
     await finish(shop, "c")
     assert await roll_back(shop, "back") == "a"
+
+
+async def test_a_later_run_of_an_older_commit_names_the_pause_and_not_the_finished_rollback() -> None:
+    shop = await deployed("a", "b")
+    await roll_back(shop, "back")
+    shop.submit(a_plan(ship()), "ancestor")
+    [(fence,)] = shop.db.execute("SELECT fence FROM environment")
+    verdict = c.DeploymentVerdict(run_id="ancestor", position=0, fence=fence, superseded="it is older")
+    await order(shop, c.DecideDeployments(verdicts=(verdict,)))
+    await finish(shop, "back")
+    assert "resume" in reason(shop, "ancestor")

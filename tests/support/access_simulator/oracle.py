@@ -290,7 +290,9 @@ class Conditions:
         if self.push.ref == MAIN:
             return self.same_branch() or None
         is_bound = self.project.bound["of-main"] == (self.added.id, self.run.addition)
-        return False if is_bound and self.push.ref not in self.forge.default_refs else None
+        rules = [one.rule for one in self.project.environments.values() if one.rule and one.rule.refs]
+        is_named = self.push.ref in self.forge.default_refs or any(rule.allows_ref(self.push.ref) for rule in rules)
+        return False if is_bound and not is_named else None
 
     def same_project(self) -> Verdict:
         return self.value is None or self.value.startswith(f"value-{self.project.name}-{self.secret}-")

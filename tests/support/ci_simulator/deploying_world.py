@@ -140,6 +140,7 @@ class DeployingWorld(World):
             self.back_up()  # before any deployment
 
     def back_up(self) -> None:
+        self.oracle.note_backup()
         self._backups[1:] = [
             (self.leader.back_up(), (dict(self.truth.history), dict(self._newest), dict(self._failed)))
         ]
@@ -150,8 +151,7 @@ class DeployingWorld(World):
         self.truth.history, self._newest, self._failed = map(dict, known)
         super().restore()
         self.pauses.allowed.clear()  # the restore has a pause of its own
-        if self._backup is self._backups[0][0]:
-            self.oracle.note_first_backup()
+        self.oracle.note_forgotten_pushes(is_first_backup=self._backup is self._backups[0][0])
         self.leader.command_version = command_version(self.leader.db)
         self.truth.heads += (row[0] for row in self.leader.rows("SELECT commit_id FROM head WHERE ref = ?", MAIN))
         self.reached["restore while deploying"] += bool(self.truth.executing)

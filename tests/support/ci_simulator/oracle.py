@@ -36,7 +36,7 @@ class Oracle:
     def __init__(self, forge: SimForge) -> None:
         self._forge = forge
         self._untouched = self._heads = self._heads_at_forge()  # refs that predate Pistage need no run
-        self._first = frozenset(self._heads)
+        self._first = self._untouched_in_backup = frozenset(self._heads)
         self.told: set[HeadModel] = set()
         self._passed: set[object] = set()
         self._asked: Counter[object] = Counter()
@@ -67,9 +67,12 @@ class Oracle:
     def note_restore(self) -> None:
         self.told = set()
 
-    def note_first_backup(self) -> None:
-        """Record that all pushes are forgotten, so a ref that is back at its first commit needs no run."""
-        self._untouched = set(self._first)
+    def note_backup(self) -> None:
+        self._untouched_in_backup = frozenset(self._untouched)
+
+    def note_forgotten_pushes(self, *, is_first_backup: bool) -> None:
+        """Record that a ref needs no run if it is back at its first commit, and the backup knows of no other."""
+        self._untouched = set(self._first if is_first_backup else self._untouched_in_backup)
 
     def note_start(self, run_id: str, head: tuple[str, str, str], file: str) -> None:
         """Record a task start in a run that is not a retry. `head` is its ref, commit and event."""

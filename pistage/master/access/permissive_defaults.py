@@ -69,7 +69,7 @@ def _of_approvals(rules: Sequence[Row], repositories: Sequence[Row]) -> Iterator
         risk = "whoever starts a run through plain Git or a custom webhook can approve it alone"
         if names_one_user(json.loads(approvers)):
             risk = "its only approver can approve their own run if it is unknown who started it"
-        yield OpenDefault(kind=kind, name=name, risk=risk, effect=effect)
+        yield OpenDefault(kind=kind, name=name_of_value(name), risk=risk, effect=effect)
     for (name,) in repositories:
         risk = "the second approval is waived, so an unidentified pusher can approve their own run"
         yield OpenDefault(kind="repository", name=name, risk=risk, effect=effect)

@@ -336,3 +336,11 @@ async def test_a_rollback_gets_its_secret_while_the_provider_is_down(tmp_path: P
         assert "has not confirmed" in await early_refusal(ci, run)
         assert (await ci.api.call("POST", "/api/v1/environments/production/rollback"))[0] == 201
         assert await ci.given() == VALUE
+
+
+async def test_risks_name_the_secret_of_a_second_value(tmp_path: Path) -> None:
+    async with a_production(tmp_path, DEPLOYS) as ci:
+        await set_rule(ci, "staging")
+        await ci.set_secret(value="of-staging", environments=["staging"], approved_by=["role:admin"])
+        _, shown = await ci.api.call("GET", "/api/v1/strictness")
+        assert {one["name"] for one in shown["items"] if one["kind"] == "secret"} == {"key"}

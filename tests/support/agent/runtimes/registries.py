@@ -68,7 +68,8 @@ class TokenService:
         if login not in {None, BASIC} or request.query.get("kept") != "1":
             return web.Response(status=401)
         kind, name, action = request.query["scope"].split(":")
-        access = [{"type": kind, "name": name, "actions": [action]}] if login or name.startswith("library/") else []
+        actions = action.split(",") if login else ["pull"]
+        access = [{"type": kind, "name": name, "actions": actions}] if login or name.startswith("library/") else []
         claims = {
             "iss": "the service",
             "aud": request.query["service"],

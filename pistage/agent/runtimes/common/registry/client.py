@@ -28,7 +28,7 @@ from pistage.agent.runtimes.common.registry.documents import (
 from pistage.agent.runtimes.common.registry.image_files import ImageFiles
 from pistage.agent.runtimes.common.registry.logins import mask_password
 from pistage.agent.runtimes.common.registry.references import ImageReference, parse_reference
-from pistage.agent.runtimes.common.registry.repository import ImageRepository
+from pistage.agent.runtimes.common.registry.repository import ImageRepository, with_retries
 from pistage.client.aio import through_proxy
 from pistage.config.addresses import is_loopback
 from pistage.core.plans.plan import FailureClass, RegistryAuth
@@ -38,7 +38,6 @@ from pistage.value import Mutable, field
 
 T = TypeVar("T")
 
-_TRIES: Final = 3
 _HEADER_BYTES_MAX: Final = 65_536  # a signed URL in a redirect can exceed the default of 8 KiB
 _REQUESTS_AT_ONCE: Final = 100  # further requests wait for a connection, within their timeout
 _KNOWN_MAX: Final = 256  # cache size; the oldest entry is evicted first
@@ -127,6 +126,11 @@ class RegistryClient:
             self._client(), registry_url(reference.registry, mirrors), reference.repository, auth, self._files
         )
 
+    def destination(self, reference: ImageReference, auth: RegistryAuth | None) -> ImageRepository:
+        """Return the repository to push to. A mirror applies only if it is the registry itself, such as without TLS."""
+        own = {host: url for host, url in self._mirrors.items() if URL(url).raw_authority == host}
+        return ImageRepository(self._client(), registry_url(reference.registry, own), reference.repository, auth)
+
     async def _find(
         self, reference: ImageReference, platform: ImagePlatform, auth: RegistryAuth | None
     ) -> ImageConfiguration | str:
@@ -151,14 +155,7 @@ class RegistryClient:
         repository = self.repository(reference, auth)
         try:
             async with asyncio.timeout(self._timeout_s):
-                for tried in range(1, _TRIES):
-                    try:
-                        return await fetch(repository)
-                    except RegistryError as error:
-                        if error.pause_s is None:
-                            raise
-                        await asyncio.sleep(error.pause_s * tried)
-                return await fetch(repository)
+                return await with_retries(lambda: fetch(repository))
         except TimeoutError:
             raise RegistryError(f"{reference.registry} did not answer in time") from None
 

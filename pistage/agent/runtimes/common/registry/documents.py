@@ -127,6 +127,7 @@ class ImageManifest(Model):
     config: BlobDescriptor | None = None
     layers: list[BlobDescriptor] | None = None
     manifests: list[BlobDescriptor] | None = None
+    media_type: str = field(default="", name="mediaType")
 
     def manifest_for(self, wanted: ImagePlatform) -> BlobDescriptor:
         """Return the index entry that best matches the platform. Raises RegistryError if none does."""

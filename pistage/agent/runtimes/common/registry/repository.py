@@ -1,4 +1,4 @@
-"""HTTP requests to one repository of a container registry: authentication, redirects, limits and digest checks."""
+"""Pulls from and pushes to one repository of a registry: authentication, redirects, limits and digest checks."""
 
 from __future__ import annotations
 
@@ -6,14 +6,15 @@ import asyncio
 import re
 import zlib
 from base64 import b64encode
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from string import punctuation
-from typing import Annotated, Final
+from typing import Annotated, Final, TypeVar
 from urllib.parse import quote
 
 import aiohttp
+from aiohttp.abc import AbstractStreamWriter
 from msgspec import Meta
 from yarl import URL
 
@@ -26,7 +27,7 @@ from pistage.agent.runtimes.common.registry.documents import (
     read_document,
     verified,
 )
-from pistage.agent.runtimes.common.registry.image_files import ImageFiles, WriteChunk
+from pistage.agent.runtimes.common.registry.image_files import ImageFiles, ScopedBlobs, SendBlob, WriteChunk
 from pistage.config.addresses import is_loopback
 from pistage.core import limits
 from pistage.core.plans.plan import RegistryAuth
@@ -35,13 +36,20 @@ from pistage.errors import PistageError
 from pistage.validation import InvalidValueError, Model
 from pistage.value import Frozen
 
+T = TypeVar("T")
+
+_TRIES: Final = 3
+_NESTING_MAX: Final = 8  # levels of indexes in an image that is pushed
 _ANSWER_BYTES_MAX: Final = 4 * limits.MIB  # the largest manifest that registries are expected to accept
 _MANIFESTS: Final = ", ".join(MANIFEST_TYPES)
 _REDIRECTS_MAX: Final = 10
 _CHALLENGES_MAX: Final = 4  # auth challenges per request, each from a different origin
 _RESUMES_MAX: Final = 4  # consecutive resumes that receive no data
 _SILENCE_MAX_S: Final = 60.0
+_COMMIT_MAX_S: Final = 600.0  # a registry verifies and moves an uploaded layer before it answers
 _PAUSE_S, _PAUSE_MAX_S = 0.5, 20.0
+#: After these answers to HEAD, another method may still work, or explain the rejection.
+_HEAD_REJECTED: Final = frozenset({400, 401, 403, 404, 405, 501})
 #: Matches a parameter of a WWW-Authenticate challenge, or the scheme (which has no value) that starts one.
 _CHALLENGE_PART: Final = re.compile(r'([^\s,="]+)(\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,"]*)))?')
 _REPOSITORY_IN_PATH: Final = re.compile(r"/v2/(.+)/(?:manifests|blobs)/[^/]+")
@@ -69,7 +77,7 @@ class ImageRepository:
         self._basic = b64encode(f"{auth.username}:{auth.password}".encode()).decode() if auth and auth.username else ""
         self._authorizations: dict[str, str] = {}  # Authorization headers, keyed by the origin that requested them
         self._cache = files.scope(f"{base} {name} {'private' if self._basic else 'public'}") if files else None
-        self._is_authorized = not self._basic
+        self._is_authorized, self._is_pushing = not self._basic, False
 
     @property
     def origin(self) -> str:
@@ -97,7 +105,7 @@ class ImageRepository:
             if digest:
                 on_moved()
         except RegistryError as error:
-            if error.status not in {400, 401, 403, 404, 405, 501}:  # a GET may still work, or explain the rejection
+            if error.status not in _HEAD_REJECTED:
                 raise
         manifest = await self.fetch_manifest(tag_or_digest)
         read_document(ImageManifest, "its manifest", manifest)
@@ -175,8 +183,55 @@ class ImageRepository:
                     raise
                 await asyncio.sleep(error.pause_s * failures)
 
-    async def _fetch(self, path: str, request: _Request) -> _Answer:
-        url = self._base / "v2" / self._name / path
+    async def push(self, source: ScopedBlobs | ImageRepository, digest: str, tags: Sequence[str] = ()) -> None:
+        """Copy the image or index `digest` from `source` unchanged, and point `tags` at it.
+
+        Only what the repository lacks is sent, so a push can be repeated even if tags are immutable. A tag moves only
+        after all content has arrived. Temporary failures are retried. Errors of `source` are passed on.
+        """
+        self._is_pushing = True
+        for name in tags or [digest]:
+            await self._push_manifest(source, digest, name, depth=0)
+
+    async def _push_manifest(self, source: ScopedBlobs | ImageRepository, digest: str, name: str, depth: int) -> None:
+        if depth > _NESTING_MAX:
+            raise RegistryError(f"its indexes are nested more than {_NESTING_MAX} levels deep")
+        read = source.read if isinstance(source, ScopedBlobs) else source.fetch_manifest
+        content = await with_retries(partial(read, digest))
+        manifest = read_document(ImageManifest, "its manifest", content)
+        for entry in manifest.manifests or ():
+            await self._push_manifest(source, entry.digest, entry.digest, depth + 1)
+        for blob in filter(None, (manifest.config, *(manifest.layers or ()))):
+            layer = ImageLayer(digest=blob.digest, size=blob.size, diff_id="")
+            await with_retries(partial(self._push_blob, layer, partial(source.send, layer)))
+        kind = manifest.media_type or MANIFEST_TYPES[manifest.manifests is None]  # optional in the two OCI types
+
+        async def put() -> None:
+            head = await self._find(f"manifests/{name}")
+            if head is None or head.headers.get("Docker-Content-Digest") != digest:
+                upload = _Upload(lambda write: write(content), len(content), kind)
+                await self._fetch(f"manifests/{name}", _Request(method="PUT", upload=upload))
+
+        await with_retries(put)
+
+    async def _push_blob(self, blob: ImageLayer, send: SendBlob) -> None:
+        """Upload a blob in one request (Distribution Specification, "POST then PUT"). The registry verifies it."""
+        if await self._find(f"blobs/{blob.digest}") is None:
+            session = await self._fetch("blobs/uploads/", _Request(method="POST"))
+            url = self._next(session.url, session.headers.get("Location", ""))
+            url = URL(f"{url}{'&' if url.query_string else '?'}digest={quote(blob.digest)}", encoded=True)
+            await self._fetch(url, _Request(method="PUT", upload=_Upload(send, blob.size, "application/octet-stream")))
+
+    async def _find(self, path: str) -> _Answer | None:
+        try:
+            return await self._fetch(path, _Request(method="HEAD", accepted=f"{_MANIFESTS}, */*"))
+        except RegistryError as error:
+            if error.status not in _HEAD_REJECTED:
+                raise
+            return None
+
+    async def _fetch(self, path: str | URL, request: _Request) -> _Answer:
+        url = path if isinstance(path, URL) else self._base / "v2" / self._name / path
         answer, answered = await self._follow(url, request, self._authorizations), set[str]()
         while answer.status not in request.successes:  # there may be no token yet, or it has expired
             challenge = await self._challenge_behind(answer)
@@ -213,7 +268,8 @@ class ImageRepository:
         if "realm" not in named:
             return basic if "basic" in challenge.challenges else ""
         moved = _REPOSITORY_IN_PATH.search(challenge.url.path)  # a redirect may lead to another repository
-        scopes = dict.fromkeys([f"repository:{moved[1] if moved else self._name}:pull"])
+        actions = "pull,push" if self._is_pushing else "pull"
+        scopes = dict.fromkeys([f"repository:{moved[1] if moved else self._name}:{actions}"])
         scopes |= dict.fromkeys(named.get("scope", "").split() if moved else ())
         asked = {"scope": list(scopes), "service": named.get("service", "")}
         url = self._next(challenge.url, named["realm"]).update_query({key: text for key, text in asked.items() if text})
@@ -261,9 +317,11 @@ class ImageRepository:
         if download is not None:
             timeout = aiohttp.ClientTimeout(connect=_SILENCE_MAX_S, sock_read=_SILENCE_MAX_S)
             headers |= {"Range": f"bytes={download.received}-"} if download.received else {}
+        if request.upload is not None:
+            timeout = aiohttp.ClientTimeout(connect=_SILENCE_MAX_S, sock_read=_COMMIT_MAX_S)
         try:
             async with self._session.request(
-                request.method, url, headers=headers, allow_redirects=False, timeout=timeout
+                request.method, url, headers=headers, data=request.upload, allow_redirects=False, timeout=timeout
             ) as response:
                 if download is not None and response.status in request.successes:
                     await download.take(response)
@@ -276,7 +334,7 @@ class ImageRepository:
                 challenges = _challenges_in(response.headers.getall("WWW-Authenticate", ()))
                 return _Answer(url, response.status, response.headers, challenges, bytes(body))
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError, zlib.error) as error:
-            raise _silence(url, error) from None
+            raise (request.upload and request.upload.source_error) or _silence(url, error) from None
         except PistageError as error:  # a proxy error
             raise RegistryError(str(error)) from None
 
@@ -285,6 +343,10 @@ class ImageRepository:
         # Other bodies are not shown, since a pipeline file can name any server (SSRF).
         with suppress(InvalidValueError):
             reason += f", {_Errors.model_validate_json(answer.body).errors[0].message[:2000]!r}"
+        if answer.status in {401, 403} and self._is_pushing:
+            advice = "check the password, and that the user may write to the repository"
+            advice = advice if self._basic else "it needs a login: `pistage registry login --push`"
+            return RegistryError(f"{reason}; {advice}", status=answer.status)
         if answer.status in {401, 403}:
             advice = "the login may be wrong" if self._basic else "it may need a login: `pistage registry login`"
             if _REPOSITORY_IN_PATH.search(answer.url.path) and _origin_of(answer.url) != _origin_of(self._base):
@@ -297,6 +359,18 @@ class ImageRepository:
         asked = re.fullmatch(r"[0-9]{1,9}", answer.headers.get("Retry-After", ""))
         pause_s = float(asked[0]) if asked else _PAUSE_S
         return RegistryError(reason, pause_s=pause_s if pause_s <= _PAUSE_MAX_S else None, status=answer.status)
+
+
+async def with_retries(work: Callable[[], Awaitable[T]]) -> T:
+    """Call `work`, and call it again after a RegistryError that may be temporary."""
+    for tried in range(1, _TRIES):
+        try:
+            return await work()
+        except RegistryError as error:
+            if error.pause_s is None:
+                raise
+            await asyncio.sleep(error.pause_s * tried)
+    return await work()
 
 
 def _origin_of(url: URL) -> str:
@@ -362,13 +436,52 @@ class _Download:
             raise RegistryError(reason, pause_s=_PAUSE_S)
 
 
+class _Upload(aiohttp.Payload):
+    """A streamed request body. It is read again from its source after a redirect or a challenge."""
+
+    def __init__(self, send: SendBlob, size: int, media_type: str) -> None:
+        super().__init__(None, content_type=media_type)
+        self._send, self._length = send, size
+        self.source_error: Exception | None = None  # aiohttp would report it as a broken connection
+
+    @property
+    def size(self) -> int:
+        return self._length
+
+    def decode(self, encoding: str = "utf-8", errors: str = "strict") -> str:
+        raise TypeError("a blob is not text")
+
+    async def write(self, writer: AbstractStreamWriter) -> None:
+        left = self._length
+
+        async def forward(chunk: bytes) -> None:
+            nonlocal left
+            if (left := left - len(chunk)) >= 0:
+                try:
+                    async with asyncio.timeout(_SILENCE_MAX_S):
+                        await writer.write(chunk)
+                except OSError:
+                    raise EOFError from None  # the source would take an OSError for its own, and resume
+
+        try:
+            await self._send(forward)
+            if left:
+                raise RegistryError("it is damaged: its manifest has the wrong size for a blob")
+        except (RegistryError, OSError) as error:
+            self.source_error = error
+            raise
+
+
 class _Request(Frozen):
     method: str = "GET"
     accepted: str = "*/*"
     download: _Download | None = None
+    upload: _Upload | None = None
 
     @property
     def successes(self) -> tuple[int, ...]:
+        if self.method in {"POST", "PUT"}:
+            return (200, 201, 202, 204)
         return (200, 203) if self.download is None else (200, 203, 206)  # proxies send 203
 
 

@@ -32,6 +32,7 @@ from pistage.agent.runtimes.common.contract import Runtime
 from pistage.agent.runtimes.common.disk_caches import CachingRuntime, DiskCache
 from pistage.agent.runtimes.common.image_ids import ImageQueryResponder
 from pistage.agent.runtimes.common.private_engine import missing_permission, with_engine
+from pistage.agent.runtimes.common.registry.image_files import ImageFiles
 from pistage.agent.runtimes.process.secret_files import SecretFiles
 from pistage.agent.session.authentication import MasterAccess
 from pistage.agent.session.connection import MasterSession, Send
@@ -562,6 +563,7 @@ class AgentService:
             defaults=self._defaults,
             free_more=self._housekeeper.free_more,
             mask_files=self._mask_files,
+            image_files=ImageFiles(self._settings),
         )
         for event in entry.events:
             self._reports.add(event)

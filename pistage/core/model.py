@@ -103,6 +103,7 @@ class Feature(StrEnum):
     MASKS_AND_SUMMARIES = "masks_and_summaries"  # `::add-mask::` and $PISTAGE_SUMMARY
     STRICT_FILES = "strict_files"  # `reports.strict`, `cache.fallback` and $PISTAGE_SPLIT_RELATIVE
     STORED_CHECKOUTS = "stored_checkouts"  # stores the checkouts of deployments, and restores them for rollbacks
+    STORED_IMAGES = "stored_images"  # stores built images and their layers on the masters, and fetches them
     BUILD = "build"  # requires the setting `allow_build`
     UNTRUSTED_BUILD = "untrusted_build"  # requires the setting `allow_untrusted_build`
     DOCKER = "docker"  # requires the setting `allow_docker`

@@ -11,10 +11,11 @@ from msgspec import Meta
 
 from pistage.core import codec, limits
 from pistage.core.model import Count
-from pistage.value import Frozen
+from pistage.value import Frozen, Hidden
 from pistage.wire.packing import pack_value, unpack_value
 
 Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]  # SHA-256
+_Short = Annotated[str, Meta(max_length=100)]
 T = TypeVar("T")
 
 
@@ -53,6 +54,38 @@ class FoundCache(Frozen):
 
     bundle: str  # the digest of its root, in hex
     is_exact: bool
+
+
+class ImageRequest(Frozen):
+    """An agent's request for the built image with this `digest`."""
+
+    attempt_id: str
+    fence: int
+    digest: _Short
+
+
+class FoundImage(Frozen):
+    """The response to an `ImageRequest`."""
+
+    bundle: str
+    is_private: bool  # it was built with secrets
+
+
+class LayersRequest(Frozen):
+    """An agent's request for a layer cache. `build` identifies the step, and `secrets` is a hash of its secrets."""
+
+    attempt_id: str
+    fence: int
+    build: _Short
+    secrets: Hidden[_Short]
+
+
+class FoundLayers(Frozen):
+    """The response to a `LayersRequest`."""
+
+    bundle: str  # "" on a miss
+    files_hash: str  # under which the build stores its layers
+    secrets: str  # a keyed digest of the secrets, which is safe to store
 
 
 def pack_fields(value: Any) -> bytes:

@@ -69,7 +69,7 @@ def build_script(
     If the build pushes, the output `image` names `repository`, or is empty without one. `note` is printed at the end.
     `is_open` tells that the checkout is world-writable, which the files in the image must not be.
     """
-    words = [shlex.quote(flag) for flag in _flags(options, agent_env)]
+    words = ["${LAYER_FLAGS:-}", *map(shlex.quote, _flags(options, agent_env))]
     words += (shlex.quote(f"--secret=id={name},src=") + f'"$SECRET_{at}"' for at, name in enumerate(options.secrets))
     pushed = repository and shlex.quote(f"{repository}@") + "$digest"
     name_image = f"image={pushed}" if options.pushes else _TAG
@@ -112,4 +112,4 @@ def _flags(options: BuildOptions, agent_env: Mapping[str, str]) -> Iterator[str]
     if options.cache_image:
         yield f"--cache-from=type=registry,ref={options.cache_image}"
     if options.cache_image in options.pushed_names:
-        yield f"--cache-to=type=registry,mode=max,ref={options.cache_image}"
+        yield f"--cache-to=type=registry,mode=max,ignore-error=true,ref={options.cache_image}"

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Final
 
+from pistage.agent.attempt.build_results import BuildResults, GatewayHost
 from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.runtimes.common import private_engine
 from pistage.agent.runtimes.common.contract import (
@@ -33,22 +34,16 @@ if TYPE_CHECKING:  # the gateway needs an HTTP server, which only some runtimes 
 _CLEAR_S: Final = 20.0
 
 
-@runtime_checkable
-class GatewayHost(Protocol):
-    """An `Executor` whose private engine gets its images through the agent."""
-
-    def gateway(self) -> AttemptGateway:
-        """Create the attempt's gateway."""
-
-
 class AttemptEngine:
     """The private engine of an attempt. It is started only if the task needs one.
 
     Call `start` and `stop` inside `async with followed()`, which reads the engine's log and serves its image gateway.
     """
 
-    def __init__(self, assign: Assign, executor: Executor, defaults: AttemptDefaults) -> None:
-        self._assign, self._executor, self._defaults = assign, executor, defaults
+    def __init__(
+        self, assign: Assign, executor: Executor, defaults: AttemptDefaults, builds: BuildResults | None = None
+    ) -> None:
+        self._assign, self._executor, self._defaults, self.builds = assign, executor, defaults, builds
         self._ready: EngineContainer | None = None
         self._started: asyncio.Queue[RunningCommand] = asyncio.Queue(1)  # the engine starts once
         self._gateway: AttemptGateway | None = None
@@ -89,6 +84,8 @@ class AttemptEngine:
         self._ready = engine
         if isinstance(self._executor, GatewayHost):
             self._gateway = self._executor.gateway()
+            if self.builds is not None:
+                self.builds.connect(self._gateway)
             self._has_gateway.set()
             await self._gateway.connect()
 
@@ -107,12 +104,6 @@ class AttemptEngine:
 
     def after_step(self, step: Step) -> None:
         self._pulls.pop(step.id, None)
-
-    async def after_build(self, step: Step, options: BuildOptions) -> None:
-        """Copy the image of a successful build to the agent, unless it was pushed. Raises ExecutionError on failure."""
-        if self._gateway is not None and not options.pushes:
-            name = (await self._executor.variables(step)).get("BUILD_IMAGE", b"")
-            await self._gateway.keep(name.decode(errors="replace"), options.tags)
 
     async def stop(self, *, is_lost: bool) -> Sequence[str]:
         """Remove the steps' containers and volumes from the layer cache. Return a message if the engine has failed."""

@@ -11,6 +11,8 @@ from functools import partial
 
 from pistage.agent.attempt import env_vars, hints, results
 from pistage.agent.attempt.added_masks import AddedMasks
+from pistage.agent.attempt.build_results import BuildResults
+from pistage.agent.attempt.built_images import AttemptBuiltImages
 from pistage.agent.attempt.caches import StepCaches
 from pistage.agent.attempt.cancellation import NO_CASES, Stop, StopController, StoppedError
 from pistage.agent.attempt.checkout import AttemptCheckout
@@ -42,6 +44,7 @@ from pistage.agent.logs.masking import Masks
 from pistage.agent.logs.outbox import Outbox
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, FetchLogin, Runtime, no_login, refused
 from pistage.agent.runtimes.common.layer_caches import DEBUGGED
+from pistage.agent.runtimes.common.registry.image_files import ImageFiles
 from pistage.agent.runtimes.process.secret_files import SecretFiles
 from pistage.agent.step_defaults import AgentDefaults
 from pistage.background import all_of, running
@@ -100,6 +103,7 @@ class Runner:
         defaults: AgentDefaults | None = None,
         free_more: Callable[[int, bool], Awaitable[bool]] | None = None,
         mask_files: SecretFiles | None = None,
+        image_files: ImageFiles | None = None,
     ) -> None:
         self._free_more, self._began_ns = free_more, time.time_ns()
         self._entry, self._assign = entry, entry.assign
@@ -128,7 +132,9 @@ class Runner:
         self._files = WorkspaceFiles(
             entry, self._executor, transfers, self._brake, self._remarks, report=self._report, grace_s=grace_s
         )
-        self._engine = AttemptEngine(entry.assign, self._executor, given)
+        built = None if image_files is None else AttemptBuiltImages(entry, transfers, image_files, self._report)
+        builds = None if built is None else BuildResults(entry, self._executor, built, self._secrets, self._remarks.add)
+        self._engine = AttemptEngine(entry.assign, self._executor, given, builds)
         self._steps = self._step_runner(transfers, agent_name, grace_s)
         self._services = AttemptServices(
             entry, self._executor, outbox, self._secrets, self._report, defaults=given, added=self._added
@@ -448,6 +454,7 @@ class Runner:
             if self._steps.has_begun(self._assign.task.body):
                 await self._executor.pulls.tell("")
         self._check_alphabets()
+        await self._fetch_built_images()
         await self._wait_for_place()
         self._deadline = asyncio.get_running_loop().call_later(self._time_left_s(), self._time_out)
         try:
@@ -520,6 +527,17 @@ class Runner:
 
     def _accepted_at(self) -> int:
         return next((event.at for event in self._entry.events if isinstance(event, Accepted)), now_ms())
+
+    async def _fetch_built_images(self) -> None:
+        if self._engine.builds is None or not self._assign.image_owner or self._steps.has_begun(self._assign.task.body):
+            return
+        try:
+            async with self._brake.scope():
+                await self._engine.builds.provide_images()
+        except StoppedError:
+            pass
+        except ExecutionError as failure:
+            self._fail_at_once(failure)
 
     async def _wait_for_place(self) -> None:
         """Wait until the runtime has the capacity to start the attempt.

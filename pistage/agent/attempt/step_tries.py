@@ -147,17 +147,34 @@ class StepTries:
             if ended.code != 0:
                 return ended
         key = f"{step.id}-retry{number}" if number else step.id
+        ended = await self._run_command(active, key, bounds)
+        if build is None or (builds := self._engine.builds) is None:
+            return ended
+        if ended.code and builds.has_cache_failed(step, key):
+            ended = await self._run_command(active, f"{key}-uncached", bounds)
+        if ended.code == 0:
+            async with self._stops.scope(bounds.deadline, cases=bounds.cases):
+                await builds.store_image(step, build.options)
+            with suppress(StoppedError):  # a slow upload of a cache must not fail the step
+                async with self._stops.scope(bounds.deadline, cases=bounds.cases):
+                    await builds.store_layers(step)
+        return ended
+
+    async def _run_command(self, active: ActiveStep, key: str, bounds: StopConditions) -> Exit:
+        step, build = active.step, active.build
+        command, builds = self._commands.command_of(step, key, build), self._engine.builds
         try:
             if self._assign.task.needs_engine:
                 with suppress(StoppedError):  # the stop is handled when the command starts
                     async with self._stops.scope(bounds.deadline, cases=bounds.cases):
                         await self._engine.before_step(step, None if build is None else build.options)
-            ended = await self._runner.run(active, self._commands.command_of(step, key, build), bounds)
+                        if build is not None and builds is not None:
+                            command = replace(command, env={**command.env, **await builds.prepare(step, build.options)})
+            ended = await self._runner.run(active, command, bounds)
         finally:
             self._engine.after_step(step)
-        if build is not None and ended.code == 0:
-            async with self._stops.scope(bounds.deadline, cases=bounds.cases):
-                await self._engine.after_build(step, build.options)
+        if builds is not None:
+            builds.check_pulls(has_failed=bool(ended.code))
         return ended
 
     async def _hooks(self, active: ActiveStep, kind: str, scripts: tuple[str, ...], bounds: StopConditions) -> Exit:

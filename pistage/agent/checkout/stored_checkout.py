@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import aclosing
 from functools import partial
 from os import fsencode
 from pathlib import Path
 from typing import Any, Final
 
 from pistage.agent.checkout.files import CheckoutFiles
+from pistage.agent.files.chunking import regrouped
 from pistage.agent.files.transfers import FileTransfers
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.file_trees import Contents
@@ -81,14 +81,8 @@ class StoredCheckout(Frozen, kw_only=False):
 class _Reader(Frozen, kw_only=False):
     checkout: CheckoutFiles
 
-    async def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
-        rest = bytearray()
-        async with aclosing(self.checkout.contents(files)) as pieces:
-            for length in lengths:
-                while len(rest) < length:
-                    rest += await anext(pieces)
-                yield rest[:length]
-                del rest[:length]
+    def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
+        return regrouped(self.checkout.contents(files), lengths)
 
 
 def _add_all(files: CheckoutFiles, directory: Path, entries: Sequence[BundleEntry]) -> None:

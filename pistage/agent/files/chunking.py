@@ -5,7 +5,8 @@ See `pistage.wire.bundles` for the format.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
+from contextlib import aclosing
 from hashlib import blake2s
 from typing import Final
 
@@ -84,6 +85,17 @@ def spans_of(lengths: Iterable[int]) -> list[list[int]]:
             spans.append([])
         spans[-1].append(length)
     return spans
+
+
+async def regrouped(pieces: AsyncGenerator[bytes | bytearray], lengths: Sequence[int]) -> AsyncGenerator[bytearray]:
+    """Yield the bytes of `pieces` in chunks of the given `lengths`."""
+    rest = bytearray()
+    async with aclosing(pieces):
+        for length in lengths:
+            while len(rest) < length:
+                rest += await anext(pieces)
+            yield rest[:length]
+            del rest[:length]
 
 
 def _draw(path: str, count: int) -> int:

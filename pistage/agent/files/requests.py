@@ -19,6 +19,10 @@ from pistage.wire.bundles import FileBlock
 from pistage.wire.stored_files import (
     CacheRequest,
     FoundCache,
+    FoundImage,
+    FoundLayers,
+    ImageRequest,
+    LayersRequest,
     UploadRequest,
     pack_fields,
     unpack_digests,
@@ -100,6 +104,14 @@ class FileRequests:
         answer = await self._find("POST", "caches/find", pack_fields(wanted))
         return None if answer is None else unpack_fields(FoundCache, answer)
 
+    async def image(self, wanted: ImageRequest) -> FoundImage:
+        """Find a built image that the attempt may use."""
+        return unpack_fields(FoundImage, await self._ask("POST", "images/find", pack_fields(wanted)))
+
+    async def layers(self, wanted: LayersRequest) -> FoundLayers:
+        """Find the layer cache of a build."""
+        return unpack_fields(FoundLayers, await self._ask("POST", "layers/find", pack_fields(wanted)))
+
     async def _find(self, method: str, path: str, body: bytes | None = None) -> bytes | None:
         """Request artifact or cache data from the masters. Return the response body, or None if not found."""
         try:
@@ -117,6 +129,6 @@ class FileRequests:
                 raise RefusedFilesError(refusal.message, refusal.code) from None
             # A failed download marks the attempt as lost, because a retry on another agent may succeed. A failed upload
             # fails the attempt, because it would fail on another agent too.
-            failure = FailureClass.LOST if method == "GET" else FailureClass.FAILURE
+            failure = FailureClass.LOST if method == "GET" or path == "images/find" else FailureClass.FAILURE
             reason = f"no master responded to a file transfer for {self._wait_s:g} s: {refusal.message}"
             raise ExecutionError(failure, reason) from None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from itertools import accumulate, pairwise
@@ -65,7 +65,7 @@ class FileTransfers:
     """
 
     def __init__(self, requests: FileRequests, kept: LocalBlockCache) -> None:
-        self._requests = requests
+        self.requests = requests
         self._kept = kept
         self._room = asyncio.Semaphore(_SENT_AT_ONCE)
 
@@ -86,11 +86,11 @@ class FileTransfers:
 
         Raises RefusedFilesError with the reason if it is denied.
         """
-        await self._requests.announce(upload)
+        await self.requests.announce(upload)
 
     async def cache(self, wanted: CacheRequest) -> FoundCache | None:
         """Find the cache to restore for a step. Return None on a miss."""
-        return await self._requests.cache(wanted)
+        return await self.requests.cache(wanted)
 
     async def send(
         self,
@@ -114,10 +114,16 @@ class FileTransfers:
         if top:
             named = lambda path: path[len(top) + 1 :]  # noqa: E731
         lengths, packed_entries = await run_in_thread(_cut, entries, named, is_cut_by_path)
-        files, size = [entry for entry in entries if entry.kind is FileKind.FILE], sum(lengths)
-        contents = await self._send(partial(tree.read, files), lengths, is_kept)
-        index = await self._send_all(packed_entries, is_kept)
-        root = BundleRoot(contents=contents, entries=index, files=_count(entries), size=size, top=top)
+        files = [entry for entry in entries if entry.kind is FileKind.FILE]
+        contents = await self.send_blocks(partial(tree.read, files), lengths, is_kept)
+        return await self.send_index(contents, packed_entries, files=_count(entries), top=top, is_kept=is_kept)
+
+    async def send_index(
+        self, contents: tuple[FileBlock, ...], entries: list[bytes], *, files: int, top: str = "", is_kept: bool = False
+    ) -> StoredBundle:
+        """Complete a bundle whose `contents` are stored, by uploading its packed `entries` and its root."""
+        index, size = await self._send_all(entries, is_kept), sum(block.length for block in contents)
+        root = BundleRoot(contents=contents, entries=index, files=files, size=size, top=top)
         try:
             packed = root.pack()
         except PistageError as error:
@@ -127,10 +133,10 @@ class FileTransfers:
         return StoredBundle(name=block.name, files=root.files, size=size)
 
     async def _send_all(self, pieces: Sequence[bytes], is_kept: bool) -> tuple[FileBlock, ...]:
-        return await self._send(partial(_in_parts, b"".join(pieces)), [len(piece) for piece in pieces], is_kept)
+        return await self.send_blocks(partial(_in_parts, b"".join(pieces)), [len(piece) for piece in pieces], is_kept)
 
-    async def _send(
-        self, read: Callable[[Sequence[int]], Contents], lengths: Sequence[int], is_kept: bool
+    async def send_blocks(
+        self, read: Callable[[Sequence[int]], Contents], lengths: Sequence[int], is_kept: bool = False
     ) -> tuple[FileBlock, ...]:
         """Upload data as blocks of these `lengths`, skipping blocks that the masters already have.
 
@@ -159,7 +165,7 @@ class FileTransfers:
         """
         try:
             spans = await asyncio.gather(*map(partial(run_in_thread, _hashed), pieces, lengths))
-            return spans, await self._requests.missing([block for span in spans for block, _ in span])
+            return spans, await self.requests.missing([block for span in spans for block, _ in span])
         except BaseException:
             self._give_back(pieces)
             raise
@@ -189,13 +195,13 @@ class FileTransfers:
 
     async def _store(self, new: Mapping[FileBlock, bytes], kept: _Span) -> None:
         for block, data in new.items():
-            await self._requests.put(block, data)
+            await self.requests.put(block, data)
         if kept:
             await run_in_thread(self._kept.keep_all, kept)
 
     # --- downloads ------------------------------------------------------------------------------------------
 
-    async def _read(self, bundle: str, is_kept: bool) -> tuple[BundleRoot, list[BundleEntry]]:
+    async def read_index(self, bundle: str, is_kept: bool = False) -> tuple[BundleRoot, list[BundleEntry]]:
         """Download the metadata of the stored artifact or cache whose digest is `bundle`.
 
         Return a pair: the top-level record, which lists the blocks of file data, and the list of files.
@@ -208,7 +214,7 @@ class FileTransfers:
                 await self._has_fetched(root.entries)
                 packed = [data async for data in self._each_kept(root.entries)]
             else:
-                packed = [await self._requests.get(block.name) for block in root.entries]
+                packed = [await self.requests.get(block.name) for block in root.entries]
             return root, await run_in_thread(unpack_entries, packed)
         except PistageError as error:
             raise ExecutionError(FailureClass.FAILURE, error.message) from None
@@ -229,7 +235,7 @@ class FileTransfers:
         `directory` to put them under that directory, or the function `placed` to map each path to a new path.
         `mtime_ns` replaces the stored modification times.
         """
-        root, entries = await self._read(bundle, is_kept)
+        root, entries = await self.read_index(bundle, is_kept)
         if sum(block.length for block in root.contents) != sum(entry.size for entry in entries):
             raise _damaged()
         above = root.top if directory is None else directory
@@ -245,16 +251,27 @@ class FileTransfers:
         if is_kept and self._kept.could_hold(root.size) and await self._has_fetched(root.contents):
             await tree.write(entries, self._each_kept(root.contents))
             return
+        async with self._download(root.contents, is_kept) as pieces:
+            await tree.write(entries, pieces)
+
+    async def copy_blocks(self, blocks: Sequence[FileBlock], write: Callable[[bytes], Awaitable[None]]) -> None:
+        """Download blocks, and pass them to `write` in order."""
+        async with self._download(blocks, is_kept=False) as pieces:
+            async for piece in pieces:
+                await write(piece)
+
+    @asynccontextmanager
+    async def _download(self, blocks: Sequence[FileBlock], is_kept: bool) -> AsyncIterator[AsyncIterator[bytes]]:
         pieces: asyncio.Queue[asyncio.Task[bytes] | None] = asyncio.Queue(_FETCHED_AHEAD)
         async with _raising_one(), asyncio.TaskGroup() as group:
 
             async def fetch() -> None:
-                for block in root.contents:
+                for block in blocks:
                     await pieces.put(group.create_task(self._piece(block.name, is_kept)))
                 await pieces.put(None)
 
             group.create_task(fetch())
-            await tree.write(entries, _arriving(pieces))
+            yield _arriving(pieces)
 
     async def _has_fetched(self, blocks: Sequence[FileBlock]) -> bool:
         """Download any of the file data `blocks` that are missing from the agent's disk cache.
@@ -291,7 +308,7 @@ class FileTransfers:
         """
         if is_kept and (found := await run_in_thread(self._kept.read, name)) is not None:
             return found
-        data = await self._requests.get(name)
+        data = await self.requests.get(name)
         if is_kept:
             await run_in_thread(self._kept.keep, FileBlock(bytes.fromhex(name), len(data)), data)
         return data

@@ -93,6 +93,8 @@ SPLITS_SINCE: Final = 6
 CLOSED_PULL_REQUESTS_SINCE: Final = 6
 #: From this version on, the checkouts of deployments are stored for rollbacks.
 STORED_CHECKOUTS_SINCE: Final = 7
+#: From this version on, the masters store built images and their layers.
+STORED_IMAGES_SINCE: Final = 7
 #: From this version on, a secret can have a value for each environment.
 SECRET_VALUES_SINCE: Final = 7
 #: From this version on, rights that depend on a Git provider need its positive answer.

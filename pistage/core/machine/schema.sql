@@ -647,6 +647,7 @@ CREATE TABLE artifact (
   PRIMARY KEY (run_id, position, name)
 ) WITHOUT ROWID;
 CREATE INDEX artifact_by_bundle ON artifact (bundle);
+CREATE INDEX artifact_by_image ON artifact (name) WHERE name GLOB '.image-*';
 CREATE INDEX artifact_by_end ON artifact (kept_until) WHERE kept_until IS NOT NULL;
 
 -- Caches, which later runs of a pipeline restore.

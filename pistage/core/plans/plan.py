@@ -409,6 +409,7 @@ class Task(Frozen):
     reuse: Annotated[Reuse | None, Since(5)] = None
     refusal: Annotated[str, Since(6)] = ""  # if set, the task fails with this reason instead of being queued
     has_docker: Annotated[bool, Since(6)] = False  # `docker: true`: every step can use the task's private engine
+    renews_layers: Annotated[bool, Since(7)] = False  # `--fresh`: its builds replace their layer caches
     # For a task that `changed` skips: it is skipped instead of refused once it has passed at this commit or the run's.
     unchanged_since: Annotated[str, Since(6)] = ""
     unchanged_jobs: Annotated[UnchangedJobs | None, Since(6)] = None

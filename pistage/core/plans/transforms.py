@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Callable, Mapping, Sequence
 
 from pistage.core.notices import redacted_url
+from pistage.core.plans.builds import BuildValue
 from pistage.core.plans.compat import TRIGGERING_ACTOR
 from pistage.core.plans.env_files import names_schedule
 from pistage.core.plans.plan import (
@@ -72,6 +73,11 @@ def with_fresh_results(plan: Plan) -> Plan:
     """Return the plan with its tasks set to run even if they have a reusable result."""
     tasks = (replace(one, reuse=one.reuse and replace(one.reuse, is_fresh=True)) for one in plan.tasks)
     return replace(plan, tasks=tuple(tasks))
+
+
+def with_fresh_layers(plan: Plan) -> Plan:
+    """Return the plan with its builds set to ignore and replace their layer caches."""
+    return replace(plan, tasks=tuple(replace(one, renews_layers=one.has_build) for one in plan.tasks))
 
 
 def without_reuse(plan: Plan) -> Plan:
@@ -170,7 +176,11 @@ def with_steps(block: Block, change: Callable[[Step], Step]) -> Block:
 
 def without_caches(plan: Plan) -> Plan:
     """Return the plan with caches removed, so that its steps neither restore nor save one."""
-    tasks = (replace(task, body=with_steps(task.body, lambda step: replace(step, cache=None))) for task in plan.tasks)
+
+    def uncached(step: Step) -> Step:
+        return replace(step, cache=None, build=step.build and replace(step.build, cache=BuildValue(text="false")))
+
+    tasks = (replace(task, body=with_steps(task.body, uncached)) for task in plan.tasks)
     return replace(plan, tasks=tuple(tasks))
 
 

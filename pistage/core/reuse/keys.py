@@ -86,6 +86,7 @@ NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
         "names_mask_or_summary": "it only places tasks",
         "queue_timeout_s": "it only applies before the task starts",
         "hold_s": "a task that was paused stores no result",
+        "renews_layers": "a task with a build cannot have `reuse`",
         "has_docker": "such a task cannot have `reuse`",
     },
     Step: {"build": "a task with a build cannot have `reuse`"},

@@ -20,6 +20,7 @@ from typing import Final
 
 from pistage.core.commands import ArtifactStored, AttemptEvent, CacheStored, Finished
 from pistage.core.model import Result, State
+from pistage.core.plans.build_storage import IMAGE_ARTIFACT, LAYERS_KEY, layers_prefix
 from pistage.core.plans.git import STORED_CHECKOUT
 from pistage.core.plans.plan import FailureClass, Task
 from pistage.errors import Code, PistageError
@@ -28,7 +29,13 @@ from pistage.master.consensus.freshness import until_fresh
 from pistage.master.consensus.replica import Replica
 from pistage.master.files.store import BlockStore
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries import assignment_queries, attempt_queries, file_queries, invitation_queries
+from pistage.master.state.queries import (
+    assignment_queries,
+    attempt_queries,
+    file_queries,
+    image_queries,
+    invitation_queries,
+)
 from pistage.master.state.queries.repositories import checkout_queries
 from pistage.value import Mutable, field, replace
 from pistage.wire.bundles import block_of, unpack_root
@@ -72,6 +79,13 @@ class AgentFileAccess:
         """Raise PistageError `forbidden` unless a step of the attempt declares a cache with this key."""
         if key not in _cache_keys(await self._task_of(attempt_id)):
             raise PistageError(Code.FORBIDDEN, "no step of this task has a cache with this key")
+
+    async def layer_scope(self, attempt_id: str, secrets: str) -> str:
+        """Return the start of the `files_hash` of a build's layers. `secrets` is the agent's hash of their values."""
+        if (task := await self._task_of(attempt_id)) is None or not task.has_build:
+            raise PistageError(Code.FORBIDDEN, "this task builds no image")
+        prefix = layers_prefix(task)
+        return prefix + (secrets and hmac.digest(self._key, f"{prefix} {secrets}".encode(), "sha256").hex()[:32])
 
     async def let_read(self, attempt_id: str, bundle: str) -> None:
         """Allow an attempt to download all data of one artifact or cache, identified by the digest `bundle`.
@@ -118,10 +132,12 @@ class AgentFileAccess:
         These are the input files and artifacts that the attempt starts with, and the caches that its steps may restore.
         """
         task = await self._task_of(attempt["id"])
-        if task is None or not (task.checkout or task.files or task.artifacts or _cache_keys(task)):
+        if task is None:
             return []
         bundles: list[str] = []
         async with self._replica.reader.single() as snapshot:
+            if assignment_queries.uses_built_images(task):
+                bundles += (await image_queries.images_of_run(snapshot, attempt["run_id"])).values()
             bundles += filter(None, [await checkout_queries.stored_bundle(snapshot, attempt["id"], task)])
             with suppress(PistageError):  # a finished attempt, or missing files, must not block other attempts
                 bundles += await _caches_of(snapshot, attempt, task)
@@ -141,7 +157,9 @@ class AgentFileAccess:
     async def _is_storing(self, agent: InvitedAgent) -> bool:
         for attempt in await self._running(agent):
             task = await self._task_of(attempt["id"])
-            if task is not None and (task.artifacts or _cache_keys(task) or await self._checkout_of(attempt, task)):
+            if task and (
+                task.artifacts or task.has_build or _cache_keys(task) or await self._checkout_of(attempt, task)
+            ):
                 return True
         return False
 
@@ -162,6 +180,10 @@ class AgentFileAccess:
         receipts = await self._blocks.run(self._receipts, agent, digests)
         unsent = set(await self._blocks.missing(receipts.values()))
         sent = {digest for digest, receipt in receipts.items() if receipt not in unsent}
+        for attempt in await self._running(agent):  # a build stores the layers that it was given without a transfer
+            given = {digest for digest in digests if digest not in sent and self._is_readable(attempt["id"], digest)}
+            if given and (task := await self._task_of(attempt["id"])) is not None and task.has_build:
+                sent |= given
         sent.difference_update(await self._blocks.missing(sent))
         return [digest for digest in receipts if digest not in sent]
 
@@ -211,13 +233,7 @@ class AgentFileAccess:
 
     async def _is_own(self, agent: InvitedAgent, attempt: Row, event: ArtifactStored | CacheStored) -> bool:
         task = await self._task_of(event.attempt_id)
-        if isinstance(event, CacheStored):
-            if event.key not in _cache_keys(task):
-                return False
-        elif event.name.startswith(STORED_CHECKOUT):
-            if event.name != await self._checkout_of(attempt, task):
-                return False
-        elif task is None or all(artifact.name != event.name for artifact in task.artifacts):
+        if task is None or not await self._is_declared(attempt, task, event):
             return False
         async with self._replica.reader.single() as snapshot:
             credential = await invitation_queries.credential(snapshot, agent.credential)
@@ -228,8 +244,20 @@ class AgentFileAccess:
         digests = await self._digests_in(event.bundle)
         if digests and await self._has_sent(agent, digests):
             return True
-        given = self._readable.get(event.attempt_id, _Readable()).bundles
-        return event.bundle in given or event.bundle in await self._bundles_of(attempt)  # an unchanged cache
+        for bundle in await self._bundles_of(attempt):  # an unchanged cache, or the unchanged layers of a build
+            await self.let_read(event.attempt_id, bundle)
+        new = [digest for digest in digests if not self._is_readable(event.attempt_id, digest)]
+        return bool(digests) and await self._has_sent(agent, new)
+
+    async def _is_declared(self, attempt: Row, task: Task, event: ArtifactStored | CacheStored) -> bool:
+        if isinstance(event, CacheStored):
+            if event.files_hash.startswith(LAYERS_KEY):
+                return task.has_build and event.key == LAYERS_KEY and event.files_hash.startswith(layers_prefix(task))
+            return event.key in _cache_keys(task)
+        if event.name.startswith(STORED_CHECKOUT):
+            return event.name == await self._checkout_of(attempt, task)
+        is_image = task.has_build and event.name.startswith(IMAGE_ARTIFACT)
+        return is_image or any(artifact.name == event.name for artifact in task.artifacts)
 
     async def _has_sent(self, agent: InvitedAgent, digests: Sequence[bytes]) -> bool:
         receipts = await self._blocks.run(self._receipts, agent, digests)
@@ -288,4 +316,5 @@ async def _caches_of(snapshot: Snapshot, attempt: Row, task: Task) -> list[str]:
         for key in sorted(_cache_keys(task))
         for files_hash in await file_queries.cache_hashes(snapshot, storing.project, key)
     ]
+    found += await image_queries.layers(snapshot, storing, layers_prefix(task)) if task.has_build else []
     return list(dict.fromkeys(cache["bundle"] for cache in found if cache is not None))

@@ -44,6 +44,7 @@ from pistage.core.plans.languages import DEFAULTS, Language
 from pistage.core.plans.plan import PROVIDER_TOKEN, Mount, Plan
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.plans.transforms import (
+    with_fresh_layers,
     with_fresh_results,
     with_hold,
     with_mounts,
@@ -266,9 +267,10 @@ class Planner:
         knows_captions: Callable[[], bool] = lambda: True,  # False while a master is too old for captions
         takes_working_trees: bool = False,  # only in a single user's local cluster
         knows_warnings: Callable[[], bool] = lambda: True,  # False while a master is too old for warnings
+        stores_layers: Callable[[], bool] = lambda: True,
         is_strict: Callable[[str], bool] = lambda _: False,  # whether a project is strict
     ) -> None:
-        self._is_strict, self._knows_warnings = is_strict, knows_warnings
+        self._is_strict, self._knows_warnings, self._stores_layers = is_strict, knows_warnings, stores_layers
         self._takes_working_trees, self._knows_captions = takes_working_trees, knows_captions
         self._given, self._knows_approvals, self._knows_fingerprints = given, knows_approvals, knows_fingerprints
         self._languages, self._default_image, self._may_share = languages, default_image, may_share
@@ -341,6 +343,7 @@ class Planner:
             raise PistageError(Code.INVALID, f"some masters do not support `{key}` yet", hint="upgrade them first")
         plan = with_hold(with_mounts(with_only(planned.plan, submission.only), submission.mounts), submission.hold_s)
         plan = with_fresh_results(plan) if submission.is_fresh else plan
+        plan = with_fresh_layers(plan) if submission.is_fresh and self._stores_layers() else plan
         if submission.mounts and (own := actions(plan.name)) is not None and own.text == text:
             plan = without_caches(plan)  # mounted files must not end up in the caches of the registered action
         # Drop notification events that older masters do not support. Otherwise, the trigger that stored this submission

@@ -18,6 +18,7 @@ from typing import Final
 from pistage import wire
 from pistage.core import codec
 from pistage.core.model import AgentInfo, Feature
+from pistage.core.plans.builds import built_digest
 from pistage.core.plans.plan import Task
 from pistage.core.plans.registries import digest_in, policies_of
 from pistage.core.runtimes import PullPolicy
@@ -59,11 +60,14 @@ class ImageCheck:
         tags = {
             name: pin
             for name, pin in old.items()
-            if digest_in(pin) and not digest_in(name) and policies.get(name) in {None, PullPolicy.ALWAYS}
+            if digest_in(pin)
+            and not (digest_in(name) or built_digest(name))
+            and policies.get(name) in {None, PullPolicy.ALWAYS}
         }
         if tags and (change := await self._change_of_tags(run, task, source, tags, policies)):
             return change
-        return await self.change_since(source, tuple(name for name in task.images if name not in tags), policies)
+        others = tuple(name for name in task.images if name not in tags and not built_digest(name))
+        return await self.change_since(source, others, policies)
 
     async def change_since(
         self, source: Row, names: Sequence[str], policies: Mapping[str, PullPolicy] | None = None

@@ -33,6 +33,8 @@ DATA: Final = "/var/lib/docker"
 SHARED: Final = "/pistage/engine"
 SOCKET: Final = f"{SHARED}/docker.sock"
 DOCKER_HOST: Final = f"unix://{SOCKET}"
+#: Where the engine pushes built images and layer caches to the agent.
+BUILD_REGISTRY: Final = "127.0.0.1:1008"
 
 #: Testcontainers assumes that published ports are on another host if it runs in a container.
 _STEP_VARIABLES: Final = {

@@ -11,16 +11,16 @@ from typing import Final
 
 from aiohttp import web
 
+from pistage.agent.files.image_blobs import ImageBlobs
 from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError, FetchLogin, ShellPipes, refused
-from pistage.agent.runtimes.common.private_engine import DOCKER_HOST
-from pistage.agent.runtimes.common.registry.documents import RegistryError
+from pistage.agent.runtimes.common.private_engine import BUILD_REGISTRY, DOCKER_HOST
 from pistage.agent.runtimes.common.registry.image_files import WriteChunk
+from pistage.agent.runtimes.gateway.build_registry import BuildRegistry
 from pistage.agent.runtimes.gateway.loopback import LoopbackRegistry, loopback_port
 from pistage.agent.runtimes.gateway.mirror import RegistryMirror
 from pistage.agent.runtimes.gateway.store import GatewayStore
 from pistage.agent.runtimes.gateway.tunnel import PortTunnel, ServeConnection
 from pistage.background import all_of, running
-from pistage.core.plans.builds import built_owner
 from pistage.core.plans.plan import FailureClass
 from pistage.core.runtimes import PullPolicy
 from pistage.wire import Assign
@@ -61,6 +61,17 @@ class AttemptGateway:
         self._tunnel: PortTunnel | None = None
         self._is_connected = asyncio.Event()
 
+    def add_registry(self, blobs: ImageBlobs, open_image: Callable[[str], Awaitable[bool]]) -> BuildRegistry:
+        """Serve the attempt's built images and layer caches. Call this before `serve`."""
+        registry = BuildRegistry(blobs, open_image)
+        self._servers[loopback_port(BUILD_REGISTRY)] = _server(registry.handle)
+        self._servers[MIRROR_PORT] = _server(partial(registry.handle, mirror=self._mirror.handle))
+        return registry
+
+    @property
+    def store(self) -> GatewayStore:
+        return self._store
+
     async def serve(self) -> None:
         """Keep the tunnel to the running engine open until cancelled."""
         while True:
@@ -86,7 +97,7 @@ class AttemptGateway:
         # The first line stops the engine from pulling from the registry itself.
         lines = ['capabilities = ["push"]'] if self._mirror.policy is PullPolicy.NEVER else []
         lines += [f'[host."http://127.0.0.1:{MIRROR_PORT}"]', 'capabilities = ["pull", "resolve"]']
-        directories = shlex.join(f"{_CONFIGURATION}/{one}" for one in ("_default", *self._insecure))
+        directories = shlex.join(f"{_CONFIGURATION}/{one}" for one in ("_default", BUILD_REGISTRY, *self._insecure))
         script = f"mkdir -p {directories} && printf '%s\\n' {shlex.join(lines)} >{_CONFIGURATION}/_default/hosts.toml"
         try:
             async with asyncio.timeout(_ANSWER_S):
@@ -119,20 +130,10 @@ class AttemptGateway:
                         continue
             raise ExecutionError(FailureClass.FAILURE, f"the private engine cannot listen on {registry}")
 
-    async def keep(self, name: str, tags: Sequence[str]) -> None:
-        """Copy the built image `name` from the engine to the agent. Raises ExecutionError on failure."""
-        if built_owner(name) != self._assign.image_owner:
-            raise ExecutionError(FailureClass.FAILURE, f"{name[:100]!r} is not the name of a built image")
-        tags = tags if self._store.settings.keep_build_tags and self._assign.is_trusted else ()
-        save = partial(self._run, f"docker -H {DOCKER_HOST} image save {name}")
-        try:
-            async with asyncio.timeout(self._store.settings.pull_timeout):
-                if not await self._store.keep(name, tags, save):
-                    self._remark("the built image is not kept, because no platform matches the agent: set `push: true`")
-        except (RegistryError, OSError) as error:
-            failure = FailureClass.FAILURE if isinstance(error, RegistryError) else FailureClass.LOST
-            why = str(error) or "it took longer than the agent's pull_timeout"
-            raise ExecutionError(failure, f"the built image could not be copied to the agent: {why}") from None
+    async def export(self, name: str) -> bool:
+        """Push the built image `name` from the engine to the build registry, and return whether that has worked."""
+        docker, target = f"docker -H {DOCKER_HOST} image", f"{BUILD_REGISTRY}/image:{name.rpartition(':')[2]}"
+        return await self._succeeds(f"({docker} tag {name} {target} && {docker} push -q {target}) >&2")
 
     async def _is_nested(self, registry: str) -> bool:
         """Return whether `registry` is on loopback, and a service or container of the attempt listens on its port."""

@@ -15,7 +15,6 @@ from pistage.agent.runtimes.common.registry.client import RegistryClient
 from pistage.agent.runtimes.common.registry.documents import (
     MANIFEST_TYPES,
     ImageContents,
-    ImageManifest,
     ImagePlatform,
     RegistryError,
     read_document,
@@ -24,7 +23,6 @@ from pistage.agent.runtimes.common.registry.documents import (
 from pistage.agent.runtimes.common.registry.image_files import ImageFiles, ScopedBlobs, SendBlob, WriteChunk
 from pistage.agent.runtimes.common.registry.known_digests import KnownDigests
 from pistage.agent.runtimes.common.registry.tags import TagResolver
-from pistage.background import run_in_thread
 from pistage.config.services import AgentConfig
 from pistage.core.plans.builds import built_digest, built_owner
 from pistage.value import asdict
@@ -80,40 +78,14 @@ class GatewayStore:
         entry = {**_descriptor(MANIFEST_TYPE, digest, blobs), "platform": {k: v for k, v in platform.items() if v}}
         return _document(INDEX_TYPE, manifests=[entry])
 
-    async def keep(self, name: str, tags: Sequence[str], save: SendBlob) -> bool:
-        """Store the built image `name` on the agent. Return False if it has no variant for this machine.
-
-        `save` sends an OCI archive, and is called only if the image is missing. The archive is untrusted: only what
-        the digest in `name` leads to is read from it, and all of that is verified.
-        """
+    async def adopt(self, name: str, tags: Sequence[str] = ()) -> None:
+        """Give the runtime a built image whose blobs are on the agent. Raises RegistryError if it cannot run it."""
         digest, blobs = built_digest(name), self.files.built_by(built_owner(name))
+        await resolve_manifest(await blobs.read(digest), self.files.platform(), blobs.read)
         async with self.lock_of(name):
-            if await blobs.find_image(digest) is None:
-                with self.files.draft() as draft:
-                    await self.files.download(draft, save)
-                    if not await self._extract(await run_in_thread(ImageArchive, draft), digest, blobs):
-                        return False
             if (image := await blobs.find_image(digest)) is None:
                 raise RegistryError("it is damaged, or larger than the agent's images_max")
             await self.own.adopt(name, image, tags)
-        return True
-
-    async def _extract(self, archive: ImageArchive, digest: str, blobs: ScopedBlobs) -> bool:
-        platform, documents = self.files.platform(), dict[str, bytes]()
-
-        async def fetch(wanted: str) -> bytes:
-            return documents.setdefault(wanted, await archive.read_blob(wanted))
-
-        top = read_document(ImageManifest, "its manifest", await fetch(digest))
-        if top.manifests and not top.candidates_for(platform):
-            return False
-        manifest = await resolve_manifest(documents[digest], platform, fetch)
-        await fetch(manifest.configuration().digest)
-        for layer in dict.fromkeys(one.digest for one in manifest.layers or ()):
-            await blobs.store(partial(archive.send_blob, layer), layer)
-        for wanted, content in documents.items():
-            await blobs.put(content, wanted)
-        return True
 
 
 async def _convert(image: ImageContents, archive: ImageArchive, blobs: ScopedBlobs) -> str:

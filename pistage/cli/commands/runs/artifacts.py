@@ -13,6 +13,7 @@ from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.connection import connected
 from pistage.cli.screen import stdio
 from pistage.client import Client, all_items
+from pistage.core.plans.build_storage import IMAGE_ARTIFACT
 from pistage.core.plans.git import STORED_CHECKOUT
 from pistage.errors import Code, PistageError
 from pistage.platforms import IS_LINUX, IS_WINDOWS, windows_file_name
@@ -97,7 +98,7 @@ async def get_artifacts(client: Client, *, run: str, artifact: str, into: Path |
 @connected()
 async def remove_artifacts(client: Client, *, run: str, artifact: str, fmt: str = "table") -> None:
     task, _, name = artifact.rpartition("/")
-    is_unlisted = task and name.startswith(STORED_CHECKOUT)  # a report of lost files may name it
+    is_unlisted = task and name.startswith((STORED_CHECKOUT, IMAGE_ARTIFACT))  # a report of lost files may name it
     found = [{"task": task, "name": name}] if is_unlisted else await _artifacts(client, run, artifact)
     if len(found) > 1:
         raise PistageError(

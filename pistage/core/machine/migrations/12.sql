@@ -10,3 +10,5 @@ CREATE TABLE protected_branch (
   branch TEXT NOT NULL,
   PRIMARY KEY (repository_id, branch)
 ) WITHOUT ROWID;
+
+CREATE INDEX artifact_by_image ON artifact (name) WHERE name GLOB '.image-*';

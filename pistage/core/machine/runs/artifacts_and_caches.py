@@ -15,11 +15,14 @@ from pistage.core.machine.runs import stored_bytes
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
 from pistage.core.machine.runs.debug_marks import load_mark
 from pistage.core.model import INSTANT_MAX
+from pistage.core.plans.build_storage import IMAGE_ARTIFACT
 from pistage.core.plans.git import STORED_CHECKOUT
 from pistage.value import astuple
 
 #: SQL condition: `artifact` is a checkout that is stored for rollbacks. Users can neither list nor download it.
 IS_CHECKOUT: Final = f"artifact.name GLOB '{STORED_CHECKOUT}*'"
+#: SQL condition: `artifact` is a built image. It is hidden too, because it may hold secrets and private base images.
+IS_IMAGE: Final = f"artifact.name GLOB '{IMAGE_ARTIFACT}*'"
 _COPY_CHECKOUTS: Final = f"""
 INSERT INTO artifact (run_id, position, name, attempt_id, bundle, files, size, at, kept_until, task_name)
 SELECT ?1, position, name, attempt_id, bundle, files, size, at, kept_until, {ARTIFACT_TASK} FROM artifact

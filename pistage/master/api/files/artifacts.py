@@ -14,6 +14,7 @@ from aiohttp import web
 
 from pistage.api_types.artifacts import Artifact, ArtifactEntries, ArtifactEntry, TestReport
 from pistage.core.commands import ArtifactKey, RemoveArtifacts, versions
+from pistage.core.plans.build_storage import IMAGE_ARTIFACT
 from pistage.core.plans.git import STORED_CHECKOUT
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import BYTES, JSON, TAR, By, PageOf, Route, summary
@@ -157,7 +158,7 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
             if found is None:
                 await run_queries.refuse_unless_task(snapshot, run_id, task)
         # Whoever can see a run need not have access to its source.
-        if found is None or (name.startswith(STORED_CHECKOUT) and request.method != "DELETE"):
+        if found is None or (name.startswith((STORED_CHECKOUT, IMAGE_ARTIFACT)) and request.method != "DELETE"):
             raise PistageError(
                 Code.NOT_FOUND, f"the task {task} has no artifact {name[:100]!r}", hint="pistage artifact ls RUN"
             )

@@ -18,7 +18,7 @@ from pistage.master.api.declaration import By, Route, summary
 from pistage.master.consensus.replica import Replica
 from pistage.master.files.storage import FileStorage
 from pistage.master.files.transport import BLOCKS_PATH
-from pistage.master.state.queries import file_queries
+from pistage.master.state.queries import file_queries, image_queries
 from pistage.master.web import http
 from pistage.master.web.authentication import AGENT
 from pistage.master.web.permissions import Permission
@@ -27,6 +27,9 @@ from pistage.wire.block_compression import ACCEPTS_COMPRESSED, plain_block
 from pistage.wire.stored_files import (
     CacheRequest,
     FoundCache,
+    FoundLayers,
+    ImageRequest,
+    LayersRequest,
     UploadRequest,
     pack_fields,
     unpack_digests,
@@ -107,6 +110,33 @@ class AgentFileHandlers(Mutable, kw_only=False):
             await self.own_files.let_read(wanted.attempt_id, found["bundle"])
         self.files.retention.note_use(found)
         answer = FoundCache(bundle=found["bundle"], is_exact=bool(found["is_exact"]))
+        return web.Response(body=pack_fields(answer), content_type=_PACKED)
+
+    @Route("POST", "/agent/v1/images/find", Permission.AGENT, By.READ)
+    @summary("Find a built image that was not pushed, if the attempt may use it.")
+    async def find_image(self, request: web.Request) -> web.Response:
+        wanted = unpack_fields(ImageRequest, await http.read_body(request))
+        async with self.replica.reader.snapshot() as snapshot:
+            attempt = await file_queries.storing_attempt(snapshot, wanted.attempt_id, wanted.fence, request.get(AGENT))
+            found = await image_queries.find_image(snapshot, attempt, wanted.digest)
+        if AGENT in request:
+            await self.own_files.let_read(wanted.attempt_id, found.bundle)
+        return web.Response(body=pack_fields(found), content_type=_PACKED)
+
+    @Route("POST", "/agent/v1/layers/find", Permission.AGENT, By.LEADER_READ)
+    @summary("Find the layers for a build: those of the same step, or else the newest that had the same secrets.")
+    async def find_layers(self, request: web.Request) -> web.Response:
+        wanted = unpack_fields(LayersRequest, await http.read_body(request))
+        scope, bundle = await self.own_files.layer_scope(wanted.attempt_id, wanted.secrets), ""
+        async with self.replica.reader.snapshot() as snapshot:
+            attempt = await file_queries.storing_attempt(snapshot, wanted.attempt_id, wanted.fence, request.get(AGENT))
+            found = await image_queries.layers(snapshot, attempt, f"{scope}:", files_hash := f"{scope}:{wanted.build}")
+        if found:
+            self.files.retention.note_use(found[0])
+            bundle = found[0]["bundle"]
+            if AGENT in request:
+                await self.own_files.let_read(wanted.attempt_id, bundle)
+        answer = FoundLayers(bundle=bundle, files_hash=files_hash, secrets=scope)
         return web.Response(body=pack_fields(answer), content_type=_PACKED)
 
 

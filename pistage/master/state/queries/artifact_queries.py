@@ -9,7 +9,7 @@ from typing import Final
 from pistage.api_types.artifacts import TestReport
 from pistage.api_types.runs import TestCounts
 from pistage.core.commands import ArtifactKey
-from pistage.core.machine.runs.artifacts_and_caches import IS_CHECKOUT
+from pistage.core.machine.runs.artifacts_and_caches import IS_CHECKOUT, IS_IMAGE
 from pistage.core.machine.runs.matrix import ORIGINAL_TASK
 from pistage.core.reports import passed_on_repeat
 from pistage.master.state.database import Snapshot
@@ -46,7 +46,7 @@ FROM task JOIN artifact
   ON (artifact.run_id, artifact.position) = {ORIGINAL_TASK}
 """
 _PAGE: Final = f"""
-{_SELECT} WHERE task.run_id = ? AND (task.position, artifact.name) > (?, ?) AND NOT {IS_CHECKOUT}
+{_SELECT} WHERE task.run_id = ? AND (task.position, artifact.name) > (?, ?) AND NOT {IS_CHECKOUT} AND NOT {IS_IMAGE}
 ORDER BY task.position, artifact.name LIMIT ?
 """
 _ONE: Final = f"{_SELECT} WHERE task.run_id = ? AND task.name = ? AND artifact.name = ?"

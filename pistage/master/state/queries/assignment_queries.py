@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import logging
 from collections.abc import Callable, Sequence
@@ -14,11 +13,13 @@ from pistage.core import demand as demands
 from pistage.core.approvals import variables_of
 from pistage.core.bounded_cache import memoized
 from pistage.core.commands import Finished
-from pistage.core.commands.versions import DIGESTS_SINCE, SERVICE_LOGS_SINCE
+from pistage.core.commands.versions import DIGESTS_SINCE, SERVICE_LOGS_SINCE, STORED_IMAGES_SINCE
+from pistage.core.definition.templates.runtime_expressions import paths_read_by
 from pistage.core.machine.access.project_isolation import ARE_PROJECTS_ISOLATED
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.model import AgentInfo, Feature, Result, State
+from pistage.core.plans.build_storage import layers_prefix, short_hash
 from pistage.core.plans.builds import built_digest
 from pistage.core.plans.external_names import ReservedNameError, with_external_names
 from pistage.core.plans.plan import FailureClass, Plan, Task
@@ -38,6 +39,7 @@ from pistage.core.reuse.dates import date_variables
 from pistage.core.values.parameters import loads
 from pistage.errors import PistageError
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import image_queries
 from pistage.master.state.queries.actor_queries import login_of
 from pistage.master.state.queries.file_queries import MissingArtifactError, files_at_start
 from pistage.master.state.queries.repositories import checkout_queries
@@ -80,8 +82,8 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
             name = await checkout_queries.name_to_store(snapshot, row["id"], assign.task)
             bundle = await checkout_queries.stored_bundle(snapshot, row["id"], assign.task)
             assign = replace(assign, stores_checkout_as=name, stored_checkout=bundle)
-        if _caches_layers(assign.task):
-            assign = replace(assign, layer_cache=await _fetch_layer_cache(snapshot, assign))
+        if assign.task.has_build:
+            assign = await _with_build_storage(snapshot, assign, row)
         run_url = url_of_run(row["project"], assign.run_id) if url_of_run and _has(row["info"], Feature.FACTS) else ""
         return replace(assign, run_url=run_url, files=await files_at_start(snapshot, assign.run_id, assign.task))
     except (MissingArtifactError, ReservedNameError) as refusal:
@@ -100,20 +102,34 @@ WHERE run.id = ? AND run.debugged IS NULL AND run.git_event IS NOT 'manual'
 """
 
 
-def _caches_layers(task: Task) -> bool:
-    return task.has_build and any(step.build and step.build.cache.text != "false" for step in task.steps())
+async def _with_build_storage(snapshot: Snapshot, assign: wire.Assign, row: Row) -> wire.Assign:
+    """Tell the agent where the layers and the images of a task's builds are kept."""
+    task, is_current = assign.task, bool(row["has_images"]) and _has(row["info"], Feature.STORED_IMAGES)
+    if task.renews_layers and not is_current:  # without a data root, an older agent builds every layer too
+        return replace(assign, task=replace(task, renews_layers=False))
+    if any(step.build and step.build.cache.text != "false" for step in task.steps()):
+        assign = replace(assign, layer_cache=await _fetch_layer_cache(snapshot, assign), stores_layers=is_current)
+    dependents = await image_queries.dependents(snapshot, assign.attempt_id) if is_current else []
+    is_run = any(
+        path[:2] == ("needs", name) and path[-2:] == ("outputs", "image")
+        for name, spec in dependents
+        for late in _task_from(spec).late
+        if late.kind is LateKind.IMAGE
+        for path in paths_read_by(late.text)
+    )
+    return replace(assign, stores_images=bool(dependents), needs_runnable_image=is_run)
 
 
 async def _fetch_layer_cache(snapshot: Snapshot, assign: wire.Assign) -> str:
-    """Return the name of an attempt's layer cache, which is shared by the tasks that write to the same caches.
+    """Return the name of an attempt's data root, which is shared by the tasks that write to the same layer caches.
 
     Return "" if the run may not store caches; see `store_cache`. A recreated ref gets a new name.
     """
     if (run := await snapshot.row(_CACHING_RUN, (assign.run_id,))) is None:
         return ""
     [about] = await snapshot.rows(OWNER_OF_ATTEMPT, (assign.attempt_id,))
-    owner = [assign.cluster_id, run["created_at"], asdict(cache_owner(tuple(about)))]
-    return hashlib.sha256(json.dumps(owner).encode()).hexdigest()[:32]
+    owner = asdict(cache_owner(tuple(about)))
+    return short_hash(assign.cluster_id, run["created_at"], owner, layers_prefix(assign.task))
 
 
 @memoized(4 * limits.MIB)
@@ -144,6 +160,7 @@ SELECT attempt.id, attempt.fence, attempt.number, run.id AS run_id, run.number A
   (SELECT value FROM meta WHERE key = 'cluster_id') AS cluster_id,
   (SELECT CAST(value AS INTEGER) >= {SERVICE_LOGS_SINCE} FROM meta WHERE key = 'command_version') AS has_service_logs,
   (SELECT CAST(value AS INTEGER) >= {DIGESTS_SINCE} FROM meta WHERE key = 'command_version') AS has_digests,
+  (SELECT CAST(value AS INTEGER) >= {STORED_IMAGES_SINCE} FROM meta WHERE key = 'command_version') AS has_images,
   (SELECT json_group_array(secret.name) FROM secret
    WHERE secret.project = run.project AND secret.name >= 'registry:' AND secret.name < 'registry;') AS logins
 FROM json_each(?) AS asked JOIN attempt ON attempt.id = asked.value AND attempt.state = 'queued'
@@ -199,11 +216,16 @@ def _assignment(row: Row) -> wire.Assign:
     )
 
 
+def uses_built_images(task: Task) -> bool:
+    """Return whether a task may make or use an unpushed image."""
+    return task.needs_engine or any(built_digest(one.image) for one in task.containers)
+
+
 def _image_owner(row: Row, task: Task) -> str:
     """Return the owner of the unpushed images that an attempt may use. Logs show digests, so those grant no access."""
-    if not (task.needs_engine or any(built_digest(one.image) for one in task.containers)):
+    if not uses_built_images(task):
         return ""
-    return hashlib.sha256(json.dumps([row["project"], bool(row["is_untrusted"])]).encode()).hexdigest()[:32]
+    return short_hash(row["project"], bool(row["is_untrusted"]))
 
 
 def _registries_with_login(logins: str, task: Task) -> tuple[str, ...]:

@@ -17,6 +17,7 @@ from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
 from pistage.core.machine.runs.logs import ARE_LOGS_NEEDED
 from pistage.core.machine.runs.matrix import ORIGINAL_TASK
 from pistage.core.model import Feature, State
+from pistage.core.plans.build_storage import LAYERS_KEY
 from pistage.core.plans.git import BRANCHES
 from pistage.core.plans.plan import Task
 from pistage.errors import Code, PistageError
@@ -214,7 +215,7 @@ _BEST_CACHE: Final = f"""
 SELECT {CACHE_KEY}, bundle, used_at, files_hash = ?7 AS is_exact
 FROM cache
 WHERE project = ?1 AND pipeline = ?2 AND is_untrusted IN (0, ?3) AND stranger IN ('', ?4) AND action = ?5 AND key = ?6
-  AND (NOT is_untrusted OR stranger = ?4)
+  AND (NOT is_untrusted OR stranger = ?4) AND files_hash NOT GLOB '{LAYERS_KEY}*'
   AND repository_id = ?8 AND git_ref IN (?9, (SELECT '{BRANCHES}' || default_branch FROM repository WHERE id = ?8))
   AND substr(files_hash, 1, instr(files_hash, ':')) IN ('', substr(?7, 1, instr(?7, ':')))
 ORDER BY files_hash = ?7 DESC, is_untrusted DESC, git_ref = ?9 DESC, at DESC, files_hash LIMIT 1
@@ -440,7 +441,7 @@ async def storing_since(snapshot: Snapshot) -> int | None:
 
     The start is the time at which the attempt was assigned to its agent.
     """
-    since: int | None = await snapshot.value(_FIRST_STORING, (f'"{Feature.FILES}"',))
+    since: int | None = await snapshot.value(_FIRST_STORING, (f'"{Feature.FILES}"', f'"{Feature.BUILD}"'))
     return since
 
 
@@ -449,5 +450,5 @@ SELECT 1 FROM artifact WHERE run_id = ? AND attempt_id = ? AND name = ? AND (bun
 """
 _FIRST_STORING: Final = """
 SELECT MIN(attempt.assigned_at) FROM task JOIN attempt ON attempt.id = task.attempt_id
-WHERE task.state = 'running' AND instr(task.demand, ?)
+WHERE task.state = 'running' AND (instr(task.demand, ?) OR instr(task.demand, ?))
 """

@@ -19,6 +19,7 @@ from pistage.core.machine.runs.matrix import MATRIX_NAME
 from pistage.core.model import State
 from pistage.core.notices import Notify
 from pistage.core.partial_retry import RetryCandidate
+from pistage.core.plans.build_storage import IMAGE_ARTIFACT
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.plan import Plan, Task
 from pistage.errors import Code, PistageError
@@ -127,7 +128,7 @@ async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
     # The tasks that produced each deleted artifact, keyed as `files` refers to it.
     makers: dict[tuple[str, str], list[str]] = {}
     for task, artifact in await removed_artifacts(snapshot, run_id):
-        makers.setdefault((group_of[task], artifact), []).append(task)
+        makers.setdefault((group_of[task], "" if artifact.startswith(IMAGE_ARTIFACT) else artifact), []).append(task)
     tasks = tuple(
         RetryCandidate(
             name=row["name"],
@@ -136,7 +137,7 @@ async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
             gang=row["gang"],
             leg_of=row["leg_of"],
             is_skip_planned=row["is_skip_planned"] == 1,
-            lacks_files_of=tuple(maker for taken in _files_in(row["files"]) for maker in makers.get(taken, ())),
+            lacks_files_of=tuple(maker for taken in _files_in(row) for maker in makers.get(taken, ())),
             is_replaced=bool(row["is_replaced"]),
         )
         for row in rows
@@ -145,9 +146,10 @@ async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
     return RunToRetry(title=f"{head['name']}#{head['number']}", state=head["state"], tasks=tasks, rollback_task=task)
 
 
-def _files_in(text: str | None) -> list[tuple[str, str]]:
-    """Return the task name and artifact name of each entry in the JSON of a task's `files`."""
-    return [(one["task"], one["artifact"]) for one in json.loads(text or "[]")]
+def _files_in(row: Row) -> list[tuple[str, str]]:
+    """Return the task name and artifact name of each input of a task. "" stands for the images of a task."""
+    images = [(name, "") for name in json.loads(row["needs"])]
+    return images + [(one["task"], one["artifact"]) for one in json.loads(row["files"] or "[]")]
 
 
 _NUMBERED = re.compile(r"(?P<name>.+)#(?P<number>\d{1,15})")

@@ -14,8 +14,9 @@ from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError,
 from pistage.agent.runtimes.common.pulls import AttemptPulls
 from pistage.agent.runtimes.common.registry.logins import AttemptLogins
 from pistage.agent.runtimes.common.registry.tags import TagResolver
+from pistage.core.plans.build_storage import STORED
 from pistage.core.plans.builds import built_digest, built_owner
-from pistage.core.plans.plan import FailureClass, RegistryAuth, Service
+from pistage.core.plans.plan import FailureClass, RegistryAuth, Service, Task
 from pistage.core.plans.registries import digest_in, policies_of, with_digest
 from pistage.core.runtimes import PullPolicy
 from pistage.wire import Assign
@@ -47,11 +48,7 @@ class AttemptTags:
         return self._pins.get(name, "")
 
     def used_images(self) -> dict[str, RegistryAuth | None]:
-        """Return the images of all services and non-skipped steps, each with its credentials from the task."""
-        task = self._assign.task
-        used = {step.context for step in task.steps() if step.skip_reason is None}
-        containers = [one for one in task.containers if isinstance(one, Service) or one.id in used]
-        return {one.image: one.auth for one in reversed(containers) if one.image}
+        return used_images(self._assign.task)
 
     async def pin(
         self, name: str, auth: RegistryAuth | None, pull: Callable[[], Awaitable[object]] | None = None
@@ -82,7 +79,7 @@ class AttemptTags:
         self._pins[name] = pin
 
     async def _resolve(self, name: str, auth: RegistryAuth | None) -> str:
-        if built_owner(name) not in {None, self._assign.image_owner}:
+        if built_owner(name) not in {None, self._assign.image_owner, self._assign.image_owner + STORED}:
             reason = f"image {name} was built without a push by another project, or by a run with other trust"
             raise ExecutionError(FailureClass.PULL, f"{reason}: set `push: true`")
         logins = AttemptLogins(self._assign, self._fetch_login)
@@ -131,3 +128,10 @@ class AttemptTags:
             log.info("attempt=%s image=%s is %s", self._assign.attempt_id, name, digest_in(pin) or f"local, {pin}")
         if digest_in(pin) and not digest_in(name):
             self.pulls.add_note(f"image {name} is {digest_in(pin)}")
+
+
+def used_images(task: Task) -> dict[str, RegistryAuth | None]:
+    """Return the images of all services and non-skipped steps, each with its credentials from the task."""
+    used = {step.context for step in task.steps() if step.skip_reason is None}
+    containers = [one for one in task.containers if isinstance(one, Service) or one.id in used]
+    return {one.image: one.auth for one in reversed(containers) if one.image}

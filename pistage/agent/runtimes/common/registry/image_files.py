@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import aclosing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from platform import machine
 from typing import Final
 
 from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache, NeededImages
@@ -42,7 +43,11 @@ class ImageFiles:
     give access to another scope's blob.
     """
 
-    def __init__(self, settings: AgentConfig, platform: Callable[[], ImagePlatform]) -> None:
+    def __init__(
+        self,
+        settings: AgentConfig,
+        platform: Callable[[], ImagePlatform] = lambda: ImagePlatform(architecture=machine()),
+    ) -> None:
         self.directory = settings.data_dir.absolute() / "image_files"
         self.platform = platform
         self._bytes_max, self._keep_s = settings.images_max, settings.images_keep

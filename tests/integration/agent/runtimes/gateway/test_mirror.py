@@ -15,7 +15,6 @@ from aiohttp.test_utils import RawTestServer, TestClient
 from pistage.agent.capacity import architecture
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.documents import RegistryError, digest_of
-from pistage.agent.runtimes.common.registry.image_files import SendBlob
 from pistage.agent.runtimes.gateway.mirror import RegistryMirror
 from pistage.agent.runtimes.oci.images.store import ImageStore
 from pistage.agent.runtimes.oci.privileges import Privileges
@@ -25,7 +24,7 @@ from pistage.wire import Assign
 from pistage.wire.secrets import RegistryLogin
 from tests.support.agent.fake_master import script, task
 from tests.support.agent.runtimes.registries import PASSWORD, USER
-from tests.support.oci_images import FakeRegistry, Layer, blobs_of, entry, tar_of, write_archive
+from tests.support.oci_images import FakeRegistry, Layer, blobs_of, entry, tar_of
 
 pytestmark = pytest.mark.real_clock("compares file times with the clock")
 
@@ -228,22 +227,18 @@ async def test_the_cache_stays_within_images_max(pullers: Pullers, registry: Fak
 # --- built images -----------------------------------------------------------------------------------------------------
 
 
-def built(path: Path, *layers: Layer) -> tuple[str, SendBlob]:
-    """Return the name of a built image, and a function that sends an archive which claims another name."""
-    archive = write_archive(path / "built.tar", "alpine:3", layers).read_bytes()
-    return f"pistage-build:{blobs_of(layers, {})[0]['digest'][7:]}", lambda write: write(archive)
+async def built(puller: Puller, *layers: Layer, owner: str = "") -> str:
+    """Give the agent a built image, and return its name."""
+    (top, blobs), gateway = blobs_of(layers, {}), puller.store.gateway
+    for content in blobs.values():
+        await gateway.files.built_by(owner).put(content)
+    await gateway.adopt(name := f"pistage-build:{owner}{top['digest'][7:]}")
+    return name
 
 
-async def unsent(_: object) -> None:
-    raise AssertionError("the image was copied again")
-
-
-async def test_a_built_image_is_kept_once_under_its_digest_until_it_is_evicted(
-    pullers: Pullers, tmp_path: Path
-) -> None:
-    (name, save), puller = built(tmp_path, BASE, TOP), await pullers()
+async def test_a_built_image_is_kept_under_its_digest_until_it_is_evicted(pullers: Pullers) -> None:
+    name = await built(puller := await pullers(), BASE, TOP)
     gateway = puller.store.gateway
-    assert await gateway.keep(name, (), save) and await gateway.keep(name, (), unsent)
     assert await puller.layers("docker.io/library/pistage-build", name[-64:]) == [BASE.blob, TOP.blob]
     assert await puller.store.find_local(name) and not await puller.store.find_local("alpine:3")
     assert not await gateway.files.disk_cache(lambda: [name]).list_unused()
@@ -252,10 +247,9 @@ async def test_a_built_image_is_kept_once_under_its_digest_until_it_is_evicted(
     assert await puller.layers("docker.io/library/pistage-build", name[-64:]) is None
 
 
-async def test_a_built_image_and_its_layers_are_served_only_to_its_owner(pullers: Pullers, tmp_path: Path) -> None:
-    (name, save), repository = built(tmp_path, BASE), "docker.io/library/pistage-build"
-    owner, other, digits = await pullers(owner="a"), await pullers(owner="b"), name[-64:]
-    await owner.store.gateway.keep(f"pistage-build:a{digits}", (), save)
+async def test_a_built_image_and_its_layers_are_served_only_to_its_owner(pullers: Pullers) -> None:
+    owner, other, repository = await pullers(owner="a"), await pullers(owner="b"), "docker.io/library/pistage-build"
+    digits = (await built(owner, BASE, owner="a"))[-64:]
     assert await owner.layers(repository, f"a{digits}") == [BASE.blob]
     for wanted in (f"a{digits}", f"b{digits}", digits, f"sha256:{digits}"):
         assert await other.get(repository, f"manifests/{wanted}") is None
@@ -263,33 +257,24 @@ async def test_a_built_image_and_its_layers_are_served_only_to_its_owner(pullers
     assert not await other.store.find_local(f"pistage-build:b{digits}")
 
 
-async def test_an_archive_that_does_not_match_the_name_is_refused(pullers: Pullers, tmp_path: Path) -> None:
-    store, (name, _) = (await pullers(images_max=50_000)).store, built(tmp_path, BASE)
-    forged, large = Layer(TOP.blob, BASE.digest, BASE.diff_id), Layer.of(entry("a", bytes(50_000)), pack=bytes)
-    same_size = Layer(BASE.blob[::-1], BASE.digest, BASE.diff_id)
-    for layer, reason in ((TOP, "it has no"), (forged, "it has no|damaged"), (same_size, "damaged"), (large, "larger")):
-        with pytest.raises(RegistryError, match=reason):
-            await store.gateway.keep(name, (), built(tmp_path, layer)[1])
-    with pytest.raises(RegistryError, match="not a complete tar"):
-        await store.gateway.keep(name, (), lambda write: write(b""))
-    assert not await store.find_local(name)
+async def test_an_image_without_its_layers_is_refused(pullers: Pullers) -> None:
+    with pytest.raises(RegistryError, match="damaged"):
+        await built(await pullers(), Layer(BASE.blob[::-1], BASE.digest, BASE.diff_id))
 
 
-async def test_an_image_for_other_platforms_is_not_kept(pullers: Pullers) -> None:
+async def test_an_image_for_other_platforms_is_refused_with_their_names(pullers: Pullers) -> None:
     platform = {"os": "linux", "architecture": "s390x" if architecture() != "s390x" else "amd64"}
     index = json.dumps({"manifests": [blobs_of([BASE], {})[0] | {"platform": platform}]}).encode()
-    archive = tar_of(entry("index.json", b"{}"), entry(f"blobs/sha256/{digest_of(index)[7:]}", index))
-    keep = (await pullers()).store.gateway.keep
-    assert not await keep(f"pistage-build:{digest_of(index)[7:]}", (), lambda write: write(archive))
+    gateway = (await pullers()).store.gateway
+    digest = await gateway.files.built_by("").put(index)
+    with pytest.raises(RegistryError, match=platform["architecture"]):
+        await gateway.adopt(f"pistage-build:{digest[7:]}")
 
 
 @pytest.mark.root
-async def test_a_built_image_gets_no_private_layer_by_naming_it(
-    pullers: Pullers, registry: FakeRegistry, tmp_path: Path
-) -> None:
-    store = (await pullers()).store
+async def test_a_built_image_gets_no_private_layer_by_naming_it(pullers: Pullers, registry: FakeRegistry) -> None:
+    store = (puller := await pullers()).store
     await store.ensure("owner", registry.push("shop", [BASE]), None)
-    name, save = built(tmp_path, Layer(TOP.blob, TOP.digest, BASE.diff_id))
-    await store.gateway.keep(name, (), save)
+    name = await built(puller, Layer(TOP.blob, TOP.digest, BASE.diff_id))
     with pytest.raises(ExecutionError, match="could not be pulled"):
         await store.ensure("other", name, None)

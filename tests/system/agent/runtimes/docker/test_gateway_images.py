@@ -16,7 +16,7 @@ from tests.support.agent.fake_master import an_assign, script, task
 from tests.support.agent.fake_notes import Notes
 from tests.support.engine import require_engine
 from tests.support.image_archives import CONFIG, LAYER, MANIFEST
-from tests.support.oci_images import Layer, entry, tar_of
+from tests.support.oci_images import Layer, entry
 
 pytestmark = pytest.mark.engine
 
@@ -29,33 +29,31 @@ async def resources(tmp_path: Path) -> AsyncIterator[DockerResources]:
     await made.engine.close()
 
 
-def a_build(layer: Layer, architecture: str) -> tuple[str, bytes]:
-    """Return the name of a built image, and an archive of it that also claims the name `busybox`."""
-    blobs = {}
+async def a_build(resources: DockerResources, layer: Layer) -> str:
+    """Put the blobs of a built image on the agent's disk, and return its name."""
+    blobs, architecture = [], resources.engine.architecture
 
     def stored(media_type: str, content: bytes) -> dict[str, object]:
-        blobs[f"blobs/sha256/{digest_of(content)[7:]}"] = content
+        blobs.append(content)
         return {"mediaType": media_type, "digest": digest_of(content), "size": len(content)}
 
     rootfs = {"type": "layers", "diff_ids": [layer.diff_id] * 2}
     config = stored(CONFIG, json.dumps({"os": "linux", "architecture": architecture, "rootfs": rootfs}).encode())
     layers = [stored(f"{LAYER}+gzip", layer.blob)] * 2
     top = stored(MANIFEST, json.dumps({"schemaVersion": 2, "config": config, "layers": layers}).encode())
-    config_file, layer_file, _ = blobs
-    claim = [{"Config": config_file, "RepoTags": ["busybox:latest"], "Layers": [layer_file] * 2}]
-    files = blobs | {"manifest.json": json.dumps(claim).encode()}
-    return f"pistage-build:{str(top['digest'])[7:]}", tar_of(*(entry(*one) for one in files.items()))
+    for content in blobs:
+        await resources.gateway.files.built_by("a").put(content)
+    return f"pistage-build:a{str(top['digest'])[7:]}"
 
 
 async def test_a_built_image_is_available_only_to_its_owner_and_not_by_id(resources: DockerResources) -> None:
-    name, archive = a_build(Layer.of(entry(secrets.token_hex(8))), resources.engine.architecture)
-    name = name.replace(":", ":a")
+    name = await a_build(resources, Layer.of(entry(secrets.token_hex(8))))
 
     async def pin(image: str, owner: str) -> str:
         assign = an_assign(task(script("true"), image=image), image_owner=owner)
         return await AttemptTags(resources.tags, assign, Notes(), no_login).pin(image, None)
 
-    await resources.gateway.keep(name, (), lambda write: write(archive))
+    await resources.gateway.adopt(name)
     try:
         image_id = await pin(name, "a")
         for alias in (name, f"library/{name}", image_id, image_id[7:19]):
@@ -67,9 +65,9 @@ async def test_a_built_image_is_available_only_to_its_owner_and_not_by_id(resour
 
 async def test_a_built_image_is_loaded_under_its_own_names_saved_and_evicted(resources: DockerResources) -> None:
     engine, gateway, layer = resources.engine, resources.gateway, Layer.of(entry(secrets.token_hex(8)))
-    (name, archive), tag = a_build(layer, engine.architecture), f"example.org:5000/{secrets.token_hex(8)}"
+    name, tag = await a_build(resources, layer), f"example.org:5000/{secrets.token_hex(8)}"
     busybox = await gateway.own.find_exportable("busybox")
-    assert await gateway.keep(name, [tag], lambda write: write(archive))
+    await gateway.adopt(name, [tag])
     try:
         image_id = await gateway.own.find_exportable(name)
         assert [await gateway.own.find_exportable(one) for one in (tag, "busybox")] == [image_id, busybox]

@@ -1,0 +1,108 @@
+"""Connects an attempt's runtime and private engine to the built images and layers that the masters store."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
+
+from pistage.agent.attempt.built_images import AttemptBuiltImages, failure_of
+from pistage.agent.attempt.layers import StoredLayers
+from pistage.agent.attempt.secrets import AttemptSecrets
+from pistage.agent.journal.entries import JournalEntry
+from pistage.agent.runtimes.common.contract import ExecutionError, Executor
+from pistage.agent.runtimes.common.registry.attempt_images import failed_pull
+from pistage.agent.runtimes.common.registry.attempt_tags import used_images
+from pistage.agent.runtimes.common.registry.documents import RegistryError
+from pistage.core.phases import Phase
+from pistage.core.plans.build_options import BuildOptions
+from pistage.core.plans.builds import BUILT_REPOSITORY, built_owner
+from pistage.core.plans.plan import FailureClass, Step
+
+if TYPE_CHECKING:  # the gateway needs an HTTP server, which only some runtimes load
+    from pistage.agent.runtimes.gateway.attempt import AttemptGateway
+
+
+@runtime_checkable
+class GatewayHost(Protocol):
+    """An `Executor` whose private engine gets its images through the agent."""
+
+    def gateway(self) -> AttemptGateway:
+        """Create the attempt's gateway."""
+
+
+class BuildResults:
+    """Methods raise ExecutionError. Those about steps do nothing before `connect`. `remark` receives warnings."""
+
+    def __init__(
+        self,
+        entry: JournalEntry,
+        executor: Executor,
+        images: AttemptBuiltImages,
+        secrets: AttemptSecrets,
+        remark: Callable[[str], None],
+    ) -> None:
+        self._entry, self._assign, self._executor = entry, entry.assign, executor
+        self.images, self._secrets, self._remark = images, secrets, remark
+        self._gateway: AttemptGateway | None = None
+        self._layers: StoredLayers | None = None
+        self._errors: dict[tuple[str, bool], Exception] = {}  # those of the `BuildRegistry`
+
+    async def provide_images(self) -> None:
+        """Give the runtime the stored images from which the task starts containers."""
+        for name in used_images(self._assign.task):
+            if isinstance(self._executor, GatewayHost) and await self.images.open(name):
+                store = self._executor.gateway().store
+                try:
+                    with self._executor.pulls.time_pull_or_start(Phase.PULL):
+                        async with asyncio.timeout(store.settings.pull_timeout):
+                            await self.images.fetch(name)
+                            await store.adopt(name)
+                except (RegistryError, OSError) as error:
+                    why = str(error) or "it took longer than the agent's pull_timeout"
+                    raise failed_pull(name, why, None, is_shortage=isinstance(error, OSError)) from None
+
+    def connect(self, gateway: AttemptGateway) -> None:
+        """Serve the private engine through `gateway`, which must not be running yet."""
+        registry = gateway.add_registry(self.images.blobs, self.images.open)
+        self._gateway, self._errors = gateway, registry.errors
+        self._layers = StoredLayers(self._entry, self.images, registry, self._secrets, self._remark)
+
+    async def prepare(self, step: Step, options: BuildOptions) -> dict[str, str]:
+        """Offer a build its layers, and return the variables with which its script finds them and names its image."""
+        if self._layers is None:
+            return {}
+        return {"IMAGE_OWNER": self.images.owner, "LAYER_FLAGS": " ".join(await self._layers.restore(step, options))}
+
+    def check_pulls(self, *, has_failed: bool) -> None:
+        """Call this after each command. If it has failed, and was denied a stored image, raise the cause."""
+        if (error := self._errors.pop((f"library/{BUILT_REPOSITORY}", False), None)) and has_failed:
+            raise failure_of("the private engine could not pull a built image", error)
+
+    def has_cache_failed(self, step: Step, key: str) -> bool:
+        """Return whether the failed command `key` must run again, because it could not read its stored layers."""
+        return self._layers is not None and self._layers.has_failed(step, key)
+
+    async def store_layers(self, step: Step) -> None:
+        if self._layers is not None:
+            await self._layers.store(step)
+
+    async def store_image(self, step: Step, options: BuildOptions) -> None:
+        """Store the image of a successful build, unless it was pushed."""
+        if self._gateway is None or options.pushes:
+            return
+        name = (await self._executor.variables(step)).get("BUILD_IMAGE", b"").decode(errors="replace")
+        if built_owner(name) != self.images.owner:
+            raise ExecutionError(FailureClass.FAILURE, f"{name[:100]!r} is not the name of a built image")
+        if not await self._gateway.export(name):
+            error = self._errors.get(("image", True)) or RegistryError("the private engine did not send it")
+            raise failure_of("the built image could not be copied to the agent", error)
+        await self.images.store(name)
+        store = self._gateway.store
+        is_tagged = store.settings.keep_build_tags and self._assign.is_trusted
+        if is_tagged or not self._assign.stores_images:
+            await self.images.fetch(name)
+            try:
+                await store.adopt(name, options.tags if is_tagged else ())
+            except (RegistryError, OSError) as problem:
+                self._remark(f"the agent's runtime did not get the built image: {problem}")

@@ -1,0 +1,111 @@
+"""Stores the unpushed images that an attempt builds, and fetches those that it uses."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Final
+
+from pistage.agent.files.image_blobs import ImageBlobs
+from pistage.agent.files.transfers import FileTransfers
+from pistage.agent.journal.entries import JournalEntry
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.layer_caches import DEBUGGED
+from pistage.agent.runtimes.common.registry.documents import RegistryError
+from pistage.agent.runtimes.common.registry.image_files import ImageFiles, ScopedBlobs
+from pistage.core.attempt_events import ArtifactStored, AttemptEvent
+from pistage.core.plans.build_storage import STORED, content_secrets, image_artifact
+from pistage.core.plans.builds import built_digest, built_owner
+from pistage.core.plans.plan import FailureClass
+from pistage.wire import now_ms
+from pistage.wire.stored_files import ImageRequest, UploadRequest
+
+_HAS_PRIVATE_BASE: Final = "private-base"  # journal key
+
+
+class AttemptBuiltImages:
+    """The built images of one attempt. Methods raise ExecutionError. `report` sends an event to the masters."""
+
+    def __init__(
+        self,
+        entry: JournalEntry,
+        transfers: FileTransfers,
+        files: ImageFiles,
+        report: Callable[[AttemptEvent], Awaitable[None]],
+    ) -> None:
+        self._entry, self._assign, self._files = entry, entry.assign, files
+        self.transfers, self.report = transfers, report
+        self.about: dict[str, Any] = {"attempt_id": entry.attempt_id, "fence": entry.assign.fence}
+        self.blobs = ImageBlobs(transfers, files.built_by(entry.assign.image_owner + STORED))
+        #: The owner in the names of the images that this attempt builds.
+        self.owner = entry.assign.image_owner + STORED * entry.assign.stores_images
+        self._opened: set[str] = set()
+
+    @property
+    def has_private_base(self) -> bool:
+        """Return whether the attempt has read an image that was built with secrets."""
+        return bool(self._entry.read(_HAS_PRIVATE_BASE))
+
+    async def open(self, name: str) -> bool:
+        """Make the blobs of a stored image readable. Return False if `name` is not that of a stored image.
+
+        The masters are asked even if the agent has the image, so that the answer is the same on every agent.
+        """
+        if built_owner(name) != self._assign.image_owner + STORED:
+            return False
+        if name not in self._opened:
+            with explained(f"image {name} is not available"):
+                found = await self.transfers.requests.image(ImageRequest(**self.about, digest=built_digest(name)))
+                if found.is_private:  # its layers must reach no other run through this attempt's caches
+                    self._entry.write(_HAS_PRIVATE_BASE, True)
+                    self._entry.write(DEBUGGED, True)
+                await self.blobs.open(found.bundle)
+            self._opened.add(name)
+        return True
+
+    async def fetch(self, name: str) -> ScopedBlobs:
+        """Put all blobs of a built image on the agent's disk, and return them."""
+        blobs, digest = self._files.built_by(built_owner(name)), built_digest(name)
+        if await self.open(name):
+            with explained(f"image {name} is not available"):
+                for part in await self.blobs.parts_of(digest):
+                    await self.blobs.download(part)
+        elif built_owner(name) != self._assign.image_owner or blobs.size_of(digest) is None:
+            reason = f"image {name} is not available: add the task that builds it to `needs`, or set `push: true`"
+            raise ExecutionError(FailureClass.PULL, reason)
+        return blobs
+
+    async def store(self, name: str) -> None:
+        """Store an image that the engine has pushed: on the masters if a task needs this one, or else on the agent."""
+        with explained("the built image could not be stored"):
+            parts = await self.blobs.parts_of(digest := built_digest(name))
+            if not self._assign.stores_images:
+                kept = self._files.built_by(self.owner)
+                for part in (one for one in parts if kept.size_of(one) is None):
+                    await self.blobs.download(part)
+                    await kept.store(partial(self.blobs.local.copy, part), part)
+                return
+            is_private = self.has_private_base or bool(content_secrets(self._assign.task))
+            artifact = image_artifact(digest, is_private=is_private)
+            about: dict[str, Any] = {**self.about, "size": sum(parts.values()), "files": len(parts)}
+            await self.transfers.announce(UploadRequest(**about, artifact=artifact))
+            stored = await self.blobs.store(parts, {})
+        await self.report(ArtifactStored(**about, at=now_ms(), name=artifact, bundle=stored.name))
+        self._opened.add(name)
+
+
+def failure_of(what: str, error: Exception) -> ExecutionError:
+    """Return the failure for an error of `ImageBlobs`. Trouble with the agent's own files is `lost`."""
+    if isinstance(error, ExecutionError):
+        return ExecutionError(error.failure, f"{what}: {error.reason}")
+    return ExecutionError(FailureClass.LOST, f"{what}: {error}")
+
+
+@contextmanager
+def explained(what: str) -> Iterator[None]:
+    """Raise the errors of `ImageBlobs` as `failure_of` describes them."""
+    try:
+        yield
+    except (ExecutionError, RegistryError, OSError) as error:
+        raise failure_of(what, error) from None

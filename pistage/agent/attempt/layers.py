@@ -1,0 +1,143 @@
+"""Restores the layers of a build from the masters, and stores them afterwards. Errors become warnings.
+
+BuildKit leaves secrets out of its cache keys, and the agent's data root outlives `pistage cache rm`. Each build
+therefore gets a salt, as a host name: BuildKit adds that to the key of every RUN, but not to the image. The salt covers
+the secrets and the cache's generation, which is the run that has started the cache.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+from pistage.agent.attempt.built_images import AttemptBuiltImages, failure_of
+from pistage.agent.attempt.secrets import AttemptSecrets
+from pistage.agent.journal.entries import JournalEntry
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.private_engine import BUILD_REGISTRY
+from pistage.agent.runtimes.common.registry.documents import RegistryError
+from pistage.core.attempt_events import CacheStored
+from pistage.core.plans.build_options import BuildOptions
+from pistage.core.plans.build_storage import LAYERS_KEY, secrets_in_layers, short_hash
+from pistage.core.plans.plan import PROVIDER_TOKEN, Step
+from pistage.core.plans.secrets import ID_TOKEN
+from pistage.value import Frozen, astuple, replace
+from pistage.wire import now_ms
+from pistage.wire.stored_files import LayersRequest, UploadRequest
+
+if TYPE_CHECKING:
+    from pistage.agent.runtimes.gateway.build_registry import BuildRegistry
+
+_NOTE: Final = "layers:"  # journal key prefix: the `_Cache` of a step
+_REPOSITORY: Final = "layers"
+
+
+class _Cache(Frozen, kw_only=False):
+    """The cache of one build. Without `files_hash`, it is not stored."""
+
+    salt: str
+    files_hash: str = ""
+    generation: str = ""
+    bundle: str = ""
+    failed_try: str = ""  # the key of the command that could not read the bundle
+
+
+class StoredLayers:
+    """The layer caches of one attempt's builds. `remark` receives warnings for the user."""
+
+    def __init__(
+        self,
+        entry: JournalEntry,
+        images: AttemptBuiltImages,
+        registry: BuildRegistry,
+        secrets: AttemptSecrets,
+        remark: Callable[[str], None],
+    ) -> None:
+        self._entry, self._assign, self._images = entry, entry.assign, images
+        self._registry, self._secrets, self._remark = registry, secrets, remark
+
+    async def restore(self, step: Step, options: BuildOptions) -> list[str]:
+        """Offer a build its stored layers, and return its cache flags for `docker buildx build`."""
+        if self._entry.read(_NOTE + step.id) is None:
+            cache = _Cache(short_hash(self._assign.attempt_id, step.id))  # matches no layer
+            with self._warning("restored"):
+                cache = await self._find(step, options) or cache
+            self._entry.write(_NOTE + step.id, astuple(cache))
+        cache, tag = self._cache_of(step), short_hash(step.id)
+        flags = ["--no-cache"] if self._assign.task.renews_layers or cache.failed_try else []
+        if cache.salt:
+            flags += [f"--add-host={cache.salt}.invalid:127.0.0.2", f"--build-arg=BUILDKIT_CACHE_MOUNT_NS={cache.salt}"]
+        self._registry.tags.setdefault(tag, "")
+        if cache.bundle:
+            with self._warning("restored"):
+                if manifest := (await self._images.blobs.open(cache.bundle)).get("manifest"):
+                    flags.append(f"--cache-from=type=registry,ref={BUILD_REGISTRY}/{_REPOSITORY}@{manifest}")
+        if cache.files_hash:
+            how = "type=registry,mode=max,image-manifest=true,ignore-error=true"
+            flags.append(f"--cache-to={how},ref={BUILD_REGISTRY}/{_REPOSITORY}:{tag}")
+        return flags
+
+    def has_failed(self, step: Step, key: str) -> bool:
+        """Return whether the failed command `key` could not read stored layers. The build then goes without them."""
+        if (cache := self._cache_of(step)).bundle and (error := self._registry.errors.get((_REPOSITORY, False))):
+            self._remark(failure_of("the layer cache was not restored", error).reason)
+            self._entry.write(_NOTE + step.id, astuple(cache := replace(cache, bundle="", failed_try=key)))
+        return cache.failed_try == key
+
+    async def store(self, step: Step) -> None:
+        """Store the layers that a successful build has exported."""
+        if (cache := self._cache_of(step)).files_hash and not self._images.has_private_base:
+            with self._warning("stored"):
+                if not (manifest := self._registry.tags.get(short_hash(step.id))):
+                    if error := self._registry.errors.get((_REPOSITORY, True)):
+                        raise error
+                    return  # BuildKit exports nothing if the Dockerfile adds no layer
+                await self._send(cache, manifest)
+
+    async def _find(self, step: Step, options: BuildOptions) -> _Cache | None:
+        uses, values = secrets_in_layers(step), self._secrets.variables(step) | self._secrets.files(step)
+        if options.uses_cache and not uses and (options.cache_image or not self._assign.stores_layers):
+            return _Cache("")
+        if not (options.uses_cache and self._assign.stores_layers):
+            return None
+        # A token is new in every attempt, and its name says what it grants.
+        inputs = [(one.name, one.name.startswith((PROVIDER_TOKEN, ID_TOKEN)) or values[one.variable]) for one in uses]
+        found = await self._images.transfers.requests.layers(
+            LayersRequest(
+                **self._images.about,
+                build=short_hash(self._assign.task.name, step.id),
+                secrets=short_hash(inputs, list(options.secrets)) if uses else "",
+            )
+        )
+        if options.cache_image:
+            return _Cache(short_hash(found.secrets))
+        bundle, generation = "", self._assign.run_id
+        if found.bundle and not self._assign.task.renews_layers:
+            with self._warning("restored"):
+                bundle, generation = found.bundle, (await self._images.blobs.open(found.bundle)).get("generation", "")
+        files_hash = found.files_hash if self._assign.layer_cache else ""
+        cache = _Cache(short_hash(found.secrets, generation), files_hash, generation, bundle)
+        if files_hash and not found.bundle:  # if this build fails, the next one finds its layers in the data root
+            with self._warning("stored"):
+                await self._send(cache, "")
+        return cache
+
+    async def _send(self, cache: _Cache, manifest: str) -> None:
+        parts = await self._images.blobs.parts_of(manifest) if manifest else {}
+        about: dict[str, Any] = {**self._images.about, "size": sum(parts.values()), "files": len(parts)}
+        await self._images.transfers.announce(UploadRequest(**about))
+        labels = {"generation": cache.generation} | ({"manifest": manifest} if manifest else {})
+        if (bundle := (await self._images.blobs.store(parts, labels)).name) != cache.bundle:
+            event = CacheStored(**about, at=now_ms(), key=LAYERS_KEY, files_hash=cache.files_hash, bundle=bundle)
+            await self._images.report(event)
+
+    def _cache_of(self, step: Step) -> _Cache:
+        return _Cache(*self._entry.read(_NOTE + step.id) or [""])
+
+    @contextmanager
+    def _warning(self, what: str) -> Iterator[None]:
+        try:
+            yield
+        except (ExecutionError, RegistryError, OSError) as error:
+            self._remark(failure_of(f"the layer cache was not {what}", error).reason)

@@ -1,0 +1,94 @@
+"""The registry to which a private engine pushes built images and layer caches, and from which it pulls them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
+
+from aiohttp import web
+
+from pistage.agent.files.image_blobs import ImageBlobs
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.registry.documents import MANIFEST_TYPES, ImageManifest, RegistryError, read_document
+from pistage.agent.runtimes.common.registry.image_files import WriteChunk
+from pistage.agent.runtimes.common.registry.references import DIGEST
+from pistage.core.plans.builds import BUILT_REPOSITORY, built_digest
+
+_ROUTE: Final = re.compile(
+    rf"/v2/(image|layers|library/{BUILT_REPOSITORY})/(manifests|blobs)/(uploads/|{DIGEST}|[0-9a-z]{{1,128}})"
+)
+
+
+class BuildRegistry:
+    """Serves the blobs of one attempt, with the part of the registry API that containerd's client uses.
+
+    `open_image` makes the blobs of a built image readable, and returns False if it is not one that the masters store.
+    """
+
+    def __init__(self, blobs: ImageBlobs, open_image: Callable[[str], Awaitable[bool]]) -> None:
+        self._blobs, self._open_image = blobs, open_image
+        #: The digest of each tag. A push can move only a tag that is listed, and "" stands for no image.
+        self.tags: dict[str, str] = {}
+        #: The last error for each repository, and for whether it was an upload.
+        self.errors: dict[tuple[str, bool], Exception] = {}
+
+    async def handle(
+        self, request: web.BaseRequest, mirror: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]] | None = None
+    ) -> web.StreamResponse:
+        """Answer a request. With `mirror`, answer only for stored images, and pass other requests to it."""
+        route, response = _ROUTE.fullmatch(request.path), web.StreamResponse(status=404)
+        repository, kind, wanted = route.groups() if route else ("", "", "")
+        response.force_close()  # an idle connection would occupy the tunnel
+        try:
+            if mirror is not None and not (wanted := await self._stored_digest(repository, wanted)):
+                return await mirror(request)
+            if request.method in {"GET", "HEAD"}:
+                await self._send(request, response, kind, self.tags.get(wanted, wanted))
+            elif request.method == "POST" and wanted == "uploads/":
+                response.set_status(202)
+                response.headers["Location"] = request.path
+            elif request.method == "PUT" and route:
+                await self._receive(request, response, request.query.get("digest", wanted))
+        except (ExecutionError, RegistryError, OSError) as error:
+            if not isinstance(error, ConnectionError):
+                self.errors[repository, request.method == "PUT"] = error
+            if response.prepared and request.transport is not None:
+                request.transport.abort()
+        return response
+
+    async def _stored_digest(self, repository: str, wanted: str) -> str:
+        if repository != f"library/{BUILT_REPOSITORY}":
+            return ""
+        if wanted in self._blobs.sizes:
+            return wanted
+        name = f"{BUILT_REPOSITORY}:{wanted}"
+        return built_digest(name) if await self._open_image(name) else ""
+
+    async def _send(self, request: web.BaseRequest, response: web.StreamResponse, kind: str, digest: str) -> None:
+        if digest not in self._blobs.sizes:
+            return
+        if kind == "manifests":
+            manifest = read_document(ImageManifest, "its manifest", await self._blobs.read(digest))
+            response.content_type = manifest.media_type or MANIFEST_TYPES[manifest.manifests is None]
+        elif request.method == "HEAD" and not await self._blobs.has(digest):
+            return
+        response.set_status(200)
+        response.content_length, response.headers["Docker-Content-Digest"] = self._blobs.sizes[digest], digest
+        await response.prepare(request)  # a download may take longer than the engine waits for headers
+        if request.method == "GET":
+            await self._blobs.download(digest)
+            await self._blobs.local.copy(digest, response.write)
+
+    async def _receive(self, request: web.BaseRequest, response: web.StreamResponse, name: str) -> None:
+        digest = await self._blobs.receive(partial(_copy_body, request), name if re.fullmatch(DIGEST, name) else "")
+        if name in self.tags:
+            self.tags[name] = digest
+        response.set_status(201)
+        response.headers["Docker-Content-Digest"] = digest
+
+
+async def _copy_body(request: web.BaseRequest, write: WriteChunk) -> None:
+    async for chunk in request.content.iter_any():
+        await write(chunk)

@@ -1,0 +1,45 @@
+"""The names under which the masters store built images as artifacts, and their layers as caches."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from typing import Final
+
+from pistage.core.plans.plan import Step, StepSecret, Task
+
+#: Follows the owner in the name of a built image that the masters store. Any other exists only on its agent.
+STORED: Final = "0"
+#: The prefix of the artifacts that hold images. No pipeline can use such a name.
+IMAGE_ARTIFACT: Final = ".image-"
+#: The key of the caches that hold layers, and the prefix of their `files_hash`, which no step's cache has.
+LAYERS_KEY: Final = "build-layers"
+
+
+def image_artifact(digest: str, *, is_private: bool) -> str:
+    """Return the name of an image's artifact. A private image may hold secrets, so it stays within its run."""
+    return f"{IMAGE_ARTIFACT}{digest.partition(':')[2]}{'-private' * is_private}"
+
+
+def secrets_in_layers(step: Step) -> list[StepSecret]:
+    """Return the secrets of a step that can end up in an image. For a build, those are all but its logins."""
+    if step.build is None:
+        return list(step.secrets)
+    logins = {name for one in step.build.logins for name in (one.password, one.username.variable)}
+    return [one for one in step.secrets if one.variable not in logins - set(dict(step.build.secrets).values())]
+
+
+def content_secrets(task: Task) -> list[str]:
+    """Return the names of the secrets that a task's images can hold, since any step can write to the context."""
+    return sorted({one.name for step in task.steps() if step.skip_reason is None for one in secrets_in_layers(step)})
+
+
+def layers_prefix(task: Task) -> str:
+    """Return the start of the `files_hash` of the layer caches that a task may read and write."""
+    secrets = content_secrets(task)
+    return f"{LAYERS_KEY}-{short_hash(secrets, secrets and task.deploys)}"  # each environment has its own values
+
+
+def short_hash(*values: object) -> str:
+    """Return 32 hexadecimal digits that identify JSON values."""
+    return hashlib.sha256(json.dumps(values).encode()).hexdigest()[:32]

@@ -1,0 +1,71 @@
+"""Queries for the built images and layer caches that the masters store."""
+
+from __future__ import annotations
+
+from sqlite3 import Row
+from typing import Final
+
+from pistage.core.machine.runs.artifacts_and_caches import CACHE_KEY, IS_IMAGE
+from pistage.core.machine.runs.matrix import ORIGINAL_TASK
+from pistage.core.plans.build_storage import LAYERS_KEY, image_artifact
+from pistage.core.plans.git import BRANCHES
+from pistage.errors import Code, PistageError
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.file_queries import StoringAttempt
+from pistage.wire.stored_files import FoundImage
+
+_OF_RUN: Final = f"""
+SELECT artifact.name, bundle FROM task JOIN artifact ON (artifact.run_id, artifact.position) = {ORIGINAL_TASK}
+WHERE task.run_id = ? AND {IS_IMAGE}
+"""
+_OF_PROJECT: Final = f"""
+SELECT bundle FROM artifact INDEXED BY artifact_by_image CROSS JOIN run ON run.id = artifact.run_id
+WHERE artifact.name = ?1 AND {IS_IMAGE} AND project = ?2
+  AND IIF(is_untrusted, ?3 AND stranger = ?4, NOT ?3)
+ORDER BY artifact.run_id DESC LIMIT 1
+"""
+# Unlike other caches, the layers of trusted runs are never offered to untrusted ones.
+_LAYERS: Final = f"""
+SELECT {CACHE_KEY}, bundle, used_at FROM cache
+WHERE (project, pipeline, is_untrusted, stranger, action, repository_id, key) = (?1, ?2, ?3, ?4, ?5, ?6, '{LAYERS_KEY}')
+  AND git_ref IN (?7, (SELECT '{BRANCHES}' || default_branch FROM repository WHERE id = ?6))
+  AND instr(files_hash, ?8) = 1
+ORDER BY files = 0, files_hash = ?9 DESC, git_ref = ?7 DESC, at DESC, files_hash
+"""
+_DEPENDENTS: Final = """
+SELECT own.name, other.spec FROM attempt JOIN task AS job USING (run_id, position)
+JOIN task AS own ON own.run_id = job.run_id AND own.position = COALESCE(job.leg_of, job.position)
+JOIN task AS other ON other.run_id = own.run_id AND other.leg_of IS NULL AND other.is_skip_planned IS NOT 1
+WHERE attempt.id = ? AND own.name IN (SELECT value FROM json_each(other.needs))
+"""
+
+
+async def images_of_run(snapshot: Snapshot, run_id: str) -> dict[str, str]:
+    """Return the bundles of the images that a run has built or carried over, keyed by artifact name."""
+    return {row["name"]: row["bundle"] for row in await snapshot.rows(_OF_RUN, (run_id,))}
+
+
+async def find_image(snapshot: Snapshot, attempt: StoringAttempt, digest: str) -> FoundImage:
+    """Return an image of the attempt's run, or one without secrets that has the same project and trust.
+
+    Raises PistageError `not_found`, which does not reveal whether another owner has the image.
+    """
+    own, name = await images_of_run(snapshot, attempt.run_id), image_artifact(digest, is_private=False)
+    if bundle := own.get(image_artifact(digest, is_private=True)):
+        return FoundImage(bundle=bundle, is_private=True)
+    owner = (attempt.project, attempt.is_untrusted, attempt.stranger)
+    if bundle := own.get(name) or await snapshot.value(_OF_PROJECT, (name, *owner)):
+        return FoundImage(bundle=bundle, is_private=False)
+    why = "it was removed, or another run built it with secrets"
+    raise PistageError(Code.NOT_FOUND, f"{why}; build it again, or set `push: true` to keep it in a registry")
+
+
+async def layers(snapshot: Snapshot, attempt: StoringAttempt, prefix: str, exact: str = "") -> list[Row]:
+    """Return the layer caches that an attempt may read and whose `files_hash` has this prefix, best first."""
+    owner = (attempt.project, attempt.pipeline, attempt.is_untrusted, attempt.stranger, attempt.action)
+    return await snapshot.rows(_LAYERS, (*owner, attempt.repository_id, attempt.git_ref, prefix, exact))
+
+
+async def dependents(snapshot: Snapshot, attempt_id: str) -> list[Row]:
+    """Return the `spec` of each task that needs the attempt's task, with the `name` by which it does."""
+    return await snapshot.rows(_DEPENDENTS, (attempt_id,))

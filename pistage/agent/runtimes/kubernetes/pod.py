@@ -315,11 +315,11 @@ class AttemptPod:
     async def was_oom(self, container: str) -> bool:
         """Return whether a container that has restarted was killed for running out of memory.
 
-        The agent may notice the restart before Kubernetes reports its reason, so this waits a limited time for the
-        pod's status.
+        The agent may notice the restart before Kubernetes reports its reason, so this waits for the pod's status
+        as long as for any other answer of its node.
         """
         with suppress(TimeoutError):
-            async with asyncio.timeout(SILENCE_S):
+            async with asyncio.timeout(max(SILENCE_S, self._lease.over_at - self._loop.time())):
                 while not self.container(container).ended and not self._trouble:
                     await self._watched.wait(_RETRY_MAX_S)
         return self.container(container).is_oom

@@ -254,17 +254,26 @@ async def test_resource_quota_sets_the_capacity_and_delays_excess_pods(
 async def test_oom_kill_is_reported_even_if_the_whole_container_dies(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace
 ) -> None:
-    """On cgroup v1 the kernel kills one process. The test then kills process 1, as the kernel does on cgroup v2."""
+    """On cgroup v1 the kernel kills one process. The test then kills process 1, as the kernel does on cgroup v2.
+
+    A killed process keeps its memory while something reads its files in /proc, as the supervisor does for a step's
+    processes. A step that continued at that moment would be killed too. So the second hog runs beside an idle step.
+    """
     await start_agent(**settings_in(restricted))
     hog, small = "dd if=/dev/zero of=/dev/null bs=200M count=1", Resources(memory_bytes=64 * MIB)
     alone = await master.assign(
         with_contexts(task(script(f"exec {hog}"), script("echo on", id="2", when=When.ALWAYS)), resources=small)
     )
-    steps = script(f"({hog}) 2>/dev/null || true; {UNTIL_GO}"), script("true", id="2", when=When.ALWAYS)
+    steps = script("mkfifo idle; echo on; read line <idle"), script("true", id="2", when=When.ALWAYS)
     whole = await master.assign(with_contexts(task(*steps), resources=small))
     await printed(master, whole, b"on")
     (status,) = (await pod_of(restricted, whole))["status"]["containerStatuses"]
-    os.kill(first_process_of(status["containerID"].rpartition("/")[2]), signal.SIGKILL)
+    container_id = status["containerID"].rpartition("/")[2]
+    with pytest.raises(AssertionError, match="exit code 137"):
+        await in_pod(restricted, whole, f"exec {hog}")
+    log = restricted.cluster.directory / "logs/node1-containerd.log"  # containerd learns of the kill asynchronously
+    await master.until(lambda: any("TaskOOM" in one and container_id in one for one in log.read_text().splitlines()))
+    os.kill(first_process_of(container_id), signal.SIGKILL)
     for assign in (alone, whole):
         result = (await master.finished(assign)).result
         assert result.reason == "step 1: killed for using more memory than its limit of 64 MiB"
@@ -276,9 +285,8 @@ async def test_oom_kill_is_reported_even_if_the_whole_container_dies(
 def first_process_of(container_id: str) -> int:
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
-            if (process / "cmdline").read_bytes().endswith(b"\0hold\0") and container_id in (
-                process / "cgroup"
-            ).read_text():
+            is_inside = container_id in (process / "cgroup").read_text()
+            if is_inside and (process / "cmdline").read_bytes().endswith(b"\0hold\0"):
                 return int(process.name)
     raise AssertionError(f"no process of the container {container_id}")
 

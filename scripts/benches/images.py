@@ -25,7 +25,7 @@ from benches.logs_cluster import IMAGE
 from benches.programs import own_program
 from benches.rounds import add_parts, in_turn, show, timed
 
-ENGINE = "docker:28-dind"
+ENGINE = "docker:29-dind"
 #: A service with two stages, 40 MB of dependencies and 500 source files. The files are the same every time.
 _PROJECT = f"""
 mkdir -p /workspace/src; cd /workspace; seq 300 >packages.lock

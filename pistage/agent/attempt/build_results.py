@@ -88,7 +88,9 @@ class BuildResults:
             await self._layers.store(step)
 
     async def store_image(self, step: Step, options: BuildOptions) -> None:
-        """Store the image of a successful build, unless it was pushed."""
+        """Store the image of a successful build, or upload it to its registries if the build pushes."""
+        if self._gateway is not None:
+            await self._gateway.push(options)
         if self._gateway is None or options.pushes:
             return
         name = (await self._executor.variables(step)).get("BUILD_IMAGE", b"").decode(errors="replace")

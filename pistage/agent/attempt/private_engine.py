@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
+from pistage.agent.attempt import results
 from pistage.agent.attempt.build_results import BuildResults, GatewayHost
 from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.runtimes.common import private_engine
@@ -20,11 +21,10 @@ from pistage.agent.runtimes.common.contract import (
 )
 from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.background import running
+from pistage.core.model import Result
 from pistage.core.plans.build_options import BuildOptions
 from pistage.core.plans.builds import ENGINE_HOST
-from pistage.core.plans.plan import Step
-from pistage.core.plans.registries import registry_of
-from pistage.core.runtimes import PullPolicy
+from pistage.core.plans.plan import FailureClass, Step
 from pistage.value import replace
 from pistage.wire import Assign
 
@@ -48,7 +48,6 @@ class AttemptEngine:
         self._started: asyncio.Queue[RunningCommand] = asyncio.Queue(1)  # the engine starts once
         self._gateway: AttemptGateway | None = None
         self._has_gateway = asyncio.Event()
-        self._pulls: dict[str, PullPolicy | None] = {}  # the policies of the running builds, by step id
 
     @asynccontextmanager
     async def followed(self) -> AsyncIterator[None]:
@@ -80,7 +79,10 @@ class AttemptEngine:
         try:
             await engine.start(command, self._started.put_nowait)
         except ExecutionError as failure:
-            raise ExecutionError(failure.failure, _about_engine(failure.reason)) from None
+            is_lost = failure.failure is FailureClass.FAILURE and await _has_dockerd(engine)
+            raise ExecutionError(
+                FailureClass.LOST if is_lost else failure.failure, _about_engine(failure.reason)
+            ) from None
         self._ready = engine
         if isinstance(self._executor, GatewayHost):
             self._gateway = self._executor.gateway()
@@ -90,20 +92,24 @@ class AttemptEngine:
             await self._gateway.connect()
 
     async def before_step(self, step: Step, options: BuildOptions | None) -> None:
-        """Set the engine's pull policy, and let it reach a build's loopback registries. Call `after_step` in any case.
-
-        The policy is that of the latest running build, or else the agent's. Raises ExecutionError on failure.
-        """
-        if self._gateway is None:
-            return
-        if options is not None:
-            self._pulls[step.id] = options.pull
-            # Without a login, reading works through the mirror.
-            await self._gateway.expose({*map(registry_of, options.pushed_names), *options.logins})
-        await self._gateway.use_policy(next(reversed(self._pulls.values()), None))
+        """Prepare the gateway for a step. Call `after_step` in any case. Raises ExecutionError on failure."""
+        if self._gateway is not None:
+            await self._gateway.begin_step(step.id, options)
 
     def after_step(self, step: Step) -> None:
-        self._pulls.pop(step.id, None)
+        if self._gateway is not None:
+            self._gateway.end_step(step.id)
+
+    def explained(self, result: Result, options: BuildOptions | None) -> Result:
+        """Give a step that failed during a registry outage the class `pull`, so that its task is retried.
+
+        A deployment's script is not repeated, because it may have had effects.
+        """
+        if self._gateway and result.failure is FailureClass.FAILURE and (outage := self._gateway.explain(options)):
+            may_repeat = options is not None or self._assign.task.deploys is None
+            failure = FailureClass.PULL if may_repeat else result.failure
+            return results.failed(failure, f"{result.reason}; {outage}", result.exit_code)
+        return result
 
     async def stop(self, *, is_lost: bool) -> Sequence[str]:
         """Remove the steps' containers and volumes from the layer cache. Return a message if the engine has failed."""
@@ -116,6 +122,15 @@ class AttemptEngine:
                 if self._assign.task.has_docker and self._assign.layer_cache:
                     await self._ready.check("clear", private_engine.CLEAR, OutputTail())
         return ()
+
+
+async def _has_dockerd(engine: EngineContainer) -> bool:
+    """Return whether the image of an engine that did not start is usable, so that another attempt may succeed."""
+    try:
+        async with asyncio.timeout(_CLEAR_S):
+            return await engine.check("dockerd", ("/bin/sh", "-c", "command -v dockerd"), OutputTail()) == 0
+    except (ExecutionError, TimeoutError):
+        return True
 
 
 def _about_engine(reason: str) -> str:

@@ -108,7 +108,7 @@ class StepTries:
             result = await self._result_of_try(active, number, bounds)
             if result.failure not in step.retried or self._stops.is_over(cases):
                 break
-        return result, number + 1
+        return self._engine.explained(result, None if active.build is None else active.build.options), number + 1
 
     async def _hold(self, active: ActiveStep, result: Result, tries: int) -> StepHold | None:
         """Pause a failed step so that a user can debug it, and return the record of the pause.

@@ -10,7 +10,7 @@ from pistage.core.runtimes import PullPolicy
 from pistage.value import Frozen, Hidden
 
 #: The default image of private engines and of the containers of `build` steps. An agent can select another one.
-ENGINE_IMAGE: Final = "docker:28-dind"
+ENGINE_IMAGE: Final = "docker:29-dind"
 #: The host name of a task's private engine.
 ENGINE_HOST: Final = "docker"
 #: The outputs of a task with a `build` step.

@@ -103,7 +103,7 @@ class Providers:
         program = await run_quietly(_PODMAN, *(("install", self._scratch / "podman-program") if is_ci() else ()))
         self._cleanup.push_async_callback(_clean_up, _PODMAN, "stop", directory)
         address = await run_quietly(_PODMAN, "start", directory, PISTAGE_TEST_PODMAN_PROGRAM=program)
-        images = ("busybox:latest", "docker:28-dind")
+        images = ("busybox:latest", "docker:29-dind")
         await run_quietly(_PODMAN, "images", directory, *images, DOCKER_HOST=str(self._prepared["engine"]))
         return address
 

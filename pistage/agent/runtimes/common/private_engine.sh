@@ -57,7 +57,7 @@ cd "$data"
 export BUILDKIT_STEP_LOG_MAX_SIZE=268435456 BUILDKIT_STEP_LOG_MAX_SPEED=268435456
 
 start() {
-  rm -rf network plugins swarm volumes "$socket"
+  rm -rf empty network plugins swarm volumes "$socket"
   dockerd --config-file /run/engine.json "$@" &
   until [ -S "$socket" ]; do
     kill -0 $! 2>/dev/null || return
@@ -66,6 +66,7 @@ start() {
   # The request blocks until the engine is ready. Tags of an earlier attempt would hide newer images.
   docker -H "$address" image prune --all --force >/dev/null
 }
+stop() { kill $! 2>/dev/null || :; wait $! || :; }
 discard() { find . -mindepth 1 -maxdepth 1 -exec rm -rf {} +; }
 
 # The containers of an interrupted attempt could restart.
@@ -73,10 +74,11 @@ discard() { find . -mindepth 1 -maxdepth 1 -exec rm -rf {} +; }
 was_used=$(ls)
 if ! start "$@"; then
   [ "$was_used" ] || exit 1
-  kill $! 2>/dev/null || :
-  wait $! || :
-  discard
-  start "$@"
+  # A stalled machine fails too. The cache is at fault only if the engine starts without it, and then fails on it again.
+  stop
+  start --data-root "$data/empty" "$@" || exit 1
+  stop
+  start "$@" || { stop; discard; start "$@"; }
 fi
 wait "$copying"
 chmod 666 "$socket" /var/run/docker.sock

@@ -93,7 +93,8 @@ class DockerEngineContainer:
             await self._service.start(command, follow)
 
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
-        assert self._service is not None, "`start` must be called first"
+        if self._service is None:  # the container could not be created
+            return 1
         with translated_errors():
             return await self._service.check(key, words, said)
 

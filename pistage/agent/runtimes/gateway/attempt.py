@@ -4,32 +4,40 @@ from __future__ import annotations
 
 import asyncio
 import shlex
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from aiohttp import web
+from yarl import URL
 
 from pistage.agent.files.image_blobs import ImageBlobs
-from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError, FetchLogin, ShellPipes, refused
+from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError, FetchLogin, ShellPipes
 from pistage.agent.runtimes.common.private_engine import BUILD_REGISTRY, DOCKER_HOST
-from pistage.agent.runtimes.common.registry.image_files import WriteChunk
+from pistage.agent.runtimes.common.registry.references import parse_reference
 from pistage.agent.runtimes.gateway.build_registry import BuildRegistry
-from pistage.agent.runtimes.gateway.loopback import LoopbackRegistry, loopback_port
 from pistage.agent.runtimes.gateway.mirror import RegistryMirror
+from pistage.agent.runtimes.gateway.pushes import PUSH_PATH, RegistryPushes, loopback_port
 from pistage.agent.runtimes.gateway.store import GatewayStore
 from pistage.agent.runtimes.gateway.tunnel import PortTunnel, ServeConnection
 from pistage.background import all_of, running
+from pistage.core.plans.build_options import BuildOptions
 from pistage.core.plans.plan import FailureClass
 from pistage.core.runtimes import PullPolicy
 from pistage.wire import Assign
 
 #: The mirror's port in the engine. Steps share the engine's ports, and hardly any program uses this one.
 MIRROR_PORT: Final = 1009
-_EXPOSED: Final = "gateway:"  # journal key prefix of the loopback registries that the engine can reach
 _CONFIGURATION: Final = "/etc/docker/certs.d"
-_ANSWER_S, _RECONNECT_S = 60.0, 1.0
+_ADDRESS: Final = f"http://127.0.0.1:{MIRROR_PORT}"
+#: Docker 29 asks the registry itself unless a host has the capability `referrers`, and Docker 28 rejects that word. A
+#: host without `capabilities` would get every push too, and Docker 28 does not tell it for which registry.
+_SET_MIRROR: Final = f"""
+case $(dockerd --version) in "Docker version 28."*) more= ;; *) more=', "referrers"' ;; esac
+mirror=$(printf '[host."{_ADDRESS}"]\\ncapabilities = ["pull", "resolve"%s]' "$more")
+"""
+_ANSWER_S, _RECONNECT_S, _PING_S = 60.0, 1.0, 20.0
 
 #: Starts a subcommand of the step supervisor as root in the engine's container. Raises ExecutionError on failure.
 StartInEngine = Callable[[Sequence[str]], Awaitable[ShellPipes]]
@@ -52,20 +60,21 @@ class AttemptGateway:
         remark: Callable[[str], None],
         insecure: Collection[str] = (),
     ) -> None:
-        self._store, self._assign, self._notebook, self._start = store, assign, notebook, start
+        self._store, self._start = store, start
         self._remark, self._insecure = remark, insecure
         self._mirror = RegistryMirror(store, assign, fetch_login, self._is_nested, remark)
-        self._servers = {MIRROR_PORT: _server(self._mirror.handle)}
-        for _, registry in notebook.notes(_EXPOSED):
-            self._servers[loopback_port(registry)] = _server(LoopbackRegistry(registry).handle)
-        self._tunnel: PortTunnel | None = None
+        self._pushes = RegistryPushes(store, assign, notebook, self._is_nested)
+        self._servers = {MIRROR_PORT: _server(self._handle)}
+        self._steps: dict[str, BuildOptions | None] = {}  # the running steps, by id
+        self._hosts, self._configured = {"_default"}, ""  # the directories with a hosts.toml, and the script last run
+        self._configuring = asyncio.Lock()
         self._is_connected = asyncio.Event()
 
     def add_registry(self, blobs: ImageBlobs, open_image: Callable[[str], Awaitable[bool]]) -> BuildRegistry:
         """Serve the attempt's built images and layer caches. Call this before `serve`."""
         registry = BuildRegistry(blobs, open_image)
         self._servers[loopback_port(BUILD_REGISTRY)] = _server(registry.handle)
-        self._servers[MIRROR_PORT] = _server(partial(registry.handle, mirror=self._mirror.handle))
+        self._servers[MIRROR_PORT] = _server(partial(registry.handle, mirror=self._handle))
         return registry
 
     @property
@@ -78,57 +87,104 @@ class AttemptGateway:
             with suppress(ExecutionError):
                 pipes = await self._start(["tunnel"])
                 try:
-                    self._tunnel = PortTunnel(pipes, self._servers)
-                    async with running(self._open_ports(self._tunnel)):
-                        await self._tunnel.run()
+                    tunnel = PortTunnel(pipes, self._servers)
+                    async with running(self._hold_ports(tunnel)):
+                        await tunnel.run()
                 finally:
                     self._is_connected.clear()
                     await pipes.close()
             await asyncio.sleep(_RECONNECT_S)
 
-    async def _open_ports(self, tunnel: PortTunnel) -> None:
-        for port in [*self._servers]:
-            if not await tunnel.listen(port) and port == MIRROR_PORT:
-                raise ExecutionError(FailureClass.LOST, "the tunnel of the previous agent process is still ending")
+    async def _hold_ports(self, tunnel: PortTunnel) -> None:
+        if not all([await tunnel.listen(port) for port in self._servers]):
+            raise ExecutionError(FailureClass.LOST, "the tunnel of the previous agent process is still ending")
         self._is_connected.set()
+        while True:  # proxies close idle connections
+            await asyncio.sleep(_PING_S)
+            await tunnel.listen(MIRROR_PORT)
+
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        # After a redirect, the engine resolves the relative URL of an upload against the gateway.
+        is_push = request.path.startswith(f"{PUSH_PATH}/") or request.method == "PUT"
+        return await (self._pushes if is_push else self._mirror).handle(request)
 
     async def connect(self) -> None:
-        """Make the engine use the mirror, and wait until that works. Raises ExecutionError on failure."""
-        # The first line stops the engine from pulling from the registry itself.
-        lines = ['capabilities = ["push"]'] if self._mirror.policy is PullPolicy.NEVER else []
-        lines += [f'[host."http://127.0.0.1:{MIRROR_PORT}"]', 'capabilities = ["pull", "resolve"]']
-        directories = shlex.join(f"{_CONFIGURATION}/{one}" for one in ("_default", BUILD_REGISTRY, *self._insecure))
-        script = f"mkdir -p {directories} && printf '%s\\n' {shlex.join(lines)} >{_CONFIGURATION}/_default/hosts.toml"
+        """Make the engine use the gateway, and wait until that works. Raises ExecutionError on failure."""
+        if (script := self._configuration()) == self._configured:
+            return
         try:
             async with asyncio.timeout(_ANSWER_S):
                 await all_of((self._require(script), self._is_connected.wait()))
         except TimeoutError:
             raise _unreachable() from None
+        self._configured = script
 
-    async def use_policy(self, pull: PullPolicy | None) -> None:
-        """Apply a pull policy from here on, or the agent's default for None. Raises ExecutionError on failure."""
-        before, self._mirror.policy = self._mirror.policy, pull or self._store.own.tags.default
-        if (before is PullPolicy.NEVER) != (self._mirror.policy is PullPolicy.NEVER):
+    def _configuration(self) -> str:
+        """Return the script that writes the engine's `hosts.toml` files. The engine tries each host before `server`."""
+        mirrors = self._store.settings.registry_mirrors.items()
+        servers = {host: url for host, url in mirrors if URL(url).raw_authority == host}
+        self._hosts |= {*servers, *self._pushes.registries}
+        direct = shlex.join([BUILD_REGISTRY, *self._insecure])
+        script = f"{_SET_MIRROR}mkdir -p {_CONFIGURATION} && cd {_CONFIGURATION} && mkdir -p {direct}"
+        for host in sorted(self._hosts):
+            text, file = f'server = "{servers.get(host, "")}"', shlex.quote(f"{host}/hosts.toml")
+            if self._mirror.policy is PullPolicy.NEVER:
+                text += '\ncapabilities = ["push"]'
+            if host in self._pushes.registries:
+                text += f'\n[host."{_ADDRESS}{PUSH_PATH}/{host}"]\ncapabilities = ["push"]'
+            script += f" && mkdir -p {shlex.quote(host)}"
+            script += f""" && printf '%s\\n' {shlex.quote(text)} "$mirror" >$$ && mv $$ {file}"""
+        return script
+
+    async def begin_step(self, step_id: str, options: BuildOptions | None) -> None:
+        """Prepare for a step, which is a build if it has `options`. Call `end_step` even after an ExecutionError.
+
+        The pull policy is that of the latest running build, or else the agent's.
+        """
+        if not self._steps:
+            self._mirror.failures, self._pushes.failures = {}, {}
+        self._steps[step_id] = options
+        self._share_logins()
+        if options is not None:
+            await self._pushes.expect(options, self._insecure)
+        pull = next((one.pull for one in reversed(self._steps.values()) if one), None)
+        self._mirror.policy = pull or self._store.own.tags.default
+        async with self._configuring:
             await self.connect()
 
-    async def expose(self, registries: Iterable[str]) -> None:
-        """Let the engine reach those of `registries` that are on the agent's loopback.
+    def end_step(self, step_id: str) -> None:
+        if (options := self._steps.pop(step_id, None)) is not None:
+            self._pushes.forget(options)
+            self._share_logins()
 
-        A registry that the attempt itself runs on that port takes precedence. Raises ExecutionError on failure.
+    def _share_logins(self) -> None:
+        self._mirror.use_logins(dict(login for one in self._steps.values() if one for login in one.logins.items()))
+
+    def explain(self, options: BuildOptions | None) -> str:
+        """Return the registry outage during a step that has just failed, or "". Other refusals become warnings.
+
+        A script may expect a pull to fail, so only a registry's own report of an outage counts for it.
         """
-        for registry in sorted(registries):
-            if not (port := loopback_port(registry)) or port in self._servers or await self._is_nested(registry):
-                continue
-            if not self._assign.is_trusted:
-                raise refused(f"an untrusted run cannot use the registry {registry} on the agent's loopback")
-            self._notebook.write(f"{_EXPOSED}{port}", registry)
-            self._servers[port] = _server(LoopbackRegistry(registry).handle)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_ANSWER_S):
-                    await self._is_connected.wait()
-                    if self._tunnel is not None and await self._tunnel.listen(port):
-                        continue
-            raise ExecutionError(FailureClass.FAILURE, f"the private engine cannot listen on {registry}")
+        cache = parse_reference(options.cache_image) if options and options.cache_image else None
+        for verb, failures in (("pulled", self._mirror.failures), ("pushed", self._pushes.failures)):
+            for reference, error in failures.items():
+                if reference != cache:
+                    reason = f"image {reference} could not be {verb}: {error}"
+                    if error.is_outage and (options or error.status):
+                        return reason
+                    if options and (error.status or verb == "pushed"):
+                        self._remark(reason)
+        return ""
+
+    async def push(self, options: BuildOptions) -> None:
+        """Upload what a successful build has pushed to the gateway. Raises ExecutionError on failure."""
+        for name in options.pushed_names:
+            try:
+                await self._pushes.upload(name, options)
+            except ExecutionError as failure:
+                if name != options.cache_image:
+                    raise
+                self._remark(f"the layer cache was not updated: {failure.reason}")
 
     async def export(self, name: str) -> bool:
         """Push the built image `name` from the engine to the build registry, and return whether that has worked."""
@@ -146,19 +202,9 @@ class AttemptGateway:
             raise _unreachable()
 
     async def _succeeds(self, script: str) -> bool:
-        chunks: list[bytes] = []
-
-        async def note(chunk: bytes) -> None:
-            chunks[:] = [chunk]
-
-        await self._run(f"{script} && echo", note)
-        return bool(chunks)
-
-    async def _run(self, script: str, write: WriteChunk) -> None:
-        pipes = await self._start(["feed", "/dev/null", "/bin/sh", "-c", f"exec 2>/dev/null; {script}"])
+        pipes = await self._start(["feed", "/dev/null", "/bin/sh", "-c", f"exec 2>/dev/null; {script} && echo"])
         try:
-            while chunk := await pipes.read():
-                await write(chunk)
+            return bool(await pipes.read())
         finally:
             await pipes.close()
 

@@ -10,10 +10,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import Awaitable, Callable, Container
-from contextlib import suppress
-from functools import partial
-from typing import Final
+from collections.abc import Awaitable, Callable, Container, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial, reduce
+from typing import Final, TypeVar
 
 from aiohttp import web
 
@@ -26,24 +26,27 @@ from pistage.agent.runtimes.common.registry.documents import (
     read_document,
 )
 from pistage.agent.runtimes.common.registry.image_files import ScopedBlobs, SendBlob, WriteChunk
-from pistage.agent.runtimes.common.registry.logins import AttemptLogins
+from pistage.agent.runtimes.common.registry.logins import AttemptLogins, mask_password
 from pistage.agent.runtimes.common.registry.references import ImageReference, parse_reference
-from pistage.agent.runtimes.common.registry.repository import ImageRepository
+from pistage.agent.runtimes.common.registry.repository import ImageRepository, with_retries
 from pistage.agent.runtimes.common.registry.tags import TagResolver
 from pistage.agent.runtimes.gateway.store import INDEX_TYPE, MANIFEST_TYPE, GatewayStore
 from pistage.core.plans.builds import BUILT_REPOSITORY, built_digest, built_owner
 from pistage.core.plans.plan import RegistryAuth
 from pistage.core.plans.registries import DOCKER_HUB, digest_in, with_digest
 from pistage.core.runtimes import PullPolicy
-from pistage.validation import Model
-from pistage.value import field, replace
+from pistage.value import replace
 from pistage.wire import Assign
 
 log = logging.getLogger(__name__)
 
-_ROUTE: Final = re.compile(r"/v2/(.+)/(manifests|blobs)/([^/]+)")
+T = TypeVar("T")
+
+_ROUTE: Final = re.compile(r"/v2/(.+)/(manifests|blobs|referrers)/([^/]+)")
 _FAILURES: Final = (ExecutionError, RegistryError, OSError)
+_REFUSALS: Final = frozenset({401, 403, 404})
 _ANSWER_S: Final = 20.0  # engines wait 30 s for the headers of a response
+_FAILURES_MAX: Final = 256  # further ones are not recorded
 _REPOSITORIES_MAX: Final = 64  # cached clients with their tokens; the oldest is dropped
 
 
@@ -70,6 +73,15 @@ class RegistryMirror:
         self._tags = TagResolver(self)
         self._tags.background = store.own.tags.background
         self._repositories: dict[str, ImageRepository] = {}
+        self._build_logins: Mapping[str, RegistryAuth] = {}
+        self._auths: set[RegistryAuth | None] = set()  # a registry may quote them in an error
+        #: Why registries did not provide what the engine asked for.
+        self.failures: dict[ImageReference, RegistryError] = {}
+
+    def use_logins(self, logins: Mapping[str, RegistryAuth]) -> None:
+        """Set the logins of the running builds, by registry. They apply if a registry refuses the stored login."""
+        if logins != self._build_logins:
+            self._build_logins, self._repositories = logins, {}
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         route, response = _ROUTE.fullmatch(request.path), web.StreamResponse()
@@ -79,12 +91,16 @@ class RegistryMirror:
                 raise RegistryError("the mirror is read-only")
             repository, kind, wanted = route.groups()
             name = f"{request.query.get('ns', DOCKER_HUB)}/{repository}{'@' if ':' in wanted else ':'}{wanted}"
-            async with asyncio.timeout(self._store.settings.pull_timeout):
-                answer = self._answer_manifest if kind == "manifests" else self._answer_blob
-                send = await answer(parse_reference(name), response)
-                await response.prepare(request)
-                if request.method == "GET":
-                    await send(partial(_write, response))
+            if kind == "referrers":  # Docker 29 looks for signatures; after a 404, it would ask the registry itself
+                index = {"schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": []}
+                return web.json_response(index, content_type=INDEX_TYPE, headers={"Connection": "close"})
+            with self._observed(reference := parse_reference(name)):
+                async with asyncio.timeout(self._store.settings.pull_timeout):
+                    answer = self._answer_manifest if kind == "manifests" else self._answer_blob
+                    send = await answer(reference, response)
+                    await response.prepare(request)
+                    if request.method == "GET":
+                        await send(partial(_write, response))
         except (*_FAILURES, _ClientGoneError) as error:
             log.debug("request=%r was not answered by the image gateway: %s", request.path_qs[:300], type(error))
             if not response.prepared:
@@ -93,13 +109,28 @@ class RegistryMirror:
                 request.transport.abort()
         return response
 
+    @contextmanager
+    def _observed(self, reference: ImageReference) -> Iterator[None]:
+        """Record in `failures` how a request ends."""
+        self.failures.pop(reference, None)
+        try:
+            yield
+        except (RegistryError, ExecutionError) as raised:
+            error = raised if isinstance(raised, RegistryError) else raised.__context__  # as for `pull: always`
+            if isinstance(error, RegistryError) and len(self.failures) < _FAILURES_MAX:
+                reason = reduce(mask_password, self._auths, str(error))
+                self.failures[reference] = RegistryError(reason, pause_s=error.pause_s, status=error.status)
+            raise
+
     async def _answer_blob(self, reference: ImageReference, response: web.StreamResponse) -> SendBlob:
         if (size := (local := self._local_blobs(reference)).size_of(reference.digest)) is not None:
             response.content_length = size
             return partial(local.copy, reference.digest)
-        repository = await self._repository(reference, reference.digest)
-        if not reference.digest or not (size := await repository.fetch_size(reference.digest)):
+        if not reference.digest or not (
+            size := await self._ask(reference, ImageRepository.fetch_size, reference.digest)
+        ):
             raise RegistryError("its size is unknown")
+        repository = await self._repository(reference, reference.digest)
         response.content_length = size
         layer = ImageLayer(digest=reference.digest, size=size, diff_id="")
 
@@ -131,8 +162,7 @@ class RegistryMirror:
         manifest = read_document(ImageManifest, "its manifest", content)
         if manifest.manifests is None and manifest.config is None:
             raise RegistryError("it is not a manifest")
-        declared = read_document(_Typed, "its manifest", content).media_type
-        response.content_type = declared or (MANIFEST_TYPE if manifest.manifests is None else INDEX_TYPE)
+        response.content_type = manifest.media_type or (MANIFEST_TYPE if manifest.manifests is None else INDEX_TYPE)
         response.content_length = len(content)
         response.headers["Docker-Content-Digest"] = reference.digest or digest_of(content)
         return lambda write: write(content)
@@ -186,20 +216,40 @@ class RegistryMirror:
             repository = await self._repository(reference, reference.tag)
             return with_digest(name, await repository.fetch_digest(reference.tag, known, on_answer))
         except RegistryError as error:
-            if error.status not in {401, 403, 404}:
+            if error.status not in _REFUSALS:
                 raise
             return ""
 
     async def _fetch_manifest(self, reference: ImageReference, tag_or_digest: str) -> bytes:
-        async with asyncio.timeout(_ANSWER_S):
-            return await (await self._repository(reference, tag_or_digest)).fetch_manifest(tag_or_digest)
+        return await self._ask(reference, ImageRepository.fetch_manifest, tag_or_digest)
+
+    async def _ask(
+        self, reference: ImageReference, fetch: Callable[[ImageRepository, str], Awaitable[T]], wanted: str
+    ) -> T:
+        """Request the tag or digest `wanted` with the retries of any pull, and with a build's login if necessary."""
+        repository, registries = await self._repository(reference, wanted), self._store.registries
+        try:
+            async with asyncio.timeout(_ANSWER_S):
+                try:
+                    return await with_retries(partial(fetch, repository, wanted))
+                except RegistryError as error:
+                    own = registries.repository(reference, auth := self._build_logins.get(reference.registry))
+                    is_mirror = own.origin != registries.destination(reference, auth).origin  # the login may push
+                    if error.status not in _REFUSALS or auth is None or is_mirror:
+                        raise
+                self._auths.add(auth)
+                found = await with_retries(partial(fetch, own, wanted))
+        except TimeoutError:
+            raise RegistryError(f"{reference.registry} did not answer in time", pause_s=0) from None
+        self._repositories[_repository_of(reference)] = own
+        return found
 
     async def _repository(self, reference: ImageReference, wanted: str) -> ImageRepository:
         """Return the client from which to read the tag or digest `wanted`."""
-        if (name := _familiar(replace(reference, tag="", digest=""))) == BUILT_REPOSITORY:
+        if (name := _repository_of(reference)) == BUILT_REPOSITORY:
             raise RegistryError("built images are in no registry")
         if (repository := self._repositories.get(name)) is None:
-            auth = await self._logins.login_for(name, None)
+            self._auths.add(auth := await self._logins.login_for(name, None))
             repository = self._repositories[name] = self._store.registries.repository(reference, auth)
             if len(self._repositories) > _REPOSITORIES_MAX:
                 del self._repositories[next(iter(self._repositories))]
@@ -208,8 +258,12 @@ class RegistryMirror:
         return repository
 
     def _local_blobs(self, reference: ImageReference) -> ScopedBlobs:
-        files, name = self._store.files, _familiar(replace(reference, tag="", digest=""))
+        files, name = self._store.files, _repository_of(reference)
         return files.built_by(self._owner) if name == BUILT_REPOSITORY else files.scope(name)
+
+
+def _repository_of(reference: ImageReference) -> str:
+    return _familiar(replace(reference, tag="", digest=""))
 
 
 def _familiar(reference: ImageReference) -> str:
@@ -230,7 +284,3 @@ async def _discard(_: bytes) -> None:
 
 class _ClientGoneError(Exception):
     """The engine has closed the connection. An OSError would make the download from the registry resume."""
-
-
-class _Typed(Model):
-    media_type: str = field(default="", name="mediaType")

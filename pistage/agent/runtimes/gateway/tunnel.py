@@ -26,7 +26,7 @@ ServeConnection = Callable[[], asyncio.Protocol]
 
 
 class PortTunnel:
-    """The agent's end of one tunnel. `servers` has the server of each port, and may grow."""
+    """The agent's end of one tunnel. `servers` has the server of each port."""
 
     def __init__(self, pipes: ShellPipes, servers: Mapping[int, ServeConnection]) -> None:
         self._pipes, self._servers = pipes, servers
@@ -38,9 +38,8 @@ class PortTunnel:
 
     async def listen(self, port: int) -> bool:
         """Open a port in the container, and return False if it is in use. `run` must be running."""
-        if port not in self._listening:
-            self._listening[port] = asyncio.get_running_loop().create_future()
-            self._send(_LISTEN, 0, port)
+        self._listening[port] = asyncio.get_running_loop().create_future()
+        self._send(_LISTEN, 0, port)
         return await asyncio.shield(self._listening[port])
 
     async def run(self) -> None:

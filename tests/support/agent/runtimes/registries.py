@@ -6,14 +6,17 @@ import socket
 import ssl
 import subprocess
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import aiohttp
 import jwt
 import trustme
 from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
 from tests.support.ports import free_port
 from tests.support.suite.needs import require
@@ -45,6 +48,35 @@ def a_registry(home: Path, *, auth: dict[str, Any] | None = None, tls: Path | No
     finally:
         process.terminate()
         process.wait(timeout=60)
+
+
+@dataclass
+class RegistryFront:
+    """A proxy before a real registry. `faults` lists the statuses of the next requests with a method.
+
+    Like some hosted registries, it names uploads by relative URLs.
+    """
+
+    registry: str
+    address: str = ""
+    faults: dict[str, list[int]] = field(default_factory=dict)
+
+    @classmethod
+    @asynccontextmanager
+    async def serving(cls, registry: str) -> AsyncIterator["RegistryFront"]:
+        front = cls(registry)
+        async with RawTestServer(front._answer) as server:
+            front.address = f"127.0.0.1:{server.port}"
+            yield front
+
+    async def _answer(self, request: web.BaseRequest) -> web.Response:
+        body, base = await request.content.read(), f"http://{self.registry}"
+        if statuses := self.faults.get(request.method):
+            return web.Response(status=statuses.pop(0), headers={"Retry-After": "0"})
+        asked = [one for one in request.headers.items() if one[0] in {"Accept", "Authorization", "Content-Type"}]
+        async with aiohttp.request(request.method, base + request.raw_path, headers=asked, data=body or None) as answer:
+            headers = {name: value.removeprefix(base) for name, value in answer.headers.items()}
+            return web.Response(status=answer.status, headers=headers, body=await answer.read())
 
 
 def with_passwords(home: Path) -> dict[str, Any]:

@@ -156,7 +156,7 @@ class ReferenceRun:
                 script, variables = task.arguments_of(step), env
                 if step.calls_action and request.contents:  # an action has only its own parameters
                     script, variables = f"{script} {request.contents.tool}", env | {program.MODE: ""}
-                image = "docker:28-dind" if task.is_build(step) else task.image or "alpine"
+                image = "docker:29-dind" if task.is_build(step) else task.image or "alpine"
                 inputs = program.read_inputs(script, variables, checkout, artifacts, image=image)
                 key = f"tools-{value}" if step.has_cache and request.has_caches else ""
                 steps.append(replace(inputs, pull=task.pull, cache_key=key))

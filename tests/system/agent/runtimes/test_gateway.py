@@ -5,7 +5,9 @@ import json
 import secrets
 import shlex
 import subprocess
+import tomllib
 from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -21,17 +23,19 @@ from tests.support.agent.agent_process import AgentProcess, agent_process
 from tests.support.agent.fake_master import FakeMaster, info_of, script, task
 from tests.support.agent.fixtures import nothing_left
 from tests.support.agent.runtimes.oci import an_oci_process, oci_settings
-from tests.support.agent.runtimes.registries import a_registry
+from tests.support.agent.runtimes.registries import BASIC, RegistryFront, a_registry, with_passwords
 from tests.support.engine import remove_packages, require_engine
 from tests.support.image_archives import CONFIG, LAYER, Pusher
 from tests.support.kubernetes.agents import printed
 from tests.support.oci_images import Layer, entry
+from tests.support.ports import free_port
+from tests.support.suite.needs import require
 
 nightly = pytest.mark.nightly(__file__)
 pytestmark = pytest.mark.engine
 
-#: With `missing`, an image that the agent has is never looked up on Docker Hub.
-SETTINGS = {"allow_build": True, "allow_docker": True, "allow_untrusted_build": True, "pull": "missing"}
+SETTINGS: dict[str, Any] = {"allow_build": True, "allow_docker": True, "allow_untrusted_build": True, "pull": "missing"}
+SETTINGS["registry_mirrors"] = {"docker.io": f"http://127.0.0.1:{free_port()}"}  # the agent never asks Docker Hub
 INDEX = "application/vnd.oci.image.index.v1+json"
 
 
@@ -55,6 +59,25 @@ async def agent(request: pytest.FixtureRequest, master: FakeMaster, tmp_path: Pa
 def registry(tmp_path: Path) -> Iterator[str]:
     with a_registry(tmp_path) as address:
         yield address
+
+
+@contextmanager
+def registry_in_container(home: Path) -> Iterator[str]:
+    """Yield the address of a registry with a password and relative upload URLs, on the engine's default bridge."""
+
+    def docker(*words: str) -> str:
+        return subprocess.check_output(["docker", "-H", require_engine("alpine/git:latest"), *words], text=True).strip()
+
+    http, storage = {"addr": ":5000", "relativeurls": True}, {"filesystem": {"rootdirectory": "/images"}}
+    (home / "lan.yml").write_text(
+        json.dumps({"version": 0.1, "http": http, "storage": storage, "auth": with_passwords(home)})
+    )
+    options = ("--pull=never", f"-v={home}:{home}:ro", f"-v={require('registry')}:/r:ro", "--entrypoint=/r")
+    container = docker("run", "-d", *options, "alpine/git", "serve", f"{home}/lan.yml")
+    try:
+        yield docker("inspect", "-f", "{{.NetworkSettings.Networks.bridge.IPAddress}}:5000", container)
+    finally:
+        docker("rm", "-f", container)
 
 
 def with_docker(text: str) -> Task:
@@ -120,7 +143,52 @@ async def test_only_trusted_runs_push_to_loopback_and_reach_nothing_else(
     name = await output_of(master, work, "3")
     assert await output_of(master, with_docker(f"docker run {name} cat /built")) == "pushed\n"
     other = building(f"FROM scratch\nADD http://{registry}/v2/_catalog /", f"{registry}/shop:2", push=True)
-    assert "status 403" in errors_of(master, await master.run(other, is_trusted=True), other)
+    assert "connection refused" in errors_of(master, await master.run(other, is_trusted=True), other)
+
+
+@nightly
+async def test_an_outage_is_retried_and_then_has_the_class_pull(
+    master: FakeMaster, agent: AgentProcess, registry: str
+) -> None:
+    async with RegistryFront.serving(registry) as front:
+        base, front.faults = f"{front.address}/base:1", {"PUT": [503]}
+        await output_of(master, building("FROM scratch\nCOPY Dockerfile /", base, push=True))
+        work = building(f"FROM {base}\nCOPY Dockerfile /", f"{front.address}/shop:1", push=True)
+        for failing, method, status in (
+            (work, "GET", 503),
+            (with_docker(f"docker pull {base}"), "GET", 429),
+            (work, "PUT", 503),
+        ):
+            front.faults = {method: [status] * 100}
+            result = (await master.run(failing, is_trusted=True)).result
+            assert (result.failure, f"answered {status}" in result.reason) == (FailureClass.PULL, True), result
+        front.faults = {"HEAD": [503], "GET": [503]}
+        broken = building(f"FROM {base}\nRUN missing", "shop")
+        assert (await master.run(broken, is_trusted=True)).result.failure is FailureClass.FAILURE
+
+
+@nightly
+@pytest.mark.root
+async def test_a_step_pushes_with_its_own_login_to_a_registry_in_dockers_default_range(
+    master: FakeMaster, tmp_path: Path
+) -> None:
+    with registry_in_container(tmp_path) as registry:
+        own = {"oci_outbound": True, "registry_mirrors": dict.fromkeys((registry, "docker.io"), f"http://{registry}")}
+        login = {"auths": {registry: {"auth": BASIC.split()[1]}}}
+        text = f"""export DOCKER_CONFIG=$PWD; echo '{json.dumps(login)}' >config.json; name={registry}/shop
+            printf 'FROM alpine:3\\nRUN head -c 20000000 /dev/urandom >/large' >Dockerfile
+            {{ docker build -t $name:1 .; docker push $name:1
+            # During a build, the engine sends all pushes for the build's registries to the gateway.
+            printf '[host."http://127.0.0.1:1009/push/{registry}"]\\ncapabilities = ["push"]' |
+                docker run --rm -i -v /etc/docker/certs.d:/c $name:1 tee -a /c/{registry}/hosts.toml
+            docker build --no-cache --push -t $name:2 .
+            docker rmi $name:1 $name:2; docker pull $name:1; }} >&2
+            docker version -f '{{{{.Server.Version}}}}'
+            docker run -v /etc/docker/certs.d:/c $name:2 cat /c/_default/hosts.toml"""
+        async with an_oci_process(master, tmp_path, **oci_settings(ENGINE_IMAGE) | SETTINGS | own):
+            version, hosts = (await output_of(master, with_docker(text))).split("\n", 1)
+    needed = ["pull", "resolve", *(["referrers"] if int(version.partition(".")[0]) >= 29 else [])]
+    assert tomllib.loads(hosts)["host"] == {"http://127.0.0.1:1009": {"capabilities": needed}}
 
 
 @nightly

@@ -53,6 +53,11 @@ class RegistryError(Exception):
         super().__init__(reason)
         self.pause_s, self.status = pause_s, status
 
+    @property
+    def is_outage(self) -> bool:
+        """Return whether the registry was unavailable or rate-limited, so that a later attempt may succeed."""
+        return self.pause_s is not None or self.status == 429 or self.status >= 500
+
 
 class ImagePlatform(Frozen):
     """An image platform, using Go's names: for example `amd64`, `arm64`, or `arm` with the variant `v7`."""

@@ -19,6 +19,7 @@ from pistage.agent.runtimes.gateway.mirror import RegistryMirror
 from pistage.agent.runtimes.oci.images.store import ImageStore
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.config.services import AgentConfig
+from pistage.core.plans.plan import RegistryAuth
 from pistage.value import replace
 from pistage.wire import Assign
 from pistage.wire.secrets import RegistryLogin
@@ -38,6 +39,7 @@ class Puller:
     client: TestClient[web.BaseRequest, None]
     store: ImageStore
     remarks: list[str]
+    mirror: RegistryMirror
 
     async def get(self, name: str, path: str) -> bytes | None:
         registry, _, repository = name.partition("/")
@@ -82,7 +84,7 @@ async def pullers(tmp_path: Path, registry: FakeRegistry) -> AsyncIterator[Pulle
         remarks: list[str] = []
         assign = replace(assign, image_owner=owner)
         mirror = RegistryMirror(store.gateway, assign, fetch_login, nested, remarks.append)
-        return Puller(await stack.enter_async_context(TestClient(RawTestServer(mirror.handle))), store, remarks)
+        return Puller(await stack.enter_async_context(TestClient(RawTestServer(mirror.handle))), store, remarks, mirror)
 
     async with AsyncExitStack() as stack, asyncio.TaskGroup() as background:
         yield start
@@ -120,6 +122,35 @@ async def test_a_moved_tag_follows_the_pull_policy(
     await (await pullers()).layers(name := registry.push("shop", [BASE]))
     registry.push("shop", [TOP])
     assert await (await pullers(pull=policy)).layers(name) == [expected.blob]
+
+
+@pytest.mark.parametrize("status", [429, 503])
+async def test_an_outage_is_retried_and_recorded_until_it_ends(
+    pullers: Pullers, registry: FakeRegistry, status: int
+) -> None:
+    puller, name, statuses = await pullers(), registry.push("shop", [BASE]), [status] * 5
+
+    async def fail(_: web.BaseRequest) -> web.Response | None:
+        return web.Response(status=statuses.pop(), headers={"Retry-After": "0"}) if statuses else None
+
+    registry.instead["latest"] = fail
+    assert await puller.layers(name) is None
+    assert [(one.status, one.is_outage) for one in puller.mirror.failures.values()] == [(status, True)]
+    assert (await puller.layers(name), puller.mirror.failures) == ([BASE.blob], {})
+
+
+async def test_the_login_of_a_build_applies_until_the_build_ends(pullers: Pullers, registry: FakeRegistry) -> None:
+    puller, name = await pullers("wrong"), registry.push("private/shop", [BASE])
+    puller.mirror.use_logins({registry.address: RegistryAuth(username=USER, password=PASSWORD)})
+    assert await puller.layers(name) == [BASE.blob]
+    puller.mirror.use_logins({})
+    assert await puller.get(name, f"blobs/{BASE.digest}") is None
+    assert [one.is_outage for one in puller.mirror.failures.values()] == [False]
+
+
+async def test_referrers_are_answered_without_the_registry(pullers: Pullers, registry: FakeRegistry) -> None:
+    index = await (await pullers()).get(registry.push("shop", [BASE]), f"referrers/{BASE.digest}")
+    assert index and (json.loads(index)["manifests"], registry.asked) == ([], [])
 
 
 async def test_pull_never_downloads_nothing(pullers: Pullers, registry: FakeRegistry) -> None:

@@ -1,5 +1,6 @@
 """Tests of the private engine on the `docker` runtime, with a real `dockerd`, Buildx, Compose and Testcontainers."""
 
+import asyncio
 import os
 import shutil
 import subprocess
@@ -12,6 +13,7 @@ import pytest
 from pistage.agent.runtimes.common.private_engine import DOCKER_HOST
 from pistage.agent.runtimes.docker.engine.tar_stream import archive_of
 from pistage.agent.service import AgentService
+from pistage.core.attempt_events import StepStarted
 from pistage.core.limits import MIB
 from pistage.core.model import State
 from pistage.core.plans.builds import ENGINE_IMAGE, Build
@@ -216,6 +218,26 @@ async def test_damaged_layer_cache_is_discarded(master: FakeMaster, agent: Agent
     damage = "; docker run -v /var/lib/docker:/d built /busybox sh -c 'cd /d; mv buildkit gone; echo >buildkit'"
     first = await printed(master, with_docker(script(LAYER + damage)), layer_cache="main")
     assert await printed(master, with_docker(script(LAYER)), layer_cache="main") != first
+
+
+@nightly
+async def test_stalled_engine_is_lost_before_any_step_and_keeps_its_layer_cache(
+    master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, engine: str
+) -> None:
+    stalled = f"FROM {ENGINE_IMAGE}\nRUN printf '#!/bin/sh\\nexit 1' >/usr/local/bin/dockerd"
+    build = ["docker", "-H", engine, "build", "--network=none", "--tag=pistage-stalled:1", "-"]
+    await asyncio.to_thread(subprocess.run, build, input=stalled.encode(), check=True, capture_output=True)
+    ends = []
+    for image in (ENGINE_IMAGE, "pistage-stalled:1", ENGINE_IMAGE):
+        agent = await start_agent("docker", engine=engine, engine_image=image, **ALLOWED)
+        ends.append(await master.run(with_docker(script(LAYER)), is_trusted=True, layer_cache="main"))
+        await nothing_left(engine, agent.agent_id)
+        await stop_agent(agent)
+    await remove_packages(engine, agent.agent_id)
+    assert [one.result.state for one in ends] == [State.SUCCEEDED, State.LOST, State.SUCCEEDED]
+    assert master.stdout(ends[0].attempt_id) == master.stdout(ends[2].attempt_id)
+    # A lost deployment pauses its environment only if a step has started.
+    assert ends[1].attempt_id not in {one.attempt_id for one in master.events if isinstance(one, StepStarted)}
 
 
 @nightly

@@ -1,4 +1,4 @@
-"""Lets a private engine use a registry on the agent's loopback, but no other service there."""
+"""Compatibility shim for the ways in which a private engine of release 0.5.0 reached registries."""
 
 from __future__ import annotations
 
@@ -17,12 +17,6 @@ _API: Final = re.compile(
 _REALM: Final = re.compile(r'realm="http://[^/"]+(/[^"?]*)')
 _HOP_BY_HOP: Final = frozenset({"connection", "keep-alive", "transfer-encoding", "upgrade", "expect", "te"})
 _SILENCE_MAX_S: Final = 300.0  # a registry may verify a large upload before it responds
-
-
-def loopback_port(registry: str) -> int:
-    """Return the port of a registry on loopback, or 0 for any other registry."""
-    found = re.fullmatch(r"(?:127\.0\.0\.1|localhost):([0-9]{1,5})", registry)
-    return int(found[1]) if found and int(found[1]) < 2**16 else 0
 
 
 class LoopbackRegistry:

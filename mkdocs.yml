@@ -50,6 +50,7 @@ nav:
           - guides/matrix.md
           - guides/services.md
           - guides/images.md
+          - guides/registries.md
           - guides/actions.md
           - guides/scripts.md
           - guides/artifacts.md

@@ -564,6 +564,7 @@ class AgentService:
             free_more=self._housekeeper.free_more,
             mask_files=self._mask_files,
             image_files=ImageFiles(self._settings),
+            settings=self._settings,
         )
         for event in entry.events:
             self._reports.add(event)

@@ -61,6 +61,7 @@ class KeptLogin(TypedDict, total=False):
 
     name: str
     username: str | None
+    source: str
     owner: str
     at: str
     untrusted: bool

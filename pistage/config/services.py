@@ -258,6 +258,10 @@ class MasterConfig(_Section):
     secret_variables: Annotated[
         Strings, "environment variables of the master that `pistage secret set SECRET --from env:NAME` may read"
     ] = ()
+    credential_helpers: Annotated[
+        Strings,
+        "Docker credential helpers, such as ecr-login, that `pistage registry login HOST --from helper:NAME` may run",
+    ] = ()
     vault: Annotated[
         str,
         AfterValidator(_checked_url_if_set),

@@ -91,6 +91,7 @@ from pistage.master.secrets.credentials import Credentials
 from pistage.master.secrets.id_tokens import IdTokenSigner
 from pistage.master.secrets.rsa_keys import RsaKeys
 from pistage.master.secrets.secret_inputs import SecretInputStore
+from pistage.master.secrets.sources import SecretSources
 from pistage.master.secrets.store import SecretStore
 from pistage.master.secrets.stored_passwords import PasswordMigration
 from pistage.master.secrets.vault import VaultReader
@@ -310,7 +311,7 @@ class Master:
         return work
 
     def _reuser(self, context: ApiContext, contents: ContentDigests) -> ReuseDecider:
-        lookups = TagLookups(context.replica, context.secrets, context.audit)
+        lookups = TagLookups(context.replica, context.secrets, context.audit, SecretSources(context.settings))
         image_check = partial(ImageCheck, context.sessions, is_personal=self._takes_working_trees, lookups=lookups)
         merges = MergeSources(context.remotes.at_forge, context.watcher.history_of)
         return ReuseDecider(context.replica, contents, image_check, merges)

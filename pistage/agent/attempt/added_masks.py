@@ -82,19 +82,23 @@ class AddedMasks:
         """Mask the value of an `add-mask` line from its `offset` in `source`, and in other streams from now on."""
         command = parse_command(line.text)
         value = command.message.strip() if command else ""
-        if value in self._since and not line.is_cut:
+        self.add_value(value, {_name_of(source): [source.position[0], offset]}, is_cut=line.is_cut)
+
+    def add_value(self, value: str, since: Mapping[str, list[int]], *, is_cut: bool = False) -> None:
+        """Mask a value from now on, or from the position that `since` has for a stream."""
+        if value in self._since and not is_cut:
             return
         sizes = [len(one.encode(errors="surrogateescape")) for one in (*self._since, value)]
-        if sizes[-1] < limits.ADDED_MASK_BYTES_MIN and not line.is_cut:
+        if sizes[-1] < limits.ADDED_MASK_BYTES_MIN and not is_cut:
             if value:
                 self._remarks.add(_TOO_SHORT)
-        elif line.is_cut or len(sizes) > limits.ADDED_MASKS_MAX or sum(sizes) > limits.ADDED_MASKS_BYTES_MAX:
+        elif is_cut or len(sizes) > limits.ADDED_MASKS_MAX or sum(sizes) > limits.ADDED_MASKS_BYTES_MAX:
             self.has_overflowed = True
             self._entry.write(f"{_NOTE}overflow", None)  # it has no file, so a restarted agent gives up
             self._fail(ExecutionError(FailureClass.FAILURE, _TOO_MANY))
         else:
             positions = {_name_of(stream): list(stream.position) for stream in self.streams}
-            self._since[value] = positions | {_name_of(source): [source.position[0], offset]}
+            self._since[value] = {**positions, **since}
             self._store(value, self._since[value])
 
     def due_at(self, stream: MaskedStream) -> tuple[int, int | None]:

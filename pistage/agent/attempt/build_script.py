@@ -15,10 +15,10 @@ from typing import Final
 from pistage.agent.runtimes.common.containers import WORKSPACE
 from pistage.agent.runtimes.common.contract import CA_BUNDLE
 from pistage.agent.runtimes.common.private_engine import DOCKER_HOST
-from pistage.agent.runtimes.common.registry.logins import address_of
 from pistage.agent.step_defaults import NO_PROXY, PROXIES
 from pistage.core.plans.build_options import BuildOptions
 from pistage.core.plans.builds import BUILT_REPOSITORY
+from pistage.core.plans.registries import address_of
 from pistage.core.runtimes import PullPolicy
 
 #: The id under which `RUN --mount=type=secret` finds the agent's CA bundle.

@@ -84,10 +84,21 @@ async def prepare_build(
 
     Raises ExecutionError if an option is invalid, or if the run may not use a stored login that the push needs.
     """
-    assert step.build is not None
-    build, note = step.build, ""
+    options, repository, note = await resolve_push(assign, step, step_env, fetch_login, masks)
+    script = build_script(options, agent_env, repository=repository, note=note, is_open=is_open)
+    return PreparedBuild(options=options, script=script, agent_env=agent_env)
+
+
+async def resolve_push(
+    assign: Assign, step: Step, step_env: Mapping[str, str], fetch_login: FetchLogin, masks: Masks
+) -> tuple[BuildOptions, str, str]:
+    """Return the options of `build` or `publish` with all logins, the repository for its output, and a note."""
+    build, note = step.as_build, ""
+    assert build is not None
     try:
         if _is_of_working_tree(assign):
+            # The step that obtains a password may have been skipped.
+            build = replace(build, logins=tuple(one for one in build.logins if one.password in step_env))
             build, removed = without_incomplete_names(build, step_env)
             why = "a working tree has no repository name or Git tag, so nothing is pushed"
             note = f"skipped the incomplete name {', '.join(removed)}: {why}" if removed else ""
@@ -103,8 +114,7 @@ async def prepare_build(
     repository = next((name for name in map(_repository, options.tags) if not masks.secret_in(name)), "")
     if options.pushes and not repository:
         note = "the output 'image' is empty, because every tag contains a secret"
-    script = build_script(options, agent_env, repository=repository, note=note, is_open=is_open)
-    return PreparedBuild(options=options, script=script, agent_env=agent_env)
+    return options, repository, note
 
 
 async def _with_stored_logins(options: BuildOptions, assign: Assign, fetch_login: FetchLogin) -> BuildOptions:

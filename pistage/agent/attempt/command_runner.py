@@ -81,8 +81,7 @@ class CommandRunner:
             ended = group.create_task(_outcome_of(running, output), name=f"step {step.id}")
             releasing = group.create_task(output.release_delayed(), name=f"delayed output of step {step.id}")
             ended.add_done_callback(lambda _: releasing.cancel())
-            if step.id not in self._progress.started:
-                await self._report_started(step, running)
+            await self.report_started(step, running.container)
             outcome: Exit | Exception
             try:
                 async with self._stops.scope(*bounds):
@@ -131,7 +130,10 @@ class CommandRunner:
             raise started
         return started
 
-    async def _report_started(self, step: Step, running: RunningCommand) -> None:
+    async def report_started(self, step: Step, container: str = "") -> None:
+        """Report that a step has started, unless that is known."""
+        if step.id in self._progress.started:
+            return
         cache = self._caches.take_note(step)
         notes = ("" if self._progress.started else checkout.note_of(self._entry), cache)
         started = StepStarted(
@@ -139,7 +141,7 @@ class CommandRunner:
             attempt_id=self._assign.attempt_id,
             fence=self._assign.fence,
             step=step.id,
-            container=running.container,
+            container=container,
             note="; ".join(filter(None, (*self._executor.pulls.take_notes(), *notes))),
         )
         self._progress.started[step.id] = started

@@ -58,12 +58,15 @@ class ExportedVariables:
         """Return whether an exported variable contains a value of `::add-mask::`."""
         return any(not isinstance(one, str) for _, some in self._entry.notes(_NOTE) for one in some.values())
 
-    async def collect(self, step: Step, masks: Masks) -> None:
+    async def collect(self, step: Step, masks: Masks, published: Mapping[str, bytes] | None = None) -> None:
         """Read the variables that `step` has set. Call this before its container is removed.
 
         Raises ExecutionError if any variable is rejected, for example because it contains a secret in `masks`.
         """
-        if not self._task.hands_on_variables or not (files := await self._executor.variables(step)):
+        own = {f"PUBLISH_{name.upper()}": value for name, value in (published or {}).items()}
+        if not self._task.hands_on_variables or not (
+            files := own if step.publish else await self._executor.variables(step)
+        ):
             return
         try:
             variables = variables_in(files)
@@ -71,6 +74,10 @@ class ExportedVariables:
             self._refuse_too_much(variables)
         except ValueError as refusal:
             raise ExecutionError(FailureClass.FAILURE, str(refusal)) from None
+        for name in sorted(self._task.login_variables & variables.keys()):
+            self._added.add_value(variables[name].strip(), {})
+        if self._added.has_overflowed:  # the attempt is failing, and a password must not reach the journal
+            return
         self._entry.write(_NOTE + step.id, await self._added.concealed(variables))
 
     def _refuse_too_much(self, variables: Mapping[str, str]) -> None:

@@ -33,15 +33,15 @@ class AttemptOutputs:
         self._executor = executor
         self.masks = Masks(())  # set when the attempt starts
 
-    async def collect(self, step: Step) -> None:
+    async def collect(self, step: Step, published: Mapping[str, bytes] | None = None) -> None:
         """Read the output files in the step's container. Call this before the container is removed.
 
-        Raises ExecutionError if they cannot be read or contain a secret.
+        A `publish` step has `published` instead. Raises ExecutionError if they cannot be read or contain a secret.
         """
         if not self._task.outputs:
             return
         declared = {one.name for one in self._task.outputs}
-        found = await self._executor.outputs(self._task.context_of(step))
+        found = (published or {}) if step.publish else await self._executor.outputs(self._task.context_of(step))
         # For files that are not declared outputs, store only the name, which is used in a hint. Invalid UTF-8 in a name
         # is replaced, because neither the journal nor the masters accept it.
         files = {

@@ -22,6 +22,7 @@ from pistage.agent.attempt.masked_events import masked
 from pistage.agent.attempt.outputs import AttemptOutputs
 from pistage.agent.attempt.phases import PhaseTimer
 from pistage.agent.attempt.private_engine import AttemptEngine
+from pistage.agent.attempt.publishing import AttemptPublisher
 from pistage.agent.attempt.report_files import ReportFiles
 from pistage.agent.attempt.reuse_inputs import InputObserver
 from pistage.agent.attempt.secrets import AttemptSecrets, FetchSecrets, no_secrets
@@ -48,6 +49,7 @@ from pistage.agent.runtimes.common.registry.image_files import ImageFiles
 from pistage.agent.runtimes.process.secret_files import SecretFiles
 from pistage.agent.step_defaults import AgentDefaults
 from pistage.background import all_of, running
+from pistage.config.services import AgentConfig
 from pistage.core import limits
 from pistage.core.approvals import APPROVED_BY
 from pistage.core.attempt_events import (
@@ -104,6 +106,7 @@ class Runner:
         free_more: Callable[[int, bool], Awaitable[bool]] | None = None,
         mask_files: SecretFiles | None = None,
         image_files: ImageFiles | None = None,
+        settings: AgentConfig | None = None,
     ) -> None:
         self._free_more, self._began_ns = free_more, time.time_ns()
         self._entry, self._assign = entry, entry.assign
@@ -135,6 +138,7 @@ class Runner:
         built = None if image_files is None else AttemptBuiltImages(entry, transfers, image_files, self._report)
         builds = None if built is None else BuildResults(entry, self._executor, built, self._secrets, self._remarks.add)
         self._engine = AttemptEngine(entry.assign, self._executor, given, builds)
+        self._publisher = AttemptPublisher(entry.assign, settings, self._secrets.login, built.fetch if built else None)
         self._steps = self._step_runner(transfers, agent_name, grace_s)
         self._services = AttemptServices(
             entry, self._executor, outbox, self._secrets, self._report, defaults=given, added=self._added
@@ -154,6 +158,7 @@ class Runner:
             defaults=self._defaults,
             files=self._checkout,
             engine=self._engine,
+            publisher=self._publisher,
             phases=self._phases,
             agent_name=agent_name,
             grace_s=grace_s,
@@ -545,7 +550,7 @@ class Runner:
         The attempt fails if the wait exceeds the task's `queue_timeout`. The wait does not count against the task's
         `timeout`.
         """
-        if self._steps.has_begun(self._assign.task.body):
+        if self._steps.has_begun(self._assign.task.body) or self._assign.task.only_publishes:
             return
         most_s, deadline = self._assign.task.queue_timeout_s, None
         if most_s is not None and self._entry.read(_PLACED) is None:
@@ -575,10 +580,13 @@ class Runner:
             await self._report(replace(waits, is_pull=is_pull))
 
     async def _resolve_tags(self) -> None:
-        if self._brake.stop is None:  # the image names of a rejected task must not reach an engine
+        # The image names of a rejected task must not reach an engine.
+        if self._brake.stop is None and not self._assign.task.only_publishes:
             await self._executor.resolve_tags()
 
     async def _prepare(self) -> None:
+        if self._assign.task.only_publishes:
+            return
         # If an earlier agent process has stopped the attempt, its cleanup steps still need the containers.
         cases = _CLEANUP if self._steps.has_begun(self._assign.task.body) else NO_CASES
         try:

@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import nullcontext
+from functools import partial
 
 from pistage.agent.attempt import checkout, results
 from pistage.agent.attempt.added_masks import AddedMasks
@@ -20,6 +21,7 @@ from pistage.agent.attempt.outputs import AttemptOutputs
 from pistage.agent.attempt.phases import PhaseTimer
 from pistage.agent.attempt.private_engine import AttemptEngine
 from pistage.agent.attempt.problems import StepAnnotations
+from pistage.agent.attempt.publishing import AttemptPublisher
 from pistage.agent.attempt.secrets import AttemptSecrets
 from pistage.agent.attempt.shells import AttemptShells
 from pistage.agent.attempt.step_commands import StepCommands
@@ -62,6 +64,7 @@ class StepRunner:
         defaults: AttemptDefaults,
         files: checkout.AttemptCheckout,
         engine: AttemptEngine,
+        publisher: AttemptPublisher,
         phases: PhaseTimer,
         agent_name: str,
         grace_s: float,
@@ -81,7 +84,15 @@ class StepRunner:
         )
         self._runner = CommandRunner(entry, executor, brake, progress, self._caches, grace_s=grace_s, report=report)
         self._tries = StepTries(
-            entry, brake, progress, holds, commands=self._commands, runner=self._runner, files=files, engine=engine
+            entry,
+            brake,
+            progress,
+            holds,
+            commands=self._commands,
+            runner=self._runner,
+            files=files,
+            engine=engine,
+            publish=partial(self._publish, publisher),
         )
         self._outputs: dict[str, StepOutput] = {}
         self._ended: set[str] = set()  # steps whose commands have all exited
@@ -235,6 +246,11 @@ class StepRunner:
         if build.passwords:
             active.output.settings.masks = await asyncio.to_thread(self._added.base.plus, build.passwords)
 
+    async def _publish(self, publisher: AttemptPublisher, active: ActiveStep) -> None:
+        active.output.settings.masks = self.masks
+        env = self._commands.values_of(active.step)
+        active.published = await publisher.publish(active.step, env, self.masks, active.output.say)
+
     async def _with_outputs(self, active: ActiveStep, result: Result) -> Result:
         """Collect the summary, outputs and environment variables that a finished step wrote. Return the step's result.
 
@@ -243,12 +259,12 @@ class StepRunner:
         if result.state is State.LOST:
             return result
         step = active.step
-        may_have_summary = step.id in self._progress.started and active.may_have_summary and step.build is None
+        may_have_summary = step.id in self._progress.started and active.may_have_summary and step.as_build is None
         if may_have_summary and not self._added.has_overflowed:
             await collect_summary(self._entry, self._executor, step, self.masks)
         try:
-            await self._outputs_left.collect(step)
-            await self._variables.collect(step, self._added.base)
+            await self._outputs_left.collect(step, active.published)
+            await self._variables.collect(step, self._added.base, active.published)
         except ExecutionError as failure:
             if result.state is State.SUCCEEDED:
                 return results.failed(failure.failure, failure.reason)
@@ -282,7 +298,7 @@ class StepRunner:
         if is_last and not self._progress.failures:
             await self._caches.save_after_container(step.context)
         self._caches.end_saving(step)
-        if is_last:
+        if is_last and step.publish is None:
             await self.shells.end(step.context)
             self._executor.retire(self._assign.task.context_of(step))
         return is_ok
@@ -298,7 +314,7 @@ class StepRunner:
         if step_id not in self._progress.started or step_id in self._progress.finished or step_id in self._ended:
             return None
         step = next(step for step in self._assign.task.steps() if step.id == step_id)
-        return None if step.build else (self._assign.task.context_of(step), self._commands.command_of(step, key))
+        return None if step.as_build else (self._assign.task.context_of(step), self._commands.command_of(step, key))
 
 
 def _is_failure_of_its_own(result: Result) -> bool:

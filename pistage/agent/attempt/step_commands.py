@@ -44,11 +44,15 @@ class StepCommands:
 
     async def prepare_build(self, step: Step, masks: Masks) -> PreparedBuild:
         """Resolve the options of a `build` step, and fetch its registry logins."""
-        env, defaults = self._environment_of(step) | self._secrets.files(step), self._defaults.under({}, {})
+        env, defaults = self.values_of(step), self._defaults.under({}, {})
         is_open = checkout.users_in(self._entry) is StepUsers.OTHERS
         return await prepare_build(
             self._assign, step, env, defaults, fetch_login=self._secrets.login, masks=masks, is_open=is_open
         )
+
+    def values_of(self, step: Step) -> dict[str, str]:
+        """Return the variables and secrets that `from_env` can read."""
+        return self._environment_of(step) | self._secrets.files(step)
 
     def command_of(
         self, step: Step, key: str, build: PreparedBuild | None = None, *, script: str | None = None

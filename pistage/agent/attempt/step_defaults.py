@@ -12,7 +12,7 @@ from pistage.agent.step_defaults import NO_PROXY, PROXIES, AgentDefaults
 from pistage.core.attempt_events import Accepted
 from pistage.core.plans.builds import ENGINE_HOST
 from pistage.core.plans.plan import FailureClass, Service
-from pistage.core.plans.transforms import with_steps
+from pistage.core.plans.transforms import with_steps, without_publish_steps
 from pistage.value import replace
 from pistage.wire import Assign
 
@@ -95,7 +95,7 @@ class AttemptDefaults:
         Steps and services that get a password are marked as having a secret, so the password takes the path of secrets.
         Services get the variables without passwords here, for a runtime that puts them in a container's configuration.
         """
-        task = self._entry.assign.task
+        task = without_publish_steps(self._entry.assign.task)
         if self._has_secrets:
             body = with_steps(task.body, lambda step: replace(step, secrets=(*step.secrets, AGENT_PASSWORD)))
             task = replace(task, body=body)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from pistage.agent.attempt import hints, results
 from pistage.agent.attempt.builds import PreparedBuild
 from pistage.agent.attempt.cancellation import NO_CASES, Cases, Stop, StopController, StoppedError
@@ -13,7 +15,7 @@ from pistage.core.attempt_events import StepFinished, StepStarted
 from pistage.core.model import Result
 from pistage.core.plans.plan import FailureClass, Step, Task
 from pistage.core.usage import StepUsage
-from pistage.value import Mutable, replace
+from pistage.value import Mutable, field, replace
 from pistage.wire import now_ms
 
 _STOP = "stop"  # journal key: the request to stop the attempt, once it has affected a step's result
@@ -69,6 +71,7 @@ class ActiveStep(Mutable):
     output: StepOutput
     annotations: StepAnnotations
     build: PreparedBuild | None = None
+    published: Mapping[str, bytes] = field(default_factory=dict)  # the outputs of `publish`
     usage: StepUsage | None = None
     may_have_summary: bool = True  # false if the last command is known to have left none
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from pistage.agent.attempt import checkout, results
@@ -37,11 +38,12 @@ class StepTries:
         runner: CommandRunner,
         files: checkout.AttemptCheckout,
         engine: AttemptEngine,
+        publish: Callable[[ActiveStep], Awaitable[None]],
     ) -> None:
         self._entry, self._assign = entry, entry.assign
         self._stops, self._progress, self._holds = stops, progress, holds
         self._commands, self._runner = commands, runner
-        self._checkout, self._engine = files, engine
+        self._checkout, self._engine, self._publish = files, engine, publish
 
     async def run(self, active: ActiveStep, cases: Cases) -> Result:
         """Run the step's command and hooks, and return the last result.
@@ -118,7 +120,7 @@ class StepTries:
         The pause starts only after the master has received the step's complete log.
         """
         step, output = active.step, active.output
-        if result.state is not State.FAILED or output.is_cut_off or step.build or not self._holds.may_hold(step):
+        if result.state is not State.FAILED or output.is_cut_off or step.as_build or not self._holds.may_hold(step):
             return None
         try:
             async with self._stops.scope():
@@ -132,12 +134,26 @@ class StepTries:
     async def _result_of_try(self, active: ActiveStep, number: int, bounds: StopConditions) -> Result:
         step = active.step
         try:
+            if step.publish is not None:
+                return await self._try_to_publish(active, bounds)
             ended = await self._try(active, number, bounds)
         except StoppedError as interruption:
             if self._stops.is_over(bounds.cases | {When.FAILURE}):
                 raise
             return self._progress.interrupted(step, interruption)
         return results.result_of(ended, self._assign.task.context_of(step))
+
+    async def _try_to_publish(self, active: ActiveStep, bounds: StopConditions) -> Result:
+        active.output.commands = 1
+        await self._runner.report_started(active.step)
+        try:
+            async with self._stops.scope(*bounds):
+                await self._publish(active)
+        except ExecutionError as error:
+            if error.failure is FailureClass.LOST:
+                raise
+            return results.failed(error.failure, error.reason)
+        return Result(state=State.SUCCEEDED, exit_code=0)
 
     async def _try(self, active: ActiveStep, number: int, bounds: StopConditions) -> Exit:
         step, build = active.step, active.build

@@ -370,7 +370,8 @@ def _node_lines(node: Mapping[str, Any], contexts: Mapping[str, Any], indent: st
 
 
 def _step_lines(step: Mapping[str, Any], contexts: Mapping[str, Any], indent: str) -> Iterator[str]:
-    image = contexts[step["context"]]["image"] or "no image: an agent without containers"
+    absent = "no container" if step.get("publish") else "no image: an agent without containers"
+    image = contexts[step["context"]]["image"] or absent
     asynchronous = " async" if step.get("is_async") else ""
     skipped = f" — skipped: {step['skip_reason']}" if step.get("skip_reason") else ""
     about = f"{step['id']}. {step['name']} — {step['context']} [{image}]{asynchronous}{_terms(step)}{skipped}"
@@ -402,18 +403,18 @@ def _command(step: Mapping[str, Any]) -> Sequence[str]:
         needs = f", with {', '.join(program['requirements'])}" if program["requirements"] else ""
         about = f"{program['language']}: {words}{needs}{' and standard input' if program['stdin'] else ''}"
         return [terminal.one_line(about), *(f"| {line}" for line in terminal.clean(program["text"]).splitlines())]
-    if (build := step.get("build")) is not None:
-        return [terminal.one_line(line) for line in _build_options(build)]
+    for key in filter(step.get, ("build", "publish")):
+        return [terminal.one_line(f"{key} {line}") for line in _build_options(step[key])]
     entrypoint, command = step.get("entrypoint"), step.get("command")
     said = f"entrypoint {entrypoint if entrypoint is not None else 'of the image'}"
     return [terminal.one_line(f"{said}, command {command if command is not None else 'of the image'}")]
 
 
 def _build_options(build: Mapping[str, Any]) -> Iterator[str]:
-    for option in ("context", "dockerfile", "target", "args", "labels", "tags", "platforms", "push", "cache"):
-        for one in [build[option]] if isinstance(build[option], Mapping) else build[option]:
+    for option in ("image", "context", "dockerfile", "target", "args", "labels", "tags", "platforms", "push", "cache"):
+        for one in [build[option]] if isinstance(build.get(option), Mapping) else build.get(option, ()):
             if text := f"${one['variable']}" if one["variable"] else one["text"]:
-                yield f"build {option}: {one['name'] + '=' if one['name'] else ''}{text}"
+                yield f"{option}: {one['name'] + '=' if one['name'] else ''}{text}"
 
 
 def _plain(value: Any) -> Any:

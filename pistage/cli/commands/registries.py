@@ -42,6 +42,7 @@ async def list_registries(client: Client, *, fmt: str) -> None:
         "USER": lambda one: str(one["username"] or _UNKNOWN_USER),
         "UPDATED": stdio.age_of("at"),
         "OWNER": lambda one: str(one["owner"]),
+        "SOURCE": lambda one: str(one.get("source") or "built-in"),
         "SCOPE": _users,
     }
     stdio.print_items(await all_items(client.fetch_registries), columns, fmt=fmt, name="name")
@@ -69,12 +70,19 @@ def _restriction(flag: str, key: str, metavar: str, what: str) -> Callable[[Call
     HOST is the first part of an image name, such as ghcr.io or registry.example.org:5000. Docker Hub is docker.io. The
     password is read from standard input or from a hidden prompt.
 
-    With --push, the credentials are only for `build` steps that push, and never for untrusted runs. They are stored
+    With --push, the credentials are only for `build` and `publish`, and never for untrusted runs. They are stored
     as the secret push:HOST. Restrictions that you omit keep their values; `pistage secret set` can remove them.
     """,
 )
 @click.argument("host")
 @click.option("-u", "--username", metavar="USER", help="User name. Default: prompt for it.")
+@click.option(
+    "--from",
+    "source",
+    metavar="SOURCE",
+    help="External source of the password, which the masters read on demand: file:NAME, env:NAME,"
+    " vault:MOUNT/PATH#FIELD, or helper:NAME for a Docker credential helper. Cluster administrators only.",
+)
 @click.option("--untrusted", is_flag=True, help="Also use the credentials for untrusted runs.")
 @click.option("--push", is_flag=True, help="Store the credentials for pushes instead of pulls.")
 @_restriction("--repo", "repositories", "REPOSITORY", "this repository")
@@ -93,6 +101,7 @@ def log_in(
     config: Config[ClientConfig],
     fmt: str = "table",
     push: bool = False,
+    source: str | None = None,
     **restrictions: tuple[str, ...],
 ) -> None:
     host = registry_host(host)
@@ -101,19 +110,22 @@ def log_in(
         raise click.UsageError("--untrusted cannot be used with --push")
     if rule and not push:
         raise click.UsageError("restrictions such as --repo need --push; every trusted run may pull")
-    if username is None:
-        username = _asked_username(host)
-    check_registry_username(username)
+    if username is None and source and source.startswith("helper:"):
+        username = ""
+    else:
+        check_registry_username(username := _asked_username(host) if username is None else username)
+    password, external = ("", {"source": source}) if source else (_password(username, host), {})
     if push:
         refs: dict[str, list[str]] = {"branches": [], "tags": []} if rule.keys() & {"branches", "tags"} else {}
-        sent = {**refs, **rule, "value": f"{username}:{_password(username, host)}"}
+        sent = {**refs, **rule, **external, "value": f"{username}:{password}"}
         secret = call_cluster(config, lambda client: client.put_secret(PUSH_LOGIN + host, sent), may_found=True)
         stdio.print_message(f"{_pushers(secret)}; pulls use the login that is stored without --push")
         stdio.print_result(secret, fmt=fmt)
         return
-    body = {"username": username, "password": _password(username, host), "untrusted": untrusted}
+    body = {"username": username, "password": password, "untrusted": untrusted, **external}
     login = call_cluster(config, lambda client: client.put_registry(host, body), may_found=True)
-    stdio.print_message(f"{login['name']}: images are pulled as {login['username'] or username}, for {_users(login)}")
+    user = login["username"] or username or f"the user of {source}"
+    stdio.print_message(f"{login['name']}: images are pulled as {user}, for {_users(login)}")
     stdio.print_result(login, fmt=fmt)
 
 

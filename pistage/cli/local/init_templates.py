@@ -73,6 +73,12 @@ name: CI
 on: {push: true, pull_request: true}
 tasks:
 """
+_RELEASE: Final = """\
+  # release:  # needs a login: pistage registry login registry.example.org --push
+  #   needs: [NEEDS]
+  #   when: .git.event == 'push' and .git.branch == .git.default_branch
+  #   publish: {image: '{{ .needs.image.outputs.image }}', tags: 'registry.example.org/app:{{ .git.commit }}'}
+"""
 
 
 def starters_for(top: Path) -> list[StarterTask]:
@@ -90,7 +96,8 @@ def starters_for(top: Path) -> list[StarterTask]:
 
 def definition_of(starters: list[StarterTask]) -> str:
     """Return the YAML of a pipeline file with these tasks."""
-    return _TOP + "".join(f"  {line}\n" for one in starters for line in _lines_of(one))
+    release = _RELEASE.replace("NEEDS", ", ".join(one.task for one in starters)) if _IMAGE in starters else ""
+    return _TOP + "".join(f"  {line}\n" for one in starters for line in _lines_of(one)) + release
 
 
 def _read(top: Path, name: str) -> str | None:
@@ -113,7 +120,7 @@ def _lines_of(starter: StarterTask) -> Iterator[str]:
     recipe = starter.recipe or Recipe(image=starter.image, test=starter.commands)
     yield f"{starter.task}:"
     if starter == _IMAGE:
-        yield "  build: true  # to publish it: {tags: ['registry.example.org/NAME:{{ .git.commit }}'], push: true}"
+        yield "  build: true"
         return
     yield f"  image: {starter.image}"
     if recipe.shell:

@@ -103,6 +103,8 @@ POSITIVE_ANSWERS_SINCE: Final = 7
 REASON_CODES_SINCE: Final = 7
 #: From this version on, rollbacks and lost deployments pause environments, and a rollback is a run of its own.
 PAUSES_SINCE: Final = 7
+#: From this version on, a registry login can have an external source.
+LOGIN_SOURCES_SINCE: Final = 7
 #: The version that introduced each command type, for types added after the first version.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

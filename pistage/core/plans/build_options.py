@@ -85,7 +85,7 @@ def build_options(build: Build, workdir: str, env: Mapping[str, str]) -> BuildOp
         pull=build.pull,
     )
     if options.pushes and not options.tags:
-        raise PistageError(Code.INVALID, "'push' needs a tag, but 'tags' is empty", hint="give one, or do not push")
+        raise PistageError(Code.INVALID, "a push needs a tag, but 'tags' is empty", hint="give one, or do not push")
     if options.cache_image and _full_name(options.cache_image) in map(_full_name, options.tags):
         hint = "give the cache a tag of its own, such as NAME:cache"
         raise PistageError(Code.INVALID, f"the cache would overwrite the image {cache}", hint=hint)
@@ -106,7 +106,7 @@ def without_incomplete_names(build: Build, env: Mapping[str, str]) -> tuple[Buil
 
 
 def push_logins_of(task: Task, secrets: Iterable[str]) -> list[str]:
-    """Return the names among `secrets` of the stored logins that a build of the task may push with."""
+    """Return the names among `secrets` of the stored logins that a step of the task may push with."""
     logins = (name for name in secrets if name.startswith(PUSH_LOGIN))
     return [name for name in logins if _may_push_to(task, name.removeprefix(PUSH_LOGIN))]
 
@@ -142,8 +142,8 @@ def workspace_path(workdir: str, text: str) -> str:
 
 
 def _may_push_to(task: Task, registry: str) -> bool:
-    """Return whether a build of the task may push to `registry`. A name from a variable may be on any registry."""
-    builds = (step.build for step in task.steps() if step.build and step.build.may_push and step.skip_reason is None)
+    """Return whether a step of the task may push to `registry`. A name from a variable may be on any registry."""
+    builds = (one for step in task.steps() if (one := step.as_build) and one.may_push and step.skip_reason is None)
     names = [name for build in builds for name in (*build.tags, build.cache) if name.text not in {"true", "false"}]
     return any(name.variable or registry in map(registry_of, entries_in(name.text)) for name in names)
 
@@ -158,7 +158,7 @@ def _full_name(name: str) -> str:
 def _text(value: BuildValue, env: Mapping[str, str]) -> str:
     if (text := value.value_in(env)) is None:
         hint = "set it in 'env', or write it to $PISTAGE_ENV in an earlier step"
-        raise PistageError(Code.INVALID, f"the build reads the variable {value.variable}, which is not set", hint=hint)
+        raise PistageError(Code.INVALID, f"the step reads the variable {value.variable}, which is not set", hint=hint)
     return text
 
 
@@ -186,7 +186,10 @@ def _login(login: BuildLogin, env: Mapping[str, str]) -> tuple[str, RegistryAuth
     if not (username := _text(login.username, env).strip()):
         raise PistageError(Code.INVALID, "the user name of a login is empty", hint="set 'username'")
     check_registry_username(username)
-    return registry_host(host or DOCKER_HUB), RegistryAuth(username=username, password=env[login.password])
+    if not (password := _text(BuildValue(variable=login.password), env)).strip() and login.is_from_env:
+        hint = "check the step that sets it"
+        raise PistageError(Code.INVALID, f"the password in the variable {login.password} is empty", hint=hint)
+    return registry_host(host or DOCKER_HUB), RegistryAuth(username=username, password=password)
 
 
 def _quoted(text: str) -> str:

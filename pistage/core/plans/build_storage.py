@@ -24,7 +24,7 @@ def image_artifact(digest: str, *, is_private: bool) -> str:
 def secrets_in_layers(step: Step) -> list[StepSecret]:
     """Return the secrets of a step that can end up in an image. For a build, those are all but its logins."""
     if step.build is None:
-        return list(step.secrets)
+        return [] if step.publish else list(step.secrets)
     logins = {name for one in step.build.logins for name in (one.password, one.username.variable)}
     return [one for one in step.secrets if one.variable not in logins - set(dict(step.build.secrets).values())]
 

@@ -1,11 +1,12 @@
-"""The data model of `build` steps, and the image of the private engine that runs them."""
+"""The data model of `build` and `publish` steps, and the image of the private engine that runs builds."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Final
+from typing import Annotated, Final
 
+from pistage.core.field_versions import Since
 from pistage.core.runtimes import PullPolicy
 from pistage.value import Frozen, Hidden
 
@@ -13,7 +14,7 @@ from pistage.value import Frozen, Hidden
 ENGINE_IMAGE: Final = "docker:29-dind"
 #: The host name of a task's private engine.
 ENGINE_HOST: Final = "docker"
-#: The outputs of a task with a `build` step.
+#: The outputs of a task with a `build` or `publish` step.
 BUILD_OUTPUTS: Final = ("image", "digest")
 #: The repository in an agent's image store of the built images that were not pushed.
 BUILT_REPOSITORY: Final = "pistage-build"
@@ -36,11 +37,12 @@ class BuildValue(Frozen):
 
 
 class BuildLogin(Frozen):
-    """A registry login of a build. `password` is the variable of one of the step's secrets."""
+    """A step's registry login. `password` names the variable of a secret or, with `is_from_env`, any variable."""
 
     registry: BuildValue
     username: BuildValue
     password: Hidden[str]
+    is_from_env: Annotated[bool, Since(7)] = False
 
 
 class Build(Frozen):
@@ -76,6 +78,14 @@ class Build(Frozen):
         single = (self.context, self.dockerfile, self.target, self.push, self.cache)
         of_logins = (value for login in self.logins for value in (login.registry, login.username))
         return (*single, *self.args, *self.labels, *self.tags, *self.platforms, *of_logins)
+
+
+class Publication(Frozen):
+    """The options of a `publish` step, which gives an existing image further tags in registries."""
+
+    image: BuildValue = BuildValue()
+    tags: tuple[BuildValue, ...] = ()
+    logins: tuple[BuildLogin, ...] = ()
 
 
 def built_digest(image: str) -> str:

@@ -34,9 +34,9 @@ def text_of(content: bytes, label: str) -> str:
 
 
 def names_env(steps: Iterable[Step]) -> bool:
-    """Return whether any step mentions PISTAGE_ENV in a command or variable, or uses it for `compat` or `build`."""
+    """Return whether any step mentions PISTAGE_ENV in a command or variable, or uses it for `compat` or an image."""
     return any(
-        step.compat is Compat.GITHUB or step.build or any(map(_NAMES_ENV.search, texts_in(step))) for step in steps
+        step.compat is Compat.GITHUB or step.as_build or any(map(_NAMES_ENV.search, texts_in(step))) for step in steps
     )
 
 

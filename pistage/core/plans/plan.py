@@ -16,7 +16,7 @@ from pistage.core.field_versions import Since
 from pistage.core.notices import Notify
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, ReportPaths
-from pistage.core.plans.builds import Build
+from pistage.core.plans.builds import Build, BuildValue, Publication
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.fingerprints import Fingerprint, UnchangedJobs
 from pistage.core.plans.git import Checkout, GitFacts
@@ -280,11 +280,12 @@ class Compat(StrEnum):
 class Step(Tagged, tag="step"):
     """One command of a task.
 
-    The command has one of four forms:
+    The command has one of five forms:
 
     - `script`: a shell script for /bin/sh -e, from the key `run:` in the pipeline file.
     - `program`: code for an interpreter, from the key `script:`.
     - `build`: an image build. The step is the only one in its container, whose image the agent selects.
+    - `publish`: a push by the agent itself. The step's container has no image, and is never created.
     - `command` and `entrypoint`, where None selects the image's default.
 
     `id` is unique within the task: "1", "2", … in file order. `env` has no variables that start with PISTAGE_;
@@ -323,6 +324,14 @@ class Step(Tagged, tag="step"):
     shell: Annotated[tuple[str, ...], Since(5)] = ()  # the command that runs `script` from a file, instead of /bin/sh
     compat: Annotated[Compat | None, Since(5)] = None
     build: Annotated[Build | None, Since(6)] = None
+    publish: Annotated[Publication | None, Since(7)] = None
+
+    @property
+    def as_build(self) -> Build | None:
+        """Return `build`, or the build that would push like `publish`. Tags and logins have the same rules in both."""
+        if self.publish is None:
+            return self.build
+        return Build(tags=self.publish.tags, logins=self.publish.logins, push=BuildValue(text="true"))
 
 
 class Block(Tagged):
@@ -447,6 +456,25 @@ class Task(Frozen):
         return any(step.build is not None and step.skip_reason is None for step in self.steps())
 
     @property
+    def has_publish(self) -> bool:
+        """Return whether the task has a `publish` step that is not skipped."""
+        return any(step.publish is not None and step.skip_reason is None for step in self.steps())
+
+    @property
+    def only_publishes(self) -> bool:
+        """Return whether the task needs neither a container nor a workspace, because only `publish` steps can run."""
+        has_others = any(step.publish is None and step.skip_reason is None for step in self.steps())
+        return any(step.publish for step in self.steps()) and not (
+            has_others or self.artifacts or self.reports or self.split
+        )
+
+    @property
+    def login_variables(self) -> set[str]:
+        """Return the names of the variables that logins read with `password: {from_env: NAME}`."""
+        builds = filter(None, (step.as_build for step in self.steps()))
+        return {login.password for build in builds for login in build.logins if login.is_from_env}
+
+    @property
     def needs_engine(self) -> bool:
         """Return whether each attempt gets a private Docker engine, for `docker: true` or for its builds."""
         return self.has_docker or self.has_build
@@ -480,8 +508,8 @@ class Task(Frozen):
         return [step for step in self.steps() if step.context == context.id]
 
     def first_step(self) -> Step:
-        """Return the first step that is not skipped, or the very first step if all are skipped."""
-        return min(self.steps(), key=lambda step: step.skip_reason is not None)
+        """Return the first step with a container that is not skipped, or the very first one if all are skipped."""
+        return min(self.steps(), key=lambda step: (step.publish is not None, step.skip_reason is not None))
 
     def context_of(self, step: Step) -> Context:
         """Return the container that `step` runs in."""
@@ -612,7 +640,8 @@ class Plan(Frozen):
             about = (task.name, task.matrix, repr(late))
             steps = (step for step in task.steps() if step.skip_reason is None)
             found |= {
-                (about, one.id, one.script, one.command, one.program and one.program.text, one.build) for one in steps
+                (about, one.id, one.script, one.command, one.program and one.program.text, one.build or one.publish)
+                for one in steps
             }
         return frozenset(found)
 

@@ -81,6 +81,11 @@ def without_registry(image: str) -> str:
     return rest if slash and _is_host(host) else image
 
 
+def address_of(registry: str) -> str:
+    """Return the server address under which engines and their clients expect the credentials for a registry."""
+    return "https://index.docker.io/v1/" if registry == DOCKER_HUB else registry
+
+
 def registries_of(task: Task) -> frozenset[str]:
     """Return the registries of the task's images that have no credentials in the pipeline file."""
     images = [(one.image, one.auth) for one in task.containers]

@@ -174,6 +174,18 @@ def with_steps(block: Block, change: Callable[[Step], Step]) -> Block:
     return replace(block, children=children)
 
 
+def without_publish_steps(task: Task) -> Task:
+    """Return the part of a task that runs in containers, or the whole task if no part does."""
+
+    def pruned(block: Block) -> Block:
+        kept = (one for one in block.children if not (isinstance(one, Step) and one.publish))
+        return replace(block, children=tuple(one if isinstance(one, Step) else pruned(one) for one in kept))
+
+    unused = {step.context for step in task.steps() if step.publish}
+    contexts = tuple(one for one in task.contexts if one.id not in unused)
+    return replace(task, body=pruned(task.body), contexts=contexts) if unused and contexts else task
+
+
 def without_caches(plan: Plan) -> Plan:
     """Return the plan with caches removed, so that its steps neither restore nor save one."""
 

@@ -57,6 +57,7 @@ GUARDED: Final = {
     Step: {
         "secrets": "the rule of each secret",
         "cache": "each external contributor has separate caches",
+        "publish": "`allow_untrusted_build` of agents, and no stored login",
         "build": "`allow_untrusted_build` of agents, and separate layer caches",
     },
 }

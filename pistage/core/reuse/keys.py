@@ -63,7 +63,7 @@ KEYED: Final[Mapping[type, Mapping[str, str]]] = {
     Step: {
         "step {}": """id name context script program entrypoint command env parameters shares_parameters workdir
             user timeout_s when skip_reason is_async retries retried reentry failed action may_fail cache is_plugin
-            secrets shell compat"""
+            secrets shell compat publish"""
     },
     Parameter: {"the parameter {}": "name value"},
 }
@@ -72,6 +72,7 @@ KEYED: Final[Mapping[type, Mapping[str, str]]] = {
 _LISTS: Final = frozenset({"parameters", "services"})
 #: Fields that enter a key only if they are set, because released keys lack them.
 _ADDED: Final[Mapping[type, str]] = {Cache: "is_exact_only", ReportPaths: "is_strict"}
+_OPTIONAL: Final = frozenset({"split", "publish"})
 #: The fields that no step can observe, with the reason.
 NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
     Task: {
@@ -181,7 +182,7 @@ def _parts_of(value: Any, place: str) -> Iterator[tuple[str, object]]:
                 yield from ((f"the variable {one}", (place, text)) for one, text in item.items())
             elif items and type(items[0]) in KEYED:
                 yield from (part for one in items for part in _parts_of(one, place))
-            elif (item != () or name not in _LISTS) and (item is not None or name != "split"):  # released keys lack it
+            elif (item != () or name not in _LISTS) and (item is not None or name not in _OPTIONAL):
                 yield named, (place, name, _plain(item))
 
 

@@ -41,6 +41,8 @@ def obstacles_of(task: Task) -> Iterator[Obstacle]:
         yield Obstacle("it has 'id_tokens'", _APART)
     if task.has_build:
         yield Obstacle("it builds an image, which a reused result would not contain", "rely on the layer cache")
+    if task.has_publish:
+        yield Obstacle("it has 'publish', and a tag may have moved since an earlier run", _APART)
     if task.has_docker:
         yield Obstacle(
             "it has 'docker', and the images that it starts are unknown", "use 'services', or remove 'reuse'"

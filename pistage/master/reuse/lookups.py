@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from sqlite3 import Row
 
-from pistage.core import codec
 from pistage.core.commands import AuditEntry
 from pistage.core.demand import is_met
 from pistage.core.model import AgentInfo, Feature
@@ -16,6 +15,8 @@ from pistage.core.runtimes import WITH_IMAGES
 from pistage.master.audit.descriptions import SECRET_GIVEN_ACTION, printable, target_of_secret
 from pistage.master.audit.recorder import AuditRecorder
 from pistage.master.consensus.replica import Replica
+from pistage.master.secrets.registries import pull_login_in
+from pistage.master.secrets.sources import SecretSources, StoredLogin
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.queries import placement_queries
 from pistage.value import replace
@@ -29,8 +30,8 @@ class TagLookups:
     An agent receives credentials here only if it could get the same ones by running the task.
     """
 
-    def __init__(self, replica: Replica, secrets: SecretStore, audit: AuditRecorder) -> None:
-        self._replica, self._secrets, self._audit = replica, secrets, audit
+    def __init__(self, replica: Replica, secrets: SecretStore, audit: AuditRecorder, sources: SecretSources) -> None:
+        self._replica, self._secrets, self._audit, self._sources = replica, secrets, audit, sources
 
     async def load_agents(self, run: Row, task: Task) -> list[AgentInfo]:
         """Return the agents that can resolve image tags, and that the task's project and label constraints allow."""
@@ -60,13 +61,16 @@ class TagLookups:
                 if (auth := own.get(name)) is None:
                     found = await self._secrets.read(snapshot, run["project"], SECRET_OF_REGISTRY + registry_of(name))
                     if found is not None and (found.rule.allows_untrusted or not run["is_untrusted"]):
-                        logins[name] = codec.from_json(RegistryLogin, found.value)
+                        logins[name] = pull_login_in(found.value, found.rule)
                         secrets.add(SECRET_OF_REGISTRY + registry_of(name))
                 elif not auth.password.startswith(KEPT_PASSWORD):
                     logins[name] = RegistryLogin(username=auth.username, password=auth.password)
                 elif (found := await self._secrets.read(snapshot, run["project"], auth.password)) is not None:
                     logins[name] = RegistryLogin(username=auth.username, password=found.value.decode())
                     secrets.add(auth.password)
+        for name, login in logins.items():
+            if isinstance(login, StoredLogin):
+                logins[name] = await self._sources.read_login(login, registry_of(name))
         details = {"run": run["id"], "pipeline": printable(run["name"]), "task": printable(task.name)}
         entry = AuditEntry(
             user=printable(f"agent:{agent.name}"), project=run["project"], action=SECRET_GIVEN_ACTION, details=details

@@ -12,6 +12,7 @@ from pistage.core.plans.registries import registries_of
 from pistage.core.plans.secrets import PUSH_LOGIN, SECRET_OF_REGISTRY, SecretRule
 from pistage.errors import Code, PistageError
 from pistage.master.secrets.attempt_secrets import how_to_run_trusted, refuse_unless_for_attempt
+from pistage.master.secrets.sources import StoredLogin
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import attempt_queries
@@ -29,6 +30,7 @@ async def store_registry_login(
     *,
     allows_untrusted: bool,
     owner: str,
+    source: str = "",
     check: Callable[[SecretRule, SecretRule], None] = lambda old, new: None,
 ) -> None:
     """Store or replace the credentials for a container registry. Call this on the leader.
@@ -38,7 +40,8 @@ async def store_registry_login(
 
     Raises PistageError `conflict` if this master has no cluster key to encrypt with.
     """
-    sealed, rule = codec.to_json(RegistryLogin, login).encode(), SecretRule(allows_untrusted=allows_untrusted)
+    sealed = codec.to_json(RegistryLogin, login).encode()
+    rule = SecretRule(allows_untrusted=allows_untrusted, source=source)
 
     def checked(old: SecretRule) -> SecretRule:
         check(old, rule)
@@ -57,7 +60,7 @@ async def load_registry_login(
 
 async def login_for(
     store: SecretStore, snapshot: Snapshot, request: RegistryLoginRequest, agent_id: str | None
-) -> RegistryLogin:
+) -> StoredLogin:
     """Authorize and return the credentials with which an agent pulls an image of a running attempt.
 
     Raises PistageError:
@@ -71,7 +74,8 @@ async def login_for(
     if task is None:
         raise PistageError(Code.STALE_FENCE, "this attempt has ended, as far as the masters know")
     registry = request.registry
-    if registry not in registries_of(task) and not task.needs_engine:  # an engine pulls what its steps ask for
+    # The images of an engine and of `publish` are known only when their steps run.
+    if registry not in registries_of(task) and not (task.needs_engine or task.has_publish):
         raise PistageError(Code.FORBIDDEN, f"this attempt uses no image from the registry {registry[:100]!r}")
     found = await store.read(snapshot, row["project"], SECRET_OF_REGISTRY + registry)
     if found is None:
@@ -81,11 +85,16 @@ async def login_for(
         hint = how_to_run_trusted(row)
         raise PistageError(Code.FORBIDDEN, reason, hint=hint, details={"secret": SECRET_OF_REGISTRY + registry})
     log.debug("attempt=%s was given the login for registry=%s", request.attempt_id, registry)
-    return codec.from_json(RegistryLogin, found.value)  # type: ignore[no-any-return]
+    return pull_login_in(found.value, found.rule)
 
 
-async def push_login_for(store: SecretStore, snapshot: Snapshot, attempt: Row, name: str) -> RegistryLogin:
-    """Authorize and return the login `name`, with which a build of the running `attempt` pushes.
+def pull_login_in(value: bytes, rule: SecretRule) -> StoredLogin:
+    login: RegistryLogin = codec.from_json(RegistryLogin, value)
+    return StoredLogin(username=login.username, password=login.password, source=rule.source)
+
+
+async def push_login_for(store: SecretStore, snapshot: Snapshot, attempt: Row, name: str) -> StoredLogin:
+    """Authorize and return the login `name`, with which a step of the running `attempt` pushes.
 
     Raises PistageError `not_found` if it is not stored, and `forbidden` if the attempt may not use it.
     """
@@ -98,10 +107,10 @@ async def push_login_for(store: SecretStore, snapshot: Snapshot, attempt: Row, n
                 Code.FORBIDDEN, f"this attempt has no build that pushes to {name.removeprefix(PUSH_LOGIN)}"
             )
         if attempt["is_untrusted"]:
-            hint = "push only in trusted runs, for example with push: .git.event != 'pull_request'"
+            hint = "push only in trusted runs, for example with the condition .git.event != 'pull_request'"
             raise PistageError(Code.FORBIDDEN, "runs that are marked untrusted get no login for pushes", hint=hint)
         await refuse_unless_for_attempt(snapshot, attempt, name, found.rule)
     except PistageError as refusal:
         raise PistageError(refusal.code, refusal.message, hint=refusal.hint, details={"secret": name}) from None
     username, _, password = found.value.decode().partition(":")
-    return RegistryLogin(username=username, password=password)
+    return StoredLogin(username=username, password=password, source=found.rule.source)

@@ -1,4 +1,4 @@
-"""External secret sources: files, the master's environment variables, and Vault or OpenBao."""
+"""External secret sources: files, the master's environment variables, Vault or OpenBao, and credential helpers."""
 
 from __future__ import annotations
 
@@ -14,14 +14,22 @@ from pistage.config.services import MasterConfig
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 from pistage.files import read_text
+from pistage.master.secrets.credential_helpers import CredentialHelpers
 from pistage.master.secrets.vault import VaultReader
+from pistage.wire.secrets import RegistryLogin
 
 _VAULT_PLACE: Final = re.compile(r"[^/]+/.*[^/]")
 _FORMS: Final = "write file:NAME, env:NAME or vault:MOUNT/PATH#FIELD"
 
 
+class StoredLogin(RegistryLogin):
+    """A registry login as it is stored. If it has a `source`, that has the password. A helper also has the user."""
+
+    source: str = ""
+
+
 class SecretSources:
-    """Reads secrets from the external sources that this master's settings allow. Values are never cached."""
+    """Reads secrets from the external sources that this master's settings allow. Secrets are never cached."""
 
     def __init__(self, settings: MasterConfig) -> None:
         self._settings = settings
@@ -30,7 +38,7 @@ class SecretSources:
             "env": self._from_variable,
             "vault": self._from_vault,
         }
-        self._vault = VaultReader(settings)
+        self._vault, self._helpers = VaultReader(settings), CredentialHelpers()
 
     async def read_all(self, places: Mapping[str, str]) -> dict[str, str]:
         """Read each secret from its source in `places`, and return the values by name.
@@ -52,6 +60,28 @@ class SecretSources:
     async def read(self, place: str) -> str:
         """Read the value from a source such as `vault:team/app#password`. Raises PistageError on failure."""
         return _value_in(await self._read(_document(place)), place)
+
+    async def read_login(self, stored: StoredLogin, registry: str) -> RegistryLogin:
+        """Complete a login from its source. Raises PistageError, but never `not_found`, which means "no login"."""
+        username, password, (kind, _, name) = stored.username, stored.password, stored.source.partition(":")
+        try:
+            if kind == "helper":
+                if name not in self._settings.credential_helpers:
+                    _refuse_unnamed(stored.source, "credential_helpers")
+                given = await self._helpers.fetch(name, registry)
+                # "<token>" stands for an OAuth 2 refresh token, which has no user.
+                username, password = username or given.username.replace("<token>", ""), given.password
+            elif stored.source and username:
+                password = await self.read(stored.source)
+            elif stored.source:
+                raise PistageError(Code.INVALID, "its user name is missing", hint="pass it with -u")
+            if not (username and password):
+                hint = "if the registry accepts its token as a password, pass the user name for that with -u"
+                raise PistageError(Code.CONFLICT, "the helper gave no user name or no password", hint=hint)
+        except PistageError as error:
+            code = Code.CONFLICT if error.code is Code.NOT_FOUND else error.code
+            raise PistageError(code, f"the login for {registry}: {error.message}", hint=error.hint) from None
+        return RegistryLogin(username=username, password=password)
 
     async def _read(self, document: str) -> str | Mapping[str, Any]:
         """Read a secret from an external address: a file, an environment variable or a Vault path.

@@ -58,7 +58,7 @@ OTHER_KEYS = {
     "It takes no template.": """args async compat dep description docker fail_fast file from language max_parallel name
         provider_token requirements script shell stdin todo""",
     "It needs a repository.": "changed checkout deploys paths retires reuse split",
-    "It needs an approver, a secret or a registry.": "approve build id_tokens pull secrets",
+    "It needs an approver, a secret or a registry.": "approve build id_tokens publish pull secrets",
 }
 _OBSERVE = """echo "$(id -u):$(id -g) $PWD $WORD $PLUGIN_WORD $PISTAGE_PARAM_OWN $(ls -d /data)" \
 "$(df -k /dev/shm | awk 'END {print $2}')" SLOT >>/workspace/seen

@@ -29,7 +29,8 @@ def kinds_of_steps(task: Task) -> dict[tuple[str | None, str], Step]:
 
     If there is only one combination, all steps run as the same user, so the workspace need not be writable for others.
     """
-    return {(step.user, task.context_of(step).image): step for step in task.steps() if step.skip_reason is None}
+    steps = (step for step in task.steps() if step.skip_reason is None and step.publish is None)
+    return {(step.user, task.context_of(step).image): step for step in steps}
 
 
 async def users_of(task: Task, known_user: KnownUser) -> StepUsers:

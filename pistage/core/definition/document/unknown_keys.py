@@ -173,7 +173,7 @@ GUARDS: Final = frozenset({"when", "needs", "approve", "deploys", "retires", "pa
 #: Known keys that are probably notes when they appear at another level.
 _ALSO_NOTES: Final = frozenset({"name", "description", "todo", "language", "file", "from"})
 #: Known keys that resemble common notes, such as `TODO` and `built`.
-_NEAR_NOTES: Final = frozenset({"todo", "build", "docker"})
+_NEAR_NOTES: Final = frozenset({"todo", "build", "publish", "docker"})
 
 #: Matches a key that YAML joined to its value, as in `{when:false}` and `{needs build}`. The form with a space is
 #: limited to `when` and `needs`, since other words may start a free-text note.

@@ -117,11 +117,14 @@ def _with_work(step: Schema) -> Schema:
     The step needs exactly one kind of command, such as `run` or `script`, and keys such as `language` require `script`.
     """
     alone: Schema = {"not": {"required": ["dep"]}}
-    without_build: Schema = {"properties": {"build": NULL}}
+    without_build: Schema = {"properties": {"build": NULL, "publish": NULL}}
     has_command = one_present("run", "dep", *_COMMANDS[1:], "settings", "todo")
-    beside_build = none_of(("dep", *_COMMANDS, "settings", *NOT_WITH_BUILD), "has no effect together with 'build'")
+    others = ("dep", *_COMMANDS, "settings", *NOT_WITH_BUILD)
     return step | {
-        "dependentSchemas": {"build": {"if": without_build, "else": beside_build}},
+        "dependentSchemas": {
+            key: {"if": {"properties": {key: NULL}}, "else": none_of(beside, f"has no effect together with '{key}'")}
+            for key, beside in (("build", (*others, "publish")), ("publish", others))
+        },
         "allOf": [
             has_command | {"if": has_command["if"] | without_build},
             {

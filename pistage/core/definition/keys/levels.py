@@ -75,7 +75,7 @@ SHORT_GROUP: Final = level_of(
     has_work=True,
 )
 #: Keys that define what a step runs. `settings` and `build` count only if no key before them is present.
-COMMANDS: Final = ("dep", "run", "script", "command", "entrypoint", "settings", "build")
+COMMANDS: Final = ("dep", "run", "script", "command", "entrypoint", "settings", "build", "publish")
 
 PIPELINE: Final = level_of("a pipeline", *_keys_at(KeyPlacement.JSON_PIPELINE), has_work=True, is_pipeline=True)
 JSON_TASK: Final = level_of("a task", *_keys_at(KeyPlacement.JSON_TASK), has_work=True, is_pipeline=True)

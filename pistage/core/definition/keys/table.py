@@ -36,7 +36,7 @@ from pistage.core.definition.readers.afters import afters_schema
 from pistage.core.definition.readers.agent_labels import constraints_field
 from pistage.core.definition.readers.approvals import approve_schema
 from pistage.core.definition.readers.artifacts_and_caches import CACHE, REPORTS, artifact_schema
-from pistage.core.definition.readers.builds import build_schema, docker_field
+from pistage.core.definition.readers.builds import build_schema, docker_field, publish_schema
 from pistage.core.definition.readers.env_vars import environment_field, variables_schema
 from pistage.core.definition.readers.failure_hooks import ON
 from pistage.core.definition.readers.matrix import matrix_schema
@@ -427,6 +427,15 @@ _OF_STEPS: Final = (
         more="See [images](../guides/images.md).",
         is_minor=True,
         example={"tags": "registry.example.com/shop:1.4", "push": True},
+    ),
+    KeySpec(
+        "publish",
+        "Give a built image its tags in a registry, without building it again.",
+        publish_schema(),
+        KeyPlacement.STEP,
+        more="See [images](../guides/images.md) and [registries](../guides/registries.md).",
+        is_minor=True,
+        example={"image": "registry.example.com/shop:1.4", "tags": "registry.example.com/shop:stable"},
     ),
     KeySpec(
         "dep",
@@ -956,7 +965,7 @@ _OF_JSON: Final = (
         "Credentials to pull the image: username, password and serveraddress.",
         map_of(absent_or(word()), names=_AUTH_KEYS),
         KeyPlacement.JSON_STEP,
-        more="They override [`pistage registry login`](../guides/secrets.md#registry-login-for-private-images).",
+        more="They override [`pistage registry login`](../guides/registries.md).",
         spellings=("auth_config",),
         example={"username": "ci", "password": "example", "serveraddress": "registry.example.com"},
     ),

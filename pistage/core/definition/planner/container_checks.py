@@ -9,7 +9,8 @@ from typing import Final
 from pistage.core import limits
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.plans.builds import ENGINE_HOST
-from pistage.core.plans.plan import Task, Workspace
+from pistage.core.plans.plan import Resources, Task, Workspace
+from pistage.core.plans.service_steps import is_service_step
 from pistage.core.values.nodes import SourcePosition, shortened
 from pistage.value import replace
 
@@ -28,6 +29,17 @@ def with_engine(task: Task, workspace: Workspace | None, report: DocumentReport,
         message = f"a task with '{key}' cannot have a service named '{ENGINE_HOST}', which is its engine's host name"
         report.error(at, "service-conflict", message, "remove or rename the service")
     return replace(task, shares_workspace=True)
+
+
+def without_containers(task: Task, report: DocumentReport, at: SourcePosition, *, has_split: bool) -> Task:
+    """If every step of a task is `publish`, drop the checkout and the containers that it inherits from its file."""
+    if {step.publish is not None for step in task.steps()} != {True}:
+        return task
+    if task.artifacts or task.files or task.reports or has_split:
+        message = "a task that only publishes has no workspace for 'artifacts', 'files', 'reports' or 'split'"
+        report.error(at, "no-effect", message, "remove that key")
+    late = tuple(one for one in task.late if not is_service_step(one.at))
+    return replace(task, checkout=None, has_docker=False, services=(), resources=Resources(), late=late)
 
 
 def check_containers(task: Task, report: DocumentReport, at: SourcePosition) -> None:

@@ -55,7 +55,7 @@ from pistage.core.definition.templates.taint import mark_tainted
 from pistage.core.definition.templates.template import has_template
 from pistage.core.definition.templates.untrusted_inputs import MESSAGE_INPUTS
 from pistage.core.definition.templates.unused_parameters import UsedParameters, report_unused, used_in
-from pistage.core.plans.builds import ENGINE_IMAGE, Build
+from pistage.core.plans.builds import ENGINE_IMAGE, Build, Publication
 from pistage.core.plans.languages import SHELL
 from pistage.core.plans.plan import (
     RETRIED_DEFAULT,
@@ -241,7 +241,7 @@ class Expander(Mutable, kw_only=False):
         scope = scope.with_entries(self.renderer.entries(step.with_, scope, report, origin))
         own = self._settings_of(step, scope, use)
         settings = use.beside.over(own.over(spot.base))
-        build, settings = self._build(step, scope, use, settings)
+        build, publish, settings = self._build(step, scope, use, settings)
         own_image = self._image(step.node.get("image"), scope, use)
         image = ENGINE_IMAGE if build else spot.images.replacement or own_image or spot.images.fallback
         program = None
@@ -280,6 +280,7 @@ class Expander(Mutable, kw_only=False):
             cache=FilesReader(report, self.renderer, scope).of_step(step.node.get("cache")),
             is_plugin=step.node.get("settings") is not None,
             build=build,
+            publish=publish,
             shell=step.shell.shell,
             compat=step.shell.compat,
             **settings.fields_of(Step),
@@ -289,27 +290,29 @@ class Expander(Mutable, kw_only=False):
         made = self.renderer.hide_secrets(made, exported)
         made = spot.task.add_late_values(made, _with(use.conditions, verdict))
         self.budget.spend_step(made, report, step.node)
-        return made, NO_CONTAINER if build else PreviousContainer(context=context)
+        return made, NO_CONTAINER if build or publish else PreviousContainer(context=context)
 
     def _build(
         self, step: StepSource, scope: Scope, use: CallSite, settings: SharedSettings
-    ) -> tuple[Build | None, SharedSettings]:
-        """Read the step's `build`, if any, and return it with the settings that apply to the step.
+    ) -> tuple[Build | None, Publication | None, SharedSettings]:
+        """Read the step's `build` or `publish`, if any, and return it with the settings that apply to the step.
 
         The container of a build can reach the private engine, so it must run nothing that a pipeline chooses.
         """
-        if step.build is None:
-            return None, settings
+        if step.build is None and step.publish is None:
+            return None, None, settings
         report = use.definition.report
         reader = BuildReader(report, self.renderer, scope)
-        build = replace(reader.read(step.build), pull=settings.pull)
+        build = None if step.build is None else replace(reader.read(step.build), pull=settings.pull)
+        publish = None if step.publish is None else reader.read_publication(step.publish)
         hooks = use.reactions.over(self._reactions(step, scope, use))
         if hooks.reentry or hooks.failed:
-            message = "the container of a build cannot run the scripts of 'reentry' or 'failed'"
+            message = "a step with 'build' or 'publish' cannot run the scripts of 'reentry' or 'failed'"
             report.error(step.node, "no-effect", message, "add a step with when: failure")
         secrets = use.asking(SharedSettings(secrets=reader.secrets)).secrets
         fields = {key: value for key, value in settings.fields.items() if key != (Step, "user")}
-        return build, replace(settings.with_variables(reader.env, secrets), fields=fields, mounts=(), networks=())
+        settings = replace(settings.with_variables(reader.env, secrets), fields=fields, mounts=(), networks=())
+        return build, publish, settings
 
     def _context(
         self,
@@ -321,6 +324,8 @@ class Expander(Mutable, kw_only=False):
         *,
         program: Program | None,
     ) -> str:
+        if step.publish is not None:
+            return spot.task.new_context("", SharedSettings())
         report = use.definition.report
         if image is None and step.node.get("settings") is not None and not _has_command(step):
             message = "a step with only 'settings' runs a plugin image, but it has no image"
@@ -593,6 +598,8 @@ def default_name(step: Step) -> str:
     """Return the name for an unnamed step: the first line of its command or script."""
     if step.build is not None:
         return "Build the image"
+    if step.publish is not None:
+        return "Publish the image"
     text = " ".join((*(step.entrypoint or ()), *(step.command or ())))
     if step.script is not None or step.program is not None:
         text = step.script or (step.program.text if step.program else "")

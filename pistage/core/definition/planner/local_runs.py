@@ -95,14 +95,17 @@ def _with_known_logins(task: Task, known: Container[str]) -> Task:
     """Remove the logins of builds whose password is unavailable. A working tree is then built, but not pushed."""
 
     def narrowed(step: Step) -> Step:
-        if step.build is None:
+        if (own := step.build or step.publish) is None:
             return step
         lacking = {use.variable for use in step.secrets if use.name not in known}
-        lacking &= {login.password for login in step.build.logins}
-        build = replace(step.build, logins=tuple(one for one in step.build.logins if one.password not in lacking))
-        return replace(step, build=build, secrets=tuple(use for use in step.secrets if use.variable not in lacking))
+        lacking &= {login.password for login in own.logins}
+        logins = tuple(one for one in own.logins if one.password not in lacking)
+        build = step.build and replace(step.build, logins=logins)
+        publish = step.publish and replace(step.publish, logins=logins)
+        secrets = tuple(use for use in step.secrets if use.variable not in lacking)
+        return replace(step, build=build, publish=publish, secrets=secrets)
 
-    return replace(task, body=with_steps(task.body, narrowed)) if task.has_build else task
+    return replace(task, body=with_steps(task.body, narrowed)) if task.has_build or task.has_publish else task
 
 
 def _lacked_by(step: Step, task: Task, known: Container[str]) -> str | None:

@@ -93,7 +93,8 @@ class PlanBudget(Mutable, kw_only=False):
             *(step.entrypoint or ()),
             *((step.program.text, step.program.stdin, *step.program.args) if step.program else ()),
             *((step.cache.key, *step.cache.paths, *step.cache.files) if step.cache else ()),
-            *(one.name + one.text for one in (step.build.values if step.build else ())),
+            *(one.name + one.text for one in (step.as_build.values if step.as_build else ())),
+            step.publish.image.text if step.publish else "",
         )
         size = sum(len(text) for text in texts) + _size_of(step.env)
         size += size_of(step.parameters)

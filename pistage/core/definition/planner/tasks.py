@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.planner.cache_warnings import check_caches_are_stored
 from pistage.core.definition.planner.call_sites import CallSite
-from pistage.core.definition.planner.container_checks import check_containers, with_engine
+from pistage.core.definition.planner.container_checks import check_containers, with_engine, without_containers
 from pistage.core.definition.planner.expansion import Expander, matrix_of
 from pistage.core.definition.planner.graph import Needs, needs_of
 from pistage.core.definition.planner.image_warnings import check_clone_is_seen, check_image_is_used
@@ -135,7 +135,7 @@ def _check_effects(definition: Definition, tasks: Sequence[Task], scope: Scope, 
 
 
 def _with_outputs(group: TaskSource) -> TaskSource:
-    builds = [step.node for step in group.steps if step.build is not None]
+    builds = [step.node for step in group.steps if step.build is not None or step.publish is not None]
     return replace(group, outputs=with_build_outputs(group.outputs, builds))
 
 
@@ -294,6 +294,7 @@ def _task(
         names_mask_or_summary=names_mask_or_summary(body.steps()),
         **builder.task_fields(expanded.settings),
     )
+    task = without_containers(task, use.definition.report, group.node, has_split=group.split is not None)
     task = with_engine(task, expanded.settings.workspace, use.definition.report, group.node)
     _check_containers(task, group, expanded.image, expander.renderer, use.definition.report)
     task = _with_files(task, group, expander, use.definition.report, builder)

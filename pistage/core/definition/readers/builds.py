@@ -1,4 +1,4 @@
-"""Readers for `build`, a step that builds an image, and for `docker`, which gives a task a private engine."""
+"""Readers for the steps `build` and `publish`, and for `docker`, which gives a task a private engine."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from pistage.core.definition.templates.runtime_expressions import RuntimeString
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.definition.templates.template import is_template
 from pistage.core.plans.build_options import checked_platform, checked_tag, entries_in, workspace_path
-from pistage.core.plans.builds import BUILD_OUTPUTS, Build, BuildLogin, BuildValue
+from pistage.core.plans.builds import BUILD_OUTPUTS, Build, BuildLogin, BuildValue, Publication
 from pistage.core.plans.plan import StepSecret
 from pistage.core.plans.runtime_expressions import Output
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, is_null, is_true, shortened
@@ -32,7 +32,7 @@ _FROM_ENV: Final = level_of(
     "a value of build",
     KeySpec(
         "from_env",
-        "The step's variable that holds the value. Every string of `build` accepts it.",
+        "The step's variable that holds the value. Every string of `build` and `publish` accepts it.",
         schemas.text(f"^{VARIABLE}$"),
         example="VALUE",
     ),
@@ -47,8 +47,18 @@ _LOGIN: Final = level_of(
     KeySpec("registry", "The registry's host.", _VALUE, default_text="Docker Hub", example="registry.example.com"),
     KeySpec("username", "The user name.", _VALUE, example="ci"),
     KeySpec(
-        "password", "The name of the secret that holds the password.", SECRET_NAME_SCHEMA, example="registry-password"
+        "password",
+        "The name of the secret that holds the password, or `{from_env: NAME}`.",
+        schemas.any_of(SECRET_NAME_SCHEMA, schemas.mapping(_FROM_ENV, "from_env")),
+        example="registry-password",
     ),
+)
+_LOGINS: Final = KeySpec(
+    "login",
+    "Registry logins for this step.",
+    schemas.one_or_many(schemas.mapping(_LOGIN, "username", "password"), limits.BUILD_ENTRIES_MAX),
+    default_text="the stored login",
+    example={"username": "ci", "password": "registry-password"},
 )
 _SECRET_ID: Final = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}"
 BUILD: Final = level_of(
@@ -88,13 +98,18 @@ BUILD: Final = level_of(
         default=True,
         example=False,
     ),
+    _LOGINS,
+)
+_PUBLISH: Final = level_of(
+    "publish",
     KeySpec(
-        "login",
-        "Registry logins for this build.",
-        schemas.one_or_many(schemas.mapping(_LOGIN, "username", "password"), limits.BUILD_ENTRIES_MAX),
-        default_text="the stored login",
-        example={"username": "ci", "password": "registry-password"},
+        "image",
+        "The output `image` of a build, or an image in a registry.",
+        _VALUE,
+        example="registry.example.com/shop:1.4",
     ),
+    KeySpec("tags", "The names that the image gets.", _VALUES, example=["registry.example.com/shop:stable"]),
+    _LOGINS,
 )
 #: A relative path depends on the step's working directory, so only the agent checks it.
 _LITERAL_CHECKS: Final[dict[str, Callable[[str], object]]] = {
@@ -110,6 +125,14 @@ NOT_WITH_BUILD: Final = ("image", "from", "user", "volumes", "networks", "cache"
 
 def build_schema() -> Schema:
     return schemas.any_of({"type": "boolean", "not": {"const": False}}, schemas.mapping(BUILD))
+
+
+def publish_schema() -> Schema:
+    return schemas.mapping(_PUBLISH, "image", "tags")
+
+
+def names_tags(node: Node | None) -> bool:
+    return isinstance(node, MapNode) and node.get("tags") is not None
 
 
 def looks_like_build(node: Node | None) -> bool:
@@ -139,7 +162,7 @@ def docker_field(report: DocumentReport, node: Node, label: str) -> bool | None:
 
 
 class BuildReader(Mutable, kw_only=False):
-    """Reads the `build` of one step, and collects the variables and secrets that the step needs for it.
+    """Reads the `build` or `publish` of one step, and collects the variables and secrets that it needs.
 
     A runtime expression becomes a variable, so that the build itself never changes after planning.
     """
@@ -175,13 +198,29 @@ class BuildReader(Mutable, kw_only=False):
             target=self._value(node.get("target"), "target"),
             args=self._pairs(node.get("args"), "args", SpecialValues.LATE),
             labels=self._pairs(node.get("labels"), "labels", SpecialValues.LATE | SpecialValues.TEXT),
-            tags=tuple(self._value(self._checked_tag(one), "a tag") for one in self._items(node.get("tags"), "tags")),
+            tags=self._tags(node),
             platforms=tuple(self._value(one, "a platform") for one in self._items(node.get("platforms"), "platforms")),
             secrets=tuple(self._build_secrets(node.get("secrets"))),
             logins=logins,
             push=push,
             cache=cache,
         )
+
+    def read_publication(self, node: Node) -> Publication:
+        """Render and validate the value of `publish`."""
+        hint = "write publish: {image: '{{ .needs.image.outputs.image }}', tags: 'HOST/NAME:TAG'}"
+        if (mapping := map_field(self.report, node, "publish", hint=hint)) is None:
+            return Publication()
+        check_keys(self.report, mapping, _PUBLISH)
+        self._check_literals(mapping)
+        image, tags = mapping.get("image"), self._tags(mapping)
+        if image is None or not tags:
+            self.report.error(node, "bad-build", "'publish' needs 'image' and 'tags'", hint)
+        self.renderer.scripts.check_image(image, self.scope, self.report)
+        return Publication(image=self._value(image, "image"), tags=tags, logins=(*self._logins(mapping.get("login")),))
+
+    def _tags(self, node: MapNode) -> tuple[BuildValue, ...]:
+        return tuple(self._value(self._checked_tag(one), "a tag") for one in self._items(node.get("tags"), "tags"))
 
     def _check_literals(self, build: MapNode) -> None:
         """Report the strings that the agent would reject. A bad value of a template fails only its step."""
@@ -287,8 +326,10 @@ class BuildReader(Mutable, kw_only=False):
             if login.get("username") is None or (password := login.get("password")) is None:
                 self.report.error(login, "bad-login", "a login needs 'username' and 'password'", hint)
                 continue
+            is_from_env = isinstance(password, MapNode) and "from_env" in password.entries
             yield BuildLogin(
                 registry=self._value(login.get("registry"), "registry"),
                 username=self._value(login.get("username"), "username"),
-                password=self._secret(password, "password"),
+                password=self._value(password, "").variable if is_from_env else self._secret(password, "password"),
+                is_from_env=is_from_env,
             )

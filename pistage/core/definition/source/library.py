@@ -12,7 +12,7 @@ from pistage.core.definition.document.tasks_key import tasks_key_of
 from pistage.core.definition.document.unknown_keys import UNSUPPORTED_KEYS, explain_unknown_key
 from pistage.core.definition.keys.levels import DEFINITION, HOMES, LEAF
 from pistage.core.definition.other_tools.documents import note_resource
-from pistage.core.definition.readers.builds import looks_like_build
+from pistage.core.definition.readers.builds import looks_like_build, names_tags
 from pistage.core.definition.repository.files import dep_for, name_by_file, names_a_file, path_of
 from pistage.core.definition.source.loading import TreeReader, read_document
 from pistage.core.definition.source.parsing import Definition, parse_pistages
@@ -91,7 +91,8 @@ def dialect_of(root: MapNode, report: DocumentReport) -> str | None:
         return None
     if present:
         return "pistages" if present[0] in _PISTAGES else "pipeline"
-    if any(root.get(key) is not None for key in _RUNS) or looks_like_build(root.get("build")):
+    has_image_step = looks_like_build(root.get("build")) or names_tags(root.get("publish"))
+    if has_image_step or any(root.get(key) is not None for key in _RUNS):
         return "pistages"
     _note_no_dialect(root, report)
     return None

@@ -27,7 +27,7 @@ from pistage.core.definition.document.tasks_key import TASKS_KEYS, tasks_key_of
 from pistage.core.definition.document.unknown_keys import TRIGGERS_HINT, explain_unknown_key
 from pistage.core.definition.inputs import Inputs, inputs_field
 from pistage.core.definition.keys.levels import COMMANDS, DEFINITION, GROUP, HOMES, LEAF, SETTINGS, SHORT_GROUP, STEP
-from pistage.core.definition.readers.builds import NOT_WITH_BUILD
+from pistage.core.definition.readers.builds import NOT_WITH_BUILD, names_tags
 from pistage.core.definition.readers.outputs import outputs_field
 from pistage.core.definition.readers.scripts import check_script
 from pistage.core.definition.readers.shells import ShellSetting, read_shell_setting
@@ -56,6 +56,12 @@ _NO_SETTINGS = MapNode(entries={}, keys={})
 _OF_ONLY_TASK = ("artifacts", "reports", "approve", "deploys", "retires", "reuse")
 _NOT_OF_ONLY_STEP = DEFINITION.keys - {*TASKS_KEYS, "image", "description"} | {*_OF_ONLY_TASK}
 
+#: The steps whose container a pipeline cannot configure, with the reason.
+_WITHOUT_CONTAINER = {
+    "build": "the Dockerfile selects the base image, and 'build' has its own 'cache'",
+    "publish": "the step has no container, and 'publish' has its own 'image'",
+}
+
 
 class StepSource(Frozen):
     """A step as written in a pipeline file, before its templates are rendered."""
@@ -73,7 +79,12 @@ class StepSource(Frozen):
     @property
     def build(self) -> Node | None:
         """Return the value of `build`, or None if the step does not build an image."""
-        return self.node.get("build") if _command_keys(self.node) == ["build"] else None
+        return self.node.get("build") if _command_keys(self.node)[:1] == ["build"] else None
+
+    @property
+    def publish(self) -> Node | None:
+        """Return the value of `publish`, or None if the step does not publish an image."""
+        return self.node.get("publish") if _command_keys(self.node) == ["publish"] else None
 
 
 class TaskSource(Frozen):
@@ -380,24 +391,24 @@ def _command_keys(node: MapNode) -> list[str]:
 
 
 def _check_build(node: MapNode, report: DocumentReport) -> None:
-    """Report the keys of a step that conflict with `build`."""
+    """Report the keys of a step that conflict with `build` or `publish`."""
     first, *others = _command_keys(node) or [""]
-    if "build" in others:  # earlier releases ignored the key, so it is a mistake only if it names an image
-        build = node.get("build")
-        tell = report.slip if isinstance(build, MapNode) and build.get("tags") is not None else report.warn
-        message = f"'build' has no effect in a step with '{first}'"
+    for key in (key for key in others if key in _WITHOUT_CONTAINER):
+        # Earlier releases ignored the key, so it is a mistake only if it names an image.
+        tell = report.slip if names_tags(build := node.get(key)) else report.warn
+        message = f"'{key}' has no effect in a step with '{first}'"
         # Below a mapping, the likely cause is a dash that is missing on the line of the command.
-        is_joined = isinstance(build, MapNode) and node.keys[first].line > node.keys["build"].line
+        is_joined = isinstance(build, MapNode) and node.keys[first].line > node.keys[key].line
         hint = "give each its own step, starting with '- '"
-        tell(node.keys[first if is_joined else "build"], "misplaced-key", message, hint)
-    for key in (key for key in NOT_WITH_BUILD if first == "build" and node.get(key) is not None):
-        hint = "remove it; the Dockerfile selects the base image, and 'build' has its own 'cache'"
-        report.error(node.keys[key], "no-effect", f"'{key}' has no effect in a step with 'build'", hint)
+        tell(node.keys[first if is_joined else key], "misplaced-key", message, hint)
+    for key in (key for key in NOT_WITH_BUILD if first in _WITHOUT_CONTAINER and node.get(key) is not None):
+        hint = f"remove it; {_WITHOUT_CONTAINER[first]}"
+        report.error(node.keys[key], "no-effect", f"'{key}' has no effect in a step with '{first}'", hint)
 
 
 def _check_command(node: MapNode, report: DocumentReport) -> bool:
     _check_build(node, report)
-    present = [key for key in _command_keys(node) if key not in {"settings", "build"}]
+    present = [key for key in _command_keys(node) if key not in {"settings", *_WITHOUT_CONTAINER}]
     if not present and _command_keys(node):
         return check_script(node, report)  # a build, or a plugin image with its own entrypoint
     if not present:

@@ -24,7 +24,8 @@ MATRIX: Final = "matrix"
 #: Template names that get their values only during the run, unless a parameter shadows them.
 LATE_NAMES: Final = frozenset({NEEDS, MATRIX})
 WHERE: Final = (
-    "runtime expressions work in 'env', 'when', 'image', 'with', 'agent', 'cache', 'settings', 'build' and file paths"
+    "runtime expressions work in 'env', 'when', 'image', 'with', 'agent', 'cache', 'settings', 'build', 'publish' and"
+    " file paths"
 )
 
 

@@ -163,6 +163,8 @@ def _access_of(plan: Plan) -> str:
             return "secrets"
         if task.needs_engine:
             return "a Docker engine"
+        if task.has_publish:
+            return "a registry"
         if task.deploys:
             return "a deployment"
         if any(mount.kind == "bind" for one in task.containers for mount in one.mounts):

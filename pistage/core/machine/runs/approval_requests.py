@@ -221,7 +221,7 @@ def _ask(tx: Transaction, key: TaskKey, task: Task | None, approval: Approval, m
     project, pipeline, number = tx.db.execute(_RUN, (key.run_id,)).fetchone()
     named = {stored_name_of(use.name) for use in (task.secret_uses() if task else ())}
     named = {name for name in named if ":" not in name}
-    if task is not None and task.has_build:
+    if task is not None and (task.has_build or task.has_publish):
         named |= {*push_logins_of(task, (name for (name,) in tx.db.execute(_PUSH_LOGINS, (project,))))}
     mark = load_mark(tx.db, key.run_id)
     terms = ApprovalTerms(

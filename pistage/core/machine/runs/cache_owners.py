@@ -136,7 +136,7 @@ def _apart_by(
 
 
 def _may_push(node: Mapping[str, Any]) -> bool:
-    """Return whether a build may push in `node`, the JSON of a step or group of steps."""
+    """Return whether a step may push in `node`, the JSON of a step or group of steps."""
     if node.get("build") is not None:
         return bool(codec.from_plain(Build, node["build"]).may_push)
-    return any(map(_may_push, node.get("children") or ()))
+    return node.get("publish") is not None or any(map(_may_push, node.get("children") or ()))

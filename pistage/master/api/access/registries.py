@@ -10,17 +10,19 @@ from aiohttp import web
 
 from pistage.api_types.requests.secrets import RegistryLoginBody
 from pistage.api_types.secrets import KeptLogin
+from pistage.config.services import MasterConfig
 from pistage.core import codec, limits
-from pistage.core.plans.registries import check_registry_username, registry_host
+from pistage.core.plans.registries import registry_host
 from pistage.core.plans.secrets import PUSH_LOGIN, SECRET_OF_REGISTRY, SecretRule
 from pistage.errors import Code, PistageError
-from pistage.master.api.access.secrets import check_change_of_rule
+from pistage.master.api.access.secrets import check_change_of_rule, check_login
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import paginated_response
 from pistage.master.audit.recorder import AuditRecorder
 from pistage.master.audit.secret_access import handout_entries, refusal_noted
 from pistage.master.secrets.registries import load_registry_login, login_for, push_login_for, store_registry_login
+from pistage.master.secrets.sources import SecretSources, StoredLogin
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import attempt_queries, secret_queries
@@ -34,11 +36,15 @@ from pistage.wire.stored_files import pack_fields, unpack_fields
 _EXPECTED: Final = '{"username": text, "password": text, "untrusted": false}'
 
 
-class RegistryHandlers(ClientHandlers, kw_only=False):
+class RegistryHandlers(ClientHandlers, kw_only=False, dict=True):
     """The routes under /api/v1/registries, and the route from which agents fetch a registry login."""
 
     secrets: SecretStore
     audit: AuditRecorder
+    settings: MasterConfig
+
+    def __post_init__(self) -> None:
+        self._sources = SecretSources(self.settings)
 
     @Route(
         "GET", "/api/v1/registries", Permission.VIEWER, By.READ, query="limit cursor", answers={200: PageOf(KeptLogin)}
@@ -57,15 +63,24 @@ class RegistryHandlers(ClientHandlers, kw_only=False):
     )
     @summary("""Store or replace a registry login: {"username", "password", "untrusted"}. `{name}` is the host, with
     its port if it has one. Agents use the login to pull the images of trusted runs, and with `untrusted` also those
-    of untrusted runs. Only an admin can change `untrusted`.""")
+    of untrusted runs. Only an admin can change `untrusted`. Instead of `password`, a cluster administrator can set
+    a `source` like that of a secret, or "helper:NAME" for a Docker credential helper.""")
     async def put(self, request: web.Request) -> web.Response:
         project, registry = self.callers.project_of(request), registry_host(request.match_info["name"])
         sent = await bodies.read(request, RegistryLoginBody, expected=_EXPECTED)
-        check_registry_username(sent.username)
+        stored = StoredLogin(username=sent.username, password=sent.password, source=sent.source)
+        await check_login(self, request, self._sources, stored, registry)
         login = RegistryLogin(username=sent.username, password=sent.password)
         owner, check = self.callers.owner_of(request), partial(check_change_of_rule, self.callers, request)
         await store_registry_login(
-            self.secrets, project, registry, login, allows_untrusted=sent.untrusted, owner=owner, check=check
+            self.secrets,
+            project,
+            registry,
+            login,
+            allows_untrusted=sent.untrusted,
+            owner=owner,
+            source=sent.source,
+            check=check,
         )
         async with self.replica.reader.snapshot() as snapshot:
             row = await secret_queries.registry(snapshot, project, registry)
@@ -74,7 +89,7 @@ class RegistryHandlers(ClientHandlers, kw_only=False):
             return http.answer(await self._view(snapshot, row))
 
     @Route("DELETE", "/api/v1/registries/{name}", Permission.KEEPER, By.LEADER, answers={204: None})
-    @summary("Delete a registry login. Only an admin can delete a login that untrusted runs may use.")
+    @summary("Delete a registry login. Only an admin can delete a login with a source, or for untrusted runs.")
     async def delete(self, request: web.Request) -> web.Response:
         project, registry = self.callers.project_of(request), registry_host(request.match_info["name"])
         check = partial(check_change_of_rule, self.callers, request, SecretRule())
@@ -95,10 +110,14 @@ class RegistryHandlers(ClientHandlers, kw_only=False):
             attempt = await attempt_queries.requesting_attempt(snapshot, asked, request.get(AGENT))
             # A machine may be named `push`, as in push:5000.
             if (name := asked.registry).startswith(PUSH_LOGIN) and not name.removeprefix(PUSH_LOGIN).isdigit():
-                login = await push_login_for(self.secrets, snapshot, attempt, name)
+                stored, host = (
+                    await push_login_for(self.secrets, snapshot, attempt, name),
+                    name.removeprefix(PUSH_LOGIN),
+                )
             else:
-                login = await login_for(self.secrets, snapshot, asked, request.get(AGENT))
+                stored, host = await login_for(self.secrets, snapshot, asked, request.get(AGENT)), name
                 name = SECRET_OF_REGISTRY + name
+        login = await self._sources.read_login(stored, host)
         await self.audit.write(handout_entries(request, attempt, [name]))
         return web.Response(body=pack_fields(login), content_type="application/msgpack")
 
@@ -111,6 +130,7 @@ class RegistryHandlers(ClientHandlers, kw_only=False):
         return {
             "name": row["name"],
             "username": None if login is None else login.username,
+            "source": rule.source,
             "owner": row["owner"],
             "at": rfc3339(row["at"]),
             "untrusted": rule.allows_untrusted,

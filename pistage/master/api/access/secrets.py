@@ -46,7 +46,7 @@ from pistage.master.secrets import environment_grants
 from pistage.master.secrets.attempt_secrets import secrets_for
 from pistage.master.secrets.id_tokens import DISCOVERY_PATH, KEYS_PATH, IdTokenSigner
 from pistage.master.secrets.secret_values import SecretValues
-from pistage.master.secrets.sources import SecretSources
+from pistage.master.secrets.sources import SecretSources, StoredLogin
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import secret_queries
@@ -196,15 +196,17 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
     restricts it to steps of these registered actions, `agents` to agents with these labels, and `approved_by` to
     tasks that one of these users approved. With `untrusted`, untrusted runs get it too. Only an admin can change
     anything but the value. The name push:HOST is the login with which builds push to a registry: its value is
-    USER:PASSWORD, and it takes no `source`, `actions` or `untrusted`. A value for other environments is stored beside
-    the existing ones. `environments` or ?environment_id= must then select the value to change.""")
+    USER:PASSWORD, or USER: beside a `source`, and it takes no `actions` or `untrusted`. A value for other environments
+    is stored beside the existing ones. `environments` or ?environment_id= must then select the value to change.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), secret_name(request.match_info["name"])
         sent = await bodies.read(request, SecretBody, expected=_EXPECTED)
         value = None if sent.value is None else _checked(sent.value)
         if name.startswith(PUSH_LOGIN):
-            _check_push_login(sent)
-        if sent.source is not None:
+            if (login := _push_login_in(sent)) is not None:
+                await check_login(self, request, self._sources, login, name.removeprefix(PUSH_LOGIN))
+                value = value or _IS_ELSEWHERE
+        elif sent.source is not None:
             self.callers.require(request, Permission.OPERATOR)  # external sources are shared by all projects
             if value is not None:
                 raise PistageError(Code.INVALID, "a secret has a value or a source, not both", hint="omit one of them")
@@ -361,16 +363,31 @@ def secret_name(name: str) -> str:
     return name
 
 
-def _check_push_login(sent: SecretBody) -> None:
-    if sent.untrusted or sent.actions or sent.source is not None:
-        message = "a login for pushes cannot be for untrusted runs or an action, and cannot have a source"
-        raise PistageError(Code.INVALID, message, hint="name an ordinary secret in the 'login' of the build")
-    if sent.value is not None:
-        username, _, password = sent.value.partition(":")
-        if not (username and password):
-            hint = "store it with pistage registry login HOST --push"
-            raise PistageError(Code.INVALID, "a login for pushes must have the form USER:PASSWORD", hint=hint)
-        check_registry_username(username)
+async def check_login(
+    handlers: ClientHandlers, request: web.Request, sources: SecretSources, login: StoredLogin, registry: str
+) -> None:
+    """Raise PistageError unless a registry login is complete, and the caller may use its source."""
+    if login.password if login.source else not (login.username and login.password):
+        message = "a login needs a username and either a password or a source; for pushes, write USER:PASSWORD"
+        raise PistageError(Code.INVALID, message, hint="store it with pistage registry login HOST")
+    if login.username:
+        check_registry_username(login.username)
+    if login.source:
+        handlers.callers.require(request, Permission.OPERATOR)  # external sources are shared by all projects
+        if handlers.replica.command_version < versions.LOGIN_SOURCES_SINCE:
+            raise PistageError(
+                Code.CONFLICT, "a master is too old for a login with a source", hint="upgrade all masters"
+            )
+        await sources.read_login(login, registry)
+
+
+def _push_login_in(sent: SecretBody) -> StoredLogin | None:
+    if sent.untrusted or sent.actions:
+        message = "a login for pushes cannot be for untrusted runs or an action"
+        raise PistageError(Code.INVALID, message, hint="name an ordinary secret in the 'login' of the step")
+    username, _, password = (sent.value or "").partition(":")
+    is_changed = sent.value is not None or sent.source is not None
+    return StoredLogin(username=username, password=password, source=sent.source or "") if is_changed else None
 
 
 def _checked(value: str) -> bytes:

@@ -218,7 +218,7 @@ def _assignment(row: Row) -> wire.Assign:
 
 def uses_built_images(task: Task) -> bool:
     """Return whether a task may make or use an unpushed image."""
-    return task.needs_engine or any(built_digest(one.image) for one in task.containers)
+    return task.needs_engine or task.has_publish or any(built_digest(one.image) for one in task.containers)
 
 
 def _image_owner(row: Row, task: Task) -> str:
@@ -230,7 +230,7 @@ def _image_owner(row: Row, task: Task) -> str:
 
 def _registries_with_login(logins: str, task: Task) -> tuple[str, ...]:
     known = {name.removeprefix(SECRET_OF_REGISTRY) for name in json.loads(logins)}
-    return tuple(sorted(known if task.needs_engine or not known else known & registries_of(task)))
+    return tuple(sorted(known if task.needs_engine or task.has_publish or not known else known & registries_of(task)))
 
 
 _TASK_OF_ATTEMPT = f"""

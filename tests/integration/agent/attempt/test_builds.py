@@ -88,14 +88,14 @@ async def test_a_string_in_a_list_holds_several_entries() -> None:
 @pytest.mark.parametrize(
     ("build", "value", "reason"),
     [
-        ({"target": {"from_env": "Y"}}, "", "the build reads the variable Y, which is not set"),
+        ({"target": {"from_env": "Y"}}, "", "the step reads the variable Y, which is not set"),
         ({"tags": X}, "shop:feature/login", "'shop:feature/login' is not a valid image tag"),
         ({"tags": X}, "shop:", "not a valid image tag"),
         ({"tags": X}, "--push", "not a valid image tag"),
         ({"tags": X}, "shop,registry.insecure=true", "not a valid image tag"),
         ({"tags": X}, f"shop@sha256:{'0' * 64}", "not a valid image tag"),
         ({"tags": X}, 'a"b.io/shop', "not a valid image tag"),
-        ({"tags": X, "push": True}, " ,\n", "'push' needs a tag"),
+        ({"tags": X, "push": True}, " ,\n", "a push needs a tag"),
         ({"cache": X}, "shop,type=local,src=/dev/shm", "not a valid image tag"),
         ({"cache": X, "tags": "shop:latest"}, "shop", "the cache would overwrite the image"),
         ({"cache": X, "tags": "me/shop"}, "docker.io/me/shop:latest", "the cache would overwrite the image"),

@@ -11,6 +11,7 @@ import pytest
 from pistage.cli.local.init_templates import LAST_STARTERS, STARTERS, StarterTask, definition_of, starters_for
 from pistage.core.definition import lint_pipeline
 from tests.support import nightly
+from tests.support.core.definition.commits import a_commit, of_pull_request, plan_at
 from tests.support.core.definition.documents import plan_of
 from tests.support.paths import ROOT
 
@@ -130,3 +131,13 @@ def test_dockerfile_gets_a_build_task(tmp_path: Path, others: tuple[str, ...], t
         (tmp_path / name).write_text("FROM scratch\n")
     plan = plan_of(definition_of(starters_for(tmp_path)))
     assert [(task.name, task.has_build) for task in plan.tasks] == [(name, name == "image") for name in tasks]
+
+
+def test_the_suggested_release_publishes_only_the_default_branch_after_the_tests(tmp_path: Path) -> None:
+    for name in ("Dockerfile", "go.mod"):
+        (tmp_path / name).touch()
+    text = definition_of(starters_for(tmp_path)).replace("\n  # ", "\n  ")
+    for facts in ({}, {"branch": "topic"}, of_pull_request()):
+        *others, release = plan_at(a_commit(text, default_branch="main", **facts)).tasks
+        assert (release.skip_reason is None) == (not facts)
+        assert release.checkout is None and {*release.needs} == {one.name for one in others}

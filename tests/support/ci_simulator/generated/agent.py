@@ -43,6 +43,9 @@ class SimAttempt:
         env = step_environment(self._assign, step, "a", now_ms=0)
         context = self._assign.task.context_of(step)
         arguments = {one.name: one.value_in(env) or "" for one in step.build.args} if step.build else {}
+        if step.publish:
+            stamp = (step.publish.tags[0].value_in(env) or "").removeprefix("shop:x")
+            arguments = {"WORDS": step.publish.image.text, "STAMP": stamp}
         script = (step.script or arguments["WORDS"]).removeprefix(RUNNER)
         inputs = read_inputs(script, {**env, **arguments}, self._checkout, self._artifacts, image=context.image)
         self.steps[step.id] = replace(inputs, pull=context.pull or "", cache_key=step.cache.key if step.cache else "")

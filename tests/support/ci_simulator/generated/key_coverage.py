@@ -38,7 +38,7 @@ LEFT_OUT = {name: reason for reason, names in _REASONS.items() for name in names
 #: Pairs that Pistage rejects in one task. They meet in a task and a task that it needs, or a pipeline that it follows.
 INCOMPATIBLE = {
     *(frozenset(("split", other)) for other in ("checkout", "deploys", "retires")),
-    *(frozenset(("reuse", other)) for other in ("approve", "deploys", "retires", "build", "docker")),
+    *(frozenset(("reuse", other)) for other in ("approve", "deploys", "retires", "build", "publish", "docker")),
     frozenset(("deploys", "retires")),
     *(
         frozenset(("after", other))

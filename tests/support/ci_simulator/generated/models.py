@@ -103,6 +103,11 @@ class GeneratedTask(TaskModel):
             self.flag == "b" and step.command == "publish" and not (self.reuse or step.has_cache or step.calls_action)
         )
 
+    def is_publish(self, step: GeneratedStep) -> bool:
+        """Return whether a step is written as `publish`, whose image then carries its command."""
+        is_plain = not (self.reuse or step.has_cache or step.calls_action or self.is_build(step))
+        return is_plain and bool(self.flag) and step != self.steps[0]
+
     def arguments_of(self, step: GeneratedStep) -> str:
         return " ".join(
             (step.command, *self.options, *["--own"] * self.has_job_files, *(self.reads if self.has_checkout else ()))
@@ -162,6 +167,8 @@ class GeneratedTask(TaskModel):
         if self.is_build(step):
             stamp = self.stamp_of and _output(self.stamp_of, "stamp")
             work = {"build": {"args": {"WORDS": words, "STAMP": stamp}}}
+        elif self.is_publish(step):
+            work = {"publish": {"image": words, "tags": f"shop:x{self.stamp_of and _output(self.stamp_of, 'stamp')}"}}
         when = CONDITIONS.get(step.when, step.when)
         return work | _present({"when": when, "may_fail": step.may_fail, "cache": step.has_cache and cache})
 

@@ -157,9 +157,10 @@ class ReferenceRun:
                 if step.calls_action and request.contents:  # an action has only its own parameters
                     script, variables = f"{script} {request.contents.tool}", env | {program.MODE: ""}
                 image = "docker:29-dind" if task.is_build(step) else task.image or "alpine"
+                image, pull = ("", "") if task.is_publish(step) else (image, task.pull)
                 inputs = program.read_inputs(script, variables, checkout, artifacts, image=image)
                 key = f"tools-{value}" if step.has_cache and request.has_caches else ""
-                steps.append(replace(inputs, pull=task.pull, cache_key=key))
+                steps.append(replace(inputs, pull=pull, cache_key=key))
                 has_failed |= not (steps[-1].passes or step.may_fail)
         return JobResult("failed" if has_failed else "succeeded", tuple(steps))
 

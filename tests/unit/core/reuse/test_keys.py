@@ -13,7 +13,7 @@ import pytest
 
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, ReportPaths
-from pistage.core.plans.builds import Build
+from pistage.core.plans.builds import Build, BuildLogin, BuildValue, Publication
 from pistage.core.plans.fingerprints import UnchangedJobs
 from pistage.core.plans.git import Checkout
 from pistage.core.plans.languages import DEFAULTS
@@ -80,6 +80,9 @@ STEP = Step(
     shell=("bash",),
     compat=Compat.GITHUB,
     build=Build(),
+    publish=Publication(
+        tags=(BuildValue(),), logins=(BuildLogin(registry=BuildValue(), username=BuildValue(), password="P"),)
+    ),
 )
 #: Every field has a value, so that each can be changed. The test fails if a new field is left empty.
 TASK = Task(

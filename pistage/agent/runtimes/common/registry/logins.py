@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from pistage.agent.logs.masking import MASK, Masks
 from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin
 from pistage.core.plans.plan import FailureClass, RegistryAuth
-from pistage.core.plans.registries import DOCKER_HUB, registry_of
+from pistage.core.plans.registries import address_of, registry_of
 from pistage.core.plans.secrets import KEPT_PASSWORD
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 from pistage.wire import Assign
 from pistage.wire.secrets import RegistryLogin
-
-#: The server address under which engines expect Docker Hub credentials.
-_ADDRESS_OF_DOCKER_HUB: Final = "https://index.docker.io/v1/"
 
 
 class AttemptLogins:
@@ -75,11 +70,6 @@ class AttemptLogins:
 def auth_of(registry: str, login: RegistryLogin) -> RegistryAuth:
     """Convert a stored login into the credentials that engines expect."""
     return RegistryAuth(username=login.username, password=login.password, server_address=address_of(registry))
-
-
-def address_of(registry: str) -> str:
-    """Return the server address under which engines and their clients expect the credentials for a registry."""
-    return _ADDRESS_OF_DOCKER_HUB if registry == DOCKER_HUB else registry
 
 
 def mask_password(message: str, auth: RegistryAuth | None) -> str:

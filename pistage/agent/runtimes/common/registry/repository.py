@@ -193,6 +193,11 @@ class ImageRepository:
         for name in tags or [digest]:
             await self._push_manifest(source, digest, name, depth=0)
 
+    async def has_manifest(self, tag_or_digest: str, digest: str) -> bool:
+        """Return whether the registry confirms that a name refers to the manifest `digest`."""
+        head = await self._find(f"manifests/{tag_or_digest}")
+        return head is not None and head.headers.get("Docker-Content-Digest") == digest
+
     async def _push_manifest(self, source: ScopedBlobs | ImageRepository, digest: str, name: str, depth: int) -> None:
         if depth > _NESTING_MAX:
             raise RegistryError(f"its indexes are nested more than {_NESTING_MAX} levels deep")
@@ -207,8 +212,7 @@ class ImageRepository:
         kind = manifest.media_type or MANIFEST_TYPES[manifest.manifests is None]  # optional in the two OCI types
 
         async def put() -> None:
-            head = await self._find(f"manifests/{name}")
-            if head is None or head.headers.get("Docker-Content-Digest") != digest:
+            if not await self.has_manifest(name, digest):
                 upload = _Upload(lambda write: write(content), len(content), kind)
                 await self._fetch(f"manifests/{name}", _Request(method="PUT", upload=upload))
 
@@ -345,7 +349,7 @@ class ImageRepository:
             reason += f", {_Errors.model_validate_json(answer.body).errors[0].message[:2000]!r}"
         if answer.status in {401, 403} and self._is_pushing:
             advice = "check the password, and that the user may write to the repository"
-            advice = advice if self._basic else "it needs a login: `pistage registry login --push`"
+            advice = advice if self._basic else "it needs a login: `pistage registry login HOST --push`"
             return RegistryError(f"{reason}; {advice}", status=answer.status)
         if answer.status in {401, 403}:
             advice = "the login may be wrong" if self._basic else "it may need a login: `pistage registry login`"

@@ -2,6 +2,7 @@
 from that registry.
 """
 
+import os
 from pathlib import Path
 from typing import Any
 
@@ -143,3 +144,47 @@ async def test_untrusted_run_gets_a_login_only_if_explicitly_allowed(tmp_path: P
         assert await asked(api, assign) == ("ada", PASSWORD)
         await keep(api)  # each update must set `untrusted` again
         assert await asked(api, assign) == "forbidden"
+
+
+PUBLISH = "name: P\npublish: {image: 'ghcr.io/a:1', tags: 'ghcr.io/a:2'}\n"
+
+
+async def test_a_login_with_a_source_is_read_for_each_use(tmp_path: Path, key: dict[str, Any]) -> None:
+    (file := tmp_path / "password").write_text("the first password")
+    async with (
+        a_master(tmp_path / "m", secret_files=tmp_path, **key) as api,
+        an_agent(api, features=(*Feature,)) as (agent, _),
+    ):
+        assert (await keep(api, password="", source="file:password"))["source"] == "file:password"
+        for host in ("ghcr.io", "quay.io"):
+            sent = {"value": "ci:", "source": "file:password"}
+            assert (await api.call("PUT", f"/api/v1/secrets/push:{host}", json=sent))[0] == 200
+        await api.submit(PUBLISH)
+        assign = await agent.receive(wire.Assign)
+        file.write_text(PASSWORD)
+        given = [await asked(api, assign, name) for name in (*assign.registries, "push:ghcr.io", "push:quay.io")]
+        assert given == [("ada", PASSWORD), ("ci", PASSWORD), "forbidden"]
+        file.unlink()
+        assert await asked(api, assign) == "conflict", "not_found would mean that no login is needed"
+
+
+async def test_only_an_allowed_helper_gives_a_login(
+    tmp_path: Path, key: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    good = """printf '{"Username": "%s", "Secret": "%s"}' "$1" "$(cat)" """
+    scripts = {"good": good, "other": good, "oauth": good.replace("$1", "<token>"), "bad": "echo private; exit 1"}
+    for name, script in scripts.items():
+        (tmp_path / f"docker-credential-{name}").write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / f"docker-credential-{name}").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    allowed = ("good", "oauth", "bad", "absent")
+    async with a_master(tmp_path / "m", credential_helpers=allowed, **key) as api, an_agent(api) as (agent, _):
+        reasons = {"other": "credential_helpers", "oauth": "no user name", "bad": "gave no login", "absent": "PATH"}
+        for name, reason in reasons.items():
+            _, problem = await api.call("PUT", "/api/v1/registries/ghcr.io", json={"source": f"helper:{name}"})
+            assert reason in str(problem) and "private" not in str(problem)
+        await api.submit(PRIVATE)
+        assign = await agent.receive(wire.Assign)
+        for name, username in (("good", ""), ("oauth", "ada")):
+            await keep(api, username=username, password="", source=f"helper:{name}")
+            assert await asked(api, assign) == (username or "get", "ghcr.io")

@@ -28,7 +28,10 @@ MATRIX = {"python": ["3.12", "3.13"], "db": ["postgres", "mysql"]}
 #: The keys that a key needs next to it, by its path. `ABSENT` removes a key of the surrounding file.
 BESIDE: dict[str, dict[str, Any]] = {
     **dict.fromkeys(("language", "file", "args", "stdin", "requirements"), SCRIPT),
-    **{name: {"run": ABSENT} for name in ("script", "command", "entrypoint", "build", "dep", "settings", "todo")},
+    **{
+        name: {"run": ABSENT}
+        for name in ("script", "command", "entrypoint", "build", "publish", "dep", "settings", "todo")
+    },
     **{name: {"matrix": MATRIX} for name in ("max_parallel", "fail_fast")},
     **{name: {"crontab": "30 2 * * *"} for name in ("timezone", "runOnce")},
     "uses": {"tasks": ABSENT},

@@ -237,3 +237,45 @@ def test_plans_whose_builds_differ_do_not_cover_each_other():
     text = document("{build: {target: '{{ .target }}'}}")
     first, second = (plan_of(text, parameters={"target": one}).selected_steps for one in ("test", "runtime"))
     assert first.isdisjoint(second)
+
+
+PUBLISH = "publish: {image: 'shop:1', tags: 'ghcr.io/shop:dev'}"
+
+
+@pytest.mark.parametrize("task", [f"{{{PUBLISH}}}", f"[{{{PUBLISH}}}]", "{dep: Publish}"])
+def test_publish_needs_no_container_even_if_its_file_has_some(task):
+    top = "docker: true\nservices: {db: {image: db}}\nresources: {cpus: 2}\nuser: '7'"
+    made = only_task(document(task, top), actions={"Publish": f"name: Publish\n{PUBLISH}"})
+    assert made.only_publishes and not (made.images or made.needs_engine or [*demand.traits_of(made)])
+    assert max(versions_in(made)) == 7
+
+
+@pytest.mark.parametrize(
+    ("task", "code"),
+    [
+        ("{publish: true}", "wrong-kind"),
+        ("{publish: {tags: a}}", "bad-build"),
+        ("{publish: {image: a, tags: []}}", "bad-build"),
+        ("{publish: {image: a, tags: 'A b'}}", "bad-build"),
+        (f"{{{PUBLISH}, build: true}}", "misplaced-key"),
+        (f"[{{{PUBLISH}, image: i}}]", "no-effect"),
+        (f"{{{PUBLISH}, artifacts: {{a: a}}}}", "no-effect"),
+        (f"{{{PUBLISH}, reuse: true}}", "not-reusable"),
+    ],
+)
+def test_a_mistake_in_publish_is_reported(task, code):
+    assert [one["code"] for one in refused(document(task)) if one["severity"] == "error"] == [code]
+
+
+@pytest.mark.parametrize(
+    ("step", "features"),
+    [
+        (PUBLISH, {Feature.PUSH_KEYS, Feature.PUBLISH}),
+        (f"{PUBLISH}, when: false", {Feature.PUSH_KEYS}),
+        ("build: {login: {username: ci, password: {from_env: P}}}", {Feature.PUSH_KEYS}),
+    ],
+)
+def test_older_agents_and_masters_get_no_new_way_to_push(step, features):
+    plan = plan_of(document(f"[{{run: x}}, {{{step}}}]"))
+    assert {*demand.from_json(demand.demands_of(plan)[0]).features} & {Feature.PUSH_KEYS, Feature.PUBLISH} == features
+    assert max(versions_in(plan)) == 7

@@ -1,0 +1,67 @@
+"""Obtains registry logins from Docker credential helpers (github.com/docker/docker-credential-helpers)."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import signal
+import time
+from asyncio.subprocess import PIPE
+from collections import defaultdict
+from contextlib import suppress
+from typing import Final
+
+from pistage.core.plans.registries import address_of
+from pistage.errors import Code, PistageError
+from pistage.wire.secrets import RegistryLogin
+
+log = logging.getLogger(__name__)
+
+_ANSWER_S: Final = 15.0  # less than an agent waits for a master
+_KNOWN_S: Final = 10.0  # the jobs of a matrix share one process
+
+
+class CredentialHelpers:
+    """Runs helpers on this master, with its user and variables. The caller checks that a helper is allowed."""
+
+    def __init__(self) -> None:
+        self._locks: defaultdict[tuple[str, str], asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._known: dict[tuple[str, str], tuple[RegistryLogin, float]] = {}
+
+    async def fetch(self, name: str, registry: str) -> RegistryLogin:
+        """Return a login. Raises PistageError `unavailable` if the helper is too slow, or else `conflict`."""
+        program, key = f"docker-credential-{name}", (name, registry)
+        try:
+            async with asyncio.timeout(_ANSWER_S), self._locks[key]:
+                if key not in self._known or time.monotonic() >= self._known[key][1]:
+                    self._known[key] = await _ask(program, registry), time.monotonic() + _KNOWN_S
+                return self._known[key][0]
+        except TimeoutError:
+            raise PistageError(Code.UNAVAILABLE, f"{program} did not answer within {_ANSWER_S:g} s") from None
+        except OSError as error:
+            hint = "install it on the PATH of every master"
+            raise PistageError(Code.CONFLICT, f"{program} cannot start: {error.strerror}", hint=hint) from None
+
+
+async def _ask(program: str, registry: str) -> RegistryLogin:
+    process = await asyncio.create_subprocess_exec(
+        program, "get", stdin=PIPE, stdout=PIPE, stderr=PIPE, start_new_session=True
+    )
+    try:
+        out, err = await process.communicate(address_of(registry).encode())
+    except asyncio.CancelledError:
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        await process.wait()
+        raise
+    with suppress(ValueError):
+        match process.returncode, json.loads(out):
+            case 0, {"Username": str(username), "Secret": str(password)}:
+                return RegistryLogin(username=username, password=password)
+    # A helper's words are about the master's own identity, so only its operator reads them. Errors go to stdout too.
+    log.warning(
+        "program=%s exit=%s said %r", program, process.returncode, (err + out * bool(process.returncode))[-500:]
+    )
+    raise PistageError(Code.CONFLICT, f"{program} gave no login for {registry}", hint="see the master's log")

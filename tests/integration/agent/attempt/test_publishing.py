@@ -1,0 +1,107 @@
+"""Tests of what a `publish` step decides, against a registry that has an image without layers."""
+
+import json
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+from typing import Any, NoReturn
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from pistage.agent.attempt.publishing import AttemptPublisher
+from pistage.agent.logs.masking import Masks
+from pistage.agent.runtimes.common.contract import ExecutionError, no_login
+from pistage.agent.runtimes.common.registry.documents import digest_of
+from pistage.config.services import AgentConfig
+from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.plans.plan import FailureClass
+from pistage.value import replace
+from tests.support.agent.fake_master import an_assign
+from tests.support.core.definition.documents import only_task
+
+DIGEST = digest_of(b"{}")
+BUILT = f"pistage-build:{DIGEST[7:]}"
+PASSWORD = "pw"
+
+
+@dataclass
+class Registry:
+    host: str = ""
+    status: int = 201
+    written: list[str] = field(default_factory=list)
+
+    async def answer(self, request: web.BaseRequest) -> web.Response:
+        if request.method == "PUT":
+            self.written.append(request.path)
+            errors = {"errors": [{"code": "X", "message": f"not with {PASSWORD}"}]}
+            return web.json_response(errors, status=self.status, headers={"Retry-After": "0"})
+        if request.path == f"/v2/shop/manifests/{DIGEST}":
+            return web.Response(body=b"{}", headers={"Docker-Content-Digest": DIGEST})
+        return web.Response(status=404)
+
+
+@pytest.fixture
+async def registry() -> AsyncIterator[Registry]:
+    made = Registry()
+    async with RawTestServer(made.answer) as server:
+        made.host = f"127.0.0.1:{server.port}"
+        yield made
+
+
+async def expired(name: str) -> NoReturn:
+    raise ExecutionError(FailureClass.PULL, "the image has expired")
+
+
+async def published(
+    tags: str, image: str = BUILT, password: str | None = PASSWORD, settings: AgentConfig | None = None, **about: Any
+) -> dict[str, bytes]:
+    login = {"registry": tags.partition("/")[0], "username": "ci", "password": {"from_env": "P"}}
+    options = {"image": {"from_env": "I"}, "tags": {"from_env": "T"}, "login": login}
+    task = only_task(json.dumps({"name": "P", "publish": options}))
+    publisher = AttemptPublisher(replace(an_assign(task), **{"is_trusted": True} | about), settings, no_login, expired)
+
+    async def say(line: str) -> None:
+        assert PASSWORD not in line
+
+    env = {"I": image, "T": tags} | ({} if password is None else {"P": password})
+    return await publisher.publish(task.first_step(), env, Masks(()), say)
+
+
+async def test_a_rollback_needs_only_the_copy_in_the_registry(registry: Registry) -> None:
+    outputs = await published(f"{registry.host}/shop:dev")
+    assert outputs == {"image": f"{registry.host}/shop@{DIGEST}".encode(), "digest": DIGEST.encode()}
+    with pytest.raises(ExecutionError, match="has expired"):
+        await published(f"{registry.host}/other:dev")
+    assert registry.written == ["/v2/shop/manifests/dev"]
+
+
+@pytest.mark.parametrize(("status", "failure", "tries"), [(503, "pull", 3), (429, "pull", 3), (403, "failure", 1)])
+async def test_only_a_temporary_failure_is_retried(registry: Registry, status: int, failure: str, tries: int) -> None:
+    registry.status = status
+    with pytest.raises(ExecutionError, match=rf"cannot publish .*/shop:dev: .* {status}, 'not with \*\*\*'") as raised:
+        await published(f"{registry.host}/shop:dev")
+    assert (raised.value.failure, len(registry.written)) == (failure, tries)
+
+
+@pytest.mark.parametrize(
+    ("given", "reason"),
+    [
+        ({"image": ""}, "its 'image' is empty"),
+        ({"image": "two words"}, "is not a valid image name"),
+        ({"password": None}, "the variable P, which is not set"),
+        ({"password": ""}, "the password in the variable P is empty"),
+        ({"is_trusted": False}, "allow_untrusted_build"),
+        ({"is_trusted": False, "settings": AgentConfig(allow_untrusted_build=True)}, "on the agent's loopback"),
+    ],
+)
+async def test_a_step_that_cannot_publish_says_why(registry: Registry, given: dict[str, Any], reason: str) -> None:
+    with pytest.raises(ExecutionError, match=reason) as raised:
+        await published(f"{registry.host}/shop:dev", **given)
+    assert raised.value.failure is not FailureClass.PULL and not registry.written
+
+
+async def test_a_working_tree_without_a_login_passes_the_image_on() -> None:
+    git = GitFacts(repository="", event=GitEvent.LOCAL, commit="")
+    outputs = await published("registry.invalid/shop:dev", password=None, git=git)
+    assert outputs == {"image": BUILT.encode(), "digest": DIGEST.encode()}

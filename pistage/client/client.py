@@ -457,8 +457,10 @@ class Client(
         """Store the login for a container registry.
 
         `body` has the keys `username`, `password` and `untrusted` (whether untrusted runs may use the login).
+        An external `source` can replace `password`.
         """
-        return cast(dict[str, Any], await self._send("PUT", f"/registries/{quoted(name)}", body))
+        path = f"/registries/{quoted(name)}/source" if "source" in body else f"/registries/{quoted(name)}"
+        return cast(dict[str, Any], await self._send("PUT", path, body))
 
     async def delete_registry(self, name: str) -> None:
         """Delete the stored credentials for a container registry."""

@@ -30,12 +30,16 @@ class SecretBody(Body):
 
 
 class RegistryLoginBody(Body):
-    """Credentials for a container registry. If `untrusted` is true, untrusted runs also pull images with them.
+    """Credentials for a container registry. If `untrusted` is true, untrusted runs also pull images with them."""
 
-    An external `source` replaces `password`. A credential helper also supplies `username`.
-    """
+    username: Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX)]
+    password: Hidden[Annotated[str, Meta(min_length=1, max_length=limits.SECRET_BYTES_MAX // 4)]]
+    untrusted: bool = False
 
+
+class RegistrySourceBody(Body):
+    """A registry login whose password has an external source. A credential helper also supplies `username`."""
+
+    source: Annotated[str, Meta(min_length=1, max_length=limits.SECRET_SOURCE_CHARS_MAX)]
     username: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] = ""
-    password: Hidden[Annotated[str, Meta(max_length=limits.SECRET_BYTES_MAX // 4)]] = ""
-    source: Annotated[str, Meta(max_length=limits.SECRET_SOURCE_CHARS_MAX)] = ""
     untrusted: bool = False

@@ -122,7 +122,7 @@ def log_in(
         stdio.print_message(f"{_pushers(secret)}; pulls use the login that is stored without --push")
         stdio.print_result(secret, fmt=fmt)
         return
-    body = {"username": username, "password": password, "untrusted": untrusted, **external}
+    body = {"username": username, **(external or {"password": password}), "untrusted": untrusted}
     login = call_cluster(config, lambda client: client.put_registry(host, body), may_found=True)
     user = login["username"] or username or f"the user of {source}"
     stdio.print_message(f"{login['name']}: images are pulled as {user}, for {_users(login)}")

@@ -67,8 +67,11 @@ async def test_publish_takes_its_login_from_a_step_or_a_helper(
         assert done["state"] == "succeeded", done
         assert f"got *** {private}/shop@{digest}".encode() in await output_of(api, done["id"])
 
-        code, _, said = await owned.cli("registry", "login", private, "--push", "--from", "helper:test")
-        assert code == 0, said
+        for more in ((), ("--push",)):
+            code, _, said = await owned.cli("registry", "login", private, *more, "--from", "helper:test")
+            assert code == 0, said
+        done = await run(api, copy={"publish": {"image": f"{private}/built:1", "tags": f"{public}/shop:copy"}})
+        assert await digest_at(public, "copy") == digest, done
         env = {"IMAGE": "{{ .needs.alone.outputs.image }}", "DIGEST": "{{ .needs.alone.outputs.digest }}"}
         done = await run(api, alone=alone, ship={"needs": "alone", "env": env, "run": "echo $IMAGE $DIGEST", **image})
         assert done["state"] == "succeeded", done

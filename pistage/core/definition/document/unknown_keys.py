@@ -66,6 +66,8 @@ def explain_unknown_key(
         if key == "docker":  # releases that did not know the key have accepted and stored such files
             severity = "slip" if level.has_work else "warning"
         return UnknownKey("misplaced-key", message, way or "move it there", severity)
+    if key == "publish" and level.has_work and value.startswith("{") and "tags" in value[1:].split():
+        return UnknownKey("misplaced-key", f"'publish' has no effect in {level.what}", "make it a step of its own")
     if key.lower() in level.keys:
         return _misspelt_key(key, level, value, homes)
     advice = _advice_for(key, level, value)

@@ -22,6 +22,7 @@ from pistage.core.definition.document.fields import (
 )
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.foreign_hints import hint_for_step
+from pistage.core.definition.document.misplaced_work import find_work
 from pistage.core.definition.document.names import HINT, normalised_reference, problem_of_name, with_plain_spaces
 from pistage.core.definition.document.tasks_key import TASKS_KEYS, tasks_key_of
 from pistage.core.definition.document.unknown_keys import TRIGGERS_HINT, explain_unknown_key
@@ -394,8 +395,10 @@ def _check_build(node: MapNode, report: DocumentReport) -> None:
     """Report the keys of a step that conflict with `build` or `publish`."""
     first, *others = _command_keys(node) or [""]
     for key in (key for key in others if key in _WITHOUT_CONTAINER):
-        # Earlier releases ignored the key, so it is a mistake only if it names an image.
-        tell = report.slip if names_tags(build := node.get(key)) else report.warn
+        # Earlier releases ignored the key, so it is a mistake only if it names an image or is a misplaced task.
+        build = node.entries[key]
+        is_task = key == "publish" and find_work(report, node.keys[key], build) is not None
+        tell = report.slip if is_task or names_tags(build) else report.warn
         message = f"'{key}' has no effect in a step with '{first}'"
         # Below a mapping, the likely cause is a dash that is missing on the line of the command.
         is_joined = isinstance(build, MapNode) and node.keys[first].line > node.keys[key].line

@@ -8,7 +8,7 @@ from typing import Final
 
 from aiohttp import web
 
-from pistage.api_types.requests.secrets import RegistryLoginBody
+from pistage.api_types.requests.secrets import RegistryLoginBody, RegistrySourceBody
 from pistage.api_types.secrets import KeptLogin
 from pistage.config.services import MasterConfig
 from pistage.core import codec, limits
@@ -63,14 +63,31 @@ class RegistryHandlers(ClientHandlers, kw_only=False, dict=True):
     )
     @summary("""Store or replace a registry login: {"username", "password", "untrusted"}. `{name}` is the host, with
     its port if it has one. Agents use the login to pull the images of trusted runs, and with `untrusted` also those
-    of untrusted runs. Only an admin can change `untrusted`. Instead of `password`, a cluster administrator can set
-    a `source` like that of a secret, or "helper:NAME" for a Docker credential helper.""")
+    of untrusted runs. Only an admin can change `untrusted`.""")
     async def put(self, request: web.Request) -> web.Response:
-        project, registry = self.callers.project_of(request), registry_host(request.match_info["name"])
         sent = await bodies.read(request, RegistryLoginBody, expected=_EXPECTED)
-        stored = StoredLogin(username=sent.username, password=sent.password, source=sent.source)
+        return await self._store(request, StoredLogin(username=sent.username, password=sent.password), sent)
+
+    @Route(
+        "PUT",
+        "/api/v1/registries/{name}/source",
+        Permission.OPERATOR,
+        By.LEADER,
+        body=RegistrySourceBody,
+        answers={200: KeptLogin},
+    )
+    @summary("""Store or replace a registry login that the masters read on demand: {"source", "username", "untrusted"}.
+    `source` is like that of a secret, or "helper:NAME" for a Docker credential helper.""")
+    async def put_source(self, request: web.Request) -> web.Response:
+        sent = await bodies.read(request, RegistrySourceBody, expected='{"source": "vault:a/b#c", "username": text}')
+        return await self._store(request, StoredLogin(username=sent.username, password="", source=sent.source), sent)
+
+    async def _store(
+        self, request: web.Request, stored: StoredLogin, sent: RegistryLoginBody | RegistrySourceBody
+    ) -> web.Response:
+        project, registry = self.callers.project_of(request), registry_host(request.match_info["name"])
         await check_login(self, request, self._sources, stored, registry)
-        login = RegistryLogin(username=sent.username, password=sent.password)
+        login = RegistryLogin(username=stored.username, password=stored.password)
         owner, check = self.callers.owner_of(request), partial(check_change_of_rule, self.callers, request)
         await store_registry_login(
             self.secrets,
@@ -79,7 +96,7 @@ class RegistryHandlers(ClientHandlers, kw_only=False, dict=True):
             login,
             allows_untrusted=sent.untrusted,
             owner=owner,
-            source=sent.source,
+            source=stored.source,
             check=check,
         )
         async with self.replica.reader.snapshot() as snapshot:

@@ -3,6 +3,7 @@
 import json
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
@@ -14,11 +15,14 @@ from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import ExecutionError, no_login
 from pistage.agent.runtimes.common.registry.documents import digest_of
 from pistage.config.services import AgentConfig
+from pistage.core.model import State
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import FailureClass
 from pistage.value import replace
-from tests.support.agent.fake_master import an_assign
+from tests.support.agent.fake_master import FakeMaster, an_assign
+from tests.support.agent.fixtures import StartAgent
 from tests.support.core.definition.documents import only_task
+from tests.support.kubernetes.simulation import a_simulated_cluster
 
 DIGEST = digest_of(b"{}")
 BUILT = f"pistage-build:{DIGEST[7:]}"
@@ -105,3 +109,20 @@ async def test_a_working_tree_without_a_login_passes_the_image_on() -> None:
     git = GitFacts(repository="", event=GitEvent.LOCAL, commit="")
     outputs = await published("registry.invalid/shop:dev", password=None, git=git)
     assert outputs == {"image": BUILT.encode(), "digest": DIGEST.encode()}
+
+
+@pytest.mark.parametrize("has_script", [False, True])
+async def test_on_kubernetes_the_step_has_no_container(
+    master: FakeMaster, start_agent: StartAgent, tmp_path: Path, registry: Registry, has_script: bool
+) -> None:
+    steps: list[Any] = [{"publish": {"image": BUILT, "tags": f"{registry.host}/shop:dev"}}]
+    steps += [{"image": f"{registry.host}/tool", "run": "work"}] * has_script
+    async with a_simulated_cluster(tmp_path / "kubeconfig") as cluster:
+        await start_agent(runtime="kubernetes", kubeconfig=tmp_path / "kubeconfig", pull="missing")
+        assign = await master.assign(only_task(json.dumps({"name": "P", "tasks": {"t": steps}})), is_trusted=True)
+        await master.until(lambda: registry.written or master.end_of(assign))
+        assert [len(pod["spec"]["containers"]) for pod in cluster.pods.values()] == [1] * has_script
+        await cluster.finish()
+        end = await master.finished(assign)
+    assert (end.result.state, end.result.reason) == (State.SUCCEEDED, "")
+    assert json.loads(end.outputs)["digest"] == DIGEST

@@ -337,7 +337,10 @@ async def test_only_an_administrator_can_set_a_secrets_external_source(tmp_path:
         assert (there[0], there) == (403, missing)
         assert (await api.call("PUT", path, json={"source": "file:db"}))[0] == 200
         assert (await ada.call("PUT", path, json={"agents": ["ssd"]}))[1]["source"] == "file:db"
-        for place, user in (("registries/ghcr.io", {"username": "ci"}), ("secrets/push:ghcr.io", {"value": "ci:"})):
+        for place, user in (
+            ("registries/ghcr.io/source", {"username": "ci"}),
+            ("secrets/push:ghcr.io", {"value": "ci:"}),
+        ):
             sent = user | {"source": "file:db"}
             assert [(await one.call("PUT", f"{API}/{place}", json=sent))[0] for one in (ada, api)] == [403, 200]
 

@@ -146,6 +146,7 @@ async def test_untrusted_run_gets_a_login_only_if_explicitly_allowed(tmp_path: P
         assert await asked(api, assign) == "forbidden"
 
 
+SOURCE = "/api/v1/registries/ghcr.io/source"
 PUBLISH = "name: P\npublish: {image: 'ghcr.io/a:1', tags: 'ghcr.io/a:2'}\n"
 
 
@@ -155,7 +156,8 @@ async def test_a_login_with_a_source_is_read_for_each_use(tmp_path: Path, key: d
         a_master(tmp_path / "m", secret_files=tmp_path, **key) as api,
         an_agent(api, features=(*Feature,)) as (agent, _),
     ):
-        assert (await keep(api, password="", source="file:password"))["source"] == "file:password"
+        _, shown = await api.call("PUT", SOURCE, json={"username": "ada", "source": "file:password"})
+        assert shown["source"] == "file:password"
         for host in ("ghcr.io", "quay.io"):
             sent = {"value": "ci:", "source": "file:password"}
             assert (await api.call("PUT", f"/api/v1/secrets/push:{host}", json=sent))[0] == 200
@@ -181,10 +183,10 @@ async def test_only_an_allowed_helper_gives_a_login(
     async with a_master(tmp_path / "m", credential_helpers=allowed, **key) as api, an_agent(api) as (agent, _):
         reasons = {"other": "credential_helpers", "oauth": "no user name", "bad": "gave no login", "absent": "PATH"}
         for name, reason in reasons.items():
-            _, problem = await api.call("PUT", "/api/v1/registries/ghcr.io", json={"source": f"helper:{name}"})
+            _, problem = await api.call("PUT", SOURCE, json={"source": f"helper:{name}"})
             assert reason in str(problem) and "private" not in str(problem)
         await api.submit(PRIVATE)
         assign = await agent.receive(wire.Assign)
         for name, username in (("good", ""), ("oauth", "ada")):
-            await keep(api, username=username, password="", source=f"helper:{name}")
+            await api.call("PUT", SOURCE, json={"username": username, "source": f"helper:{name}"})
             assert await asked(api, assign) == (username or "get", "ghcr.io")

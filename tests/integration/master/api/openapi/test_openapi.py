@@ -66,7 +66,7 @@ async def let_in_and_revoke(api: CheckedApi) -> None:
 
 async def test_every_request_and_response_matches_the_openapi_document(tmp_path: Path) -> None:
     make_key_file(tmp_path / "key")
-    kept = {"cluster_key_file": tmp_path / "key"}
+    kept = {"cluster_key_file": tmp_path / "key", "secret_variables": ("PATH",)}
     async with a_receiver() as receiver, a_master(tmp_path / "master", **LOOPBACK, **kept) as plain:
         _, document = await plain.call("GET", "/openapi.json")
         api = CheckedApi(plain.session, plain.url)
@@ -315,6 +315,7 @@ async def set_what_starts_and_tells(api: CheckedApi, receiver: str) -> None:
     await ask(api, "GET", "/api/v1/secrets/db")
     await ask(api, "POST", "/api/v1/secrets/rotate")
     await ask(api, "PUT", "/api/v1/registries/ghcr.io", json={"username": "ada", "password": "hunter2"})
+    await ask(api, "PUT", "/api/v1/registries/ghcr.io/source", json={"username": "ada", "source": "env:PATH"})
     await ask(api, "GET", "/api/v1/registries")
     await ask(api, "PUT", "/api/v1/retention/Hello", json={"age_s": 60.0, "runs_max": 10})
     await ask(api, "GET", "/api/v1/retention")

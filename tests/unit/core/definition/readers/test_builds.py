@@ -258,6 +258,7 @@ def test_publish_needs_no_container_even_if_its_file_has_some(task):
         ("{publish: {image: a, tags: []}}", "bad-build"),
         ("{publish: {image: a, tags: 'A b'}}", "bad-build"),
         (f"{{{PUBLISH}, build: true}}", "misplaced-key"),
+        (f"{{{PUBLISH}, steps: [{{run: x}}]}}", "misplaced-key"),
         (f"[{{{PUBLISH}, image: i}}]", "no-effect"),
         (f"{{{PUBLISH}, artifacts: {{a: a}}}}", "no-effect"),
         (f"{{{PUBLISH}, reuse: true}}", "not-reusable"),

@@ -12,7 +12,7 @@ import json
 import re
 import shlex
 import subprocess
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -23,7 +23,7 @@ from pistage.cli.local import embedded
 from pistage.cli.local.home import LocalDataDir
 from pistage.cli.root import cli
 from pistage.client import Client
-from pistage.core.definition import ActionText, build_plan, checked_pipeline_name
+from pistage.core.definition import ActionText, build_plan
 from pistage.core.definition.templates.chats import format_at
 from pistage.core.definition.templates.filters import FILTERS, TESTS
 from pistage.core.definition.templates.template import parse_template, render
@@ -31,27 +31,12 @@ from pistage.core.definition.templates.values import Fuel
 from pistage.predefined import predefined_actions
 from tests.support.core.definition.commits import a_commit
 from tests.support.manual_examples import Example, Reader, assert_printed, examples_of
+from tests.support.manual_pipelines import ACTIONS, DEFINITIONS, EXAMPLES
 from tests.support.paths import ROOT
 
-PAGES = [
-    "README",
-    "index",
-    "start/tutorial",
-    *(f"guides/{page.stem}" for page in sorted(ROOT.glob("docs/guides/*.md"))),
-    "concepts/scheduling",
-    "operations/projects",
-    "operations/retention",
-    "reference/actions",
-    "reference/pipeline-syntax",
-]
-EXAMPLES = [example for page in PAGES for example in examples_of(page)]
-DEFINITIONS = [example for example in EXAMPLES if example.language in {"yaml", "json"}]
 #: Examples that are planned, but not run. `changed` would need an earlier commit.
 OF_CHECKS = [one for one in examples_of("concepts/checks") if one.language == "yaml" and "changed:" not in one.text]
 COMMANDS = [example for example in EXAMPLES if example.language == "sh"]
-ACTIONS: Mapping[str, str] = predefined_actions() | {
-    checked_pipeline_name(one.text): one.text for one in DEFINITIONS if not one.is_of_repository
-}
 
 
 def action_called(name: str) -> ActionText | None:

@@ -1,0 +1,25 @@
+"""The pipelines of the manual, and the actions that they call."""
+
+from collections.abc import Mapping
+
+from pistage.core.definition import checked_pipeline_name
+from pistage.predefined import predefined_actions
+from tests.support.manual_examples import examples_of
+from tests.support.paths import ROOT
+
+PAGES = [
+    "README",
+    "index",
+    "start/tutorial",
+    *(f"guides/{page.stem}" for page in sorted(ROOT.glob("docs/guides/*.md"))),
+    "concepts/scheduling",
+    "operations/projects",
+    "operations/retention",
+    "reference/actions",
+    "reference/pipeline-syntax",
+]
+EXAMPLES = [example for page in PAGES for example in examples_of(page)]
+DEFINITIONS = [example for example in EXAMPLES if example.language in {"yaml", "json"}]
+ACTIONS: Mapping[str, str] = predefined_actions() | {
+    checked_pipeline_name(one.text): one.text for one in DEFINITIONS if not one.is_of_repository
+}

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
 
-from pistage.agent.attempt.built_images import AttemptBuiltImages, failure_of
+from pistage.agent.attempt.built_images import AttemptBuiltImages, explained, failure_of
 from pistage.agent.attempt.layers import StoredLayers
 from pistage.agent.attempt.secrets import AttemptSecrets
 from pistage.agent.journal.entries import JournalEntry
@@ -14,6 +15,7 @@ from pistage.agent.runtimes.common.contract import ExecutionError, Executor
 from pistage.agent.runtimes.common.registry.attempt_images import failed_pull
 from pistage.agent.runtimes.common.registry.attempt_tags import used_images
 from pistage.agent.runtimes.common.registry.documents import RegistryError
+from pistage.agent.runtimes.common.registry.references import DIGEST
 from pistage.core.phases import Phase
 from pistage.core.plans.build_options import BuildOptions
 from pistage.core.plans.builds import BUILT_REPOSITORY, built_owner
@@ -21,6 +23,8 @@ from pistage.core.plans.plan import FailureClass, Step
 
 if TYPE_CHECKING:  # the gateway needs an HTTP server, which only some runtimes load
     from pistage.agent.runtimes.gateway.attempt import AttemptGateway
+
+_KEPT: Final = "kept-digest:"  # journal key prefix: the earlier digest that the image of a command keeps
 
 
 @runtime_checkable
@@ -87,19 +91,35 @@ class BuildResults:
         if self._layers is not None:
             await self._layers.store(step)
 
+    async def receive_image(self, step: Step, options: BuildOptions, key: str) -> str:
+        """Take the image of the successful command `key` from the engine.
+
+        If a cached build has made an earlier image again, but with another digest, return the digest to keep.
+        """
+        if self._gateway is None or self._layers is None:
+            return ""
+        if not options.pushes:
+            if built_owner(name := await self._variable(step, "BUILD_IMAGE")) != self.images.owner:
+                raise ExecutionError(FailureClass.FAILURE, f"{name[:100]!r} is not the name of a built image")
+            if not await self._gateway.export(name):
+                error = self._errors.get(("image", True)) or RegistryError("the private engine did not send it")
+                raise failure_of("the built image could not be copied to the agent", error)
+        digest, pushes = await self._variable(step, "BUILD_DIGEST"), self._gateway.pushes
+        if re.fullmatch(DIGEST, digest) and "SOURCE_DATE_EPOCH" not in options.args:  # that sets the times itself
+            read = pushes.blobs.read if options.pushes else self.images.blobs.read
+            earlier = await self._layers.settle_digest(step, digest, read)
+            with explained("the built image could not be copied to the agent"):
+                if earlier and (not options.pushes or await pushes.substitute(options, earlier)):
+                    self._entry.write(_KEPT + key, next(iter(earlier)))
+        return str(self._entry.read(_KEPT + key) or "")
+
     async def store_image(self, step: Step, options: BuildOptions) -> None:
         """Store the image of a successful build, or upload it to its registries if the build pushes."""
         if self._gateway is not None:
             await self._gateway.push(options)
         if self._gateway is None or options.pushes:
             return
-        name = (await self._executor.variables(step)).get("BUILD_IMAGE", b"").decode(errors="replace")
-        if built_owner(name) != self.images.owner:
-            raise ExecutionError(FailureClass.FAILURE, f"{name[:100]!r} is not the name of a built image")
-        if not await self._gateway.export(name):
-            error = self._errors.get(("image", True)) or RegistryError("the private engine did not send it")
-            raise failure_of("the built image could not be copied to the agent", error)
-        await self.images.store(name)
+        await self.images.store(name := await self._variable(step, "BUILD_IMAGE"))
         store = self._gateway.store
         is_tagged = store.settings.keep_build_tags and self._assign.is_trusted
         if is_tagged or not self._assign.stores_images:
@@ -108,3 +128,6 @@ class BuildResults:
                 await store.adopt(name, options.tags if is_tagged else ())
             except (RegistryError, OSError) as problem:
                 self._remark(f"the agent's runtime did not get the built image: {problem}")
+
+    async def _variable(self, step: Step, name: str) -> str:
+        return (await self._executor.variables(step)).get(name, b"").decode(errors="replace")

@@ -49,10 +49,12 @@ _COPY_CONTEXT: Final = """\
 rm -rf /tmp/pistage-context; umask 022; cp -RP "$context/." /tmp/pistage-context; context=/tmp/pistage-context
 """
 _READ_DIGEST: Final = r"""
-digest=$(sed -n 's/^ *"containerimage.digest": "\(sha256:[0-9a-f]*\)".*/\1/p' "$DOCKER_CONFIG/result")
-[ -n "$digest" ] || fail "the builder reported no digest"
+built=$(sed -n 's/^ *"containerimage.digest": "\(sha256:[0-9a-f]*\)".*/\1/p' "$DOCKER_CONFIG/result")
+[ -n "$built" ] || fail "the builder reported no digest"
+[ -z "${KEPT_DIGEST:-}" ] || echo "the image is unchanged, so it keeps its earlier digest"
+digest=${KEPT_DIGEST:-$built}
 """
-_TAG: Final = f'image={BUILT_REPOSITORY}:$IMAGE_OWNER${{digest#*:}}; docker image tag "$digest" "$image"'
+_TAG: Final = f'image={BUILT_REPOSITORY}:$IMAGE_OWNER${{digest#*:}}; docker image tag "$built" "$image"'
 _OUTPUTS: Final = """
 put() { [ -z "$1" ] || printf %s "$3" >"$1/$2"; }
 put "$PISTAGE_OUTPUTS" image "$image"; put "$PISTAGE_OUTPUTS" digest "$digest"
@@ -68,6 +70,8 @@ def build_script(
 
     If the build pushes, the output `image` names `repository`, or is empty without one. `note` is printed at the end.
     `is_open` tells that the checkout is world-writable, which the files in the image must not be.
+
+    $LAYER_FLAGS has further flags. With $KEPT_DIGEST, the script only writes the outputs of its last build again.
     """
     words = ["${LAYER_FLAGS:-}", *map(shlex.quote, _flags(options, agent_env))]
     words += (shlex.quote(f"--secret=id={name},src=") + f'"$SECRET_{at}"' for at, name in enumerate(options.secrets))
@@ -75,9 +79,10 @@ def build_script(
     name_image = f"image={pushed}" if options.pushes else _TAG
     return (
         f"context={shlex.quote(options.context)} dockerfile={shlex.quote(options.dockerfile)}\n{_CHECKS}"
+        'if [ -z "${KEPT_DIGEST:-}" ]; then\n'
         f"{_COPY_CONTEXT if is_open else ''}"
         f'docker buildx build {" ".join(words)} --metadata-file="$DOCKER_CONFIG/result" --file="$dockerfile" "$context"'
-        f"{_READ_DIGEST}{name_image}{_OUTPUTS}{note and shlex.join(['echo', note])}"
+        f"\nfi{_READ_DIGEST}{name_image}{_OUTPUTS}{note and shlex.join(['echo', note])}"
     )
 
 

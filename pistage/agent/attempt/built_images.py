@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Final
 
 from pistage.agent.files.image_blobs import ImageBlobs
+from pistage.agent.files.requests import RefusedFilesError
 from pistage.agent.files.transfers import FileTransfers
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import ExecutionError
@@ -18,6 +19,7 @@ from pistage.core.attempt_events import ArtifactStored, AttemptEvent
 from pistage.core.plans.build_storage import STORED, content_secrets, image_artifact
 from pistage.core.plans.builds import built_digest, built_owner
 from pistage.core.plans.plan import FailureClass
+from pistage.errors import Code
 from pistage.wire import now_ms
 from pistage.wire.stored_files import ImageRequest, UploadRequest
 
@@ -89,7 +91,11 @@ class AttemptBuiltImages:
             is_private = self.has_private_base or bool(content_secrets(self._assign.task))
             artifact = image_artifact(digest, is_private=is_private)
             about: dict[str, Any] = {**self.about, "size": sum(parts.values()), "files": len(parts)}
-            await self.transfers.announce(UploadRequest(**about, artifact=artifact))
+            try:
+                await self.transfers.announce(UploadRequest(**about, artifact=artifact))
+            except RefusedFilesError as refusal:
+                advice = "; set `push: true`, or raise run_artifacts_max" if refusal.code is Code.TOO_LARGE else ""
+                raise ExecutionError(refusal.failure, refusal.reason + advice) from None
             stored = await self.blobs.store(parts, {})
         await self.report(ArtifactStored(**about, at=now_ms(), name=artifact, bundle=stored.name))
         self._opened.add(name)

@@ -8,7 +8,7 @@ the secrets and the cache's generation, which is the run that has started the ca
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from pistage.agent.attempt.built_images import AttemptBuiltImages, failure_of
@@ -16,7 +16,8 @@ from pistage.agent.attempt.secrets import AttemptSecrets
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.private_engine import BUILD_REGISTRY
-from pistage.agent.runtimes.common.registry.documents import RegistryError
+from pistage.agent.runtimes.common.registry.documents import FetchBlob, RegistryError
+from pistage.agent.runtimes.common.registry.image_identity import is_same_image, read_documents
 from pistage.core.attempt_events import CacheStored
 from pistage.core.plans.build_options import BuildOptions
 from pistage.core.plans.build_storage import LAYERS_KEY, secrets_in_layers, short_hash
@@ -41,6 +42,7 @@ class _Cache(Frozen, kw_only=False):
     generation: str = ""
     bundle: str = ""
     failed_try: str = ""  # the key of the command that could not read the bundle
+    image: str = ""  # the digest of the image that was last built with it
 
 
 class StoredLayers:
@@ -82,8 +84,24 @@ class StoredLayers:
         """Return whether the failed command `key` could not read stored layers. The build then goes without them."""
         if (cache := self._cache_of(step)).bundle and (error := self._registry.errors.get((_REPOSITORY, False))):
             self._remark(failure_of("the layer cache was not restored", error).reason)
-            self._entry.write(_NOTE + step.id, astuple(cache := replace(cache, bundle="", failed_try=key)))
+            self._entry.write(_NOTE + step.id, astuple(cache := replace(cache, bundle="", image="", failed_try=key)))
         return cache.failed_try == key
+
+    async def settle_digest(self, step: Step, digest: str, read: FetchBlob) -> dict[str, bytes]:
+        """Record a build's image. If it is the cache's last image again, return the documents of that one."""
+        cache, blobs = self._cache_of(step), self._images.blobs
+        with suppress(ExecutionError, RegistryError, OSError):  # the new digest is valid too
+            if digest == cache.image or not cache.generation:
+                return {}
+            self._entry.write(_NOTE + step.id, astuple(replace(cache, image="")))
+            built = await read_documents(read, digest)
+            if cache.image and is_same_image(earlier := await read_documents(blobs.read, cache.image), built):
+                self._entry.write(_NOTE + step.id, astuple(cache))
+                return earlier
+            for content in built.values():
+                await blobs.put(content)
+            self._entry.write(_NOTE + step.id, astuple(replace(cache, image=digest)))
+        return {}
 
     async def store(self, step: Step) -> None:
         """Store the layers that a successful build has exported."""
@@ -112,12 +130,15 @@ class StoredLayers:
         )
         if options.cache_image:
             return _Cache(short_hash(found.secrets))
-        bundle, generation = "", self._assign.run_id
+        bundle, labels = "", dict[str, str]()
         if found.bundle and not self._assign.task.renews_layers:
             with self._warning("restored"):
-                bundle, generation = found.bundle, (await self._images.blobs.open(found.bundle)).get("generation", "")
+                bundle, labels = found.bundle, await self._images.blobs.open(found.bundle)
+        generation = labels.get("generation", self._assign.run_id)
         files_hash = found.files_hash if self._assign.layer_cache else ""
-        cache = _Cache(short_hash(found.secrets, generation), files_hash, generation, bundle)
+        cache = _Cache(
+            short_hash(found.secrets, generation), files_hash, generation, bundle, image=labels.get("image", "")
+        )
         if files_hash and not found.bundle:  # if this build fails, the next one finds its layers in the data root
             with self._warning("stored"):
                 await self._send(cache, "")
@@ -125,9 +146,11 @@ class StoredLayers:
 
     async def _send(self, cache: _Cache, manifest: str) -> None:
         parts = await self._images.blobs.parts_of(manifest) if manifest else {}
+        for digest in await read_documents(self._images.blobs.read, cache.image) if cache.image else ():
+            parts[digest] = self._images.blobs.sizes[digest]
         about: dict[str, Any] = {**self._images.about, "size": sum(parts.values()), "files": len(parts)}
         await self._images.transfers.announce(UploadRequest(**about))
-        labels = {"generation": cache.generation} | ({"manifest": manifest} if manifest else {})
+        labels = {"generation": cache.generation, "manifest": manifest, "image": cache.image}
         if (bundle := (await self._images.blobs.store(parts, labels)).name) != cache.bundle:
             event = CacheStored(**about, at=now_ms(), key=LAYERS_KEY, files_hash=cache.files_hash, bundle=bundle)
             await self._images.report(event)

@@ -170,6 +170,13 @@ class StepTries:
             ended = await self._run_command(active, f"{key}-uncached", bounds)
         if ended.code == 0:
             async with self._stops.scope(bounds.deadline, cases=bounds.cases):
+                kept = await builds.receive_image(step, build.options, key)
+            if kept:
+                command = self._commands.command_of(step, f"{key}-digest", build)
+                env = {**command.env, "IMAGE_OWNER": builds.images.owner, "KEPT_DIGEST": kept}
+                ended = await self._runner.run(active, replace(command, env=env), bounds)
+        if ended.code == 0:
+            async with self._stops.scope(bounds.deadline, cases=bounds.cases):
                 await builds.store_image(step, build.options)
             with suppress(StoppedError):  # a slow upload of a cache must not fail the step
                 async with self._stops.scope(bounds.deadline, cases=bounds.cases):

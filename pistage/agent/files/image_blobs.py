@@ -51,6 +51,9 @@ class ImageBlobs:
         self.sizes[digest] = self.local.size_of(digest) or 0
         return digest
 
+    async def put(self, content: bytes) -> None:
+        await self.receive(lambda write: write(content))
+
     async def has(self, digest: str) -> bool:
         """Return whether `store` can do without receiving the blob again."""
         return digest in self.sizes and (self.local.size_of(digest) is not None or await self._is_stored(digest))
@@ -88,7 +91,7 @@ class ImageBlobs:
                 await self.download(digest)
                 read, lengths = partial(regrouped, self.local.chunks(digest)), block_lengths([self.sizes[digest]])
                 self._blocks[digest] = await self._transfers.send_blocks(read, list(lengths))
-        entries = [BundleEntry(path=name, kind=FileKind.LINK, target=text) for name, text in sorted(labels.items())]
+        entries = [BundleEntry(path=name, kind=FileKind.LINK, target=text) for name, text in labels.items() if text]
         entries += (BundleEntry(path=digest, size=self.sizes[digest]) for digest in digests)
         contents = tuple(block for digest in digests for block in self._blocks[digest])
         return await self._transfers.send_index(contents, list(pack_entries(entries)), files=len(entries))

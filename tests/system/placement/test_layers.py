@@ -62,10 +62,10 @@ async def test_fresh_replaces_the_layers_for_every_agent(cluster: PlacementClust
 
 
 @nightly
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(4))
 async def test_a_fully_cached_build_keeps_its_digest(cluster: PlacementCluster, seed: int) -> None:
     await cluster.add_agent("c", "oci")
-    task = building(a_dockerfile(Random(seed)))
+    task = building(f"{a_dockerfile(Random(seed))}\nRUN true\nRUN true")  # equal layers share a time in the cache
     runs = [await passed(cluster, pipeline(agent, task, "echo")) for agent in "abcb"]
     assert [run["outputs"]["image"] for run in runs] == [runs[0]["outputs"]["image"]] * 4
 

@@ -78,6 +78,10 @@ class AttemptGateway:
         return registry
 
     @property
+    def pushes(self) -> RegistryPushes:
+        return self._pushes
+
+    @property
     def store(self) -> GatewayStore:
         return self._store
 

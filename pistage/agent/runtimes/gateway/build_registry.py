@@ -82,13 +82,14 @@ class BuildRegistry:
             await self._blobs.local.copy(digest, response.write)
 
     async def _receive(self, request: web.BaseRequest, response: web.StreamResponse, name: str) -> None:
-        digest = await self._blobs.receive(partial(_copy_body, request), name if re.fullmatch(DIGEST, name) else "")
+        digest = await self._blobs.receive(partial(copy_body, request), name if re.fullmatch(DIGEST, name) else "")
         if name in self.tags:
             self.tags[name] = digest
         response.set_status(201)
         response.headers["Docker-Content-Digest"] = digest
 
 
-async def _copy_body(request: web.BaseRequest, write: WriteChunk) -> None:
+async def copy_body(request: web.BaseRequest, write: WriteChunk) -> None:
+    """Pass the body of a request to `write`, in chunks."""
     async for chunk in request.content.iter_any():
         await write(chunk)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Container
+from collections.abc import Awaitable, Callable, Container, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -18,10 +18,10 @@ from aiohttp import web
 
 from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError, refused
 from pistage.agent.runtimes.common.registry.documents import ImageLayer, RegistryError, digest_of
-from pistage.agent.runtimes.common.registry.image_files import WriteChunk
 from pistage.agent.runtimes.common.registry.logins import mask_password
 from pistage.agent.runtimes.common.registry.references import DIGEST, ImageReference, parse_reference
 from pistage.agent.runtimes.common.registry.repository import ImageRepository
+from pistage.agent.runtimes.gateway.build_registry import copy_body
 from pistage.agent.runtimes.gateway.store import GatewayStore
 from pistage.core.plans.build_options import BuildOptions
 from pistage.core.plans.plan import FailureClass
@@ -47,7 +47,7 @@ class RegistryPushes:
     def __init__(
         self, store: GatewayStore, assign: Assign, notebook: AttemptNotes, is_nested: Callable[[str], Awaitable[bool]]
     ) -> None:
-        self._registries, self._blobs = store.registries, store.files.scope(f"push {assign.attempt_id}")
+        self._registries, self.blobs = store.registries, store.files.scope(f"push {assign.attempt_id}")
         self._is_trusted, self._notebook, self._is_nested = assign.is_trusted, notebook, is_nested
         self._expected: dict[ImageReference, ImageRepository | None] = {}  # None if the engine must push it
         self._redirected = ""  # the registry of the last redirect
@@ -79,13 +79,23 @@ class RegistryPushes:
         for name in options.pushed_names:
             self._expected.pop(parse_reference(name), None)
 
+    async def substitute(self, options: BuildOptions, documents: Mapping[str, bytes]) -> bool:
+        """Upload another image with the same layers for a build's tags. Return False if the engine has pushed one."""
+        keys = [_key_of(parse_reference(tag)) for tag in options.tags]
+        if not all(map(self._notebook.read, keys)):
+            return False
+        digests = [await self.blobs.put(content) for content in documents.values()]
+        for key in keys:
+            self._notebook.write(key, digests[0])
+        return True
+
     async def upload(self, name: str, options: BuildOptions) -> None:
         """Push the image that was received as `name`, if any. Raises ExecutionError on failure."""
         reference = parse_reference(name)
         if digest := self._notebook.read(_key_of(reference)):
             auth = options.logins.get(reference.registry)
             try:
-                await self._registries.destination(reference, auth).push(self._blobs, digest, [reference.tag])
+                await self._registries.destination(reference, auth).push(self.blobs, digest, [reference.tag])
             except (RegistryError, OSError) as error:
                 is_rejected = isinstance(error, RegistryError) and error.status and not error.is_outage
                 reason = f"image {name} could not be pushed: {mask_password(str(error), auth)}"
@@ -122,7 +132,7 @@ class RegistryPushes:
             return web.Response(status=404)
         if manifest and ":" not in manifest and tagged not in self._expected:
             raise RegistryError(f"a `build` step is pushing to {place}: push {tagged} after that step")
-        digest = await self._blobs.store(partial(_send_body, request))
+        digest = await self.blobs.store(partial(copy_body, request))
         if tagged in self._expected:
             self._notebook.write(_key_of(tagged), digest)
         return web.Response(status=201, headers={"Docker-Content-Digest": digest})
@@ -153,8 +163,3 @@ class RegistryPushes:
 
 def _key_of(reference: ImageReference) -> str:
     return _RECEIVED + digest_of(str(reference).encode())  # a name may contain a secret
-
-
-async def _send_body(request: web.BaseRequest, write: WriteChunk) -> None:
-    async for chunk in request.content.iter_any():
-        await write(chunk)

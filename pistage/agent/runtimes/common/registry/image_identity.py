@@ -1,0 +1,46 @@
+"""Tells whether two builds have made the same image, although their digests differ.
+
+BuildKit's exported cache has one creation time for all layers with equal contents, such as empty ones, and no
+descriptions. An image from such a cache therefore has another history than the original, and so another digest.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any, Final
+
+from pistage.agent.runtimes.common.registry.documents import FetchBlob, ImageManifest, RegistryError, read_document
+
+#: Marks the history entries that BuildKit invents if the base image has fewer entries than layers.
+_INVENTED: Final = "buildkit.exporter.image.v0"
+_PLATFORMS_MAX: Final = 64
+
+
+async def read_documents(read: FetchBlob, digest: str) -> dict[str, bytes]:
+    """Return the index, manifests and configurations of a built image by digest. Raises RegistryError."""
+    documents = {digest: await read(digest)}
+    listed = read_document(ImageManifest, "its manifest", documents[digest]).manifests or ()
+    if len(listed) > _PLATFORMS_MAX:
+        raise RegistryError(f"it has more than {_PLATFORMS_MAX} platforms")
+    for one in [entry.digest for entry in listed] or [digest]:
+        documents[one] = await read(one)
+        configuration = read_document(ImageManifest, "its manifest", documents[one]).configuration().digest
+        documents[configuration] = await read(configuration)
+    return documents
+
+
+def is_same_image(one: dict[str, bytes], other: dict[str, bytes]) -> bool:
+    """Return whether two results of `read_documents` differ at most in what BuildKit's cache loses."""
+    try:
+        return [*map(_essence, one.values())] == [*map(_essence, other.values())]
+    except (ValueError, TypeError, AttributeError, RecursionError):  # the engine is not trusted
+        return False
+
+
+def _essence(content: bytes) -> Any:
+    document = json.loads(content)
+    for descriptor in (document.get("config", {}), *document.get("manifests", ())):
+        descriptor.update(digest="", size=0)  # what they refer to is compared itself
+    for entry in (document, *document.get("history", ())):
+        entry.update({"created": ""} | ({"created_by": ""} if entry.get("comment") == _INVENTED else {}))
+    return document

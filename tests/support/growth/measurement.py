@@ -127,7 +127,8 @@ async def _adopt_history(cluster: _Cluster, compact_after: float) -> None:
     async with cluster.running(compact_after=compact_after) as first:
         await _catch_up()
         second = await cluster.elect_other(first)  # each master has its own schedule for the leader's checks
-        await _skip(_HOUR_S)
+        # The copied checkouts have expired, and their blocks are deleted only after the grace period of uploads.
+        await _skip(_HOUR_S, MasterConfig().upload_grace, _HOUR_S)
         assert (await compaction_backlog(second) == 0) == (compact_after != _NEVER_S)
 
 

@@ -101,7 +101,6 @@ def test_a_pushed_image_runs_in_the_next_task_by_its_digest(
     code, said = here.call("run", "--runtime", "docker")
     assert (code, "shop 1.0" in said) == (0, True), said
     digest = fetch(registry, f"manifests/{commit}")[0]
-    assert fetch(registry, "manifests/dev")[0] == digest
     assert here.shown("src/CI#1")["image"]["outputs"] == {"image": f"{registry}/shop@{digest}", "digest": digest}
 
 
@@ -115,7 +114,7 @@ def test_the_guide_runs_in_a_working_tree_without_any_registry(
     commit = a_project(here, monkeypatch, {".pistage/ci.yaml": guide_file(section)})
     code, said = here.call("run", "--runtime", "docker")
     assert (code, "shop 1.0" in said, "not pushed" in said) == (0, True, section == "Push the image"), said
-    tags = [f"registry.example.org/shop:{tag}" for tag in (commit, "dev") if section == "Push the image"]
+    tags = [f"registry.example.org/shop:{commit}"] if section == "Push the image" else []
     image = here.shown("src/CI#1")["image"]["outputs"]["image"]
     subprocess.run(("docker", "-H", f"unix://{engine.socket}", "rmi", image, *tags), check=True, capture_output=True)
 

@@ -15,8 +15,17 @@ import pytest
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core.commands import versions
+from pistage.core.plans.build_storage import LAYERS_KEY
+from pistage.value import replace
 from pistage.wire.bundles import BundleRoot, block_of
-from pistage.wire.stored_files import CacheRequest, pack_fields, unpack_digests
+from pistage.wire.stored_files import (
+    CacheRequest,
+    FoundLayers,
+    LayersRequest,
+    pack_fields,
+    unpack_digests,
+    unpack_fields,
+)
 from tests.support.master.agents.states import until_adopted
 from tests.support.master.fakes import Api, FakeAgent, a_master
 from tests.support.master.files.bundles import a_run_with, put, store_bundle
@@ -209,3 +218,32 @@ async def test_uploads_to_old_masters_are_accepted_without_receipts(
             *(c.ArtifactStored(**about(one, bundle), name="a") for one in (before, after))
         )
         assert (reported.refused, await kept(api, "artifact")) == ((after.attempt_id,), [bundle])
+
+
+async def test_build_stores_the_layers_that_it_was_given_but_no_others(tmp_path: Path) -> None:
+    async def begin() -> tuple[wire.Assign, FoundLayers]:
+        await api.submit("name: CI\nbuild: true\n")
+        assign = await agent.begin()
+        wanted = pack_fields(LayersRequest(attempt_id=assign.attempt_id, fence=assign.fence, build="1", secrets=""))
+        async with agent.own.session.post(f"{api.url}/agent/v1/layers/find", data=wanted) as answer:
+            return assign, unpack_fields(FoundLayers, await answer.read())
+
+    async def store(root: BundleRoot, files_hash: str) -> bool:
+        await put(agent.own, root.pack())
+        bundle = block_of(root.pack()).name
+        await agent.session.report(c.CacheStored(**about(assign, bundle), key=LAYERS_KEY, files_hash=files_hash))
+        return bundle in await kept(api, "cache")
+
+    async with a_master(tmp_path) as api:
+        await put(api, PIN)
+        async with an_invited(api) as agent:
+            assign, found = await begin()
+            bundle, root = await store_bundle(agent.own, {"layer": b"layer"})
+            assert await store(root, found.files_hash)
+            await agent.session.finish(assign)
+        async with an_invited(api, agent_id="b") as agent:
+            assign, found = await begin()
+            assert (found.bundle, await agent.missing([b"layer", PIN])) == (bundle, [PIN])
+            assert not await store(replace(root, contents=(block_of(PIN),)), found.files_hash)
+            assert not await store(replace(root, files=2), f"{LAYERS_KEY}-of-other-secrets:1")
+            assert await store(replace(root, files=2), found.files_hash)

@@ -16,12 +16,14 @@ from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.definition import build_plan
 from pistage.core.model import Feature
+from pistage.core.plans.build_storage import LAYERS_KEY
 from pistage.core.plans.git import GitFacts
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.core.repositories.settings import ForkRule
 from pistage.master.planning.planner import predefined_action
+from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.state.queries.repositories import repository_queries
-from pistage.wire.stored_files import CacheRequest, FoundCache, pack_fields, unpack_fields
+from pistage.wire.stored_files import CacheRequest, FoundCache, FoundLayers, LayersRequest, pack_fields, unpack_fields
 from tests.support.master.approvals import decide, waiting
 from tests.support.master.fake_receiver import a_receiver
 from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
@@ -47,7 +49,8 @@ FORK = a_pull_request(is_fork=True)
 
 @pytest.fixture
 async def api(tmp_path: Path) -> AsyncIterator[Api]:
-    async with a_master(tmp_path, notice_allow=["127.0.0.0/8"]) as api:
+    make_key_file(key := tmp_path / "key")
+    async with a_master(tmp_path / "master", notice_allow=["127.0.0.0/8"], cluster_key_file=key) as api:
         await a_repository(api)
         yield api
 
@@ -240,6 +243,58 @@ async def test_layer_cache_belongs_to_one_ref_until_it_is_deleted(api: Api) -> N
         await move(api, "refs/heads/topic", "a" * 40)
         names.append(await layers_of(a_push("topic")))
     assert len(set(filter(None, names))) == 5
+
+
+async def test_layers_reach_branches_but_no_fork_and_no_task_with_other_secrets(api: Api) -> None:
+    async def swap(name: str, git: GitFacts, keys: str = "build: true", values: str = "") -> str:
+        """Store layers called `name`, and return the name of those that the build was offered."""
+        run_id = await a_run_of(api, git, f"name: CI\n{keys}\n")
+        if git.is_of_fork:
+            await decide(api, run_id, "approval")
+        await agent.accept(assign := await agent.receive(wire.Assign))
+        about = {"attempt_id": assign.attempt_id, "fence": assign.fence}
+        wanted = pack_fields(LayersRequest(**about, build="1", secrets=values))
+        async with api.session.post(f"{api.url}/agent/v1/layers/find", data=wanted) as answer:
+            found = unpack_fields(FoundLayers, await answer.read())
+        assert not values or values not in found.files_hash
+        about |= {"key": LAYERS_KEY, "files_hash": found.files_hash}
+        as_step = await api.call("POST", "/agent/v1/caches/find", data=pack_fields(CacheRequest(**about)))
+        assert as_step[0] == 404
+        await agent.report(c.CacheStored(**about, at=1, bundle=name.ljust(32).encode().hex(), files=1, size=1))
+        await agent.finish(assign)
+        return bytes.fromhex(found.bundle).decode().strip()
+
+    for name in ("a", "b"):
+        await api.call("PUT", f"/api/v1/secrets/{name}", json={"value": "a long value"})
+    login, with_a = "{tags: shop, push: true, login: {username: u, password: a}}", "build: {secrets: {id: a}}"
+    async with an_agent(api, features=tuple(Feature)) as (agent, _):
+        assert await swap("main", a_push(), f"build: {login}") == ""
+        assert await swap("fork", FORK) == ""
+        assert await swap("topic", a_push("topic")) == "main"
+        assert await swap("with a", a_push(commit="c" * 40), with_a, "first") == ""
+        assert await swap("", a_push("same"), with_a, "first") == "with a"
+        assert await swap("", a_push("rotated"), with_a, "second") == ""
+        assert await swap("", a_push("other"), "build: {secrets: {id: b}}", "first") == ""
+        earlier_step = "uses: {t: [{image: busybox, run: x, secrets: {A: a}}, {build: true}]}"
+        assert await swap("context", a_push(commit="d" * 40), earlier_step) == ""
+        assert await swap("", a_push(commit="e" * 40)) == "main"
+
+
+@pytest.mark.parametrize("is_current", [True, False])
+async def test_only_a_current_agent_is_told_to_store_a_needed_image(api: Api, is_current: bool) -> None:
+    features = tuple(one for one in Feature if is_current or one is not Feature.STORED_IMAGES)
+    tasks = {"alone": {"build": True}, "needed": {"build": True}, "run": {"build": True}}
+    tasks["next"] = {"needs": ["needed", "run"], "image": "{{ .needs.run.outputs.image }}", "run": "x"}
+    async with an_agent(api, features=features) as (agent, _):
+        await api.call(
+            "POST", "/api/v1/runs", json={"definition": json.dumps({"name": "CI", "tasks": tasks}), "fresh": True}
+        )
+        assigns = [await agent.receive(wire.Assign) for _ in range(3)]
+    told = {one.task.name: (one.stores_images, one.needs_runnable_image) for one in assigns}
+    assert told == {"alone": (False, False), "needed": (is_current, False), "run": (is_current, is_current)}
+    assert {(one.stores_layers, one.task.renews_layers, bool(one.layer_cache)) for one in assigns} == {
+        (is_current,) * 3
+    }
 
 
 async def test_fork_does_not_share_unpushed_images_with_trusted_runs(api: Api) -> None:

@@ -66,8 +66,6 @@ def explain_unknown_key(
         if key == "docker":  # releases that did not know the key have accepted and stored such files
             severity = "slip" if level.has_work else "warning"
         return UnknownKey("misplaced-key", message, way or "move it there", severity)
-    if key == "publish" and level.has_work and value.startswith("{") and "tags" in value[1:].split():
-        return UnknownKey("misplaced-key", f"'publish' has no effect in {level.what}", "make it a step of its own")
     if key.lower() in level.keys:
         return _misspelt_key(key, level, value, homes)
     advice = _advice_for(key, level, value)
@@ -120,10 +118,10 @@ def _misspelt_key(key: str, level: Level, value: str, homes: Mapping[str, KeyHom
         return UnknownKey("unknown-key", unrecognized, hint, "warning" if near in _NEAR_NOTES else "slip")
     if level.has_work and (near := closest_match(key, _LONG)) and (advice := _advice_for(near, level, value)):
         return _key_of_another_tool(key, advice, level, homes)
-    return _key_of_another_level(key, level, homes)
+    return _key_of_another_level(key, level, value, homes)
 
 
-def _key_of_another_level(key: str, level: Level, homes: Mapping[str, KeyHome]) -> UnknownKey:
+def _key_of_another_level(key: str, level: Level, value: str, homes: Mapping[str, KeyHome]) -> UnknownKey:
     """Return the diagnostic for an unknown key that is not a misspelling of a key of `level`.
 
     `level` is the kind of mapping that contains the key: a file, a task or a step. A key that appears to belong in
@@ -133,6 +131,8 @@ def _key_of_another_level(key: str, level: Level, homes: Mapping[str, KeyHome]) 
     if (home := homes.get(key)) and home.level and not home.is_minor and key not in _ALSO_NOTES:
         hint = "it belongs at another level: correct its indentation, or move it"
         return UnknownKey("misplaced-key", f"'{key}' has no effect in {level.what}", hint)
+    if key == "publish" and level.has_work and value.startswith("{") and "tags" in value[1:].split():
+        return UnknownKey("misplaced-key", f"'publish' has no effect in {level.what}", "make it a step of its own")
     # Suggest only these three keys for a near match. Words that resemble the others are often the author's own keys:
     # `path`, `dept`, `step`.
     if near := key if key in WORK | GUARDS else closest_match(key, ("approve", "deploys", "retires", "needs")):

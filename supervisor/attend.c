@@ -202,6 +202,7 @@ static _Noreturn void turn_to_verb(size_t count, char **words) {
     if (is_same(words[0], "contents")) leave(contents(count - 1, words + 1));
     if (is_same(words[0], "tunnel")) leave(tunnel(0, NULL));
     if (is_same(words[0], "feed")) leave(feed(count - 1, words + 1));
+    if (is_same(words[0], "seed")) seed(count - 1, words + 1), SAY(1, "done"), leave(0);
     who(0, NULL);
     tell_agent(1, "", 1);
     take(order, 1);

@@ -68,6 +68,7 @@ enum {
     LSEEK = PICK(8, 140, 140, 62, 19, 19), /* _llseek on 32-bit architectures */
     IOCTL = PICK(16, 54, 54, 29, 54, 54),
     FCNTL = PICK(72, 55, 55, 25, 55, 55),
+    FLOCK = PICK(73, 143, 143, 32, 143, 143),
     PPOLL = PICK(271, 309, 336, 73, 281, 302),
     GETDENTS64 = PICK(217, 220, 217, 61, 202, 220),
     FACCESSAT = PICK(269, 307, 334, 48, 298, 300),
@@ -128,7 +129,7 @@ enum {
 #define TIOCSPTLCK PICK(0x40045431, 0x40045431, 0x40045431, 0x40045431, 0x80045431, 0x40045431)
 #define TIOCSWINSZ PICK(0x5414, 0x5414, 0x5414, 0x5414, 0x80087467, 0x5414)
 
-enum { AT_FDCWD = HERE, F_SETFD = 2, F_GETFL = 3, F_SETFL = 4, FD_CLOEXEC = 1 };
+enum { AT_FDCWD = HERE, F_SETFD = 2, F_GETFL = 3, F_SETFL = 4, FD_CLOEXEC = 1, LOCK_EX = 2 };
 enum { AT_EMPTY_PATH = 0x1000, AT_SYMLINK_NOFOLLOW = 0x100, AT_REMOVEDIR = 0x200, STATX_BASIC_STATS = 0x7ff };
 enum { CLOCK_BOOTTIME = 7, RUSAGE_CHILDREN = -1 };
 enum { SIGCHLD = 17, SIG_SETMASK = 2, WNOHANG = 1, PR_SET_PDEATHSIG = 1, PR_SET_CHILD_SUBREAPER = 36 };
@@ -191,6 +192,7 @@ int bytes_waiting(int pipe) {
 }
 
 void close_on_exec(int fd) { ask(FCNTL, fd, F_SETFD, FD_CLOEXEC); }
+void lock(int fd) { ask(FLOCK, fd, LOCK_EX); }
 void never_block(int fd) { ask(FCNTL, fd, F_SETFL, ask(FCNTL, fd, F_GETFL) | O_NONBLOCK); }
 
 int poll(struct pollfd *waits, int count, int most_ms) {

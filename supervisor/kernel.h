@@ -65,6 +65,7 @@ void skip_to(int fd, unsigned long long offset);
 int bytes_waiting(int pipe);
 void close_on_exec(int fd);
 void never_block(int fd);
+void lock(int fd);                                      /* waits for an exclusive lock, which lasts until close */
 int poll(struct pollfd *waits, int count, int most_ms); /* a timeout of -1 waits forever */
 long list_directory(int fd, void *entries, size_t size);
 int is_there(const char *path);

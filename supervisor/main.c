@@ -49,7 +49,7 @@ int main(int count, char **words) {
         {"init", init}, {"run", run}, {"spool", spool}, {"drain", drain}, {"tell", tell}, {"guard", guard}, {"feed", feed},
         {"list", list}, {"contents", contents}, {"who", who}, {"rename", rename_variables}, {"hold", hold},
         {"attend", attend}, {"keep", keep}, {"launch", launch}, {"shell", shell}, {"forward", forward},
-        {"obey", obey}, {"oom", oom}, {"tunnel", tunnel},
+        {"obey", obey}, {"oom", oom}, {"tunnel", tunnel}, {"seed", seed},
     };
     for (size_t at = 0; count > 1 && at < sizeof verbs / sizeof *verbs; at++)
         if (is_same(words[1], verbs[at].name)) return verbs[at].verb(count - 2, words + 2);

@@ -105,5 +105,6 @@ int shell(int count, char **words);
 int forward(int count, char **words);
 int feed(int count, char **words);
 int tunnel(int count, char **words);
+int seed(int count, char **words);
 
 #endif

@@ -47,7 +47,10 @@ class Pool:
         self.awaited = {name: until for name, until in self.awaited.items() if name not in spent and now < until}
         waiting = await self.fetch_waiting()
         missing, room = sum(one["agents"] for one in waiting) - len(self.awaited), self.options.max - len(self.machines)
-        before, self.parked = self.parked, spent - {one["name"] for one in agents if one["used"]["slots"]}
+        before, self.parked = (
+            self.parked,
+            spent - {one["name"] for one in agents if one["used"]["slots"] or one.get("is_idle")},
+        )
         is_all_parked = bool(self.machines) and self.machines.keys() <= before & self.parked
         if is_all_parked and any(one["tasks_of_running_runs"] for one in waiting):
             room = max(room, 1)  # avoids a deadlock: no machine exits until such a task has run, and it needs a machine

@@ -146,6 +146,7 @@ class Agent(TypedDict, total=False):
     is_connected: bool
     refusal: NotRequired[str]  # why the agent accepts no work although it is connected
     is_draining: bool
+    is_idle: NotRequired[bool]  # it runs no task, and no unfinished task needs its volumes or networks
     is_invited: bool  # the agent joined with a join token, so its access can be revoked
     # Only for an agent that runs a single task: `fresh` until it is assigned the task, then `spent`.
     once: NotRequired[str | None]

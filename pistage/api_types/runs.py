@@ -203,6 +203,12 @@ class Task(TypedDict, total=False):
     tests: TestCounts | None  # test results from the last attempt's reports
 
 
+class RetryPreview(TypedDict):
+    """What a partial retry would run besides the requested tasks and their dependents."""
+
+    also_repeated: list[str]  # succeeded tasks whose volumes, networks, artifacts or deployments must be recreated
+
+
 class RunHead(RunCaption, total=False):
     """A summary of a run without its tasks, as shown in run lists."""
 

@@ -190,6 +190,10 @@ class Client(
         given = body if start is None else body | {"from": start}
         return cast("Run", await self._post(f"{_run_path(run)}/retry", given, headers=headers))
 
+    async def preview_retry(self, run: str, *, start: str | None = None) -> list[str]:
+        """Return the succeeded tasks that a retry of the failed tasks, or from `start`, would also repeat."""
+        return list((await self._get(f"{_run_path(run)}/retry", {"from": start} if start else {}))["also_repeated"])
+
     async def resume_task(
         self, run: str, task: str, *, step: str | None = None, is_failed: bool = False, request_key: str | None = None
     ) -> Run:

@@ -185,6 +185,7 @@ class Finished(Tagged, tag="finished"):
     observed: Annotated[ObservedInputs | None, Since(5)] = None
     # The agent gives the task back before any step has started, so it can move to another agent.
     is_returned: Annotated[bool, Since(5)] = False
+    missing_volume: Annotated[str, Since(7)] = ""  # one of `Assign.used_volumes`, if it does not exist
     phases: Annotated[ReportedPhases, Since(6)] = ()
     share: Annotated[ShareReport | None, Since(6)] = None  # set for a job with `split` whose reports were read
     summary: Annotated[WrittenSummary | None, Since(6)] = None

@@ -14,6 +14,9 @@ TaskId = tuple[str, int]
 PlacementStrategy = Literal["spread", "pack"]
 #: The state of a single-task agent: "fresh" before its first assignment, "spent" after it.
 SingleTaskState = Literal["fresh", "spent"]
+#: A draining agent is `finishing` its co-located tasks until the deadline. It then has no phase, and takes nothing.
+#: Once its attempts have stopped it is `released`, and the remaining tasks may move.
+DrainPhase = Literal["finishing", "released"]
 
 
 class WaitingTask(Frozen):
@@ -145,6 +148,7 @@ class AgentChanged(Frozen):
     is_up: bool
     is_draining: bool
     drain_until: int | None = None
+    drain_phase: DrainPhase | None = None
     reason: str = ""
     projects: frozenset[str] | None = None
     once: SingleTaskState | None = None

@@ -390,6 +390,18 @@ def is_met(constraint: Constraint, labels: Mapping[str, str]) -> bool:
             return constraint.key not in labels
 
 
+def contradiction_in(constraints: Iterable[Constraint]) -> list[Constraint]:
+    """Return the constraints on a label that no agent can satisfy together, or an empty list."""
+    by_key: dict[str, list[Constraint]] = {}
+    for one in dict.fromkeys(constraints):
+        by_key.setdefault(one.key, []).append(one)
+    for key, some in by_key.items():
+        named = next((one.values for one in some if one.operator == "in"), ["\0"])  # else any unnamed value will do
+        if not any(all(is_met(one, labels) for one in some) for labels in ({}, *({key: value} for value in named))):
+            return some
+    return []
+
+
 def constraint_text(constraint: Constraint) -> str:
     """Format a label constraint as it is written in a pipeline file."""
     match constraint.operator:

@@ -126,6 +126,7 @@ class MissedTimes(Frozen):
     count: int | None  # None if there were too many to count
     reason: str
     notify: tuple[Notify, ...] = ()
+    is_stalled: Annotated[bool, Since(7)] = False  # the schedule keeps skipping, which counts as a failure
 
 
 class NoticeState(StrEnum):

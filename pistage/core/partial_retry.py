@@ -107,6 +107,14 @@ def kept_when_repeating_rollback(
     return tuple(dict.fromkeys((*kept, *inputs)))
 
 
+def also_repeated(tasks: Sequence[RetryCandidate], kept: Sequence[str], start: str | None) -> list[str]:
+    """Return the succeeded tasks and jobs that a partial retry repeats though they follow no failure and no `start`."""
+    begun = [task.name for task in tasks if task.state in _FAILED or (start and start in {task.name, task.leg_of})]
+    asked = _run_again([replace(task, gang=None, lacks_files_of=()) for task in tasks], begun)
+    others = {*asked, *kept, *(task.leg_of for task in tasks)}
+    return [task.name for task in tasks if task.state is State.SUCCEEDED and task.name not in others]
+
+
 def _without(tasks: Sequence[RetryCandidate], begun: Sequence[str]) -> tuple[str, ...]:
     again = _run_again(tasks, begun)
     while replaced := _replaced_before(tasks, again):

@@ -25,6 +25,8 @@ SENTENCES: Final[Wordings] = {
         f"it waited for an agent for longer than its queue_timeout of {r.timeout_s:g} s"
     ),
     ReasonCode.VOLUMES_LOST: lambda r: f"its shared volumes were lost with their agent: {r.cause}",
+    ReasonCode.VOLUME_REMOVED: lambda r: f"the volume {r.volume!r} was removed, with the files of earlier tasks",
+    ReasonCode.DRAIN_DEADLINE: lambda r: f"agent {r.agent} was drained, and the deadline has passed",
     ReasonCode.UNMET_NEED: lambda r: f"needs {r.task!r}, which ended {r.state}",
     ReasonCode.NO_FAILURE: lambda _: "runs only after a failure, and nothing it needs has failed",
     ReasonCode.REUSED: lambda r: f"reused from {r.run}",

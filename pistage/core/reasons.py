@@ -28,6 +28,8 @@ class ReasonCode(StrEnum):
     MATRIX_FAILED = auto()
     QUEUE_TIMEOUT = auto()
     VOLUMES_LOST = auto()
+    VOLUME_REMOVED = auto()
+    DRAIN_DEADLINE = auto()
     # Tasks that did not run
     SKIPPED = auto()
     UNCHANGED = auto()

@@ -215,6 +215,7 @@ class Assign(Tagged, tag="assign"):
     task: Task
     networks: tuple[Network, ...] = ()
     volumes: tuple[Volume, ...] = ()
+    used_volumes: tuple[str, ...] | None = None  # those that must exist already; older masters do not say
     scheduled_at: Instant | None = None  # the nominal time of a scheduled run, milliseconds UTC
     matrix: Mapping[str, str] = field(default_factory=dict)  # the values of a matrix job, by name
     masks: tuple[str, ...] = ()  # secrets to mask in the logs, in all their common encodings

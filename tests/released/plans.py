@@ -20,7 +20,7 @@ from pistage.errors import PistageError
 from pistage.predefined import predefined_actions
 
 ROOT = Path(__file__).parents[2]
-FOLDERS = ("conf/examples", "conf/actions", "tests/support/seeds")
+FOLDERS = ("conf/examples", "conf/actions", "tests/support/seeds", "tests/released/examples")
 #: Templates that use a `--with` parameter, limited to those that had a sensible result.
 TEMPLATES = (
     "{{ .x }}",

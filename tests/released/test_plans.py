@@ -65,6 +65,9 @@ def test_parameters_are_rendered_as_in_the_release(record: Path) -> None:
 
 
 def _today(name: str) -> str:
+    former = name.replace("conf/examples/", "tests/released/examples/")  # the released text of a rewritten example
+    if former != name and (plans.ROOT / former).exists():
+        return former
     return MOVED.sub("tests/support/seeds/", name)
 
 

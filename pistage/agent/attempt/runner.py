@@ -46,6 +46,7 @@ from pistage.agent.logs.outbox import Outbox
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, FetchLogin, Runtime, no_login, refused
 from pistage.agent.runtimes.common.layer_caches import DEBUGGED
 from pistage.agent.runtimes.common.registry.image_files import ImageFiles
+from pistage.agent.runtimes.common.volumes import MissingVolumeError
 from pistage.agent.runtimes.process.secret_files import SecretFiles
 from pistage.agent.step_defaults import AgentDefaults
 from pistage.background import all_of, running
@@ -115,6 +116,7 @@ class Runner:
         self._publish = publish
         # Whether the runtime reported to this agent process that the attempt is waiting for capacity.
         self._is_unplaced = False
+        self._missing_volume = ""
         self._returns: set[FailureClass] = set()  # failures that return the task to the queue if no step has started
         self._masks = Masks(())  # set when the attempt starts
         self._defaults = given = AttemptDefaults(defaults or AgentDefaults(), entry)
@@ -322,6 +324,7 @@ class Runner:
                     summary=await attempt_summary(self._entry, self._masks),
                     notes=self._remarks.of_run(),
                     observed=await self._inputs.end() if is_reusable else None,
+                    missing_volume=self._missing_volume,
                     is_returned=result.failure in self._returns and not self._steps.has_begun(self._assign.task.body),
                 )
             )
@@ -378,6 +381,8 @@ class Runner:
         self._masks = self._steps.masks = self._outputs.masks = self._remarks.masks = self._services.masks = masks
 
     def _fail_at_once(self, failure: ExecutionError) -> None:
+        if isinstance(failure, MissingVolumeError):
+            self._missing_volume = failure.volume
         # Masked because it is written to the journal.
         result = results.failed(failure.failure, self._masks.in_text(failure.reason))
         self._brake.request(Stop(state=result.state, failure=result.failure, reason=result.reason))

@@ -133,6 +133,7 @@ function card(agent, change) {
     tasks.length > 0 && h('ul', { class: 'plain' }, tasks.map(({ project, run, name, started_at: since }) => h('li', { key: `${run.id} ${name}` },
       link(address(['runs', run.id], { project: project === 'default' ? null : project, task: name }), [nameOf(run), ' ', h('bdi', {}, name)]), ' ', h('span', { class: 'quiet' }, taken(since))))),
     facts([
+      ['Idle', !used.slots && (agent.is_idle === false ? 'no: unfinished tasks need its volumes or networks' : agent.is_draining && 'yes: it can be stopped')],
       ['Runtimes', agent.runtimes.join(', ')],
       ['Projects', agent.projects?.map((name) => h('span', { class: 'label' }, name))],
       ['Labels', labelsOf(agent).map((label) => h('span', { class: 'label' }, label))],

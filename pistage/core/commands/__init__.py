@@ -40,6 +40,7 @@ from pistage.core.commands.accounts import (
 )
 from pistage.core.commands.actions import AcceptAction, ActionCommand, DeleteAction, PutAction
 from pistage.core.commands.agents import (
+    AdvanceDrains,
     AgentCommand,
     AssignAgent,
     LoseAgent,

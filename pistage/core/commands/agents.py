@@ -52,6 +52,12 @@ class SetAgentDrain(Tagged, tag="set_agent_drain"):
     until: int | None = None
 
 
+class AdvanceDrains(Tagged, tag="advance_drains", since=7):
+    """Close the draining agents whose deadline has passed, and release the co-located tasks of the empty ones."""
+
+    at: int = 0
+
+
 class AssignAgent(Tagged, tag="assign_agent", since=4):
     """Restrict an agent to the tasks of `projects`, or make it shared if that is None. Running tasks continue."""
 
@@ -77,4 +83,4 @@ class RemoveAgent(Tagged, tag="remove_agent"):
     keeps_gangs: Annotated[bool, Since(5)] = False
 
 
-AgentCommand = RegisterAgent | LoseAgent | PauseLosses | SetAgentDrain | AssignAgent | RemoveAgent
+AgentCommand = RegisterAgent | LoseAgent | PauseLosses | SetAgentDrain | AdvanceDrains | AssignAgent | RemoveAgent

@@ -105,6 +105,10 @@ REASON_CODES_SINCE: Final = 7
 PAUSES_SINCE: Final = 7
 #: From this version on, a registry login can have an external source.
 LOGIN_SOURCES_SINCE: Final = 7
+#: From this version on, agents report missing volumes, cleanup tasks run without them, and drains have phases.
+VOLUME_CHECKS_SINCE: Final = 7
+#: From this version on, a schedule that keeps skipping notifies those who follow failures.
+STALLED_SCHEDULES_SINCE: Final = 7
 #: The version that introduced each command type, for types added after the first version.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

@@ -137,8 +137,8 @@ def _carry_out(tx: Transaction, command: c.Command) -> dict[str, object]:  # noq
             return agents.lose(tx, command)
         case c.PauseLosses():
             return agents.pause_losses(tx, command)
-        case c.SetAgentDrain():
-            return agents.set_drain(tx, command)
+        case c.SetAgentDrain() | c.AdvanceDrains():
+            return agents.set_drain(tx, command) if isinstance(command, c.SetAgentDrain) else agents.advance_drains(tx)
         case c.AssignAgent():
             return agents.assign(tx, command)
         case c.RemoveAgent():

@@ -23,6 +23,7 @@ from pistage.core.machine.repository_runs import (
     matches_pipeline_rule,
     repository_named_in,
 )
+from pistage.core.model import State
 from pistage.core.notices import (
     ENDS_DEFAULT,
     ON_APPROVAL,
@@ -62,6 +63,9 @@ VALUES (?, ?, ?, ?, ?, ?, ?, 0, ?, ?, ?, NULL, ?, ?, ?, ?, ?)
 _LAST = "SELECT COALESCE(MAX(position), 0) FROM delivery WHERE run_id = ?"
 _SCHEDULE = "SELECT project, owner, repository_id FROM schedule WHERE id = ?"
 _RUN_SINCE = "SELECT 1 FROM run WHERE schedule_id = ? AND nominal > ? LIMIT 1"
+_IS_STALLED = """
+SELECT SUM(run_id IS NULL) = 3 FROM (SELECT run_id FROM fire WHERE schedule_id = ? ORDER BY nominal DESC LIMIT 3)
+"""
 _LAST_MISSED = "SELECT created_at, missed FROM delivery WHERE run_id = ? ORDER BY position DESC LIMIT 1"
 _EXTEND_MISSED = "UPDATE delivery SET missed = ? WHERE run_id = ? AND created_at = ?"
 # The last row is retained: the next position is derived from it, and recipients identify a notification by its
@@ -218,12 +222,17 @@ def deployment_paused(tx: Transaction, run_id: str, reason: Reason) -> None:
 def times_missed(tx: Transaction, schedule_id: str, missed: MissedTimes) -> None:
     """Create notifications for missed occurrences of a schedule.
 
-    None are created if a recent notification already reported missed occurrences of that schedule.
+    None are created if a recent notification already reported missed occurrences of that schedule. From the third
+    occurrence in a row, those who follow failures are notified too.
     """
     if command_version(tx.db) < versions.CHATS_SINCE:
         return
     told_at, text = tx.db.execute(_LAST_MISSED, (schedule_id,)).fetchone() or (0, "")
     told: MissedTimes | None = codec.from_json_or_none(MissedTimes, text)
+    occasions: frozenset[str] = frozenset({NoticeEvent.MISSED})
+    knows_stalls = command_version(tx.db) >= versions.STALLED_SCHEDULES_SINCE
+    if knows_stalls and tx.db.execute(_IS_STALLED, (schedule_id,)).fetchone()[0]:
+        missed, occasions = replace(missed, is_stalled=True), occasions | {State.FAILED}
     if told is not None and told_at == tx.at:  # created by the same command, so not sent yet
         both = replace(told, last=missed.last, count=told.count and missed.count and told.count + missed.count)
         tx.db.execute(_EXTEND_MISSED, (codec.to_json(MissedTimes, both), schedule_id, told_at))
@@ -231,10 +240,11 @@ def times_missed(tx: Transaction, schedule_id: str, missed: MissedTimes) -> None
     if told is not None:
         has_run = tx.db.execute(_RUN_SINCE, (schedule_id, told.last)).fetchone() is not None
         if 0 <= tx.at - told_at < (limits.MISSED_QUIET_MS if has_run else limits.MISSED_REMINDER_MS):
-            return
+            if told.is_stalled or not missed.is_stalled:
+                return
+            occasions -= {NoticeEvent.MISSED}
     project, owner, repository_id = tx.db.execute(_SCHEDULE, (schedule_id,)).fetchone()
     about = {"project": project, "pipeline": missed.pipeline, "owner": owner, "repository_id": repository_id}
-    occasions = frozenset({NoticeEvent.MISSED})
     _create(tx, _Subject(id=schedule_id, **about, occasions=occasions, notifies=missed.notify, missed=missed))
     tx.db.execute(_FORGET_MISSED, (schedule_id,))
 

@@ -337,6 +337,7 @@ CREATE TABLE task (
   is_skip_planned INTEGER NOT NULL, -- 1: skipped by the plan, 2: skipped at run time; neither blocks dependents
   gang TEXT,
   has_volumes INTEGER NOT NULL, -- 1: the task's data exists only on the agent of its co-located tasks
+  volume_loss TEXT, -- the Reason, if volumes that it shares were lost before it finished
   demand TEXT NOT NULL, -- JSON of its Demand
   queue_timeout_ms INTEGER, -- how long the task may wait for an agent
   cancel_reason TEXT, -- set once cancellation of this task was requested
@@ -702,6 +703,7 @@ CREATE TABLE agent (
   state TEXT NOT NULL, -- up or lost
   reason TEXT NOT NULL,
   is_draining INTEGER NOT NULL,
+  drain_phase TEXT, -- a DrainPhase
   drain_until INTEGER, -- when the agent's running tasks are to be stopped
   info TEXT NOT NULL, -- JSON of its AgentInfo
   cpus_milli INTEGER NOT NULL,

@@ -7,7 +7,7 @@ are in seconds, memory is in bytes, and CPU is in thousandths of a core.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
@@ -671,3 +671,8 @@ class Plan(Frozen):
             if task.name == name:
                 return task
         raise KeyError(name)
+
+
+def mounted_volumes(containers: Iterable[Context | Service]) -> set[str]:
+    """Return the names of the volumes that any of the containers mounts."""
+    return {mount.source for one in containers for mount in one.mounts if mount.kind == "volume"}

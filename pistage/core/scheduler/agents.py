@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from pistage.core.access import DEFAULT_PROJECT
-from pistage.core.changes import AgentChanged, PlacementStrategy, SingleTaskState, TaskId
+from pistage.core.changes import AgentChanged, DrainPhase, PlacementStrategy, SingleTaskState, TaskId
 from pistage.core.demand import Demand, gib
 from pistage.core.model import AgentInfo
 from pistage.core.plans.plan import Resources
@@ -91,6 +91,12 @@ class AgentLoad(Mutable, kw_only=False):
     kept_for: TaskId | None = None  # a starving task that the agent is reserved for; nothing else is placed here
     projects: frozenset[str] | None = None  # the projects that the agent is dedicated to; None if it is shared
     once: SingleTaskState | None = None
+    drain_phase: DrainPhase | None = None
+
+    @property
+    def pins_tasks(self) -> bool:
+        """Return whether co-located tasks that have started on this agent must stay here."""
+        return self.is_up and self.drain_phase != "released"
 
     @property
     def is_spent(self) -> bool:
@@ -109,14 +115,15 @@ class AgentLoad(Mutable, kw_only=False):
         """Return whether the agent accepts the remaining tasks of runs whose volumes are on this agent.
 
         Such tasks can run nowhere else. They are accepted even if the agent is low on disk space, because finishing
-        them frees the space.
+        them frees the space, and during a drain until its deadline.
         """
-        return self.is_up and not self.is_draining and (self.is_present or is_low_disk(self.refusal))
+        is_open = not self.is_draining or self.drain_phase == "finishing"
+        return self.is_up and is_open and (self.is_present or is_low_disk(self.refusal))
 
     def change(self, change: AgentChanged) -> None:
         self.info, self.epoch, self.projects = change.info, change.epoch, change.projects
         self.is_up, self.is_draining, self.reason = change.is_up, change.is_draining, change.reason
-        self.once = change.once
+        self.once, self.drain_phase = change.once, change.drain_phase
 
     def has_room(self, want: Resources) -> bool:
         """Return whether the agent currently has a free slot and the resources `want`."""
@@ -143,13 +150,13 @@ class AgentLoad(Mutable, kw_only=False):
         rank = 2 * (whole.gpus > 0 and not want.gpus) + (self.projects is None)
         return (rank, fill if placing == "spread" else -fill, self.info.id)
 
-    def obstacles(self, want: Resources, task: TaskId | None) -> Iterator[str]:
+    def obstacles(self, want: Resources, task: TaskId | None, *, is_pinned: bool = False) -> Iterator[str]:
         """Yield a message for each reason why a task cannot be placed on this agent right now."""
         whole, used = self.info.capacity, self.used
         if not self.is_up:
             yield f"lost: {self.reason}" if self.reason else "lost"
             return
-        if self.is_draining:
+        if self.is_draining and not (is_pinned and self.drain_phase == "finishing"):
             yield "draining"
         elif not self.is_present:
             yield self.refusal or "not connected"

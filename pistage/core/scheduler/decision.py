@@ -262,7 +262,7 @@ def _place_on_short_agents(view: View, now: int, most: int) -> list[Placement]:
     task qualifies only if no other agent could run it.
     """
     agents = view.fleet.agents
-    short = {agent_id for agent_id, agent in agents.items() if agent.finishes_gangs and not agent.takes_work}
+    short = {key for key, one in agents.items() if one.finishes_gangs and not (one.takes_work or one.is_draining)}
     has_other_agent = cache(partial(_has_agent, view))
     placements: list[Placement] = []
     for entry, agent_id in view.waiting_beside_volumes(short) if short else ():

@@ -23,6 +23,7 @@ from pistage.core.values.sizes import size_text
 from pistage.value import Frozen
 
 _NAMED_MAX = 5
+_SHARED = "; one agent must suit all the tasks that share its volumes or networks"
 _OTHER_PROJECTS = "other projects"
 
 
@@ -60,6 +61,7 @@ class Explanation(Frozen):
     is_placeable: bool
     turn: QueuePosition | None
     other_agents: str = ""
+    is_colocated: bool = False
 
     @property
     def brief(self) -> str:
@@ -78,7 +80,8 @@ class Explanation(Frozen):
             alike.setdefault(", ".join(one.reasons), []).append(one.agent)
         said = [f"{names[0] if len(names) == 1 else f'{len(names)} agents'}: {why}" for why, names in alike.items()]
         more = sum(len(names) for names in list(alike.values())[_NAMED_MAX:])
-        return "; ".join(said[:_NAMED_MAX]) + (f"; and {more} more agents" if more else "")
+        shared = _SHARED if self.is_colocated and not self.is_placeable else ""
+        return "; ".join(said[:_NAMED_MAX]) + (f"; and {more} more agents" if more else "") + shared
 
 
 def _position_text(turn: QueuePosition) -> str:
@@ -116,6 +119,7 @@ class Explainer:
             agents=agents,
             is_placeable=is_placeable,
             turn=self._turn(entry),
+            is_colocated=entry.task.gang is not None,
             other_agents=other_agents(shape.project, others, is_all=not agents) if others > 0 else "",
         )
 
@@ -139,7 +143,7 @@ class Explainer:
             return ["has refused this task"]
         if shape.pin is None and agent.is_spent:
             return ["is a single-task agent that already has its task"]
-        return list(agent.obstacles(shape.demand.resources, task))
+        return list(agent.obstacles(shape.demand.resources, task, is_pinned=shape.pin is not None))
 
     def _holds(self, entry: QueuedTask) -> list[str]:
         task, line = entry.task, entry.line

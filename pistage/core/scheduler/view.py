@@ -93,12 +93,12 @@ class View:
     def gang_agent(self, task: WaitingTask) -> str | None:
         """Return the agent that a task must run on because it shares networks or volumes with other tasks.
 
-        Return None if the task shares nothing, if no agent has been chosen yet, or if that agent is down.
+        Return None if the task shares nothing, if no agent has been chosen yet, or if that agent is down or drained.
         """
         if task.gang is None:
             return None
         agent = self.fleet.agents.get(self._gangs.get(task.run_id, {}).get(task.gang, ""))
-        if agent is not None and agent.is_up:
+        if agent is not None and agent.pins_tasks:
             return agent.info.id
         return self._gangs_to_be.get((task.run_id, task.gang))
 
@@ -517,12 +517,12 @@ class View:
 
     def _change_agent(self, change: ch.AgentChanged) -> None:
         before = self.fleet.agents.get(change.info.id)
-        was_up = before is not None and before.is_up
+        was_pinning = before is not None and before.pins_tasks
         self.fleet.change(change)
         if before is None:  # the agent may have been removed and come back while it still had reservations
             tentative = (one.held for one in self._tentative.values())
             self.fleet.count_again(change.info.id, (*self._attempts.values(), *tentative))
-        if change.is_up != was_up:
+        if self.fleet.agents[change.info.id].pins_tasks != was_pinning:
             self._move_gangs_of(change.info.id)
 
     def _remove_agent(self, agent_id: str) -> None:

@@ -8,7 +8,7 @@ import asyncio
 import logging
 
 from pistage import wire
-from pistage.core.commands import CancelRun, LoseAgent, PauseLosses
+from pistage.core.commands import AdvanceDrains, CancelRun, LoseAgent, PauseLosses, versions
 from pistage.errors import Code, PistageError
 from pistage.master.agents.retirement import Retirement
 from pistage.master.agents.sessions import Sessions
@@ -68,6 +68,9 @@ class FailureDetector:
             paused_until = await cluster_queries.losses_paused_until(snapshot)
             overdue = await attempt_queries.attempts_to_evict(snapshot, self._replica.now_ms(), _ACCEPT_MS)
             cleaning = await attempt_queries.overdue_cleanups(snapshot, self._replica.now_ms())
+            has_due_drains = await agent_queries.has_due_drains(snapshot, self._replica.now_ms())
+        if has_due_drains and self._replica.command_version >= versions.VOLUME_CHECKS_SINCE:
+            await self._replica.propose(AdvanceDrains())
         for attempt_id, agent_id, is_unaccepted in overdue:
             reason = "its agent did not accept it in time" if is_unaccepted else "its agent was drained"
             self._sessions.send(agent_id, wire.Evict(attempt_id=attempt_id, reason=reason))

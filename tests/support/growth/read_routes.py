@@ -42,6 +42,7 @@ _SAMPLES = {
     "cron": "cron=@daily",
     "disk": "disk=1",
     "download": "download=1",
+    "from": "from=main",
     "each": "each=1",
     "environment": "environment=production",
     "environment_id": "environment_id=none",

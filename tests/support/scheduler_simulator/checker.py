@@ -239,7 +239,7 @@ class Checker:
     def _assigned(self, one: c.Assignment, at: int) -> None:
         epoch, state, is_draining, info, *sizes = self._db.execute(_ROOM, (one.agent_id,)).fetchone()
         told = f"{one.attempt_id} on {one.agent_id}"
-        if (epoch, state, is_draining) != (one.agent_epoch, "up", 0):
+        if (epoch, state) != (one.agent_epoch, "up") or (is_draining and not self._finishes_gang(one)):
             raise Violation("I15", f"{told} of epoch {one.agent_epoch}: it is {state} in epoch {epoch}, {is_draining=}")
         if any(used > whole for used, whole in zip(sizes[4:], sizes[:4], strict=True)):
             raise Violation("room", f"{told}: {sizes[4:]} of {sizes[:4]}")
@@ -263,6 +263,13 @@ class Checker:
             self.world.count("gang together", len(live) > 1)
             earlier = self._db.execute(_GANG_WAS, (one.run_id, gang, one.attempt_id)).fetchone()
             self.world.count("gang moved", earlier is not None and earlier[0] != one.agent_id)
+
+    def _finishes_gang(self, one: c.Assignment) -> bool:
+        """Return whether a draining agent may take a task, because the task's co-located tasks ran there."""
+        gang = self._db.execute(_TASK, (one.run_id, one.position)).fetchone()[1]
+        earlier = self._db.execute(_GANG_WAS, (one.run_id, gang, one.attempt_id)).fetchone()
+        (phase,) = self._db.execute("SELECT drain_phase FROM agent WHERE id = ?", (one.agent_id,)).fetchone()
+        return phase == "finishing" and earlier is not None and earlier[0] == one.agent_id
 
     def _check_turn(self, one: c.Assignment, told: str) -> None:
         """Check that a task starts after all its dependencies and, in a cancelled run, only as timely cleanup."""

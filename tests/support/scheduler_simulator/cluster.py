@@ -207,6 +207,10 @@ class Master:
     def on_applied(self, listener: Callable[[Outcome], None]) -> None:
         self.listeners.append(listener)
 
+    @property
+    def command_version(self) -> int:
+        return machine.command_version(self.cluster.db)
+
     def now_ms(self) -> int:
         return self._clock.now_ms(self.cluster.at if self.frozen is None else self.frozen[1])
 

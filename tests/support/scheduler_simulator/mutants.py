@@ -100,7 +100,7 @@ MUTANTS = (
         "gangs-stay-with-the-lost",
         "a gang waits for an agent that is gone",
         "view",
-        "        if change.is_up != was_up:\n",
+        "        if self.fleet.agents[change.info.id].pins_tasks != was_pinning:\n",
         "        if False:\n",
     ),
     _view(
@@ -150,8 +150,8 @@ MUTANTS = (
         "the-drained-take-work",
         "an assignment to an agent that drains is taken",
         "runs.assignments",
-        ' or agent[1] != "up" or agent[2]:',
-        ' or agent[1] != "up":',
+        "if room.is_draining and ",
+        "if False and ",
     ),
     _state(
         "one-of-the-lost-lives-on",
@@ -193,10 +193,10 @@ BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
 #: Seeds that detected mutants which the first few seeds miss. They are tried first, but go stale as the code changes.
 SHOWN_BY: dict[str, int] = {
     "refused-room-is-not-given-back": 11,
-    "the-drained-take-work": 11,
+    "the-drained-take-work": 6,
     "cleaned-up-too-early": 24,
     "gpus-have-no-end": 3,
     "refused-one-too-late": 5,
-    "gangs-stay-with-the-lost": 9,
+    "gangs-stay-with-the-lost": 3,
     "room-is-forgotten": 20,
 }

@@ -56,6 +56,9 @@ class PlacementModel(Cluster):
         self.once: dict[str, Unit | None] = {}  # what each one-task agent was given
         self.held: dict[str, Held] = {}
         self.volumes: dict[Unit, tuple[str, int]] = {}  # the agent and epoch on which a task has filled the volumes
+        self.deadlines: dict[str, int] = {}  # of the draining agents
+        self.lost: set[Unit] = set()  # whose filled volumes are gone
+        self.given: set[tuple[Unit, str]] = set()
         self.decided: list[Placement] = []
         self.apply(c.RaiseVersion(command_version=versions.NEWEST))
         self.apply(c.InviteAgents(digest="i", owner="o", age_ms=10**12, agents_max=1000, token="t", is_once=True))
@@ -86,6 +89,24 @@ class PlacementModel(Cluster):
     def lose(self, agent_id: str) -> None:
         self.apply(c.LoseAgent(at=self.now, agent_id=agent_id, epoch=self.up.pop(agent_id), reason="silent"))
         self.held = {one.id: one for one in self.held.values() if one.agent_id != agent_id}
+        self._lose_volumes(agent_id)
+
+    def _lose_volumes(self, agent_id: str) -> None:
+        self.lost |= {unit for unit, home in self.volumes.items() if home[0] == agent_id}
+        self.volumes = {unit: home for unit, home in self.volumes.items() if home[0] != agent_id}
+
+    def drain(self, agent_id: str, deadline_ms: int) -> None:
+        self.deadlines[agent_id] = until = self.now + deadline_ms
+        self.apply(c.SetAgentDrain(at=self.now, agent_id=agent_id, is_draining=True, until=until))
+
+    def enforce_deadlines(self) -> None:
+        """Do what the failure detector and the agents do about overdue drains."""
+        self.apply(c.AdvanceDrains(at=self.now))
+        for agent_id in [one for one, until in self.deadlines.items() if until <= self.now]:
+            for held in [one for one in self.held.values() if one.agent_id == agent_id]:
+                self.end(held, LOST)
+            self._lose_volumes(agent_id)
+        self.apply(c.AdvanceDrains(at=self.now))
 
     def schedule(self) -> list[Held]:
         """Commit the pending placements, then everything else that can be placed.
@@ -123,6 +144,13 @@ class PlacementModel(Cluster):
             self.once[agent_id] = unit
         assert all(one.agent_id == agent_id for one in self.held.values() if one.unit == unit), "on two agents"
         assert self.volumes.get(unit) in {None, (agent_id, epoch)}, "on empty volumes"
+        if unit in self.lost and self.columns("has_volumes", task)[0]:
+            assert self.columns("run_when", task)[0] != When.SUCCESS, "on empty volumes"
+            self.seen["cleanup without volumes"] += 1
+        if agent_id in self.deadlines:
+            assert (unit, agent_id) in self.given, "new work during a drain"
+            self.seen["finished during a drain"] += 1
+        self.given.add((unit, agent_id))
         self.held[name] = Held(name, self.index, agent_id, task, unit)
         return self.held[name]
 
@@ -217,6 +245,8 @@ class PlacementModel(Cluster):
             self.lose(agent_id)
             if draw < 0.5:
                 self.up[agent_id] = self.register(agent_id, slots=2)
+        elif draw < 0.68 and agent_id not in self.deadlines:
+            self.drain(agent_id, self.rng.choice((0, 20_000, 200_000)))
         elif draw < 0.8:
             await self.retire([agent_id])
         else:  # by a leader whose query is out of date
@@ -228,6 +258,7 @@ class PlacementModel(Cluster):
             return
         if draw < 0.5:
             await self.recall()
+            self.enforce_deadlines()
         self.schedule()
         queued = self.db.execute("SELECT run_id, position FROM task WHERE state = 'queued' ORDER BY 1, 2").fetchall()
         if draw > 0.7 and queued and self.up:  # by a leader whose view is wrong

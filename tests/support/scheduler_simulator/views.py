@@ -28,7 +28,8 @@ _LOOK_EVERY_S = 2.0
 _PAIRS_IN_A_LOOK = 200  # task-agent pairs per check; with more, checks are less frequent
 _WAITING_MAX = 400  # checking more tasks is too slow to do often
 _AGENTS = """
-SELECT agent.id, agent.state, agent.is_draining, agent.info, agent.cpus_milli, agent.memory_bytes, agent.gpus,
+SELECT agent.id, agent.state, IIF(agent.is_draining, COALESCE(agent.drain_phase, 'closed'), NULL),
+  agent.info, agent.cpus_milli, agent.memory_bytes, agent.gpus,
   agent.slots, COALESCE(SUM(task.cpus_milli), 0), COALESCE(SUM(task.memory_bytes), 0), COALESCE(SUM(task.gpus), 0),
   COUNT(attempt.id)
 FROM agent
@@ -42,7 +43,7 @@ SELECT task.run_id, task.position, task.ready_at, task.gang, {SPEC} AS spec, run
 FROM task JOIN run ON run.id = task.run_id WHERE task.state = 'queued' ORDER BY task.run_id, task.position
 """
 _HOME = """
-SELECT CASE WHEN agent.state = 'up' THEN agent.id END FROM attempt
+SELECT CASE WHEN agent.state = 'up' AND agent.drain_phase IS NOT 'released' THEN agent.id END FROM attempt
 JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
 LEFT JOIN agent ON agent.id = attempt.agent_id
 WHERE attempt.run_id = ? AND task.gang = ? ORDER BY attempt.fence DESC, attempt.id DESC LIMIT 1
@@ -153,7 +154,7 @@ def _tasks(view: View) -> dict[TaskId, Any]:
 
 def _agents(view: View) -> dict[str, Any]:
     return {
-        agent_id: (agent.info, agent.epoch, agent.is_up, agent.is_draining, agent.used)
+        agent_id: (agent.info, agent.epoch, agent.is_up, agent.is_draining, agent.drain_phase, agent.used)
         for agent_id, agent in view.fleet.agents.items()
     }
 
@@ -201,7 +202,8 @@ class Look:
         assert leader is not None
         self.agents = {
             row[0]: (
-                row[1] == "up" and not row[2] and leader.sessions.takes_work(row[0]),
+                row[1] == "up" and leader.sessions.takes_work(row[0]),
+                row[2],
                 json.loads(row[3]),
                 row[4:8],
                 row[8:],
@@ -251,13 +253,14 @@ class Look:
             self.world.count("obstacle that is one", not is_free)
 
     def _is_free(self, task: TaskId, agent_id: str, members: Sequence[Task], spec: Task, home: str | None) -> bool:
-        takes_work, info, whole, used = self.agents[agent_id]
+        takes_work, drain, info, whole, used = self.agents[agent_id]
         kept_for = self.view.fleet.agents[agent_id].kept_for
         want = spec.resources
         sizes = (want.cpus_milli or 0, want.memory_bytes or 0, want.gpus, 1)
         most = [_most(members, "cpus_milli"), _most(members, "memory_bytes"), _most(members, "gpus"), 1]
         return (
             takes_work
+            and (drain is None or (drain == "finishing" and home == agent_id))
             and kept_for in (None, task)
             and home in (None, agent_id)
             and is_fit(members, info)

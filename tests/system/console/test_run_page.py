@@ -98,6 +98,16 @@ async def test_retrying_failed_tasks_opens_the_new_run(cluster: Served, page: Pa
     assert [task["kept_from"] for task in again["tasks"]] == [run["id"], None, None]
 
 
+async def test_retry_asks_before_it_repeats_other_tasks(cluster: Served, page: Page) -> None:
+    run = await cluster.ended(RELEASE)
+    await page.route(re.compile("/retry.*from=unit"), lambda route: route.fulfill(json={"also_repeated": ["build"]}))
+    await page.goto(f"/runs/{run['id']}")
+    await page.get_by_role("button", name="Retry from here").click()
+    await expect(page.get_by_role("dialog")).to_contain_text(re.compile("build.? had succeeded and will run again"))
+    await page.get_by_role("button", name="Retry these too").click()
+    await expect(page.get_by_role("heading", level=1)).to_contain_text("Release#2")
+
+
 async def test_failed_task_can_be_found_and_retried_by_keyboard(cluster: Served, page: Page) -> None:
     run = await cluster.ended(RELEASE)
     await page.goto(f"/runs/{run['id']}?task=build")

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+
+import pytest
 
 from tests.support.e2e.fleets import Fleet, a_fleet, all_ended, attempts_of, connected
 from tests.support.e2e.processes import until
@@ -142,3 +145,28 @@ async def has_started(api: Api, run_id: str) -> str | None:
 async def is_held_by(api: Api, run_id: str, word: str) -> bool:
     (found,) = (await api.run(run_id))["tasks"]
     return word in found["waiting"]
+
+
+@pytest.mark.sandbox
+async def test_removed_volume_fails_the_run_but_not_its_cleanup(tmp_path: Path) -> None:
+    tasks = {
+        "up": {"run": "touch /data/rows"},
+        "load": {"needs": "up", "approve": True, "run": "ls /data"},
+        "down": {"needs": "load", "when": "always", "run": "ls /data"},
+    }
+    async with a_fleet(tmp_path) as (fleet, api):
+        fleet.start_agent("--runtime", "sandbox", name="a1")
+        run = await api.submit(json.dumps({"name": "Load", "volumes": ["data:/data"], "tasks": tasks}))
+
+        async def awaits_approval() -> bool:
+            return bool((await api.run(run["id"]))["awaits_person"])
+
+        await until(awaits_approval)
+        code, _, told = await fleet.cli("agent", "drain", "a1", "--wait", "--timeout", "1s")
+        assert (code, b"volumes or networks of unfinished tasks" in told) == (8, True), told
+        shutil.rmtree(next(tmp_path.rglob(f"volumes/{run['id']}")))
+        await api.call("POST", f"/api/v1/runs/{run['id']}/approve", json={"task": "load"})
+        (run,) = await all_ended(api, [run["id"]])
+        assert [one["state"] for one in run["tasks"]] == ["succeeded", "failed", "succeeded"]
+        assert run["tasks"][1]["cause"] == {"code": "volume_removed", "volume": "data"}
+        assert await api.call("GET", f"/api/v1/runs/{run['id']}/retry") == (200, {"also_repeated": ["up"]})

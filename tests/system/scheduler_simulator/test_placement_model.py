@@ -15,7 +15,7 @@ from pistage.core import commands as c
 from pistage.core.machine.cluster import agents
 from pistage.core.machine.placement import returned_attempts
 from pistage.core.machine.placement.colocation import agent_of
-from pistage.core.machine.runs import assignments
+from pistage.core.machine.runs import assignments, lost_volumes
 from pistage.core.scheduler import decide, demand
 from pistage.master.state.queries import placement_queries, scheduler_queries
 from tests.support.core.machine.cluster import DONE, FAILED
@@ -43,7 +43,15 @@ def bind_anywhere(db, assignment, gang, gangs) -> None:
 
 
 async def test_placement_invariants_hold_under_random_events() -> None:
-    assert set(await play()) == {"recall", "refusal", "matrix", "demand", "kept for volumes"}
+    assert set(await play()) == {
+        "recall",
+        "refusal",
+        "matrix",
+        "demand",
+        "kept for volumes",
+        "cleanup without volumes",
+        "finished during a drain",
+    }
 
 
 @pytest.mark.parametrize(
@@ -51,7 +59,7 @@ async def test_placement_invariants_hold_under_random_events() -> None:
     [
         ("a second task", assignments, "_GRANTED", ("WHERE id = ?1", "WHERE 0")),
         ("on two agents", assignments, "_refuse_unless_with_its_gang", bind_anywhere),
-        ("on empty volumes", agents, "_ON_LOST_VOLUMES", ("'pending', 'queued'", "'queued'")),
+        ("on empty volumes", lost_volumes, "_MARK", ("finished_at IS NULL", "state = 'queued'")),
         ("retired while needed", agents, "_IS_NEEDED", ("member.finished_at IS NULL", "member.state = 'running'")),
         ("never retired", placement_queries, "_UNUSED", ("'spent'", "''")),
         ("used a retry", returned_attempts, "_RETURNED", ("COUNT(*)", "COUNT(*) + 20")),

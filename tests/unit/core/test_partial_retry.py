@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 
 from pistage.core.model import State
-from pistage.core.partial_retry import RetryCandidate, kept_when_retrying_failed, kept_when_retrying_from
+from pistage.core.partial_retry import RetryCandidate, also_repeated, kept_when_retrying_failed, kept_when_retrying_from
 from pistage.errors import Code, PistageError
 
 
@@ -132,3 +132,16 @@ def test_retry_from_a_matrix_reruns_all_its_jobs() -> None:
     assert kept_when_retrying_from(LEGS, "load") == ("list",)
     assert kept_when_retrying_from(LEGS, "load:a") == ("list",)
     assert kept_when_retrying_from(LEGS, "list") == ()
+
+
+def test_only_the_tasks_that_were_not_asked_for_count_as_also_repeated() -> None:
+    tasks = [
+        RetryCandidate(name="make", state=State.SUCCEEDED, gang="g"),
+        RetryCandidate(name="lint", state=State.SUCCEEDED),
+        RetryCandidate(name="send", state=State.FAILED, gang="g"),
+        RetryCandidate(name="send:1", state=State.SUCCEEDED, gang="g", leg_of="send"),
+        RetryCandidate(name="send:2", state=State.FAILED, gang="g", leg_of="send"),
+        RetryCandidate(name="clean", state=State.SUCCEEDED, needs=("send",)),
+    ]
+    assert also_repeated(tasks, kept_when_retrying_failed(tasks), None) == ["make", "send:1"]
+    assert also_repeated(tasks, kept_when_retrying_from(tasks, "send"), "send") == ["make"]

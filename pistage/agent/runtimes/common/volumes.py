@@ -14,6 +14,16 @@ from pistage.wire import Assign
 NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}")
 #: The name prefix of the volumes and networks that belong to runs.
 RUN_RESOURCE_PREFIX: Final = "pistage-"
+#: The directory below which volumes are mounted while the supervisor copies an image's files into them.
+SEEDED: Final = "/.pistage-volumes"
+
+
+class MissingVolumeError(ExecutionError):
+    """A volume in `Assign.used_volumes` does not exist. On a new, empty one the task might wrongly succeed."""
+
+    def __init__(self, volume: str) -> None:
+        super().__init__(FailureClass.LOST, f"the volume {volume!r} was removed, with the files of earlier tasks")
+        self.volume = volume
 
 
 def physical_volume(volume: Volume, run_id: str, index: int) -> str:

@@ -5,11 +5,16 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from pistage.agent.runtimes.common.containers import SERVICE_WORKSPACE, workspace_target
-from pistage.agent.runtimes.common.volumes import declared_name, physical_volume, volume_names
+from pistage.agent.runtimes.common.volumes import (
+    MissingVolumeError,
+    declared_name,
+    physical_volume,
+    volume_names,
+)
 from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.pulled_images import IMAGES_LABEL
 from pistage.agent.runtimes.docker.resources import DockerResources
-from pistage.core.plans.plan import Context, Service
+from pistage.core.plans.plan import Context, Service, mounted_volumes
 from pistage.wire import Assign
 
 
@@ -32,9 +37,8 @@ class AttemptAttachments:
         """Create the networks and volumes that the task uses, unless they exist."""
         contexts = self._assign.task.contexts
         networks = {attachment.network for context in contexts for attachment in context.networks}
-        volumes = {
-            mount.source for one in self._assign.task.containers for mount in one.mounts if mount.kind == "volume"
-        }
+        volumes = mounted_volumes(self._assign.task.containers) - set(self._assign.used_volumes or ())
+        await self.check_volumes()
         for index, network in enumerate(self._assign.networks):
             name = policy.physical_network(network, self._assign.run_id, index)
             if network.name in networks and not network.is_external:
@@ -50,6 +54,12 @@ class AttemptAttachments:
         if self._has_volume:
             labels = self.own_labels | {IMAGES_LABEL: self._labels[IMAGES_LABEL]}
             await self._resources.objects.make_volume(self._name, "local", labels)
+
+    async def check_volumes(self) -> None:
+        """Raise `MissingVolumeError` if a volume of earlier tasks is gone. The engine would silently create it."""
+        for volume in self._assign.used_volumes or ():
+            if await self._resources.engine.volume(volume_names(self._assign)[volume]) is None:
+                raise MissingVolumeError(volume)
 
     async def remove(self) -> None:
         """Remove the attempt's own network and volume. Those of the run remain for its other tasks."""

@@ -569,6 +569,7 @@ class DockerExecutor:
         return container
 
     async def _send_creation(self, name: str, body: Mapping[str, Any]) -> str:
+        await self._attachments.check_volumes()  # again, because nothing holds them during a pull
         if self._private is not None:
             body = self._private.with_rights(name, body)
         return await self._resources.complete_call(self._engine.create(name, body))

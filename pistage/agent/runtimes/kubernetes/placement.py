@@ -10,6 +10,7 @@ from typing import Final
 
 from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError, ReportWaiting
 from pistage.agent.runtimes.common.registry.logins import AttemptLogins, mask_password
+from pistage.agent.runtimes.common.volumes import MissingVolumeError
 from pistage.agent.runtimes.kubernetes import specs
 from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
@@ -142,6 +143,11 @@ class PodPlacement:
         if (owner := site.anchor.owner) is None:
             raise KubernetesGoneError("the agent has not created its owner Job yet")
         logins = self._login_names(len(self._auths))
+        for volume in assign.used_volumes or ():
+            name = specs.claims_of(assign, owner.agent_id)[volume]
+            found = await self._api.listed(specs.CLAIMS, fieldSelector=f"metadata.name={name}")
+            if not found or "deletionTimestamp" in found[0]["metadata"]:
+                raise MissingVolumeError(volume)
         for claim in specs.own_claims(assign, owner.agent_id):
             await self._ensure_claim(claim, owner)
         for name, (registry, auth) in zip(logins, self._auths, strict=True):
@@ -166,7 +172,7 @@ class PodPlacement:
         was_made = known.setdefault(name, False)
         found = await self._api.listed(specs.CLAIMS, fieldSelector=f"metadata.name={name}")
         if not found or "deletionTimestamp" in found[0]["metadata"]:
-            if was_made:  # do not recreate a deleted claim: with an empty volume, the task might wrongly succeed
+            if was_made and self._assign.used_volumes is None:  # the task might wrongly succeed on an empty volume
                 reason = f"the claim {name} was deleted, with the files of earlier tasks: start the run again"
                 raise ExecutionError(FailureClass.FAILURE, reason)
             if found:
@@ -227,10 +233,13 @@ class PodPlacement:
     def _raise_failure(self, state: PodState) -> None:
         if state.end:
             raise ExecutionError(FailureClass.LOST, state.end)
-        if state.blocker is not None:
+        states = dict(state.containers)
+        if state.blocker is not None and state.blocker[0].startswith(specs.SEEDER):
+            states[state.blocker[0].removeprefix(specs.SEEDER)] = state.blocker[1]
+        elif state.blocker is not None:
             self._raise_if_blocked(*state.blocker)
         for container in self._containers:
-            known = state.containers.get(container.name, ContainerState())
+            known = states.get(container.name, ContainerState())
             if said := self._pull_error(container.name, known):
                 failure = ExecutionError(FailureClass.PULL, f"image {container.image} could not be pulled: {said}")
                 raise self._logins.explained(failure)

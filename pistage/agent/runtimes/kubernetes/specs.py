@@ -19,6 +19,7 @@ from pistage.agent.runtimes.common import programs
 from pistage.agent.runtimes.common.containers import SECRETS, SERVICE_WORKSPACE, WORKSPACE, workspace_target
 from pistage.agent.runtimes.common.contract import refused
 from pistage.agent.runtimes.common.private_engine import DATA, ENGINE, SHARED, engine_of, reaches_engine
+from pistage.agent.runtimes.common.volumes import SEEDED
 from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.api.pod_states import LABEL
 from pistage.agent.runtimes.kubernetes.quotas import parse_quantity
@@ -39,6 +40,8 @@ PROGRAM: Final = "/.pistage-program/supervisor"
 SPOOLS: Final = "/.pistage"
 HOME: Final = f"{SPOOLS}/home"
 _PULL_POLICIES: Final[Mapping[PullPolicy | None, str]] = {PullPolicy.ALWAYS: "Always", PullPolicy.NEVER: "Never"}
+#: The name prefix of the init container that fills the volumes of a container.
+SEEDER: Final = "volumes-of-"
 CLAIMS: Final = "persistentvolumeclaims"
 RESTRICTED: Final[Manifest] = {
     "runAsNonRoot": True,
@@ -299,7 +302,7 @@ def pod_of(
     resources = _resources(containers, task.resources, model.get("resources") or {}, settings)
     hosts = [one.name for one in task.services] + ([ENGINE_HOST] if task.has_docker else [])
     hosts += [alias for context in task.contexts for one in context.networks for alias in one.aliases]
-    ours = {
+    ours: Manifest = {
         # If the kernel kills a whole container, it must restart so that the agent can read its commands' output files.
         # The policy `Never` would prevent that.
         "restartPolicy": "OnFailure",
@@ -315,6 +318,7 @@ def pod_of(
             for one in containers
         ],
     }
+    ours |= _seeders(ours["containers"], list(claims.values()), assigned or {})
     labels = {"cluster": assign.cluster_id, "run": assign.run_id, "attempt": assign.attempt_id}
     about = {f"{LABEL}run": f"{assign.run_name}#{assign.run_number}", f"{LABEL}task": task.name}
     metadata: Manifest = owner.metadata(pod_name(assign), **labels) | {"annotations": about}
@@ -324,6 +328,32 @@ def pod_of(
         controller = {"apiVersion": "v1", "kind": "ConfigMap", "name": owner.program, "uid": owner.program_uid}
         metadata["ownerReferences"].append(controller | {"controller": True})
     return {"metadata": merged(base["metadata"], metadata), "spec": merged(spec, ours)}
+
+
+def _seeders(containers: Sequence[Manifest], claims: Sequence[str], assigned: Mapping[str, int]) -> Manifest:
+    own = {f"claim-{at}" for at, claim in enumerate(claims) if claim.startswith(_OURS)}
+    found = [seeder for one in containers if (seeder := _seeder(one, own))]
+    if user := assigned.get("runAsUser"):  # an admission policy may overlook init containers
+        found = [merged({"securityContext": {"runAsUser": user}}, one) for one in found]
+    return {"initContainers": found} if found else {}
+
+
+def _seeder(container: Manifest, claims: set[str]) -> Manifest | None:
+    """Return the init container that copies the files of a container's image into those `claims` that are empty.
+
+    Both share their `resources` and `securityContext` objects, so that adapting one to a namespace adapts the other.
+    """
+    mounted = (one for one in container["volumeMounts"] if one["name"] in claims)
+    targets = {one["name"]: one["mountPath"].replace("$", "$$") for one in mounted}  # commands expand $(NAME)
+    if not targets or container["name"] == ENGINE:
+        return None
+    mounts = [one for one in container["volumeMounts"] if one["name"] == "pistage-program"]
+    shared = ("image", "imagePullPolicy", "resources", "securityContext", "terminationMessagePolicy")
+    return {key: container[key] for key in shared} | {
+        "name": SEEDER + container["name"],
+        "command": [PROGRAM, "seed", *(word for name, path in targets.items() for word in (path, f"{SEEDED}/{name}"))],
+        "volumeMounts": mounts + [{"name": name, "mountPath": f"{SEEDED}/{name}"} for name in targets],
+    }
 
 
 def _default_ids(settings: AgentConfig, assigned: Mapping[str, int]) -> dict[str, int]:

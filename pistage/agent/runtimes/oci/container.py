@@ -11,17 +11,24 @@ import json
 import os
 import stat
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager, closing
-from pathlib import Path
+from contextlib import asynccontextmanager, closing, suppress
+from pathlib import Path, PurePosixPath
 from typing import Final
 
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.private_engine import ENGINE
+from pistage.agent.runtimes.common.volumes import SEEDED
 from pistage.agent.runtimes.oci import runc
 from pistage.agent.runtimes.oci.images.store import StoredImage
 from pistage.agent.runtimes.oci.machine import OciMachine, container_creation_error, make_directory
-from pistage.agent.runtimes.oci.specification import HOME, OciContainerOptions, specification_of, with_privileges
+from pistage.agent.runtimes.oci.specification import (
+    HOME,
+    DirectoryMount,
+    OciContainerOptions,
+    specification_of,
+    with_privileges,
+)
 from pistage.agent.runtimes.oci.supervisor_connection import LinkBrokenError, SocketLink, is_listening, listen
 from pistage.agent.runtimes.oci.tools import ToolError
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
@@ -71,6 +78,7 @@ class OciContainer:
         """
         if self.bundle.exists():
             await self.remove()
+        await self._seed_volumes(image, wish.mounts)
         member = (network_of or self).id
         hostname = hashlib.sha256(member.encode()).hexdigest()[:12]
         wish = replace(wish, env=image.configuration.env)
@@ -93,6 +101,23 @@ class OciContainer:
             raise runc.failed_start(self.bundle)
         if orders := self._setup():
             await self.carry_out(*orders)
+
+    async def _seed_volumes(self, image: StoredImage, mounts: Sequence[DirectoryMount]) -> None:
+        """Copy the image's files into empty volumes. A container does that, so that links resolve within the image."""
+        volumes = [one for one in mounts if one.is_volume and _may_have(image, one.target)]
+        if not volumes:
+            return
+        aside = [DirectoryMount(source=one.source, target=f"{SEEDED}/{at}") for at, one in enumerate(volumes)]
+        helper = OciContainer(self._machine, self._attempt_id, f"{self.name}-seed")
+        await helper.start(image, OciContainerOptions(mounts=aside), None)
+        async with helper.linked() as link:
+            await link.turn_into("seed", *(one.target for pair in zip(volumes, aside, strict=True) for one in pair))
+            said = link.take_unread()
+            while more := await asyncio.get_running_loop().sock_recv(link.socket, 4096):
+                said += more
+        await helper.remove()
+        if said != b"done":
+            raise ExecutionError(FailureClass.LOST, said.decode(errors="replace") or "a volume could not be filled")
 
     def _write_bundle(self, wish: OciContainerOptions, specification: str) -> None:
         for name in ("root", "upper", "work"):
@@ -181,6 +206,18 @@ class OciContainer:
         """Stop the container and remove its files. Raise `ExecutionError` on failure."""
         await self.stop()
         await self._machine.remove(self.bundle)
+
+
+def _may_have(image: StoredImage, path: str) -> bool:
+    """Return whether any layer has `path`, or a link or closed directory on the way to it."""
+    for layer in image.layers:
+        place = image.directory / layer
+        with suppress(FileNotFoundError, NotADirectoryError):
+            for part in PurePosixPath(os.path.normpath(path)).parts[1:]:
+                if not os.access(place, os.X_OK) or stat.S_ISLNK((place := place / part).lstat().st_mode):
+                    break
+            return True
+    return False
 
 
 def _lay_out(upper: Path, image: StoredImage, files_of_etc: Iterable[str]) -> None:

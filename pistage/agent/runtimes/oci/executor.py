@@ -35,7 +35,7 @@ from pistage.agent.runtimes.oci.container import JoinedNetworks, OciContainer
 from pistage.agent.runtimes.oci.containers import AttemptContainers
 from pistage.agent.runtimes.oci.images.store import StoredImage
 from pistage.agent.runtimes.oci.machine import OciMachine
-from pistage.agent.runtimes.oci.mounts import empty_volumes, mounts_of
+from pistage.agent.runtimes.oci.mounts import check_volumes, empty_volumes, mounts_of
 from pistage.agent.runtimes.oci.private_engine import OciEngine
 from pistage.agent.runtimes.oci.scripts import OciPackages
 from pistage.agent.runtimes.oci.services import OciService
@@ -105,6 +105,7 @@ class OciExecutor:
         await self._images.resolve_tags()
 
     async def prepare(self) -> None:
+        check_volumes(self._machine, self._assign)
         for context in self._assign.task.contexts:
             self._networks(context)  # reject unsupported networks early
         if len(self._assign.task.containers) > 1:

@@ -13,7 +13,7 @@ from pathlib import Path
 from pistage.agent.runtimes.common import binds
 from pistage.agent.runtimes.common.containers import SERVICE_WORKSPACE, workspace_target
 from pistage.agent.runtimes.common.contract import refused
-from pistage.agent.runtimes.common.volumes import declared_name, volume_names
+from pistage.agent.runtimes.common.volumes import MissingVolumeError, declared_name, volume_names
 from pistage.agent.runtimes.docker.engine.address import engine_sockets
 from pistage.agent.runtimes.oci.machine import OciMachine, container_creation_error, make_directory
 from pistage.agent.runtimes.oci.specification import DirectoryMount
@@ -32,6 +32,7 @@ def mounts_of(machine: OciMachine, assign: Assign, context: Context | Service) -
     The caller must start the container inside the `with` block, because the checked bind sources stay open only until
     it exits. Raise `ExecutionError` (`refused`) for a mount that is not allowed.
     """
+    check_volumes(machine, assign)
     with ExitStack() as stack:
         try:
             mounts = [
@@ -44,6 +45,13 @@ def mounts_of(machine: OciMachine, assign: Assign, context: Context | Service) -
         except OSError as error:
             raise container_creation_error(error) from None
         yield mounts
+
+
+def check_volumes(machine: OciMachine, assign: Assign) -> None:
+    """Raise `MissingVolumeError` if a volume of earlier tasks is gone."""
+    for volume in assign.used_volumes or ():
+        if not (machine.volumes / volume_names(assign)[volume]).is_dir():
+            raise MissingVolumeError(volume)
 
 
 def empty_volumes(machine: OciMachine, assign: Assign, context: Context | Service) -> list[str]:
@@ -69,7 +77,7 @@ def _volume(machine: OciMachine, assign: Assign, mount: Mount) -> DirectoryMount
     if volume.driver != "local" and not volume.is_external:
         raise refused(f"volume driver {volume.driver!r} needs an engine: the oci runtime supports only local")
     source = make_directory(machine.volumes / name)
-    return DirectoryMount(source=source, target=mount.target, is_read_only=mount.is_read_only)
+    return DirectoryMount(source=source, target=mount.target, is_read_only=mount.is_read_only, is_volume=True)
 
 
 def _bind(machine: OciMachine, mount: Mount, stack: ExitStack) -> DirectoryMount:

@@ -68,6 +68,7 @@ class DirectoryMount(Frozen):
     target: str
     is_read_only: bool = False
     descriptor: int | None = None
+    is_volume: bool = False
 
 
 class OciContainerOptions(Frozen):

@@ -24,6 +24,7 @@ from pistage.agent.runtimes.common.contract import (
     StepCommand,
     no_login,
 )
+from pistage.agent.runtimes.common.volumes import MissingVolumeError
 from pistage.agent.runtimes.process.child import PATH, ChildProcess, ProcessSpec, argv_of
 from pistage.agent.runtimes.process.executor import SUMMARIES, ProcessExecutor, ProcessResources, ProcessRuntime
 from pistage.agent.runtimes.process.interpreters import Interpreters
@@ -97,6 +98,12 @@ class SandboxExecutor(ProcessExecutor):
         super().__init__(resources, assign, notebook, gpus)
         self._volumes = resources.root / _VOLUMES / assign.run_id
         self._wrapper = wrapper
+
+    async def prepare(self) -> None:
+        await super().prepare()
+        for number, volume in enumerate(self._assign.volumes):
+            if volume.name in (self._assign.used_volumes or ()) and not (self._volumes / str(number)).is_dir():
+                raise MissingVolumeError(volume.name)
 
     async def start_installer(
         self, words: Sequence[str], directory: Path, volumes: Sequence[tuple[Path, str, bool]]

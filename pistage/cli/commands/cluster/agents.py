@@ -95,6 +95,9 @@ async def list_demand(client: Client, *, labels: Sequence[str], fmt: str) -> Non
     "drain",
     help="""Stop giving new tasks to an agent. Running tasks continue until the deadline, if there is one.
 
+    Until then, the agent also takes the tasks that need its volumes or networks. Afterwards, those that need the files
+    in its volumes fail, and the others move.
+
     Exits with 8 if the agent is still busy after --timeout. The agent keeps draining.
     """,
 )
@@ -137,17 +140,19 @@ async def _until_idle(client: Client, agent: Agent, timeout_s: float | None) -> 
     told: int | None = None
     while True:
         agents: list[Agent] = (await client.fetch_agents())["items"]
-        count = next((one["used"]["slots"] for one in agents if one["id"] == agent["id"]), 0)
-        if not count:
+        current = next((one for one in agents if one["id"] == agent["id"]), None)
+        if current is None or current.get("is_idle", not current["used"]["slots"]):
             return
+        count = current["used"]["slots"]
+        work = _tasks(count) if count else "volumes or networks of unfinished tasks"
         if count != told:
             told = count
-            stdio.print_message(f"{agent['name']}: {_tasks(count)} left")
+            stdio.print_message(f"{agent['name']}: {work} left")
         left_s = _LOOK_EVERY_S if deadline is None else deadline - time.monotonic()
         if left_s <= 0:
             raise PistageError(
                 Code.TIMEOUT,
-                f"agent {agent['name']} still has {_tasks(count)}",
+                f"agent {agent['name']} still has {work}",
                 hint=f"it continues to drain; pistage agent resume {shlex.quote(agent['name'])} stops that",
             )
         await client.pause(min(_LOOK_EVERY_S, left_s))

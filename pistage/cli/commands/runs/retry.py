@@ -11,19 +11,17 @@ from pistage.cli.arguments import options
 from pistage.cli.connection import connect
 from pistage.cli.follow_options import add_follow_options, hold_option, require_detachable
 from pistage.cli.process import signals
-from pistage.cli.screen import stdio
+from pistage.cli.screen import stdio, terminal
+from pistage.errors import TRANSIENT_CODES, Code, PistageError
 
 if TYPE_CHECKING:
     from pistage.cli.follow_options import FollowOptions
-    from pistage.client import Run
+    from pistage.client import Client, Run
     from pistage.config.client import ClientConfig
     from pistage.config.layers import Config
 
 _NAMED_MAX = 5
-_WHY_AGAIN = (
-    "volumes, networks and deleted artifacts are recreated for the tasks that use them, "
-    "and the dependents of a rerun task also run again"
-)
+_WHY_AGAIN = "volumes, networks, deleted artifacts and replaced deployments are recreated for the tasks that use them"
 
 
 @click.command(
@@ -36,6 +34,7 @@ _WHY_AGAIN = (
 @click.argument("run", shell_complete=completion.complete_run)
 @click.option("--failed", "is_failed_only", is_flag=True, help="Rerun only unsuccessful tasks and their dependents.")
 @click.option("--from", "start", metavar="TASK", help="Rerun this task, its dependents and all unsuccessful tasks.")
+@click.option("--yes", "-y", "is_sure", is_flag=True, help="Do not ask if other tasks must run again too.")
 @hold_option
 @add_follow_options
 @stdio.result_option
@@ -46,6 +45,7 @@ def retry_verb(
     is_failed_only: bool,
     start: str | None,
     hold_s: int | None = None,
+    is_sure: bool = False,
     follow: FollowOptions,
     config: Config[ClientConfig],
     fmt: str = "table",
@@ -54,8 +54,9 @@ def retry_verb(
         raise click.UsageError(
             "--failed and --from cannot be used together; --from also retries tasks that did not succeed"
         )
+    follow = follow.in_format(fmt)
     return signals.run(
-        _retry(config, run, follow.in_format(fmt), is_failed_only=is_failed_only, start=start, hold_s=hold_s or 0)
+        _retry(config, run, follow, is_failed_only=is_failed_only, start=start, hold_s=hold_s or 0, is_sure=is_sure)
     )
 
 
@@ -67,14 +68,17 @@ async def _retry(
     is_failed_only: bool,
     start: str | None,
     hold_s: int,
+    is_sure: bool,
 ) -> int:
     async with connect(config, needs_agent=True, runtime=follow.runtime) as connection:
         require_detachable(connection, follow)
         old = await references.with_run(connection.client.fetch_run, name)
+        if (is_failed_only or start is not None) and (again := await _also_repeated(connection.client, old, start)):
+            stdio.print_message(f"{again} had succeeded and will run again: {_WHY_AGAIN}")
+            if not is_sure and terminal.is_interactive() and not terminal.confirms("Continue?"):
+                raise PistageError(Code.USAGE, "nothing was retried", hint="confirm with --yes")
         run = await connection.client.retry_run(old["id"], is_failed_only=is_failed_only, start=start, hold_s=hold_s)
         stdio.print_message(f"{references.title_of(run)} retries {references.title_of(old)}{_kept(run)}")
-        if is_failed_only and (again := _done_again(old, run)):
-            stdio.print_message(f"{again} had succeeded and will run again: {_WHY_AGAIN}")
         from pistage.cli.foreground import follow_or_detach
 
         return await follow_or_detach(connection, run, follow)
@@ -87,10 +91,13 @@ def _kept(run: Run) -> str:
     return f": {count} of {len(tasks)} tasks are kept" if count else ""
 
 
-def _done_again(old: Run, run: Run) -> str:
-    """Format the names of the tasks that succeeded in `old` but run again in its retry `run`."""
-    kept = {task["name"] for task in run.get("tasks") or [] if task.get("kept_from") is not None}
-    names = [task["name"] for task in old.get("tasks") or [] if task["state"] == "succeeded"]
-    matrices = {task.get("leg_of") for task in old.get("tasks") or []}  # list the matrix jobs, not their parent task
-    again = [repr(name) for name in names if name not in kept and name not in matrices]
-    return ", ".join(again[:_NAMED_MAX]) + (", …" if len(again) > _NAMED_MAX else "")
+async def _also_repeated(client: Client, run: Run, start: str | None) -> str:
+    """Format the names of the succeeded tasks that a partial retry repeats unasked."""
+    try:
+        names = await client.preview_retry(run["id"], start=start)
+    except PistageError as error:
+        if error.code in TRANSIENT_CODES:
+            raise
+        return ""  # an older master has no preview, and the retry itself reports any other refusal
+    more = len(names) - _NAMED_MAX
+    return ", ".join(map(repr, names[:_NAMED_MAX])) + (f" and {more} more" if more > 0 else "")

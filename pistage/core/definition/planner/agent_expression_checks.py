@@ -1,4 +1,4 @@
-"""Validation of runtime expressions in `agent` for co-located tasks, which share volumes or networks and an agent."""
+"""Validation of `agent`, above all for co-located tasks, which share volumes or networks and an agent."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.templates.runtime_expressions import MATRIX, paths_read_by
-from pistage.core.plans.plan import Task
+from pistage.core.demand import constraint_text, contradiction_in
+from pistage.core.plans.plan import Constraint, Task
 from pistage.core.plans.runtime_expressions import LateKind, LateValue
 from pistage.core.values.nodes import SourcePosition, shortened
 
@@ -32,3 +33,22 @@ def check_agent_expressions(
             message = f"the matrix jobs of '{name}' share volumes or networks, and choose different agents"
             hint = "they all run on the first matrix job's agent: remove '.matrix' from 'agent'"
             report.error(at, "late-value", message, hint)
+
+
+def check_agent_labels(tasks: Sequence[Task], report: DocumentReport, at: SourcePosition, *, is_certain: bool) -> None:
+    """Report an error if no agent could have all the labels that a task, or a group of co-located tasks, asks for.
+
+    Without `is_certain`, only warn: a condition that lint cannot evaluate may skip one of the tasks.
+    """
+    note = report.error if is_certain else report.warn
+    groups: dict[str | int, dict[Constraint, str]] = {}
+    for position, task in enumerate(tasks):
+        if task.skip_reason is None:
+            groups.setdefault(task.gang or position, {}).update(dict.fromkeys(task.constraints, task.name))
+    for askers in groups.values():
+        if found := contradiction_in(askers):
+            asked = " and ".join(f"{constraint_text(one)} (task '{shortened(askers[one], 40)}')" for one in found)
+            hint = "all steps of a task run on one agent: change 'agent', or split the task"
+            if len({askers[one] for one in found}) > 1:
+                hint = "tasks that share volumes or networks run on one agent: change 'agent', or pass artifacts"
+            note(at, "agent-conflict", f"no agent can match {shortened(asked, 300)}", hint)

@@ -49,7 +49,7 @@ from pistage.core.definition.document.tasks_key import tasks_key_of
 from pistage.core.definition.keys.levels import HOMES, OF_PLAN
 from pistage.core.definition.other_tools.documents import ImportCheck, OtherTool, suggest_import, tool_of
 from pistage.core.definition.other_tools.interpolation import check_texts
-from pistage.core.definition.planner.agent_expression_checks import check_agent_expressions
+from pistage.core.definition.planner.agent_expression_checks import check_agent_expressions, check_agent_labels
 from pistage.core.definition.planner.approvals import check_approvals, check_deployments, check_start
 from pistage.core.definition.planner.graph import colocation_groups, upstream_of, with_needs_past_skipped
 from pistage.core.definition.planner.input_validation import check_scheduled
@@ -494,6 +494,8 @@ class _Planner:
             return None
         gangs = colocation_groups(tasks)
         check_agent_expressions(tasks, gangs, report, root)
+        # The labels of a skipped task must not restrict the agent of the others.
+        tasks = tuple(replace(one, constraints=()) if one.skip_reason and one.name in gangs else one for one in tasks)
         self._check_legs(tasks, root, report)
         plan = Plan(
             name=self.name or NAMELESS,
@@ -507,6 +509,8 @@ class _Planner:
             **fields,
         )
         plan = plan if self.library.commit is None else _of_commit(plan, self.library.commit)
+        has_unknowns = self.renderer.needed or self.library.commit or root.get("on") or parts.schedules
+        check_agent_labels(plan.tasks, report, root, is_certain=self.renderer.is_strict or not has_unknowns)
         check_approvals(plan, report, root, are_known=self.knows_approvals)
         check_deployments(plan, report, root)
         self.renderer.scripts.refuse_chosen_images(plan)

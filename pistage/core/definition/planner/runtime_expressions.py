@@ -15,6 +15,7 @@ from pistage.core.definition.readers.runtime_expressions import RuntimeEvaluator
 from pistage.core.definition.repository.filters import NameFilter
 from pistage.core.definition.templates.runtime_expressions import MATRIX, paths_read_by
 from pistage.core.definition.templates.values import Fuel, TemplateError, Value, is_truthy, json_of, text_of
+from pistage.core.demand import constraint_text, contradiction_in
 from pistage.core.model import State
 from pistage.core.paths.matrix_values import pattern_for_job
 from pistage.core.paths.patterns import PathPatternError, clean_pattern
@@ -197,6 +198,8 @@ def _resolved(
         else:
             values.append(_checked(one, str(_evaluated(one, evaluation, needed))))
             constraints += _constraints(one, values[-1]) if one.kind is LateKind.AGENT else ()
+    if constraints and (found := contradiction_in([*task.constraints, *constraints])):
+        raise ResolutionError(f"no agent can match {' and '.join(map(constraint_text, found))}: change 'agent'")
     size = sum(len(value.encode()) for value in values)
     if size > limits.LATE_VALUES_BYTES_MAX:
         raise ResolutionError(f"the values from other tasks have {size} bytes in all steps; pass large data in a file")

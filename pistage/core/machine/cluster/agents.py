@@ -10,18 +10,25 @@ from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.bounded_cache import memoized
 from pistage.core.changes import AgentChanged, AgentRemoved
+from pistage.core.commands import versions
 from pistage.core.machine import deployments, meta
-from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.masters import command_version
+from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.placement import one_task_agents
-from pistage.core.machine.placement.colocation import COLOCATION_AGENT, IS_NEEDED
-from pistage.core.machine.runs import attempts, holds, states
+from pistage.core.machine.placement.colocation import IS_BUSY, IS_NEEDED
+from pistage.core.machine.runs import attempts, holds, lost_volumes
 from pistage.core.model import AgentInfo, Result, State
 from pistage.core.plans.plan import FailureClass
 from pistage.core.reasons import ReasonCode
 from pistage.errors import Code, PistageError
 
 _EPOCHS_GONE = "epochs_gone"  # the highest epoch of all removed agents
-_IS_NEEDED = f"SELECT 1 FROM agent WHERE id = ? AND {IS_NEEDED}"
+_IS_NEEDED = f"SELECT 1 FROM agent WHERE id = ? AND drain_phase IS NOT 'released' AND {IS_NEEDED}"
+#: Selects the agents for which `AdvanceDrains` is due at a given time, with their next phases.
+DUE_DRAINS = f"""
+SELECT id, name, IIF({IS_BUSY}, NULL, 'released') AS phase FROM agent
+WHERE drain_until <= ? AND drain_phase IS NOT phase ORDER BY id
+"""
 _UPSERT = """
 INSERT INTO agent (id, name, incarnation, epoch, state, reason, is_draining, info,
                    cpus_milli, memory_bytes, gpus, slots, at)
@@ -72,32 +79,8 @@ def _lose_attempts(tx: Transaction, agent_id: str, reason: str) -> list[str]:
     live = attempts.live_attempts_of(tx.db, agent_id)
     for attempt_id in live:
         attempts.end(tx, attempt_id, Result(state=State.LOST, failure=FailureClass.LOST, reason=reason))
-    _fail_tasks_on_lost_volumes(tx, agent_id, reason)
+    lost_volumes.lose_with_agent(tx, agent_id, ReasonCode.TEXT.of(message=reason))
     return live
-
-
-def _fail_tasks_on_lost_volumes(tx: Transaction, agent_id: str, reason: str) -> None:
-    """Fail the waiting tasks that need files which earlier tasks wrote to volumes on an agent that is now lost."""
-    waiting = tx.db.execute(_ON_LOST_VOLUMES, (agent_id,)).fetchall()
-    for run_id, position, name, state in waiting:
-        why = ReasonCode.VOLUMES_LOST.of(agent_id=agent_id, cause=ReasonCode.TEXT.of(message=reason))
-        states.end_task(tx, TaskKey(run_id, position, name), State(state), State.FAILED, why)
-    for run_id in dict.fromkeys(row[0] for row in waiting):
-        states.settle(tx, run_id)
-
-
-# Only succeeded tasks matter: others would run again anyway.
-_ON_LOST_VOLUMES = f"""
-SELECT task.run_id, task.position, task.name, task.state FROM run
-JOIN task ON task.run_id = run.id
-WHERE run.state = 'running' AND task.has_volumes AND task.gang IS NOT NULL AND task.state IN ('pending', 'queued')
-AND NOT (task.legs_max IS NOT NULL AND task.late_state IS 'known')
-AND EXISTS (
-  SELECT 1 FROM task AS done WHERE done.run_id = task.run_id AND done.gang = task.gang AND done.has_volumes
-  AND done.state = 'succeeded' AND done.attempt_id IS NOT NULL)
-AND ? = {COLOCATION_AGENT}
-ORDER BY task.run_id, task.position
-"""
 
 
 def pause_losses(tx: Transaction, command: c.PauseLosses) -> dict[str, object]:
@@ -108,15 +91,28 @@ def pause_losses(tx: Transaction, command: c.PauseLosses) -> dict[str, object]:
 
 def set_drain(tx: Transaction, command: c.SetAgentDrain) -> dict[str, object]:
     """Drain an agent, or let it take work again."""
+    until = command.until if command.is_draining else None
+    has_time = command.is_draining and (until is None or until > tx.at)
+    phase = "finishing" if has_time and command_version(tx.db) >= versions.VOLUME_CHECKS_SINCE else None
     changed = tx.db.execute(
-        "UPDATE agent SET is_draining = ?, drain_until = ?, at = ? WHERE id = ?",
-        (int(command.is_draining), command.until if command.is_draining else None, command.at, command.agent_id),
+        "UPDATE agent SET is_draining = ?, drain_until = ?, drain_phase = ?, at = ? WHERE id = ?",
+        (int(command.is_draining), until, phase, command.at, command.agent_id),
     )
     if changed.rowcount == 0:
         raise _unknown(command.agent_id)
     if command.is_draining:
         holds.drain(tx, command.agent_id)
     _announce(tx, command.agent_id)
+    return {}
+
+
+def advance_drains(tx: Transaction) -> dict[str, object]:
+    """Move the agents whose drain deadline has passed to their next `DrainPhase`."""
+    for agent_id, name, phase in tx.db.execute(DUE_DRAINS, (tx.at,)).fetchall():
+        tx.db.execute("UPDATE agent SET drain_phase = ? WHERE id = ?", (phase, agent_id))
+        if phase == "released":
+            lost_volumes.lose_with_agent(tx, agent_id, ReasonCode.DRAIN_DEADLINE.of(agent=name))
+        _announce(tx, agent_id)
     return {}
 
 
@@ -174,20 +170,21 @@ def remove(tx: Transaction, command: c.RemoveAgent) -> dict[str, object]:
 
 #: Selects the agent data that the scheduler needs.
 AGENTS = f"""
-SELECT info, epoch, state, is_draining, drain_until, reason, projects, {one_task_agents.ONCE}
+SELECT info, epoch, state, is_draining, drain_until, drain_phase, reason, projects, {one_task_agents.ONCE}
 FROM agent LEFT JOIN agent_projects ON agent_projects.agent_id = agent.id
 """
 
 
 def agent_in(row: Sequence[Any]) -> AgentChanged:
     """Convert a row of the `AGENTS` query to an `AgentChanged`. Raise PistageError `internal` if the row is corrupt."""
-    info, epoch, state, is_draining, drain_until, reason, projects, once = row
+    info, epoch, state, is_draining, drain_until, drain_phase, reason, projects, once = row
     return AgentChanged(
         info=_info_in(info),
         epoch=epoch,
         is_up=state == "up",
         is_draining=bool(is_draining),
         drain_until=drain_until,
+        drain_phase=drain_phase,
         reason=reason,
         projects=None if projects is None else frozenset(json.loads(projects)),
         once=once,

@@ -17,6 +17,8 @@ JOIN task AS other ON other.run_id = attempt.run_id AND other.position = attempt
 WHERE attempt.run_id = task.run_id AND other.gang = task.gang AND attempt.is_returned IS NULL
 ORDER BY attempt.fence DESC, attempt.id DESC LIMIT 1)
 """
+#: SQL expression: whether co-located tasks stay with the agent in an `agent` row.
+PINS_TASKS: Final = "(agent.state = 'up' AND agent.drain_phase IS NOT 'released')"
 #: SQL expression: whether unfinished tasks need networks or volumes on the agent in an `agent` row. It has two forms,
 #: for speed. For a one-task agent it reads that agent's few attempts, since such agents are removed very often. For
 #: other agents, which may have a long history of attempts, it reads the running runs instead.
@@ -31,6 +33,14 @@ EXISTS (SELECT 1 FROM (
     SELECT 1 FROM task AS member
     WHERE member.run_id = task.run_id AND member.gang = task.gang AND member.finished_at IS NULL)))
 """
+#: SQL expression: whether the agent in an `agent` row has unfinished attempts.
+IS_BUSY: Final = "EXISTS (SELECT 1 FROM attempt WHERE agent_id = agent.id AND state IN ('queued', 'running'))"
+#: SQL expression: whether stopping the agent in an `agent` row would affect no run.
+IS_IDLE: Final = f"(NOT {IS_BUSY} AND NOT ({PINS_TASKS} AND {IS_NEEDED}))"
+#: SQL expression: the loss of volumes that keeps `task` from running, or NULL. Cleanup runs anyway, unless it deploys.
+FATAL_VOLUME_LOSS: Final = """CASE WHEN task.volume_loss IS NOT NULL AND (task.run_when = 'success' OR EXISTS (
+  SELECT 1 FROM deployment WHERE run_id = task.run_id AND position = COALESCE(task.leg_of, task.position)))
+THEN task.volume_loss END"""
 _AGENT_OF: Final = f"SELECT {COLOCATION_AGENT} FROM (SELECT ? AS run_id, ? AS gang) AS task"
 
 

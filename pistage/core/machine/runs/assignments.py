@@ -10,7 +10,7 @@ from pistage.core.changes import AttemptPlaced
 from pistage.core.machine.access.project_isolation import are_projects_isolated
 from pistage.core.machine.outcome import SendAssignment, Transaction
 from pistage.core.machine.placement import one_task_agents
-from pistage.core.machine.placement.colocation import COLOCATION_AGENT
+from pistage.core.machine.placement.colocation import COLOCATION_AGENT, PINS_TASKS
 from pistage.core.machine.runs import states
 from pistage.core.machine.runs.project_quotas import RemainingQuota
 from pistage.core.machine.runs.untrusted import IS_COUNTED_SEPARATELY
@@ -28,7 +28,7 @@ SELECT COALESCE(SUM(task.cpus_milli), 0), COALESCE(SUM(task.memory_bytes), 0), C
 FROM attempt JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
 WHERE attempt.agent_id = ? AND attempt.state IN ('queued', 'running')
 """
-_AGENT = "SELECT epoch, state, is_draining, cpus_milli, memory_bytes, gpus, slots FROM agent WHERE id = ?"
+_AGENT = "SELECT epoch, state, is_draining, cpus_milli, memory_bytes, gpus, slots, drain_phase FROM agent WHERE id = ?"
 _GRANTED = f"""
 SELECT (SELECT projects FROM agent_projects WHERE agent_id = ?1),
        (SELECT {one_task_agents.ONCE} FROM agent WHERE id = ?1)
@@ -40,7 +40,8 @@ AND (? OR NOT {IS_COUNTED_SEPARATELY})
 """
 # The networks and volumes of co-located tasks are on the agent of their latest attempt, as long as that agent is up.
 _GANG_AGENT = f"""
-SELECT id, state FROM agent WHERE id = (SELECT {COLOCATION_AGENT} FROM (SELECT ? AS run_id, ? AS gang) AS task)
+SELECT id FROM agent
+WHERE {PINS_TASKS} AND id = (SELECT {COLOCATION_AGENT} FROM (SELECT ? AS run_id, ? AS gang) AS task)
 """
 
 
@@ -73,6 +74,7 @@ class _Room:
     def __init__(self, db: sqlite3.Connection, agent_id: str) -> None:
         self._db, self._agent_id = db, agent_id
         self._agent = db.execute(_AGENT, (agent_id,)).fetchone()
+        self.is_draining = bool(self._agent and self._agent[2])
         self._used = list(db.execute(_USED, (agent_id,)).fetchone())
         projects, self.once = db.execute(_GRANTED, (agent_id,)).fetchone()
         self.given_to: list[str] | None = None if projects is None else json.loads(projects)
@@ -81,13 +83,13 @@ class _Room:
         """Raise PistageError `conflict` unless the agent can take another task.
 
         `wanted` is the task's request: CPU in millicores, memory in bytes, and the number of GPUs. The agent must be
-        up, not draining, and have these resources free. The agent must also still have the given `epoch`, a counter
+        up, not past a drain, and have these resources free. It must also still have the given `epoch`, a counter
         that increases when the agent restarts or returns after being lost.
         """
         agent = self._agent
-        if agent is None or agent[0] != epoch or agent[1] != "up" or agent[2]:
+        if agent is None or agent[0] != epoch or agent[1] != "up" or (agent[2] and agent[7] != "finishing"):
             raise PistageError(Code.CONFLICT, f"agent {self._agent_id} takes no work in epoch {epoch}")
-        if any(used + want > whole for used, want, whole in zip(self._used, (*wanted, 1), agent[3:], strict=True)):
+        if any(used + want > whole for used, want, whole in zip(self._used, (*wanted, 1), agent[3:7], strict=True)):
             raise PistageError(Code.CONFLICT, f"agent {self._agent_id} has no room")
 
     def take(self, wanted: tuple[int, int, int]) -> None:
@@ -116,6 +118,8 @@ def _assign(
     project.refuse_unless_free(room.given_to, wanted, is_first=run_state == State.QUEUED, is_untrusted=bool(task[14]))
     if gang is not None:
         _refuse_unless_with_its_gang(tx.db, assignment, gang, gangs)
+    if room.is_draining and gangs.get((run_id, gang)) is None:
+        raise PistageError(Code.CONFLICT, f"agent {assignment.agent_id} takes no work while it drains")
     if room.once == "spent" and gangs.get((run_id, gang)) is None:
         raise PistageError(Code.CONFLICT, f"agent {assignment.agent_id} has had its one task")
     if run_state == State.QUEUED:
@@ -161,7 +165,7 @@ def _refuse_unless_with_its_gang(
     key = (assignment.run_id, gang)
     if key not in gangs:
         bound = db.execute(_GANG_AGENT, key).fetchone()
-        gangs[key] = bound[0] if bound is not None and bound[1] == "up" else None
+        gangs[key] = bound and bound[0]
     if gangs[key] not in {None, assignment.agent_id}:
         raise PistageError(Code.CONFLICT, f"the run's networks and volumes are on agent {gangs[key]}")
 

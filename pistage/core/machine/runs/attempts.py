@@ -19,11 +19,13 @@ from pistage.core.machine.deployments import pauses
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import SeekOtherAgent, TaskKey, Transaction
 from pistage.core.machine.placement import images, returned_attempts
+from pistage.core.machine.placement.colocation import FATAL_VOLUME_LOSS
 from pistage.core.machine.runs import (
     artifacts_and_caches,
     cancellation,
     debug_marks,
     holds,
+    lost_volumes,
     queued_tasks,
     splits,
     states,
@@ -213,6 +215,10 @@ def _finish(tx: Transaction, event: c.Finished, run_id: str, task: str) -> None:
         summaries.store(tx, event.attempt_id, event.summary)
     if event.share is not None:
         splits.note_report(tx, event.attempt_id, event.share)
+    if event.missing_volume:
+        (gang,) = tx.db.execute(f"SELECT task.gang {_OF_ATTEMPT}", (event.attempt_id,)).fetchone()
+        lost_volumes.lose(tx, run_id, [gang], ReasonCode.VOLUME_REMOVED.of(volume=event.missing_volume))
+        states.settle(tx, run_id)
     end(
         tx,
         event.attempt_id,
@@ -220,7 +226,7 @@ def _finish(tx: Transaction, event: c.Finished, run_id: str, task: str) -> None:
         at=event.at,
         outputs=event.outputs,
         observed=event.observed,
-        is_returned=event.is_returned,
+        is_returned=event.is_returned or bool(event.missing_volume),
     )
 
 
@@ -236,8 +242,8 @@ def end(
 ) -> None:
     """Finish a running attempt, and either retry or finish its task."""
     row = tx.db.execute(_ENDING, (attempt_id,)).fetchone()
-    *key, state, failures, reuse_state, cancel_reason, unplaced_at, git_event = row[:9]
-    timings.note_end(tx, row[9:], at or tx.at)
+    *key, state, failures, reuse_state, cancel_reason, unplaced_at, git_event, loss, fatal_loss = row[:11]
+    timings.note_end(tx, row[11:], at or tx.at)
     if unplaced_at is not None:
         tx.db.execute(_NOTE_PLACE, (False, tx.at, attempt_id))
     key = TaskKey(*key)
@@ -245,6 +251,10 @@ def end(
         task_results.note_attempt(tx, key, result.state, observed)
     _close(tx, attempt_id, result, at or tx.at)
     counted: dict[str, int] = json.loads(failures)
+    if loss and _fails_for_volumes(tx, key, result, is_fatal=bool(fatal_loss)):
+        states.end_task(tx, key, State(state), State.FAILED, Reason.load(loss))
+        states.settle(tx, key.run_id)
+        return
     if is_returned and (times := returned_attempts.mark_returned(tx, key, attempt_id, result)) is not None:
         if cancel_reason is None:
             ready_at, not_before = times
@@ -268,6 +278,13 @@ def end(
     states.end_task(tx, key, State(state), result.state, _reason_of(tx, key, attempt_id, result, cancel_reason))
     if not _is_one_of_many(tx, key, result):
         states.settle(tx, key.run_id)
+
+
+def _fails_for_volumes(tx: Transaction, key: TaskKey, result: Result, *, is_fatal: bool) -> bool:
+    """Return whether the loss of its volumes fails a task. Successful cleanup fails only in an otherwise green run."""
+    if is_fatal:
+        return result.state is not State.CANCELLED
+    return result.state is State.SUCCEEDED and not tx.db.execute(_HAS_FAILED, (key.run_id,)).fetchone()
 
 
 def _reason_of(
@@ -306,6 +323,9 @@ def _is_one_of_many(tx: Transaction, key: TaskKey, result: Result) -> bool:
     return True
 
 
+_HAS_FAILED = """
+SELECT 1 FROM task WHERE run_id = ? AND (state = 'cancelled' OR state IN ('failed', 'lost') AND may_fail IS NULL)
+"""
 _STEP_RESULTS = "SELECT id, state, failure, exit_code, finished_at FROM step WHERE attempt_id = ? ORDER BY id"
 _KEEP_USAGE = "UPDATE step SET cpu_ms = ?, memory_bytes = ? WHERE attempt_id = ? AND id = ?"
 _KEEP_REPORT = """
@@ -427,7 +447,7 @@ EXISTS (SELECT 1 FROM deployment WHERE deployment.run_id = attempt.run_id), {tim
 """
 _ENDING = f"""
 SELECT attempt.run_id, attempt.position, task.name, task.state, task.failures, task.reuse_state, {CANCEL_REASON},
-task.unplaced_at, run.git_event, {timings.COLUMNS} {_OF_ATTEMPT}
+task.unplaced_at, run.git_event, task.volume_loss, {FATAL_VOLUME_LOSS}, {timings.COLUMNS} {_OF_ATTEMPT}
 """
 
 

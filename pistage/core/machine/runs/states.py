@@ -13,6 +13,7 @@ from pistage.core.machine import commit_statuses, deployments, idle_time, notice
 from pistage.core.machine.deployments import good_releases
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, TaskKey, Transaction
+from pistage.core.machine.placement.colocation import FATAL_VOLUME_LOSS
 from pistage.core.machine.repository_runs import APPROVAL_POSITION
 from pistage.core.machine.runs import approval_requests, empty_runs, logs, matrix, queued_tasks, stored_bytes
 from pistage.core.machine.runs.dependencies import PendingTask, run_state, transitions_of
@@ -61,7 +62,8 @@ def settle(tx: Transaction, run_id: str) -> None:
     """
     # Read all tasks only if one is pending, so that finishing one of 2,000 independent tasks does not read 2,000 rows.
     if State.PENDING in (states := _states_in(tx, run_id)):
-        _settle_tasks(tx, run_id)
+        while _settle_tasks(tx, run_id):
+            pass
         states = _states_in(tx, run_id)
     # A late command may name a run that has been compacted or removed.
     if states or tx.db.execute("SELECT 1 FROM run WHERE id = ? AND task_counts IS NULL", (run_id,)).fetchone():
@@ -94,6 +96,7 @@ class _TaskRow(NamedTuple):
     legs_max: int | None
     may_fail: int | None
     reuse_state: str | None
+    fatal_volume_loss: str | None
 
     @property
     def is_split(self) -> bool:
@@ -101,17 +104,18 @@ class _TaskRow(NamedTuple):
         return self.legs_max is not None and self.late_state == "known" and self.state == State.PENDING
 
 
-_TASKS = f"SELECT {', '.join(_TaskRow._fields)} FROM task WHERE run_id = ? ORDER BY position"
+_TASKS = f"SELECT {', '.join(_TaskRow._fields[:-1])}, {FATAL_VOLUME_LOSS} FROM task WHERE run_id = ? ORDER BY position"
 _UNAPPROVED = ReasonCode.COMMIT_NOT_APPROVED.of()
 
 
-def _settle_tasks(tx: Transaction, run_id: str) -> None:
+def _settle_tasks(tx: Transaction, run_id: str) -> bool:
+    """Move the pending tasks whose turn has come. Return whether one has failed, which requires another pass."""
     rows = [_TaskRow(*row) for row in tx.db.execute(_TASKS, (run_id,)).fetchall()]
     first = State(rows[APPROVAL_POSITION].state)
     if first.is_terminal and first is not State.SUCCEEDED and _needs_approval(tx, run_id):
         for row in (row for row in rows if row.state == State.PENDING):  # including tasks with `when: always`
             end_task(tx, TaskKey(run_id, row.position, row.name), State.PENDING, State.CANCELLED, _UNAPPROVED)
-        return
+        return False
     states = {row.name: _state_for_others(State(row.state), row.may_fail) for row in rows}
     for row in rows:
         if row.is_split:
@@ -130,9 +134,13 @@ def _settle_tasks(tx: Transaction, run_id: str) -> None:
     ]
     is_plain = State.CANCELLED not in states.values() and all(task.run_when is not When.FAILURE for task in pending)
     is_plain = is_plain or command_version(tx.db) == versions.FIRST
+    losses, has_failed = {row.position: row.fatal_volume_loss for row in rows}, False
     for move in transitions_of(pending, states, excused, None if is_plain else _needs_in(rows)):
         key = TaskKey(run_id, move.position, move.name)
-        if move.to is State.QUEUED and move.position in late:
+        if move.to is State.QUEUED and (loss := losses[move.position]):
+            end_task(tx, key, State.PENDING, State.FAILED, Reason.load(loss))
+            has_failed = True
+        elif move.to is State.QUEUED and move.position in late:
             _ask_for_values(tx, key)
         elif move.to is State.QUEUED and move.position in unkeyed:
             ask_for_keys(tx, run_id, move.position)
@@ -140,6 +148,7 @@ def _settle_tasks(tx: Transaction, run_id: str) -> None:
             queue_task(tx, key)
         else:
             end_task(tx, key, State.PENDING, move.to, move.reason)
+    return has_failed
 
 
 def _needs_approval(tx: Transaction, run_id: str) -> bool:

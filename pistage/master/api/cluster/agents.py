@@ -164,6 +164,7 @@ def _agent(row: Row) -> Agent:
         "state": row["state"],
         "reason": row["reason"],
         "is_draining": bool(row["is_draining"]),
+        "is_idle": bool(row["is_idle"]),
         "is_invited": bool(row["is_invited"]),
         "once": row["once"],
         "drain_until": rfc3339(row["drain_until"]),

@@ -15,7 +15,7 @@ from pistage.api_types.common import Finding as FindingAnswer
 from pistage.api_types.definitions import ShownPlan
 from pistage.api_types.requests.runs import BatchBody, ManualRunBody, PriorityBody, RetryBody, ScriptBody
 from pistage.api_types.requests.triggers import ScheduleRunBody
-from pistage.api_types.runs import MadeRuns, PipelineRuns, Run, RunHead
+from pistage.api_types.runs import MadeRuns, PipelineRuns, RetryPreview, Run, RunHead
 from pistage.api_types.triggers import TriggersSet
 from pistage.core import limits
 from pistage.core.commands import (
@@ -31,7 +31,12 @@ from pistage.core.commands import (
 from pistage.core.definition import Finding, PlanningResult
 from pistage.core.limits import PRIORITY_MAX
 from pistage.core.model import State
-from pistage.core.partial_retry import kept_when_repeating_rollback, kept_when_retrying_failed, kept_when_retrying_from
+from pistage.core.partial_retry import (
+    also_repeated,
+    kept_when_repeating_rollback,
+    kept_when_retrying_failed,
+    kept_when_retrying_from,
+)
 from pistage.core.plans.secrets import KEPT_PASSWORD
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
@@ -348,6 +353,16 @@ class RunHandlers(Mutable, kw_only=False):
         )
         outcome = await self.replica.propose(command)
         return await self._answer_run(str(outcome.value["run_id"]), [], status=201 if outcome.value["is_new"] else 200)
+
+    @Route("GET", "/api/v1/runs/{id}/retry", Permission.VIEWER, By.READ, query="from", answers={200: RetryPreview})
+    @summary("List the succeeded tasks that a retry of the failed tasks, or one with ?from=, would also repeat.")
+    async def preview_retry(self, request: web.Request) -> web.Response:
+        start = request.query.get("from")
+        async with self.replica.reader.snapshot() as snapshot:
+            run_id = await self.callers.run_of(request, snapshot)
+            kept = await tasks_to_keep(snapshot, run_id, RetryBody(failed=True, start=start), keeps_failures=True)
+            ended = await run_queries.run_to_retry(snapshot, run_id)
+        return http.answer({"also_repeated": also_repeated(ended.tasks, kept, start)})
 
     async def _read_request(self, request: web.Request, *, kind: bytes = b"") -> _RunRequest:
         project = self.callers.project_of(request)

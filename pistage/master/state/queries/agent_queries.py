@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from sqlite3 import Row
 
+from pistage.core.machine.cluster.agents import DUE_DRAINS
+from pistage.core.machine.placement.colocation import IS_IDLE
 from pistage.core.machine.placement.one_task_agents import ONCE
 from pistage.core.model import Feature
 from pistage.errors import Code, PistageError
@@ -30,6 +32,11 @@ _UP = """
 SELECT id, epoch, name, CASE WHEN json_valid(info) THEN json_extract(info, '$.lease_s') END
 FROM agent WHERE state = 'up' ORDER BY id
 """
+
+
+async def has_due_drains(snapshot: Snapshot, now: int) -> bool:
+    """Return whether `AdvanceDrains` would have an effect."""
+    return bool(await snapshot.rows(DUE_DRAINS, (now,)))
 
 
 async def resolve_agent(snapshot: Snapshot, reference: str) -> tuple[str, str]:
@@ -62,7 +69,7 @@ SELECT agent.id, agent.name, agent.state, agent.reason, agent.is_draining, agent
   COALESCE(SUM(task.cpus_milli), 0) AS used_cpus_milli, COALESCE(SUM(task.memory_bytes), 0) AS used_memory_bytes,
   COALESCE(SUM(task.gpus), 0) AS used_gpus, COUNT(task.run_id) AS used_slots,
   EXISTS (SELECT 1 FROM agent_credential WHERE agent_id = agent.id AND revoked_at IS NULL) AS is_invited,
-  (SELECT projects FROM agent_projects WHERE agent_id = agent.id) AS projects, {ONCE} AS once
+  (SELECT projects FROM agent_projects WHERE agent_id = agent.id) AS projects, {ONCE} AS once, {IS_IDLE} AS is_idle
 FROM agent
 LEFT JOIN attempt ON attempt.agent_id = agent.id AND attempt.state IN ('queued', 'running')
 LEFT JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position

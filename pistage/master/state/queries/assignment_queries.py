@@ -13,7 +13,7 @@ from pistage.core import demand as demands
 from pistage.core.approvals import variables_of
 from pistage.core.bounded_cache import memoized
 from pistage.core.commands import Finished
-from pistage.core.commands.versions import DIGESTS_SINCE, SERVICE_LOGS_SINCE, STORED_IMAGES_SINCE
+from pistage.core.commands.versions import DIGESTS_SINCE, SERVICE_LOGS_SINCE, STORED_IMAGES_SINCE, VOLUME_CHECKS_SINCE
 from pistage.core.definition.templates.runtime_expressions import paths_read_by
 from pistage.core.machine.access.project_isolation import ARE_PROJECTS_ISOLATED
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
@@ -22,7 +22,7 @@ from pistage.core.model import AgentInfo, Feature, Result, State
 from pistage.core.plans.build_storage import layers_prefix, short_hash
 from pistage.core.plans.builds import built_digest
 from pistage.core.plans.external_names import ReservedNameError, with_external_names
-from pistage.core.plans.plan import FailureClass, Plan, Task
+from pistage.core.plans.plan import FailureClass, Plan, Task, mounted_volumes
 from pistage.core.plans.registries import registries_of
 from pistage.core.plans.resolved_tasks import texts_of, with_runtime_values
 from pistage.core.plans.runtime_expressions import LateKind
@@ -78,6 +78,8 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
         if row["retry_of"] and assign.git is not None and assign.task.reuse is None:
             actor = await login_of(snapshot, row["project"], assign.git.repository, row["owner"])
             assign = replace(assign, task=with_triggering_actor(assign.task, actor))
+        if assign.volumes and row["checks_volumes"] and _has(row["info"], Feature.VOLUME_CHECKS):
+            assign = replace(assign, used_volumes=await _used_volumes(snapshot, row, assign))
         if row["has_deployment"] and _has(row["info"], Feature.STORED_CHECKOUTS):
             name = await checkout_queries.name_to_store(snapshot, row["id"], assign.task)
             bundle = await checkout_queries.stored_bundle(snapshot, row["id"], assign.task)
@@ -132,6 +134,30 @@ async def _fetch_layer_cache(snapshot: Snapshot, assign: wire.Assign) -> str:
     return short_hash(assign.cluster_id, run["created_at"], owner, layers_prefix(assign.task))
 
 
+_STARTED_STEPS = f"""
+SELECT {SPEC}, json_group_array(DISTINCT step.id)
+FROM task CROSS JOIN step ON step.attempt_id = task.attempt_id
+WHERE task.run_id = ? AND gang = ? AND has_volumes AND task.finished_at IS NOT NULL AND step.started_at IS NOT NULL
+GROUP BY COALESCE(task.leg_of, task.position)
+"""
+
+
+async def _used_volumes(snapshot: Snapshot, row: Row, assign: wire.Assign) -> tuple[str, ...]:
+    """Return the volumes of an attempt that a finished task has mounted, unless they are known to be lost."""
+    if row["volume_loss"]:
+        return ()
+    wanted, used = mounted_volumes(_task_from(row["spec"]).containers), set[str]()
+    for spec, started in await snapshot.rows(_STARTED_STEPS, (assign.run_id, row["gang"])):
+        if used == wanted:
+            break
+        task, step_ids = _task_from(spec), json.loads(started)
+        if contexts := [task.context_of(step) for step in task.steps() if step.id in step_ids]:
+            used |= wanted & mounted_volumes([*contexts, *task.services])
+    # The assignment has the project's own names for external volumes.
+    pairs = zip(_plan_from(row["plan"]).volumes, assign.volumes, strict=True)
+    return tuple(sent.name for planned, sent in pairs if planned.name in used)
+
+
 @memoized(4 * limits.MIB)
 def _mismatch(demand: str, info: str, *, is_untrusted: bool) -> str | None:
     """Return the reason why an agent cannot run a task, or None if it can.
@@ -153,6 +179,8 @@ _ASSIGNMENTS = f"""
 SELECT attempt.id, attempt.fence, attempt.number, run.id AS run_id, run.number AS run_number, run.name, run.nominal,
   run.plan, {SPEC} AS spec, task.name AS task_name, task_values.late, task_values.matrix,
   run.project, run.is_untrusted, task.demand, agent.info, approval.decided_by, approval.inputs,
+  (SELECT CAST(value AS INTEGER) >= {VOLUME_CHECKS_SINCE} FROM meta WHERE key = 'command_version') AS checks_volumes,
+  task.gang, task.volume_loss,
   run.owner, run.retry_of, {ARE_PROJECTS_ISOLATED} AS has_walls,
   EXISTS (SELECT 1 FROM deployment WHERE deployment.run_id = run.id) AS has_deployment,
   task.may_fail OR EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id AND hold.task = task.name

@@ -9,7 +9,7 @@ from typing import Final
 from pistage.core import demand as demands
 from pistage.core.changes import AgentChanged
 from pistage.core.machine.cluster.agents import AGENTS, agent_in
-from pistage.core.machine.placement.colocation import IS_NEEDED
+from pistage.core.machine.placement.colocation import IS_IDLE, PINS_TASKS
 from pistage.core.machine.placement.one_task_agents import ONCE
 from pistage.core.machine.runs.queued_tasks import WAITING, waiting_task
 from pistage.core.model import Feature
@@ -93,19 +93,18 @@ async def agents_to_retire(snapshot: Snapshot, idle: Collection[str]) -> list[tu
 _UNUSED: Final = f"""
 SELECT id, epoch, state = 'up' FROM agent
 WHERE (id IN (SELECT value FROM json_each(?)) OR {ONCE} IN ('spent', IIF(state = 'lost', 'fresh', NULL)))
-AND NOT EXISTS (SELECT 1 FROM attempt WHERE agent_id = agent.id AND state IN ('queued', 'running'))
-AND (state != 'up' OR NOT {IS_NEEDED}) ORDER BY id
+AND {IS_IDLE} ORDER BY id
 """
 _OTHERS: Final = f"""{AGENTS}
 WHERE state = 'up' AND NOT is_draining AND json_valid(info) AND id != (SELECT agent_id FROM attempt WHERE id = ?)
 """
 #: SQL expression: whether `task` may move to another agent. Co-located tasks must share an agent, so it may not if
 #: another attempt in its group, on an agent that is up, has finished or meets the condition `holds`.
-_IS_FREE_UNLESS: Final = """(task.gang IS NULL OR NOT EXISTS (
+_IS_FREE_UNLESS: Final = f"""(task.gang IS NULL OR NOT EXISTS (
   SELECT 1 FROM attempt AS earlier JOIN task AS other USING (run_id, position)
   WHERE earlier.run_id = task.run_id AND other.gang = task.gang AND earlier.is_returned IS NULL
-  AND earlier.id != task.attempt_id AND (earlier.id != other.attempt_id OR {holds})
-  AND EXISTS (SELECT 1 FROM agent WHERE id = earlier.agent_id AND state = 'up')))
+  AND earlier.id != task.attempt_id AND (earlier.id != other.attempt_id OR {{holds}})
+  AND EXISTS (SELECT 1 FROM agent WHERE id = earlier.agent_id AND {PINS_TASKS})))
 """
 _IS_FREE: Final = _IS_FREE_UNLESS.format(holds="other.unplaced_at IS NULL")
 #: Like `_IS_FREE`, for a task that is waiting for capacity, but evaluated once per group of co-located tasks.

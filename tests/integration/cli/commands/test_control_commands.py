@@ -11,6 +11,7 @@ import pytest
 from aiohttp import web
 
 from pistage.cli import run_follower
+from pistage.cli.screen import terminal
 from pistage.cli.screen.progress import format_cleanup
 from tests.support.cli.fake_master import AT, FakeMaster, Pistage
 
@@ -61,6 +62,8 @@ class SteeredMaster(FakeMaster):
         match request.method, path.strip("/").split("/"):
             case "GET", ["runs", "01hq", "why"]:
                 return web.json_response(self.run() | {"tasks": self.told, "more": 0})
+            case "GET", ["runs", "01hq", "retry"]:
+                return web.json_response({"also_repeated": ["test:b"]})
             case "POST", ["runs", "01hq", "retry"]:
                 self.requests.append(("POST", path, body))
                 kept = {"name": "z", "state": "succeeded", "kept_from": "old", "attempts": []}
@@ -153,15 +156,15 @@ def test_why_of_a_run_that_succeeded_is_one_line(
     assert "the run has a" in capsys.readouterr().err
 
 
-def test_retry_names_the_matrix_jobs_that_run_again(
-    pistage: Pistage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+def test_retry_asks_in_a_terminal_before_it_repeats_other_jobs(
+    pistage: Pistage, master: SteeredMaster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    whole = SteeredMaster.run
-    legs = [{"name": name, "state": "succeeded", "leg_of": "test"} for name in ("z", "test:b")]
-    tasks = [{"name": "test", "state": "succeeded"}, *legs]
-    monkeypatch.setattr(SteeredMaster, "run", lambda self: whole(self) | {"tasks": tasks})
-    assert pistage("retry", "demo#1", "--failed", "--detach") == 0
-    assert "\n'test:b' had succeeded and will run again" in capsys.readouterr().err
+    monkeypatch.setattr(terminal, "is_interactive", lambda: True)
+    monkeypatch.setattr(terminal, "confirms", lambda _: False)
+    assert pistage("retry", "demo#1", "--failed", "--detach") == 2
+    assert "'test:b' had succeeded and will run again" in capsys.readouterr().err
+    assert ("POST", "/runs/01hq/retry", {"failed": True}) not in master.requests
+    assert pistage("retry", "demo#1", "--failed", "--detach", "--yes") == 0
 
 
 def test_retry_sends_its_options_and_follows_the_new_run(
@@ -176,7 +179,7 @@ def test_retry_sends_its_options_and_follows_the_new_run(
         assert ("POST", "/runs/01hq/retry", body) in master.requests
         out, err = capsys.readouterr()
         assert "demo#2 retries demo#1: 1 of 2 tasks are kept" in err
-        assert ("had succeeded and will run again: volumes" in err) is (argv == ["--failed"])
+        assert ("had succeeded and will run again: volumes" in err) is bool(argv)
         assert "hello" in out
     assert all("kept=0" in query for path, query in master.asked_for if path.endswith("/logs"))
     assert pistage("retry", "demo#1", "--detach") == 0

@@ -28,6 +28,7 @@ OTHER_COMMANDS = """
     DecideApproval ExpireApprovals PinRun DropOutput ArchiveOutput ForgetArchive RemoveRuns AssignTasks RecordEvents
     StartBackfill CancelBackfill
     FireSchedules DeliverWebhook FireAfters MoveHeads BeginHeads NoteRepository FollowSchedules RecordStatus RecordTry
+    AdvanceDrains
     LoseAgent PauseLosses RefreshCredentials NameAgent AdoptAdmissions RemoveArtifacts UseCaches RemoveCaches
     DecideDeployments RecordTraced ClearNoticeFailure RecordComment NoteProtection
     IdentifyRepository NotePushes NoteMoves SealAnew KeepGiven ForgetGiven ReplaceTexts ForgetLog RecordRedacted
@@ -74,7 +75,8 @@ OTHER = {
     "repository": "forge default_branch has_heads problem is_lost is_restored status_scope spec.hook_id",
     "suspension": "secret repository_id branch",
     "branch_suspension": "repository_id branch former_id commit_id trusted_until is_named",
-    "agent": """id incarnation epoch state reason drain_until cpus_milli memory_bytes gpus slots info.id info.name
+    "agent": """id incarnation epoch state reason drain_until drain_phase
+        cpus_milli memory_bytes gpus slots info.id info.name
         info.incarnation info.version info.capacity info.languages info.installs info.is_ephemeral info.features
         info.ignores_images info.lease_s""",
     "agent_projects": "agent_id",

@@ -55,6 +55,8 @@ def test_pipeline_file_controls_only_images_limits_names_and_mounts() -> None:
     found = texts(pod_of(work, volumes=(Volume(name=mark, driver=mark),), run_name=mark))
     assert not any("MARK" in path for path in found)
     assert {path for path, text in found.items() if "mark" in str(text).lower()} == {
+        ".spec.initContainers.0.image",
+        ".spec.initContainers.0.command.2",  # the mount point, as an argument of the supervisor
         ".metadata.annotations.pistage/run",
         ".metadata.annotations.pistage/task",
         ".spec.containers.0.image",

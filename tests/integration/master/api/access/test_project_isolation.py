@@ -131,6 +131,7 @@ async def test_admin_cannot_read_or_change_another_projects_resources(tmp_path: 
         assert unread == {
             f"GET {API}/repositories/{{name}}/pipelines": 503,  # the repository has no Git server
             f"GET {API}/runs/{{id}}/changes": 404,  # the task does not deploy; only members see this reason
+            f"GET {API}/runs/{{id}}/retry": 409,  # nothing can be retried; only members see this reason
         }
 
         there = await ask_everything(InProject(other, "shop"), run_id, {"GET", "PUT", "POST", "DELETE"})

@@ -360,6 +360,7 @@ async def run_and_read(api: CheckedApi, run_id: str) -> None:
     await ask(api, "GET", "/api/v1/statistics/Hello")
     await ask(api, "POST", f"{run}/pin")
     await ask(api, "POST", f"{run}/unpin")
+    await ask(api, "GET", f"{run}/retry?from=main")
     again = await ask(api, "POST", f"{run}/retry", json={"from": "main"})
     await api.ended(again["id"])
     script = await ask(api, "POST", "/api/v1/scripts", json=SCRIPT)

@@ -30,6 +30,7 @@ from pistage.wire import Cancel, Release
 from tests.support import nightly
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent
+from tests.support.agent.runtimes import volumes
 from tests.support.agent.runtimes.contexts import with_contexts
 from tests.support.agent.runtimes.oci import an_agent_on
 
@@ -247,3 +248,11 @@ async def test_cancel_at_any_point_during_startup_leaves_nothing_behind(master: 
         await master.send(Cancel(attempt_id=assign.attempt_id, reason="never mind"))
         end = await master.finished(assign)
         assert end.result.state is State.CANCELLED
+
+
+async def test_volume_of_an_earlier_task_must_exist(master: FakeMaster) -> None:
+    await volumes.check_that_used_volumes_must_exist(master)
+
+
+async def test_new_volume_starts_with_the_files_of_the_image(master: FakeMaster) -> None:
+    await volumes.check_that_new_volumes_are_seeded(master)

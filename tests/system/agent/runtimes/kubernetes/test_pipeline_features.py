@@ -33,6 +33,7 @@ from pistage.core.plans.service_steps import service_step
 from pistage.wire import Release, StoredFiles, new_id
 from tests.support.agent.fake_master import FakeMaster, info_of, program, script, task
 from tests.support.agent.fixtures import StartAgent
+from tests.support.agent.runtimes import volumes
 from tests.support.agent.runtimes.contexts import with_contexts
 from tests.support.e2e.script_packages import write_both
 from tests.support.kubernetes.agents import (
@@ -301,3 +302,17 @@ async def test_features_unsupported_in_pods_are_advertised_and_rejected(
     ):
         result = (await master.run(work, **fields)).result
         assert (result.failure, said in result.reason) == (FailureClass.REFUSED, True), result.reason
+
+
+async def test_volume_of_an_earlier_task_must_exist(
+    master: FakeMaster, start_agent: StartAgent, restricted: Namespace
+) -> None:
+    await start_agent(**settings_in(restricted))
+    await volumes.check_that_used_volumes_must_exist(master)
+
+
+async def test_new_volume_starts_with_the_files_of_the_image(
+    master: FakeMaster, start_agent: StartAgent, restricted: Namespace
+) -> None:
+    await start_agent(**settings_in(restricted))
+    await volumes.check_that_new_volumes_are_seeded(master)

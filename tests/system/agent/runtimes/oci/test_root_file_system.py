@@ -66,3 +66,13 @@ async def test_volume_declared_by_an_image_exists_as_a_directory(
         await start_agent(runtime="oci", oci_outbound=False, image_archives=[archive])
         end = await master.run(replace(task(script(health.command), image="store:1"), services=(service,)))
         assert end.result.state is State.SUCCEEDED, end.result
+
+
+async def test_volume_receives_owners_and_modes_through_a_link_in_the_image(
+    master: FakeMaster, start_agent: StartAgent, tmp_path: Path
+) -> None:
+    files = entry("srv/db/deep/rows", b"abc", mode=0o4750, uid=7), link("srv/db/last", "/nowhere"), link("at", "/srv")
+    async with leaving_nothing(tmp_path / "agent"):
+        await start_agent(runtime="oci", oci_outbound=False, image_archives=[image_with(tmp_path, "db", *files)])
+        found = await words_of(master, "db:1", "stat -c '%u %a %s' /v/deep/rows; readlink /v/last", "/at/db", "/v")
+        assert found == ["7", "4750", "3", "/nowhere"]

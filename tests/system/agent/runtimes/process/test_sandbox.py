@@ -21,6 +21,7 @@ from pistage.wire import Cancel, Release, ShellTerminal, new_id
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent
 from tests.support.agent.runtimes.contexts import with_contexts
+from tests.support.agent.runtimes.volumes import check_that_used_volumes_must_exist
 from tests.support.cases import each
 from tests.support.waiting import until
 
@@ -249,3 +250,8 @@ async def test_debug_shell_has_a_terminal_inside_the_sandbox(master: FakeMaster)
     text = "stty size </dev/tty; test -w /usr || test -e /home || echo closed"
     async with master.shell(assign, "sh", "-c", text, terminal=ShellTerminal(rows=3, columns=9, name="dumb")) as shell:
         assert await shell.communicate() == (b"3 9\r\nclosed\r\n", b"")
+
+
+@pytest.mark.usefixtures("agent")
+async def test_volume_of_an_earlier_task_must_exist(master: FakeMaster) -> None:
+    await check_that_used_volumes_must_exist(master)

@@ -148,6 +148,15 @@ def test_notifications_about_repeatedly_skipped_occurrences_are_rate_limited(
     assert [one["first"] // MINUTE for _, one in missed(cluster)] == minutes
 
 
+def test_schedule_that_keeps_skipping_notifies_the_channels_for_failures_once(cluster: Cluster) -> None:
+    put(cluster, "failures", on=(End.FAILED,))
+    schedule(cluster)
+    for minute in range(1, 10):
+        cluster.now = minute * MINUTE
+        fire(cluster, cluster.now)
+    assert [(name, one["first"] // MINUTE) for name, one in missed(cluster)] == [("ops", 2), ("failures", 4)]
+
+
 def test_occurrences_skipped_by_one_command_are_counted_together(cluster: Cluster) -> None:
     schedule(cluster)
     times = [decided_until(cluster), *range(MINUTE, 9 * MINUTE, MINUTE)]

@@ -1,0 +1,60 @@
+"""Handles the loss of volumes that finished tasks have mounted.
+
+The unfinished tasks that share them are marked in `task.volume_loss`. They fail in their turn, except cleanup tasks.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.core.commands import versions
+from pistage.core.machine.masters import command_version
+from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.placement.colocation import COLOCATION_AGENT, FATAL_VOLUME_LOSS
+from pistage.core.machine.runs import states
+from pistage.core.model import State
+from pistage.core.reasons import Reason, ReasonCode
+
+_ON_AGENT: Final = f"""
+SELECT run_id, gang FROM (
+  SELECT DISTINCT task.run_id, task.gang FROM run CROSS JOIN task ON task.run_id = run.id
+  WHERE run.state = 'running' AND has_volumes AND task.finished_at IS NOT NULL AND attempt_id IS NOT NULL
+  AND (task.state = 'succeeded'
+    OR ?2 AND EXISTS (SELECT 1 FROM step WHERE attempt_id = task.attempt_id AND started_at IS NOT NULL))) AS task
+WHERE ?1 = {COLOCATION_AGENT} ORDER BY run_id, gang
+"""
+_MARK: Final = """
+UPDATE task SET volume_loss = ? WHERE run_id = ? AND gang = ? AND has_volumes AND finished_at IS NULL
+"""
+# Other pending tasks fail once their dependencies have finished, so that no cleanup overtakes those.
+_TO_FAIL: Final = f"""
+SELECT position, name, state, gang FROM task
+WHERE run_id = ? AND has_volumes AND state IN ('pending', 'queued') AND IIF(?,
+  {FATAL_VOLUME_LOSS} IS NOT NULL AND (state = 'queued' OR leg_of IS NOT NULL),
+  NOT (legs_max IS NOT NULL AND late_state IS 'known'))
+ORDER BY position
+"""
+
+
+def lose_with_agent(tx: Transaction, agent_id: str, cause: Reason) -> None:
+    """Give up the volumes on an agent that has no unfinished attempts."""
+    gangs: dict[str, list[str]] = {}
+    for run_id, gang in tx.db.execute(_ON_AGENT, (agent_id, _marks_tasks(tx))).fetchall():
+        gangs.setdefault(run_id, []).append(gang)
+    why = ReasonCode.VOLUMES_LOST.of(agent_id=agent_id, cause=cause)
+    for run_id in [run_id for run_id, some in gangs.items() if lose(tx, run_id, some, why)]:
+        states.settle(tx, run_id)
+
+
+def lose(tx: Transaction, run_id: str, gangs: list[str], why: Reason) -> bool:
+    """Give up the volumes of groups of co-located tasks. Return whether the caller must call `settle`."""
+    if marks_tasks := _marks_tasks(tx):
+        tx.db.executemany(_MARK, [(why.dump(), run_id, gang) for gang in gangs])
+    failing = [row for row in tx.db.execute(_TO_FAIL, (run_id, marks_tasks)) if row[3] in gangs]
+    for position, name, state, _ in failing:
+        states.end_task(tx, TaskKey(run_id, position, name), State(state), State.FAILED, why)
+    return marks_tasks or bool(failing)
+
+
+def _marks_tasks(tx: Transaction) -> bool:
+    return command_version(tx.db) >= versions.VOLUME_CHECKS_SINCE

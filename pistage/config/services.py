@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Mapping
+from contextlib import suppress
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
@@ -17,7 +18,7 @@ from pistage.config.converters import absolute_path, as_list, expand_home, label
 from pistage.core.access import Role
 from pistage.core.limits import LEASE_MAX_S
 from pistage.core.plans.builds import ENGINE_IMAGE
-from pistage.core.plans.registries import registry_host
+from pistage.core.plans.registries import NAME_AND_TAG, registry_host
 from pistage.core.runtimes import RuntimeName
 from pistage.core.values.documents import read_tree
 from pistage.core.values.durations import seconds_of
@@ -108,6 +109,16 @@ def _checked_mirrors(value: dict[str, str]) -> dict[str, str]:
         return {registry_host(registry): _checked_base_url(url) for registry, url in value.items()}
     except PistageError as error:
         raise ValueError(str(error)) from None
+
+
+def _checked_repository(value: str) -> str:
+    host, _, path = value.removesuffix("/").partition("/")
+    if re.search(r"[.:]|^localhost$", host) and ":" not in path and re.fullmatch(NAME_AND_TAG, path):
+        with suppress(PistageError):
+            return f"{registry_host(host)}/{path}"
+    if value:
+        raise ValueError("expected HOST/PATH without a scheme or a tag, such as registry.example.org/ci-scratch")
+    return value
 
 
 def _checked_subnet(value: str) -> str:
@@ -490,6 +501,14 @@ class AgentConfig(_Section):
         Literal["ReadWriteOnce", "ReadWriteMany"],
         "access mode of run volumes; with ReadWriteOnce, tasks that use a volume at the same time share a node",
     ] = "ReadWriteOnce"
+    kubernetes_scratch_registry: Annotated[
+        str,
+        AfterValidator(_checked_repository),
+        "HOST/PATH in a private registry, through which nodes get the built images that were not pushed",
+    ] = ""
+    kubernetes_scratch_login_file: Annotated[
+        FilePath | None, "file with the USER:PASSWORD that may push to and pull from the scratch registry"
+    ] = None
     kubernetes_gpu_resource: Annotated[str, Meta(min_length=1), "name of the Kubernetes resource for GPUs"] = (
         "nvidia.com/gpu"
     )

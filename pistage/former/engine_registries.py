@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 import aiohttp
@@ -10,6 +12,7 @@ from aiohttp import web
 from yarl import URL
 
 from pistage.agent.runtimes.common.registry.references import DIGEST
+from pistage.config.addresses import is_loopback
 
 _API: Final = re.compile(
     rf"/v2/(([a-z0-9][a-z0-9._-]*/)+(manifests/\w[\w.:-]*|blobs/({DIGEST})|blobs/uploads/(\w[\w.=-]*)?))?", re.ASCII
@@ -62,3 +65,16 @@ class LoopbackRegistry:
             await response.prepare(request)
             async for chunk in answer.content.iter_any():
                 await response.write(chunk)
+
+
+def mirror_files(mirrors: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """Yield the paths and contents of the files that make the engine pull through mirrors, except those on loopback.
+
+    Pushes go to the registry itself. They use an entry only if it names that registry, for example without TLS.
+    """
+    for registry, address in mirrors.items():
+        url = URL(address)
+        if not is_loopback(url.host or ""):
+            capabilities = ["pull", "resolve", *(["push"] if url.raw_authority == registry else [])]
+            hosts = f"[host.{json.dumps(address)}]\ncapabilities = {json.dumps(capabilities)}\n"
+            yield f"/etc/docker/certs.d/{registry}/hosts.toml", hosts

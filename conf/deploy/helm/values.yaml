@@ -40,6 +40,10 @@ agent:
     # allow_build: true
     # allow_docker: true
     # kubernetes_security: baseline
+  # Lets tasks run built images that were not pushed.
+  scratchRegistry:
+    name: "" # HOST/PATH in a private registry
+    secret: "" # a Secret in the release's namespace whose key `login` is USER:PASSWORD
   # Template for task pods (kubernetes_template), with the keys `pod` and `labels`.
   template: {}
   storage: {size: 40Gi, class: ""}

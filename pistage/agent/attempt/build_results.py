@@ -122,7 +122,7 @@ class BuildResults:
         await self.images.store(name := await self._variable(step, "BUILD_IMAGE"))
         store = self._gateway.store
         is_tagged = store.settings.keep_build_tags and self._assign.is_trusted
-        if is_tagged or not self._assign.stores_images:
+        if (is_tagged or not self._assign.stores_images) and not store.own.tags.source.is_remote:
             await self.images.fetch(name)
             try:
                 await store.adopt(name, options.tags if is_tagged else ())

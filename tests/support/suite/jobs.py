@@ -90,7 +90,7 @@ _JOBS: Final = (
         name="kubernetes",
         summary="the runtime and the Helm chart on a real cluster",
         paths=_ANY,
-        provides=(*_HOST, "engine", "kubernetes"),
+        provides=(*_HOST, "engine", "kubernetes", "gitea"),
     ),
     Job(
         name="console",

@@ -49,6 +49,16 @@ async def rendered(cluster: Cluster, chart: Path = CHART, **values: Any) -> dict
     return {f"{one['kind']}/{one['metadata']['name']}": one for one in yaml.safe_load_all(text) if one}
 
 
+async def test_agent_gets_the_login_of_the_scratch_registry(kubernetes: Cluster) -> None:
+    made = await rendered(kubernetes, agent={"scratchRegistry": {"name": "r.ci/scratch", "secret": "own"}})
+    settings = yaml.safe_load(made["ConfigMap/pistage-agent"]["data"]["agent.yaml"])
+    pod = made["StatefulSet/pistage-agent"]["spec"]["template"]["spec"]
+    (volume,) = (one for one in pod["volumes"] if one.get("secret", {}).get("secretName") == "own")
+    (mount,) = (one for one in pod["containers"][0]["volumeMounts"] if one["name"] == volume["name"])
+    assert settings["kubernetes_scratch_registry"] == "r.ci/scratch"
+    assert settings["kubernetes_scratch_login_file"] == f"{mount['mountPath']}/{volume['secret']['items'][0]['path']}"
+
+
 async def test_agent_gets_its_rights_without_access_to_the_cluster_key(kubernetes: Cluster) -> None:
     made = await rendered(kubernetes)
     role = made["Role/pistage-agent"]
@@ -166,6 +176,7 @@ async def test_monitors_scrape_each_pod_once_and_send_the_token_only_to_verified
         ({"master": {"settings": {"tls": "off"}}}, "master.settings.tls is set by the chart"),
         ({"agent": {"namespace": "ci"}}, "can read the cluster key"),
         ({"agent": {"settings": {"allow_build": True}}}, "kubernetes_security to baseline"),
+        ({"agent": {"scratchRegistry": {"name": "r.ci/scratch"}}}, "set agent.scratchRegistry.secret"),
         ({"ids": {"user": 0}}, "ids/user"),
         ({"backup": {"claim": "backups", "keep": 0}}, "backup/keep"),
         ({"backup": {"schedule": "@hourly"}}, "set backup.claim"),

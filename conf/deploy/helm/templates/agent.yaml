@@ -14,6 +14,11 @@
 {{- with $agent.healthPort }}
 {{- $_ := set $own "health_listen" (printf ":%d" (int .)) }}
 {{- end }}
+{{- $scratch := $agent.scratchRegistry | default dict }}
+{{- with $scratch.name }}
+{{- $_ := set $own "kubernetes_scratch_registry" . }}
+{{- $_ := set $own "kubernetes_scratch_login_file" "/etc/pistage/scratch/login" }}
+{{- end }}
 {{- $settings := include "pistage.settings" (list "agent" $agent.settings $own) }}
 {{- $security := $agent.settings.kubernetes_security | default "restricted" }}
 {{- if has "true" (toStrings (list $agent.settings.allow_build $agent.settings.allow_docker)) }}
@@ -118,6 +123,9 @@ spec:
             - {name: settings, mountPath: /etc/pistage/settings}
             - {name: token, mountPath: /etc/pistage/secret}
             - {name: tmp, mountPath: /tmp}
+            {{- if $scratch.name }}
+            - {name: login, mountPath: /etc/pistage/scratch}
+            {{- end }}
             {{- range $agent.volumeMounts }}
             - {{ toJson . }}
             {{- end }}
@@ -127,6 +135,10 @@ spec:
         {{- include "pistage.key" (list (include "pistage.secret" $) .) | nindent 8 }}
         {{- end }}
         - {name: tmp, emptyDir: {}}
+        {{- if $scratch.name }}
+        {{- $secret := required "set agent.scratchRegistry.secret to a Secret with the key `login`" $scratch.secret }}
+        {{- include "pistage.key" (list $secret "login") | nindent 8 }}
+        {{- end }}
         {{- range $agent.volumes }}
         - {{ toJson . }}
         {{- end }}

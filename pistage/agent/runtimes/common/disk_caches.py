@@ -39,7 +39,7 @@ class DiskCache(Frozen):
 
 @runtime_checkable
 class CachingRuntime(Protocol):
-    """A runtime that caches images or packages on the agent's machine. On Kubernetes, the kubelet does that instead."""
+    """A runtime that caches images or packages on the agent's machine."""
 
     def disk_caches(self, needed: NeededImages) -> Sequence[DiskCache]:
         """Return the runtime's disk caches, such as pulled images, from which the agent can evict entries to free

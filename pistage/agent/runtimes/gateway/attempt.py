@@ -13,7 +13,7 @@ from aiohttp import web
 from yarl import URL
 
 from pistage.agent.files.image_blobs import ImageBlobs
-from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError, FetchLogin, ShellPipes
+from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError, FetchLogin, ShellPipes, refused
 from pistage.agent.runtimes.common.private_engine import BUILD_REGISTRY, DOCKER_HOST
 from pistage.agent.runtimes.common.registry.references import parse_reference
 from pistage.agent.runtimes.gateway.build_registry import BuildRegistry
@@ -47,6 +47,7 @@ class AttemptGateway:
     """Connects a private engine to the agent. `serve` must be running while the other methods are used.
 
     The engine contacts the registries in `insecure` directly, because its flags for them do not apply with a mirror.
+    `unrunnable` is the reason, if any, why the runtime cannot start containers from unpushed images.
     """
 
     def __init__(
@@ -59,8 +60,9 @@ class AttemptGateway:
         *,
         remark: Callable[[str], None],
         insecure: Collection[str] = (),
+        unrunnable: str = "",
     ) -> None:
-        self._store, self._start = store, start
+        self._store, self._assign, self._start, self._unrunnable = store, assign, start, unrunnable
         self._remark, self._insecure = remark, insecure
         self._mirror = RegistryMirror(store, assign, fetch_login, self._is_nested, remark)
         self._pushes = RegistryPushes(store, assign, notebook, self._is_nested)
@@ -145,6 +147,10 @@ class AttemptGateway:
 
         The pull policy is that of the latest running build, or else the agent's.
         """
+        if options and not options.pushes and self._unrunnable and self._assign.needs_runnable_image:
+            *_, last = (one.id for one in self._assign.task.steps() if one.build and one.skip_reason is None)
+            if step_id == last:  # it sets the task's outputs
+                raise refused(f"a later task runs the image of this build, but {self._unrunnable}")
         if not self._steps:
             self._mirror.failures, self._pushes.failures = {}, {}
         self._steps[step_id] = options

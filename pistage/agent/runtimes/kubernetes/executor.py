@@ -27,26 +27,29 @@ from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.registry.client import RegistryClient
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
 from pistage.agent.runtimes.common.registry.known_digests import KnownDigests
-from pistage.agent.runtimes.common.registry.logins import AttemptLogins
 from pistage.agent.runtimes.common.registry.tags import TagResolver
 from pistage.agent.runtimes.common.volumes import own_volumes
+from pistage.agent.runtimes.gateway.attempt import AttemptGateway
+from pistage.agent.runtimes.gateway.store import GatewayStore
 from pistage.agent.runtimes.kubernetes import specs
 from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.command import PodCommand
 from pistage.agent.runtimes.kubernetes.exec_connection import ContainerLink
 from pistage.agent.runtimes.kubernetes.files import PodTree
-from pistage.agent.runtimes.kubernetes.images import NodeSource, PodImages, as_pulled
+from pistage.agent.runtimes.kubernetes.images import NodeSource, PodImages, PodLogins, as_pulled
 from pistage.agent.runtimes.kubernetes.namespace import AgentNamespace, translated_errors
 from pistage.agent.runtimes.kubernetes.placement import CREATED, PodPlacement
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
-from pistage.agent.runtimes.kubernetes.private_engine import PodEngine
+from pistage.agent.runtimes.kubernetes.private_engine import EngineLink, PodEngine
+from pistage.agent.runtimes.kubernetes.scratch_registry import NO_SCRATCH_REGISTRY, refuse_scratch_names
 from pistage.agent.runtimes.kubernetes.scripts import PodScripts
 from pistage.agent.runtimes.kubernetes.services import PodService
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.requests import bundle_orders, directory_orders, secret_orders, secret_removals
 from pistage.background import run_concurrently
 from pistage.core.phases import Phase
+from pistage.core.plans.builds import built_digest
 from pistage.core.plans.env_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, OnPartition, Service, Step, Task
 from pistage.core.plans.registries import digest_in
@@ -79,8 +82,9 @@ class KubernetesExecutor:
         registries: RegistryClient,
         fetch_login: FetchLogin,
         tags: TagResolver | None = None,
+        store: GatewayStore | None = None,
     ) -> None:
-        self._site = site
+        self._site, self._store, self._fetch_login = site, store, fetch_login
         self._assign = assign
         self._notebook = notebook
         self._name = specs.pod_name(assign)
@@ -99,7 +103,7 @@ class KubernetesExecutor:
         if noted is not None:  # an existing pod retains the security level with which it was created
             settings = settings.model_copy(update={"kubernetes_security": noted[2]})
         self._containers = {one.name: one for one in specs.containers_of(assign.task, settings)}
-        logins = AttemptLogins(assign, fetch_login)
+        logins = PodLogins(assign, fetch_login, settings)
         self._placement = PodPlacement(site, assign, notebook, logins, template)
         self._images = PodImages(registries, logins, specs.architecture_of(site.settings, template), self._tags.pin_of)
         self._scripts: dict[str, PodScripts] = {}
@@ -134,6 +138,7 @@ class KubernetesExecutor:
         if self._running is not None:
             return False
         specs.refuse_unless_possible(self._assign, self._site.settings)
+        refuse_scratch_names(self._site.settings, self._assign.task)
         with self.pulls.time_pull_or_start(Phase.PULL):
             await run_concurrently(*(self._tags.pin(name, auth) for name, auth in self._tags.used_images().items()))
         with self.pulls.time_pull_or_start(Phase.CONTAINER):
@@ -156,9 +161,8 @@ class KubernetesExecutor:
         """
 
         def pinned(one: Container) -> Container:
-            return replace(
-                one, image=self._tags.pin_of(one.image) or one.image, pull=self._tags.policies.get(one.image)
-            )
+            pull = None if built_digest(one.image) else self._tags.policies.get(one.image)
+            return replace(one, image=self._tags.pin_of(one.image) or one.image, pull=pull)
 
         task = self._assign.task
         return replace(task, contexts=tuple(map(pinned, task.contexts)), services=tuple(map(pinned, task.services)))
@@ -175,12 +179,19 @@ class KubernetesExecutor:
 
     def private_engine(self) -> PodEngine:
         return PodEngine(
-            self._pod(),
-            self._containers[ENGINE],
-            self._images,
+            self._pod(), self._containers[ENGINE], self._images, self._notebook, provisions=self.provisions
+        )
+
+    def gateway(self) -> AttemptGateway:
+        assert self._store is not None, "the runtime provides it"
+        return AttemptGateway(
+            self._store,
+            self._assign,
             self._notebook,
-            provisions=self.provisions,
-            mirrors=self._site.settings.registry_mirrors,
+            self._fetch_login,
+            lambda words: EngineLink.start(self._pod(), words),
+            remark=self.pulls.remark,
+            unrunnable="" if self._site.settings.kubernetes_scratch_registry else NO_SCRATCH_REGISTRY,
         )
 
     async def _write_bundle(self, container: str) -> None:

@@ -9,16 +9,20 @@ import re
 from collections.abc import Callable, Container
 from typing import Final
 
-from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin
 from pistage.agent.runtimes.common.registry.client import RegistryClient
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration, ImagePlatform
 from pistage.agent.runtimes.common.registry.known_digests import KnownDigests
 from pistage.agent.runtimes.common.registry.logins import AttemptLogins
 from pistage.agent.runtimes.common.registry.references import DIGEST, parse_reference
+from pistage.agent.runtimes.kubernetes.scratch_registry import scratch_login, scratch_repository
 from pistage.agent.runtimes.kubernetes.specs import PodContainer
+from pistage.config.services import AgentConfig
+from pistage.core.plans.builds import built_digest
 from pistage.core.plans.plan import RegistryAuth
 from pistage.core.plans.registries import digest_in, with_digest
 from pistage.value import replace
+from pistage.wire import Assign
 
 _PULLED: Final = re.compile(rf"(?:[a-z-]+://)?([^@]+)@({DIGEST})")
 
@@ -33,10 +37,12 @@ class NodeSource:
     is_remote = True
     untraced: Container[str] = ()
 
-    def __init__(self, registries: RegistryClient, known: KnownDigests) -> None:
-        self._registries, self._known = registries, known
+    def __init__(self, registries: RegistryClient, known: KnownDigests, settings: AgentConfig | None = None) -> None:
+        self._registries, self._known, self._settings = registries, known, settings
 
     async def find_local(self, name: str) -> str:
+        if self._settings and built_digest(name):
+            return f"{scratch_repository(self._settings, name)}@{built_digest(name)}"
         digest = digest_in(name) or self._known.get(name)
         return digest and with_digest(name, digest)
 
@@ -44,6 +50,17 @@ class NodeSource:
         digest = await self._registries.fetch_digest(parse_reference(name), auth, digest_in(local), on_answer)
         self._known.put(name, digest)
         return with_digest(name, digest)
+
+
+class PodLogins(AttemptLogins):
+    """The logins for the images of a pod, including that of the scratch registry."""
+
+    def __init__(self, assign: Assign, fetch_login: FetchLogin, settings: AgentConfig) -> None:
+        super().__init__(assign, fetch_login)
+        self._settings = settings
+
+    async def login_for(self, image: str, auth: RegistryAuth | None) -> RegistryAuth | None:
+        return scratch_login(self._settings) if built_digest(image) else await super().login_for(image, auth)
 
 
 class PodImages:

@@ -16,8 +16,10 @@ from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState, PodState
 from pistage.agent.runtimes.kubernetes.namespace import AgentNamespace
+from pistage.agent.runtimes.kubernetes.scratch_registry import scratch_repository
 from pistage.core.backoff import BackoffDelay
 from pistage.core.phases import Phase
+from pistage.core.plans.builds import built_digest
 from pistage.core.plans.plan import FailureClass, RegistryAuth, Task
 from pistage.core.plans.registries import registry_of
 from pistage.value import replace
@@ -113,7 +115,10 @@ class PodPlacement:
     async def _create(self) -> None:
         for container in self._containers:
             auth = await self._logins.login_for(container.image, container.auth)
-            if auth is not None and (login := (registry_of(container.image), auth)) not in self._auths:
+            scope = registry_of(container.image)
+            if built_digest(container.image):  # the kubelet uses a login only for the images below its path
+                scope = scratch_repository(self._site.settings, container.image)
+            if auth is not None and (login := (scope, auth)) not in self._auths:
                 self._auths.append(login)
         self._notebook.write(CREATED, True)
         if self._auths:

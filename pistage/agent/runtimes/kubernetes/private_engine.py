@@ -2,24 +2,32 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
 
-from yarl import URL
-
-from pistage.agent.runtimes.common.contract import AttemptNotes, Provisions
-from pistage.agent.runtimes.common.private_engine import as_service
+from pistage.agent.runtimes.common.contract import STDOUT, AttemptNotes, ExecutionError, Provisions
+from pistage.agent.runtimes.common.private_engine import ENGINE, as_service
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
+from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
+from pistage.agent.runtimes.kubernetes.exec_connection import ContainerLink
 from pistage.agent.runtimes.kubernetes.images import PodImages
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
 from pistage.agent.runtimes.kubernetes.services import PodService
-from pistage.agent.runtimes.kubernetes.specs import PodContainer
-from pistage.agent.runtimes.supervisor.requests import bundle_orders, file_orders
-from pistage.config.addresses import is_loopback
+from pistage.agent.runtimes.kubernetes.specs import PROGRAM, PodContainer
+from pistage.agent.runtimes.supervisor.requests import bundle_orders
+from pistage.core.plans.plan import FailureClass
+
+#: A node may never notice that the connection of an earlier tunnel broke, so that one could still hold the ports.
+_TUNNEL: Final = """read -r old </run/tunnel && grep -q tunnel /proc/$old/cmdline && kill -9 $old
+echo $$ >/run/tunnel; exec "$0" tunnel"""
+#: Kubernetes may drop the last output of a process that exits, and a silent connection counts as broken. So the byte 1
+#: is a heartbeat, the byte 2 marks the end, and the shell stays until its input is closed.
+_COMMAND: Final = r"""while sleep 20 >/dev/null; do printf '\1'; done & "$0" "$@"; kill $!; printf '\2'; read -r _"""
 
 
 class PodEngine(PodService):
-    """The `EngineContainer` of the kubernetes runtime. `mirrors` is the agent's setting `registry_mirrors`."""
+    """The `EngineContainer` of the kubernetes runtime."""
 
     def __init__(
         self,
@@ -29,13 +37,10 @@ class PodEngine(PodService):
         notebook: AttemptNotes,
         *,
         provisions: Provisions,
-        mirrors: Mapping[str, str],
     ) -> None:
         assert container.context is not None, "the engine is one of the task's containers"
         super().__init__(pod, container, as_service(container.context), images, notebook)
         self._files = bundle_orders(provisions)
-        for path, text in mirror_files(mirrors):
-            self._files += file_orders(path, text.encode())
 
     async def image(self) -> ImageConfiguration:
         """Return an empty configuration, because the engine's command and user do not come from its image."""
@@ -47,14 +52,48 @@ class PodEngine(PodService):
         await super().launch(words)
 
 
-def mirror_files(mirrors: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """Yield the paths and contents of the files that make the engine pull through mirrors, except those on loopback.
+class EngineLink:
+    """The `ShellPipes` of a subcommand that the image gateway runs in the engine's container."""
 
-    Pushes go to the registry itself. They use an entry only if it names that registry, for example without TLS.
-    """
-    for registry, address in mirrors.items():
-        url = URL(address)
-        if not is_loopback(url.host or ""):
-            capabilities = ["pull", "resolve", *(["push"] if url.raw_authority == registry else [])]
-            hosts = f"[host.{json.dumps(address)}]\ncapabilities = {json.dumps(capabilities)}\n"
-            yield f"/etc/docker/certs.d/{registry}/hosts.toml", hosts
+    def __init__(self, pod: AttemptPod, link: ContainerLink, *, is_tunnel: bool) -> None:
+        self._pod, self._link, self._is_tunnel = pod, link, is_tunnel
+        self._has_ended = False
+
+    @classmethod
+    async def start(cls, pod: AttemptPod, words: Sequence[str]) -> EngineLink:
+        """Start the tunnel, or a subcommand that prints text. Raises ExecutionError if the pod has stopped."""
+        script = _TUNNEL if (is_tunnel := words[0] == "tunnel") else _COMMAND
+        script = f"exec 3>&2 2>/dev/null; {script}"  # containerd closes the input once the error stream is closed
+
+        async def connect() -> EngineLink:
+            link = await pod.open(ENGINE)
+            try:
+                await link.turn_into("feed", "/dev/stdin", "/bin/sh", "-c", script, PROGRAM, *words)
+            except BaseException:
+                pod.drop(link)
+                raise
+            return cls(pod, link, is_tunnel=is_tunnel)
+
+        await pod.refuse_if_ending()
+        return await pod.persist(connect)
+
+    async def write(self, data: bytes) -> None:
+        with suppress(KubernetesGoneError):  # `read` reports it
+            await self._link.write_in(data)
+
+    async def read(self) -> bytes:
+        with suppress(KubernetesGoneError):
+            while not self._has_ended:
+                stream, data = await self._link.read_out()
+                if stream != STDOUT:
+                    break
+                if not self._is_tunnel:
+                    self._has_ended, data = b"\2" in data, data.translate(None, b"\1\2")
+                if data:
+                    return data
+        if self._is_tunnel or self._has_ended:
+            return b""
+        raise ExecutionError(FailureClass.LOST, "the connection to the private engine broke")
+
+    async def close(self) -> None:
+        self._pod.drop(self._link)

@@ -13,9 +13,13 @@ from typing import Final
 from pistage.agent.gpus import Gpu, GpuPool
 from pistage.agent.runtimes.common.containers import WORKSPACE
 from pistage.agent.runtimes.common.contract import AttemptNotes, Executor, FetchLogin, RuntimeOffer, no_login
+from pistage.agent.runtimes.common.disk_caches import DiskCache, NeededImages
 from pistage.agent.runtimes.common.registry.client import RegistryClient
+from pistage.agent.runtimes.common.registry.documents import ImagePlatform
+from pistage.agent.runtimes.common.registry.image_files import ImageFiles
 from pistage.agent.runtimes.common.registry.known_digests import KnownDigests
 from pistage.agent.runtimes.common.registry.tags import TagResolver
+from pistage.agent.runtimes.gateway.store import GatewayStore
 from pistage.agent.runtimes.kubernetes import specs
 from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
@@ -25,6 +29,7 @@ from pistage.agent.runtimes.kubernetes.executor import KubernetesExecutor
 from pistage.agent.runtimes.kubernetes.images import NodeSource
 from pistage.agent.runtimes.kubernetes.namespace import AgentNamespace, translated_errors
 from pistage.agent.runtimes.kubernetes.quotas import capacity_in
+from pistage.agent.runtimes.kubernetes.scratch_registry import ScratchImages
 from pistage.agent.runtimes.kubernetes.template import load_template
 from pistage.config.services import AgentConfig
 from pistage.wire import Assign
@@ -52,8 +57,12 @@ class KubernetesRuntime:
         self._template = load_template(settings.kubernetes_template)
         self._api = KubernetesApi(find_access(settings, os.environ))
         self._registries = RegistryClient(settings.registry_mirrors)
-        source = NodeSource(self._registries, KnownDigests(settings.data_dir / "image_digests.json"))
+        source = NodeSource(self._registries, KnownDigests(settings.data_dir / "image_digests.json"), settings)
         self._tags = TagResolver(source, settings.pull)
+        platform = ImagePlatform(architecture=specs.architecture_of(settings, self._template.pod))
+        files = ImageFiles(settings, lambda: platform)
+        own = ScratchImages(settings, files, self._registries, self._tags)
+        self._gateway = GatewayStore(settings, own, files, RegistryClient(settings.registry_mirrors, files=files))
         self._capacity = capacity_in(settings, ())
         self._background: asyncio.TaskGroup | None = None
         self._site: AgentNamespace | None = None
@@ -155,6 +164,7 @@ class KubernetesRuntime:
                             await site.anchor.remove()
         finally:
             await self._registries.close()
+            await self._gateway.registries.close()
             await self._api.close()
 
     def notes(self, assign: Assign) -> tuple[str, ...]:
@@ -181,6 +191,9 @@ class KubernetesRuntime:
         """
         return ()
 
+    def disk_caches(self, needed: NeededImages) -> Sequence[DiskCache]:
+        return [self._gateway.files.disk_cache(needed)]
+
     def tag_resolver(self) -> TagResolver:
         return self._tags
 
@@ -205,6 +218,7 @@ class KubernetesRuntime:
             registries=self._registries,
             fetch_login=fetch_login,
             tags=self._tags,
+            store=self._gateway,
         )
 
     async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:

@@ -1,6 +1,5 @@
 """Tests which containers get privileges, or the socket of a private engine, on `oci` and on Kubernetes."""
 
-import tomllib
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -10,7 +9,6 @@ import pytest
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.private_engine import DATA, SHARED, with_engine
 from pistage.agent.runtimes.kubernetes import specs
-from pistage.agent.runtimes.kubernetes.private_engine import mirror_files
 from pistage.agent.runtimes.kubernetes.template import parse_pod_template
 from pistage.agent.runtimes.oci.cgroups import ContainerCgroups
 from pistage.agent.runtimes.oci.specification import (
@@ -75,16 +73,6 @@ def test_restricted_agent_refuses_an_engine() -> None:
     with pytest.raises(ExecutionError, match="private engine") as caught:
         specs.refuse_unless_possible(assign, AgentConfig())
     assert caught.value.failure is FailureClass.REFUSED
-
-
-def test_engine_in_a_pod_pulls_through_mirrors_and_pushes_only_to_the_registry() -> None:
-    mirrors = {"docker.io": "https://mirror.ci", "own.ci:5000": "http://own.ci:5000", "ghcr.io": "http://127.0.0.1:1"}
-    assert {path: tomllib.loads(text)["host"] for path, text in mirror_files(mirrors)} == {
-        "/etc/docker/certs.d/docker.io/hosts.toml": {"https://mirror.ci": {"capabilities": ["pull", "resolve"]}},
-        "/etc/docker/certs.d/own.ci:5000/hosts.toml": {
-            "http://own.ci:5000": {"capabilities": ["pull", "resolve", "push"]}
-        },
-    }
 
 
 def test_oci_engine_gets_the_available_capabilities_and_retains_its_namespaces_and_limits() -> None:

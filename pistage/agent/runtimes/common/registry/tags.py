@@ -92,7 +92,9 @@ class TagResolver:
 
         Raises ExecutionError if the policy is `always` and the registry lookup fails.
         """
-        if policy in {PullPolicy.MISSING, PullPolicy.NEVER} or built_digest(name):
+        if built_digest(name):
+            return ResolvedTag(pin=await self.source.find_local(name))
+        if policy in {PullPolicy.MISSING, PullPolicy.NEVER}:
             return ResolvedTag(pin="" if self.source.is_remote else await self.source.find_local(name))
         local = await self.source.find_local(name)
         is_untraced = name in self.source.untraced

@@ -1,0 +1,81 @@
+"""The scratch registry, from which nodes pull the built images that were not pushed.
+
+Each owner of images has its own repository. A pod gets the login only for that one, and no task can name it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final, NoReturn
+
+from pistage.agent.runtimes.common.contract import refused
+from pistage.agent.runtimes.common.registry.client import RegistryClient
+from pistage.agent.runtimes.common.registry.documents import ImageContents, RegistryError
+from pistage.agent.runtimes.common.registry.image_files import ImageFiles
+from pistage.agent.runtimes.common.registry.logins import mask_password
+from pistage.agent.runtimes.common.registry.references import parse_reference
+from pistage.agent.runtimes.common.registry.tags import TagResolver
+from pistage.config.services import AgentConfig
+from pistage.core.plans.builds import built_digest, built_owner
+from pistage.core.plans.plan import RegistryAuth, Task
+from pistage.errors import PistageError
+from pistage.files import read_secret
+
+NO_SCRATCH_REGISTRY: Final = (
+    "on Kubernetes, an image that is not pushed can be a task's image or a service only through a scratch registry: "
+    "set the agent's kubernetes_scratch_registry, or `push: true`"
+)
+
+
+class ScratchImages:
+    """The `RuntimeImages` of the kubernetes runtime. The agent cannot read the images of nodes."""
+
+    def __init__(self, settings: AgentConfig, files: ImageFiles, registries: RegistryClient, tags: TagResolver) -> None:
+        self._settings, self._files, self._registries, self.tags = settings, files, registries, tags
+
+    async def find_exportable(self, name: str) -> str:
+        return ""
+
+    def export(self, name: str, image_id: str) -> NoReturn:
+        raise RegistryError("it is on a node")
+
+    async def adopt(self, name: str, image: ImageContents, tags: Sequence[str]) -> None:
+        """Push a built image. It gets a tag, because some registries soon delete a manifest without one."""
+        reference, auth = parse_reference(scratch_repository(self._settings, name)), scratch_login(self._settings)
+        blobs, digest = self._files.built_by(built_owner(name)), built_digest(name)
+        try:
+            await self._registries.destination(reference, auth).push(blobs, digest, [digest.partition(":")[2]])
+        except RegistryError as error:
+            raise RegistryError(f"the scratch registry did not take it: {mask_password(str(error), auth)}") from None
+        with suppress(RegistryError):
+            await self._registries.destination(reference, None).fetch_manifest(digest)
+            raise refused("anyone can read the agent's kubernetes_scratch_registry: make it require a login for pulls")
+
+
+def scratch_repository(settings: AgentConfig, name: str) -> str:
+    """Return the repository for the built image `name`. Raises ExecutionError without a scratch registry."""
+    if not settings.kubernetes_scratch_registry:
+        raise refused(NO_SCRATCH_REGISTRY)
+    return f"{settings.kubernetes_scratch_registry}/{built_owner(name) or 'local'}-images"
+
+
+def scratch_login(settings: AgentConfig) -> RegistryAuth:
+    """Read the login, which may be rotated while the agent runs. Raises ExecutionError on failure."""
+    file, what = settings.kubernetes_scratch_login_file, "the agent's kubernetes_scratch_login_file"
+    try:
+        username, _, password = (read_secret(file, what=what) if file else "").partition(":")
+    except PistageError as error:
+        raise refused(str(error)) from None
+    if not (username and password):
+        raise refused(f"the scratch registry needs a login: set {what} to a file that contains USER:PASSWORD")
+    return RegistryAuth(username=username, password=password)
+
+
+def refuse_scratch_names(settings: AgentConfig, task: Task) -> None:
+    """Raise ExecutionError if a task could get another owner's image from a node, which checks no login for it."""
+    for name in task.images if settings.kubernetes_scratch_registry else ():
+        is_id = re.fullmatch(r"sha256:[0-9a-f]+|[0-9a-f]{64}", name)
+        if is_id or str(parse_reference(name)).startswith(f"{settings.kubernetes_scratch_registry}/"):
+            raise refused(f"{name} is an image ID or in the scratch registry: use the output `image` of a build")

@@ -15,6 +15,7 @@ from pistage.core import ids
 from pistage.wire.orphans import WorkOwner
 
 _IN_USE = 409
+_MTU = "com.docker.network.driver.mtu"
 
 
 class NetworksAndVolumes:
@@ -38,6 +39,10 @@ class NetworksAndVolumes:
             if await self._exists("networks", name, labels):
                 return
             body = {"Name": name, "Driver": driver, "CheckDuplicate": True, "Labels": dict(labels)}
+            # A new bridge does not inherit the engine's `mtu`, and would lose large packets on a smaller link.
+            for known in await self._engine.listed("networks", ()) if driver == "bridge" else ():
+                if known["Name"] == "bridge" and (mtu := (known.get("Options") or {}).get(_MTU, "1500")) != "1500":
+                    body["Options"] = {_MTU: mtu}
             await self._create("networks", body, self._engine.create_network)
 
     async def network_names(self) -> set[str]:

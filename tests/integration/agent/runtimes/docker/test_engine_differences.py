@@ -136,6 +136,13 @@ async def test_podman_is_told_to_remove_containers_without_a_grace_period(
     assert scene.bodies[0].get("StopTimeout") == timeout_s
 
 
+async def test_a_network_gets_the_mtu_of_the_default_bridge(scene: Scene) -> None:
+    options = {"com.docker.network.driver.mtu": "1400"}
+    scene.answers |= {"POST networks": [(201, {})], "GET networks": [(200, [{"Name": "bridge", "Options": options}])]}
+    await scene.runtime.objects.make_network("n", "bridge", LABELS)
+    assert scene.bodies[-1]["Options"] == options
+
+
 async def test_refusal_to_create_a_volume_or_network_counts_only_if_it_is_missing(scene: Scene) -> None:
     objects = scene.runtime.objects
     scene.answers |= {"POST volumes": [REFUSED], "GET volumes": [volumes(v=LABELS)]}

@@ -176,7 +176,7 @@ class AttemptGateway:
         A script may expect a pull to fail, so only a registry's own report of an outage counts for it.
         """
         cache = parse_reference(options.cache_image) if options and options.cache_image else None
-        for verb, failures in (("pulled", self._mirror.failures), ("pushed", self._pushes.failures)):
+        for verb, failures in (("pulled", self._mirror.final_failures()), ("pushed", self._pushes.failures)):
             for reference, error in failures.items():
                 if reference != cache:
                     reason = f"image {reference} could not be {verb}: {error}"

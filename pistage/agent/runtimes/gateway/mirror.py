@@ -83,6 +83,14 @@ class RegistryMirror:
         if logins != self._build_logins:
             self._build_logins, self._repositories = logins, {}
 
+    def final_failures(self) -> dict[ImageReference, RegistryError]:
+        """Return `failures` without the repositories that the engine has reached itself.
+
+        An engine that requests a digest after it was denied a tag has resolved that tag elsewhere.
+        """
+        tags, digests = ({_repository_of(one) for one in self.failures if bool(one.tag) is it} for it in (True, False))
+        return {one: error for one, error in self.failures.items() if _repository_of(one) not in tags & digests}
+
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         route, response = _ROUTE.fullmatch(request.path), web.StreamResponse()
         response.force_close()  # an idle connection would occupy the tunnel

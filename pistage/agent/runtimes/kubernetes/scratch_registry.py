@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Final, NoReturn
 
 from pistage.agent.runtimes.common.contract import refused
+from pistage.agent.runtimes.common.registry.attempt_tags import used_images
 from pistage.agent.runtimes.common.registry.client import RegistryClient
 from pistage.agent.runtimes.common.registry.documents import ImageContents, RegistryError
 from pistage.agent.runtimes.common.registry.image_files import ImageFiles
@@ -75,7 +76,7 @@ def scratch_login(settings: AgentConfig) -> RegistryAuth:
 
 def refuse_scratch_names(settings: AgentConfig, task: Task) -> None:
     """Raise ExecutionError if a task could get another owner's image from a node, which checks no login for it."""
-    for name in task.images if settings.kubernetes_scratch_registry else ():
+    for name in used_images(task) if settings.kubernetes_scratch_registry else ():
         is_id = re.fullmatch(r"sha256:[0-9a-f]+|[0-9a-f]{64}", name)
         if is_id or str(parse_reference(name)).startswith(f"{settings.kubernetes_scratch_registry}/"):
             raise refused(f"{name} is an image ID or in the scratch registry: use the output `image` of a build")

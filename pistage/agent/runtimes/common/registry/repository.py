@@ -349,7 +349,8 @@ class ImageRepository:
             reason += f", {_Errors.model_validate_json(answer.body).errors[0].message[:2000]!r}"
         if answer.status in {401, 403} and self._is_pushing:
             advice = "check the password, and that the user may write to the repository"
-            advice = advice if self._basic else "it needs a login: `pistage registry login HOST --push`"
+            if not self._basic:
+                advice = f"it needs a login: `pistage registry login {self._base.raw_authority} --push`"
             return RegistryError(f"{reason}; {advice}", status=answer.status)
         if answer.status in {401, 403}:
             advice = "the login may be wrong" if self._basic else "it may need a login: `pistage registry login`"

@@ -139,6 +139,14 @@ async def test_an_outage_is_retried_and_recorded_until_it_ends(
     assert (await puller.layers(name), puller.mirror.failures) == ([BASE.blob], {})
 
 
+async def test_a_failure_does_not_count_if_the_engine_resolves_the_tag_itself(
+    pullers: Pullers, registry: FakeRegistry
+) -> None:
+    puller, name = await pullers(), registry.push("private/shop", [BASE])
+    assert await puller.get(name, "manifests/latest") is None and puller.mirror.final_failures()
+    assert await puller.get(name, f"blobs/{BASE.digest}") is None and not puller.mirror.final_failures()
+
+
 async def test_the_login_of_a_build_applies_until_the_build_ends(pullers: Pullers, registry: FakeRegistry) -> None:
     puller, name = await pullers("wrong"), registry.push("private/shop", [BASE])
     puller.mirror.use_logins({registry.address: RegistryAuth(username=USER, password=PASSWORD)})

@@ -79,7 +79,7 @@ class Scene:
         kind, *rest = request.path.removeprefix("/v1.41").strip("/").split("/")
         action = rest[-1] if kind == "containers" and request.method != "DELETE" else kind
         self.calls.append(call := f"{request.method} {action}")
-        if call == "POST create":
+        if call in {"POST create", "POST networks"}:
             self.bodies.append(json.loads(await request.read()))
         elif call == "PUT archive":
             self.bodies.append(await request.read())
@@ -138,7 +138,8 @@ async def test_podman_is_told_to_remove_containers_without_a_grace_period(
 
 async def test_a_network_gets_the_mtu_of_the_default_bridge(scene: Scene) -> None:
     options = {"com.docker.network.driver.mtu": "1400"}
-    scene.answers |= {"POST networks": [(201, {})], "GET networks": [(200, [{"Name": "bridge", "Options": options}])]}
+    scene.answers |= {"GET networks": [(200, [{"Name": "bridge", "Options": options}])]}
+    scene.answers |= {"POST networks": [(201, {"Id": "n"})]}
     await scene.runtime.objects.make_network("n", "bridge", LABELS)
     assert scene.bodies[-1]["Options"] == options
 

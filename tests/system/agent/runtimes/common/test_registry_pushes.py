@@ -87,7 +87,7 @@ async def test_push_needs_a_login_and_keeps_the_digest(
     with a_registry(tmp_path, auth=tokens.auth if way == "token" else with_passwords(tmp_path)) as address:
         name = parse_reference(f"{address}/library/shop")
         async with RawTestServer(tokens.answer, port=port):
-            with pytest.raises(RegistryError, match=r"401.*registry login HOST --push"):
+            with pytest.raises(RegistryError, match=r"401.*registry login 127.0.0.1:\d+ --push"):
                 await client.destination(name, None).push(blobs, digest, ["1"])
             with pytest.raises(RegistryError, match=r"401.*check the password"):
                 await client.destination(name, RegistryAuth(username=USER, password="x")).push(blobs, digest, ["1"])

@@ -113,6 +113,8 @@ class RegistryPushes:
         return response
 
     async def _answer(self, request: web.BaseRequest) -> web.Response:
+        if request.method == "GET":  # BuildKit's cache import tries this host too, and then the mirror
+            return web.Response(status=404)
         found = re.fullmatch(rf"{PUSH_PATH}/([^/]+)(/.*)", request.rel_url.raw_path)
         registry, path = (unquote(found[1]), found[2]) if found else (self._redirected, request.rel_url.raw_path)
         route = _ROUTE.fullmatch(path)

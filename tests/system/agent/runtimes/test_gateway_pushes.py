@@ -73,6 +73,7 @@ async def test_a_received_image_is_uploaded_with_retries_even_after_a_restart(tm
                 assert (await tags.json())["tags"] == ["1"]
                 await pushes.expect(options)
                 assert (await engine.head(f"{shop}/blobs/{LAYER.digest}")).status == 200
+                assert (await engine.get(f"{shop}/blobs/{LAYER.digest}")).status == 404
 
 
 async def test_other_pushes_are_redirected_to_the_registry_and_never_to_a_mirror(tmp_path: Path) -> None:

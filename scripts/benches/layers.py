@@ -80,4 +80,4 @@ async def _run(served: ServedPistage, build: Any = True, *, megabytes: int, agen
 
 
 def _block_bytes(directory: Path) -> int:
-    return sum(one.stat().st_size for one in directory.glob("**/blocks/*/*"))
+    return sum(one.stat().st_size for one in directory.glob("**/files/??/*"))

@@ -24,7 +24,7 @@ VERSIONS = {
 ADDED: dict[int, set[str]] = {7: {"git.simulated", "cache.is_exact_only", "reports.is_strict", "split.names_relative"}}
 ADDED[7] |= {"verdicts.superseded_by"}
 ADDED[7] |= {"repository.token_branches", "repository.token_tags", "repository.waives_second_approval"}
-ADDED[7] |= {"children[step].publish", "logins.is_from_env"}
+ADDED[7] |= {"children[step].publish", "logins.is_from_env", "tasks.renews_layers"}
 ADDED[7] |= {"events[finished].missing_volume"}
 ADDED[6] = {
     "tasks.refusal",

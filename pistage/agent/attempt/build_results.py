@@ -87,9 +87,9 @@ class BuildResults:
         """Return whether the failed command `key` must run again, because it could not read its stored layers."""
         return self._layers is not None and self._layers.has_failed(step, key)
 
-    async def store_layers(self, step: Step) -> None:
+    async def store_layers(self, step: Step, options: BuildOptions) -> None:
         if self._layers is not None:
-            await self._layers.store(step)
+            await self._layers.store(step, options)
 
     async def receive_image(self, step: Step, options: BuildOptions, key: str) -> str:
         """Take the image of the successful command `key` from the engine.
@@ -119,10 +119,10 @@ class BuildResults:
             await self._gateway.push(options)
         if self._gateway is None or options.pushes:
             return
-        await self.images.store(name := await self._variable(step, "BUILD_IMAGE"))
         store = self._gateway.store
         is_tagged = store.settings.keep_build_tags and self._assign.is_trusted
-        if (is_tagged or not self._assign.stores_images) and not store.own.tags.source.is_remote:
+        await self.images.store(name := await self._variable(step, "BUILD_IMAGE"), is_tagged=is_tagged)
+        if (is_tagged or self.images.stays_on_agent) and not store.own.tags.source.is_remote:
             await self.images.fetch(name)
             try:
                 await store.adopt(name, options.tags if is_tagged else ())

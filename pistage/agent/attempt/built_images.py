@@ -12,9 +12,8 @@ from pistage.agent.files.requests import RefusedFilesError
 from pistage.agent.files.transfers import FileTransfers
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.common.layer_caches import DEBUGGED
 from pistage.agent.runtimes.common.registry.documents import RegistryError
-from pistage.agent.runtimes.common.registry.image_files import ImageFiles, ScopedBlobs
+from pistage.agent.runtimes.common.registry.image_files import BlobTooLargeError, ImageFiles, ScopedBlobs
 from pistage.core.attempt_events import ArtifactStored, AttemptEvent
 from pistage.core.plans.build_storage import STORED, content_secrets, image_artifact
 from pistage.core.plans.builds import built_digest, built_owner
@@ -49,19 +48,28 @@ class AttemptBuiltImages:
         """Return whether the attempt has read an image that was built with secrets."""
         return bool(self._entry.read(_HAS_PRIVATE_BASE))
 
+    @property
+    def is_private(self) -> bool:
+        """Return whether the attempt's images may hold secrets."""
+        return self.has_private_base or bool(content_secrets(self._assign.task))
+
+    @property
+    def stays_on_agent(self) -> bool:
+        """Return whether the agent keeps the attempt's images for any run of their owner, instead of the masters."""
+        return not self._assign.stores_images and not (self._assign.stores_layers and self.is_private)
+
     async def open(self, name: str) -> bool:
         """Make the blobs of a stored image readable. Return False if `name` is not that of a stored image.
 
         The masters are asked even if the agent has the image, so that the answer is the same on every agent.
         """
-        if built_owner(name) != self._assign.image_owner + STORED:
-            return False
         if name not in self._opened:
+            if built_owner(name) != self._assign.image_owner + STORED:
+                return False
             with explained(f"image {name} is not available"):
                 found = await self.transfers.requests.image(ImageRequest(**self.about, digest=built_digest(name)))
-                if found.is_private:  # its layers must reach no other run through this attempt's caches
+                if found.is_private:  # its layers must reach no other ref through this attempt's caches
                     self._entry.write(_HAS_PRIVATE_BASE, True)
-                    self._entry.write(DEBUGGED, True)
                 await self.blobs.open(found.bundle)
             self._opened.add(name)
         return True
@@ -73,23 +81,24 @@ class AttemptBuiltImages:
             with explained(f"image {name} is not available"):
                 for part in await self.blobs.parts_of(digest):
                     await self.blobs.download(part)
-        elif built_owner(name) != self._assign.image_owner or blobs.size_of(digest) is None:
-            reason = f"image {name} is not available: add the task that builds it to `needs`, or set `push: true`"
+            return self.blobs.local
+        if built_owner(name) != self._assign.image_owner or blobs.size_of(digest) is None:
+            reason = f"image {name} is not available: only the agent that built it may have it; set `push: true`"
             raise ExecutionError(FailureClass.PULL, reason)
         return blobs
 
-    async def store(self, name: str) -> None:
-        """Store an image that the engine has pushed: on the masters if a task needs this one, or else on the agent."""
+    async def store(self, name: str, *, is_tagged: bool) -> None:
+        """Store an image that the engine has pushed. With `is_tagged`, the agent's runtime gets it in any case."""
+        self._opened.add(name)
         with explained("the built image could not be stored"):
             parts = await self.blobs.parts_of(digest := built_digest(name))
             if not self._assign.stores_images:
-                kept = self._files.built_by(self.owner)
-                for part in (one for one in parts if kept.size_of(one) is None):
+                kept, is_kept = self._files.built_by(self.owner), is_tagged or self.stays_on_agent
+                for part in (one for one in parts if is_kept and kept.size_of(one) is None):
                     await self.blobs.download(part)
                     await kept.store(partial(self.blobs.local.copy, part), part)
                 return
-            is_private = self.has_private_base or bool(content_secrets(self._assign.task))
-            artifact = image_artifact(digest, is_private=is_private)
+            artifact = image_artifact(digest, is_private=self.is_private)
             about: dict[str, Any] = {**self.about, "size": sum(parts.values()), "files": len(parts)}
             try:
                 await self.transfers.announce(UploadRequest(**about, artifact=artifact))
@@ -98,14 +107,16 @@ class AttemptBuiltImages:
                 raise ExecutionError(refusal.failure, refusal.reason + advice) from None
             stored = await self.blobs.store(parts, {})
         await self.report(ArtifactStored(**about, at=now_ms(), name=artifact, bundle=stored.name))
-        self._opened.add(name)
 
 
 def failure_of(what: str, error: Exception) -> ExecutionError:
     """Return the failure for an error of `ImageBlobs`. Trouble with the agent's own files is `lost`."""
     if isinstance(error, ExecutionError):
-        return ExecutionError(error.failure, f"{what}: {error.reason}")
-    return ExecutionError(FailureClass.LOST, f"{what}: {error}")
+        # Only the master that has granted an image of another run knows of that.
+        is_of_other_master = isinstance(error, RefusedFilesError) and error.code is Code.FORBIDDEN
+        return ExecutionError(FailureClass.LOST if is_of_other_master else error.failure, f"{what}: {error.reason}")
+    is_too_large = isinstance(error, BlobTooLargeError)
+    return ExecutionError(FailureClass.FAILURE if is_too_large else FailureClass.LOST, f"{what}: {error}")
 
 
 @contextmanager

@@ -20,18 +20,19 @@ from pistage.agent.runtimes.common.registry.documents import FetchBlob, Registry
 from pistage.agent.runtimes.common.registry.image_identity import is_same_image, read_documents
 from pistage.core.attempt_events import CacheStored
 from pistage.core.plans.build_options import BuildOptions
-from pistage.core.plans.build_storage import LAYERS_KEY, secrets_in_layers, short_hash
+from pistage.core.plans.build_storage import LAYERS_KEY, OWN_REF, secrets_in_layers, short_hash
 from pistage.core.plans.plan import PROVIDER_TOKEN, Step
 from pistage.core.plans.secrets import ID_TOKEN
 from pistage.value import Frozen, astuple, replace
 from pistage.wire import now_ms
-from pistage.wire.stored_files import LayersRequest, UploadRequest
+from pistage.wire.stored_files import FoundLayers, LayersRequest, UploadRequest
 
 if TYPE_CHECKING:
     from pistage.agent.runtimes.gateway.build_registry import BuildRegistry
 
 _NOTE: Final = "layers:"  # journal key prefix: the `_Cache` of a step
 _REPOSITORY: Final = "layers"
+_READS, _WRITES = (_REPOSITORY, False), (_REPOSITORY, True)  # keys of `BuildRegistry.errors`
 
 
 class _Cache(Frozen, kw_only=False):
@@ -58,10 +59,12 @@ class StoredLayers:
     ) -> None:
         self._entry, self._assign, self._images = entry, entry.assign, images
         self._registry, self._secrets, self._remark = registry, secrets, remark
+        self._begun: set[str] = set()  # the steps that have begun in this agent process
 
     async def restore(self, step: Step, options: BuildOptions) -> list[str]:
         """Offer a build its stored layers, and return its cache flags for `docker buildx build`."""
         if self._entry.read(_NOTE + step.id) is None:
+            self._begun.add(step.id)
             cache = _Cache(short_hash(self._assign.attempt_id, step.id))  # matches no layer
             with self._warning("restored"):
                 cache = await self._find(step, options) or cache
@@ -82,8 +85,9 @@ class StoredLayers:
 
     def has_failed(self, step: Step, key: str) -> bool:
         """Return whether the failed command `key` could not read stored layers. The build then goes without them."""
-        if (cache := self._cache_of(step)).bundle and (error := self._registry.errors.get((_REPOSITORY, False))):
-            self._remark(failure_of("the layer cache was not restored", error).reason)
+        restart = None if step.id in self._begun else RegistryError("the agent restarted during the build")
+        if (cache := self._cache_of(step)).bundle and (error := self._registry.errors.pop(_READS, restart)):
+            self._warn_of("restored", error)
             self._entry.write(_NOTE + step.id, astuple(cache := replace(cache, bundle="", image="", failed_try=key)))
         return cache.failed_try == key
 
@@ -103,35 +107,40 @@ class StoredLayers:
             self._entry.write(_NOTE + step.id, astuple(replace(cache, image=digest)))
         return {}
 
-    async def store(self, step: Step) -> None:
+    async def store(self, step: Step, options: BuildOptions) -> None:
         """Store the layers that a successful build has exported."""
-        if (cache := self._cache_of(step)).files_hash and not self._images.has_private_base:
-            with self._warning("stored"):
-                if not (manifest := self._registry.tags.get(short_hash(step.id))):
-                    if error := self._registry.errors.get((_REPOSITORY, True)):
-                        raise error
-                    return  # BuildKit exports nothing if the Dockerfile adds no layer
-                await self._send(cache, manifest)
+        self._warn_of("restored", self._registry.errors.pop(_READS, None))
+        self._warn_of("stored", self._registry.errors.pop(_WRITES, None))
+        cache, manifest = self._cache_of(step), self._registry.tags.get(short_hash(step.id))
+        if not (cache.files_hash and manifest):  # BuildKit exports nothing if the Dockerfile adds no layer
+            return
+        with self._warning("stored"):
+            if cache.generation != self._assign.run_id:  # this must not undo a `cache rm` or `--fresh` in the meantime
+                bundle = (await self._ask(step, options)).bundle
+                if not bundle or (await self._images.blobs.open(bundle)).get("generation") != cache.generation:
+                    return
+            files_hash = cache.files_hash + OWN_REF * self._images.has_private_base
+            await self._send(replace(cache, files_hash=files_hash), manifest)
+
+    async def _ask(self, step: Step, options: BuildOptions) -> FoundLayers:
+        uses, values = secrets_in_layers(step), self._secrets.variables(step) | self._secrets.files(step)
+        tokens = (PROVIDER_TOKEN, ID_TOKEN)  # their values are new in every attempt
+        inputs = [(one.name, one.name.startswith(tokens) or values[one.variable]) for one in uses]
+        secrets = short_hash(inputs, list(options.secrets)) if uses else ""
+        wanted = LayersRequest(**self._images.about, build=short_hash(self._assign.task.name, step.id), secrets=secrets)
+        return await self._images.transfers.requests.layers(wanted)
 
     async def _find(self, step: Step, options: BuildOptions) -> _Cache | None:
-        uses, values = secrets_in_layers(step), self._secrets.variables(step) | self._secrets.files(step)
-        if options.uses_cache and not uses and (options.cache_image or not self._assign.stores_layers):
+        is_elsewhere = options.cache_image or not self._assign.stores_layers
+        if options.uses_cache and is_elsewhere and not secrets_in_layers(step):
             return _Cache("")
         if not (options.uses_cache and self._assign.stores_layers):
             return None
-        # A token is new in every attempt, and its name says what it grants.
-        inputs = [(one.name, one.name.startswith((PROVIDER_TOKEN, ID_TOKEN)) or values[one.variable]) for one in uses]
-        found = await self._images.transfers.requests.layers(
-            LayersRequest(
-                **self._images.about,
-                build=short_hash(self._assign.task.name, step.id),
-                secrets=short_hash(inputs, list(options.secrets)) if uses else "",
-            )
-        )
+        found = await self._ask(step, options)
         if options.cache_image:
             return _Cache(short_hash(found.secrets))
         bundle, labels = "", dict[str, str]()
-        if found.bundle and not self._assign.task.renews_layers:
+        if found.bundle:
             with self._warning("restored"):
                 bundle, labels = found.bundle, await self._images.blobs.open(found.bundle)
         generation = labels.get("generation", self._assign.run_id)
@@ -163,4 +172,8 @@ class StoredLayers:
         try:
             yield
         except (ExecutionError, RegistryError, OSError) as error:
+            self._warn_of(what, error)
+
+    def _warn_of(self, what: str, error: Exception | None) -> None:
+        if error is not None:
             self._remark(failure_of(f"the layer cache was not {what}", error).reason)

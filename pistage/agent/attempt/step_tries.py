@@ -180,7 +180,7 @@ class StepTries:
                 await builds.store_image(step, build.options)
             with suppress(StoppedError):  # a slow upload of a cache must not fail the step
                 async with self._stops.scope(bounds.deadline, cases=bounds.cases):
-                    await builds.store_layers(step)
+                    await builds.store_layers(step, build.options)
         return ended
 
     async def _run_command(self, active: ActiveStep, key: str, bounds: StopConditions) -> Exit:

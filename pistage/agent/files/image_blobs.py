@@ -40,7 +40,8 @@ class ImageBlobs:
         blocks = iter(root.contents)
         for entry in (one for one in entries if one.kind is FileKind.FILE):
             own = tuple(block for _, block in zip(block_lengths([entry.size]), blocks, strict=False))
-            self.sizes[entry.path], self._blocks[entry.path] = entry.size, own
+            self.sizes.setdefault(entry.path, entry.size)
+            self._blocks.setdefault(entry.path, own)
         return {one.path: one.target for one in entries if one.kind is FileKind.LINK}
 
     async def receive(self, send: SendBlob, expected: str = "") -> str:

@@ -920,6 +920,7 @@ CREATE TABLE head (
   causes TEXT, -- JSON of the Causes of its commit; NULL if the commit did not arrive through a ref update
   created_at INTEGER, -- tells the ref from earlier ones with its name; NULL if it has not moved since version 6
   may_have_caches INTEGER NOT NULL DEFAULT 1, -- 0 if no run has stored a cache on the ref since it was created
+  layers_removed_at INTEGER, -- when layers of its builds were last removed; agents then discard theirs
   PRIMARY KEY (repository_id, ref)
 ) WITHOUT ROWID;
 

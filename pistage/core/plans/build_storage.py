@@ -7,6 +7,7 @@ import json
 from typing import Final
 
 from pistage.core.plans.plan import Step, StepSecret, Task
+from pistage.core.plans.secrets import ID_TOKEN
 
 #: Follows the owner in the name of a built image that the masters store. Any other exists only on its agent.
 STORED: Final = "0"
@@ -14,6 +15,8 @@ STORED: Final = "0"
 IMAGE_ARTIFACT: Final = ".image-"
 #: The key of the caches that hold layers, and the prefix of their `files_hash`, which no step's cache has.
 LAYERS_KEY: Final = "build-layers"
+#: Marks the `files_hash` of layers that no other ref may read.
+OWN_REF: Final = "-own"
 
 
 def image_artifact(digest: str, *, is_private: bool) -> str:
@@ -31,12 +34,15 @@ def secrets_in_layers(step: Step) -> list[StepSecret]:
 
 def content_secrets(task: Task) -> list[str]:
     """Return the names of the secrets that a task's images can hold, since any step can write to the context."""
-    return sorted({one.name for step in task.steps() if step.skip_reason is None for one in secrets_in_layers(step)})
+    uses = [one for step in task.steps() if step.skip_reason is None for one in secrets_in_layers(step)]
+    return sorted({one.name for one in uses} | {one.name for service in task.services for one in service.secrets})
 
 
 def layers_prefix(task: Task) -> str:
     """Return the start of the `files_hash` of the layer caches that a task may read and write."""
     secrets = content_secrets(task)
+    if any(name.startswith(ID_TOKEN) for name in secrets):  # what such a token grants depends on its ref and task
+        return f"{LAYERS_KEY}{OWN_REF}-{short_hash(secrets, task.deploys, task.name)}"
     return f"{LAYERS_KEY}-{short_hash(secrets, secrets and task.deploys)}"  # each environment has its own values
 
 

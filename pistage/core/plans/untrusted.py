@@ -38,6 +38,7 @@ GUARDED: Final = {
         "checkout": "untrusted runs use separate mirrors",
         "reuse": "an untrusted run leaves no result, and removes none",
         "split": "an untrusted run leaves no durations and no partition",
+        "renews_layers": "an untrusted run replaces only the layers of its own contributor",
         "has_docker": "`allow_untrusted_docker` of agents",
         "deploys": "the leader refuses every deployment of an untrusted run",
         "is_retirement": "a retirement is a deployment, which the leader refuses",

@@ -80,10 +80,8 @@ class AgentFileAccess:
         if key not in _cache_keys(await self._task_of(attempt_id)):
             raise PistageError(Code.FORBIDDEN, "no step of this task has a cache with this key")
 
-    async def layer_scope(self, attempt_id: str, secrets: str) -> str:
+    def layer_scope(self, task: Task, secrets: str) -> str:
         """Return the start of the `files_hash` of a build's layers. `secrets` is the agent's hash of their values."""
-        if (task := await self._task_of(attempt_id)) is None or not task.has_build:
-            raise PistageError(Code.FORBIDDEN, "this task builds no image")
         prefix = layers_prefix(task)
         return prefix + (secrets and hmac.digest(self._key, f"{prefix} {secrets}".encode(), "sha256").hex()[:32])
 
@@ -183,6 +181,8 @@ class AgentFileAccess:
         for attempt in await self._running(agent):  # a build stores the layers that it was given without a transfer
             given = {digest for digest in digests if digest not in sent and self._is_readable(attempt["id"], digest)}
             if given and (task := await self._task_of(attempt["id"])) is not None and task.has_build:
+                for digest in given:
+                    await self.note_sent(agent, digest)
                 sent |= given
         sent.difference_update(await self._blocks.missing(sent))
         return [digest for digest in receipts if digest not in sent]
@@ -244,10 +244,8 @@ class AgentFileAccess:
         digests = await self._digests_in(event.bundle)
         if digests and await self._has_sent(agent, digests):
             return True
-        for bundle in await self._bundles_of(attempt):  # an unchanged cache, or the unchanged layers of a build
-            await self.let_read(event.attempt_id, bundle)
-        new = [digest for digest in digests if not self._is_readable(event.attempt_id, digest)]
-        return bool(digests) and await self._has_sent(agent, new)
+        given = self._readable.get(event.attempt_id, _Readable()).bundles
+        return event.bundle in given or event.bundle in await self._bundles_of(attempt)  # an unchanged cache
 
     async def _is_declared(self, attempt: Row, task: Task, event: ArtifactStored | CacheStored) -> bool:
         if isinstance(event, CacheStored):

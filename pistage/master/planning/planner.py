@@ -343,7 +343,8 @@ class Planner:
             raise PistageError(Code.INVALID, f"some masters do not support `{key}` yet", hint="upgrade them first")
         plan = with_hold(with_mounts(with_only(planned.plan, submission.only), submission.mounts), submission.hold_s)
         plan = with_fresh_results(plan) if submission.is_fresh else plan
-        plan = with_fresh_layers(plan) if submission.is_fresh and self._stores_layers() else plan
+        if submission.is_fresh and submission.scheduled is None and self._stores_layers():  # not `schedule run`
+            plan = with_fresh_layers(plan)
         if submission.mounts and (own := actions(plan.name)) is not None and own.text == text:
             plan = without_caches(plan)  # mounted files must not end up in the caches of the registered action
         # Drop notification events that older masters do not support. Otherwise, the trigger that stored this submission

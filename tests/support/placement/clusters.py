@@ -28,6 +28,7 @@ _PERMISSIONS = dict.fromkeys(("allow_build", "allow_docker", "allow_untrusted_bu
 _BUILT = re.compile(r"pistage-build:[0-9a-f]+")
 #: The digest of an image covers the time of its build. Generated pipelines output the image's files instead.
 _DIGEST = re.compile(rf"{_BUILT.pattern}|sha256:[0-9a-f]+")
+_CLOCK = re.compile(rb"\w{3} \w{3} +\d+ \d\d:\d\d:\d\d UTC \d{4}")  # what `date` prints
 _RUN_S = 900
 
 
@@ -87,7 +88,11 @@ class PlacementCluster:
             result[f"task {task['name']}"] = (task["state"], attempts, outputs)
         if (await self.api.call("GET", f"/api/v1/runs/{run['id']}/artifacts"))[1]["items"]:
             await self.pistage("artifact", "get", run["id"], "-o", str(top := self.owned.directory / run["id"]))
-            result |= {f"file {one.relative_to(top)}": one.read_bytes() for one in top.rglob("*") if one.is_file()}
+            result |= {
+                f"file {one.relative_to(top)}": _CLOCK.sub(b"TIME", one.read_bytes())
+                for one in top.rglob("*")
+                if one.is_file()
+            }
         return result
 
     async def _replace_agents(self) -> None:

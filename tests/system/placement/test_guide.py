@@ -86,3 +86,8 @@ async def test_a_fork_shares_no_layer_with_main_and_only_main_publishes(tmp_path
             await cluster.pistage("environment", "rollback", "dev", "--repo", "shop/prices", "--detach")
             rollback = await cluster.ended((await cluster.api.call("GET", "/api/v1/runs"))[1]["items"][0]["id"])
             assert await digest_of_dev(registry) == first["outputs"]["image"]["digest"], rollback["reason"]
+            await cluster.pistage("environment", "resume", "dev", "--repo", "shop/prices")
+
+            asked = {"pipeline": "CI", "fresh": True}
+            _, fresh = await cluster.api.call("POST", "/api/v1/repositories/shop%2Fprices/runs", json=asked)
+            assert first["layer"] not in (await cluster.ended(fresh["id"]))["log"] + (await shop.push(5))["layer"]

@@ -9,9 +9,11 @@ from typing import Any
 
 import pytest
 
+from pistage.core.plans.build_storage import OWN_REF
 from pistage.master.state.layout import MasterPath
+from tests.support.e2e.processes import output_of, until
 from tests.support.placement.clusters import PlacementCluster, a_placement_cluster
-from tests.support.placement.pipelines import SECRETS, a_dockerfile, building, reading
+from tests.support.placement.pipelines import SECRETS, a_dockerfile, building, image_of, reading
 
 pytestmark = [pytest.mark.engine, pytest.mark.root]
 nightly = pytest.mark.nightly(__file__)
@@ -68,6 +70,37 @@ async def test_a_fully_cached_build_keeps_its_digest(cluster: PlacementCluster, 
     task = building(f"{a_dockerfile(Random(seed))}\nRUN true\nRUN true")  # equal layers share a time in the cache
     runs = [await passed(cluster, pipeline(agent, task, "echo")) for agent in "abcb"]
     assert [run["outputs"]["image"] for run in runs] == [runs[0]["outputs"]["image"]] * 4
+
+
+@nightly
+async def test_fully_cached_builds_keep_the_layers_of_stages_that_they_did_not_need(cluster: PlacementCluster) -> None:
+    await cluster.add_agent("c", "oci")
+    staged = f"{DOCKERFILE}RUN cat /id /source >/out\nFROM alpine:3\nCOPY --from=0 /out /id"
+    ids = [await id_of(cluster, agent, building(staged, source)) for agent, source in zip("abbc", "1112", strict=True)]
+    assert ids[-1].split() == [ids[0].split()[0], "2"]
+
+
+@nightly
+async def test_a_running_build_does_not_bring_back_removed_layers(cluster: PlacementCluster) -> None:
+    first, waits = await id_of(cluster, "a"), building(f"{DOCKERFILE}RUN echo waits-$((6 * 7)); sleep 20")
+    run_id = (await cluster.api.submit(json.dumps(pipeline("a", waits))))["id"]
+
+    async def is_building() -> bool:
+        return b"waits-42" in await output_of(cluster.api, run_id, stream="stderr")
+
+    await until(is_building)
+    await cluster.pistage("cache", "rm", "CI", "build-layers")
+    assert (await cluster.ended(run_id))["outputs"]["look"]["seen"] == first != await id_of(cluster, "a")
+
+
+@nightly
+async def test_a_build_on_an_image_with_secrets_is_cached(cluster: PlacementCluster) -> None:
+    derived = building(DOCKERFILE.replace("alpine:3", image_of("base"))) | {"needs": "base"}
+    documents = [pipeline(agent, derived) for agent in "ab"]
+    for one in documents:
+        one["tasks"]["base"] = building(WITH_SECRET, secrets={"key": "ssh-key"})
+    assert (await passed(cluster, documents[0]))["outputs"] == (await passed(cluster, documents[1]))["outputs"]
+    assert OWN_REF in await cluster.pistage("cache", "ls", "--json")
 
 
 async def test_each_build_of_a_task_gets_the_current_value_of_its_own_secret(cluster: PlacementCluster) -> None:
@@ -132,7 +165,7 @@ async def test_a_retry_keeps_the_image_and_builds_a_removed_one_again(cluster: P
 async def test_another_run_gets_an_image_only_with_the_same_owner_and_without_secrets(
     cluster: PlacementCluster,
 ) -> None:
-    async def image_of(task: Any) -> str:
+    async def built(task: Any) -> str:
         return (await passed(cluster, pipeline("a", task)))["outputs"]["image"]["image"]
 
     def using(image: str) -> dict[str, Any]:
@@ -140,13 +173,17 @@ async def test_another_run_gets_an_image_only_with_the_same_owner_and_without_se
         return {"name": "Other", "retry": 0, "agent": "machine=a", "tasks": tasks}
 
     plain, private = (
-        await image_of(building(DOCKERFILE)),
-        await image_of(building(WITH_SECRET, secrets={"key": "ssh-key"})),
+        await built(building(DOCKERFILE)),
+        await built(building(WITH_SECRET, secrets={"key": "ssh-key"})),
     )
     await passed(cluster, using(plain))
     refused = await cluster.run(using(private))
     assert ["another run built it with secrets" in task["reason"] for task in refused["tasks"]] == [True, True]
     assert {task["state"] for task in (await cluster.run(using(plain), untrusted=True))["tasks"]} == {"failed"}
+
+    alone = {"name": "CI", "agent": "machine=a", "tasks": {"image": building(WITH_SECRET, secrets={"key": "ssh-key"})}}
+    unstored = (await passed(cluster, alone))["outputs"]["image"]["image"]
+    assert {task["state"] for task in (await cluster.run(using(unstored)))["tasks"]} == {"failed"}
 
     async def in_other_project(document: Any) -> list[Any]:
         words = ("run", "-", "--project", "other", "--json")

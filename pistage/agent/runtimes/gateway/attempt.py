@@ -12,11 +12,10 @@ from typing import Final
 from aiohttp import web
 from yarl import URL
 
-from pistage.agent.files.image_blobs import ImageBlobs
 from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError, FetchLogin, ShellPipes, refused
 from pistage.agent.runtimes.common.private_engine import BUILD_REGISTRY, DOCKER_HOST
 from pistage.agent.runtimes.common.registry.references import parse_reference
-from pistage.agent.runtimes.gateway.build_registry import BuildRegistry
+from pistage.agent.runtimes.gateway.build_registry import BuildRegistry, ServedBlobs
 from pistage.agent.runtimes.gateway.mirror import RegistryMirror
 from pistage.agent.runtimes.gateway.pushes import PUSH_PATH, RegistryPushes, loopback_port
 from pistage.agent.runtimes.gateway.store import GatewayStore
@@ -72,7 +71,7 @@ class AttemptGateway:
         self._configuring = asyncio.Lock()
         self._is_connected = asyncio.Event()
 
-    def add_registry(self, blobs: ImageBlobs, open_image: Callable[[str], Awaitable[bool]]) -> BuildRegistry:
+    def add_registry(self, blobs: ServedBlobs, open_image: Callable[[str], Awaitable[bool]]) -> BuildRegistry:
         """Serve the attempt's built images and layer caches. Call this before `serve`."""
         registry = BuildRegistry(blobs, open_image)
         self._servers[loopback_port(BUILD_REGISTRY)] = _server(registry.handle)

@@ -5,14 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from aiohttp import web
 
-from pistage.agent.files.image_blobs import ImageBlobs
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.documents import MANIFEST_TYPES, ImageManifest, RegistryError, read_document
-from pistage.agent.runtimes.common.registry.image_files import WriteChunk
+from pistage.agent.runtimes.common.registry.image_files import ScopedBlobs, SendBlob, WriteChunk
 from pistage.agent.runtimes.common.registry.references import DIGEST
 from pistage.core.plans.builds import BUILT_REPOSITORY, built_digest
 
@@ -21,13 +20,25 @@ _ROUTE: Final = re.compile(
 )
 
 
+class ServedBlobs(Protocol):
+    """What the registry uses of `pistage.agent.files.image_blobs.ImageBlobs`."""
+
+    local: ScopedBlobs
+    sizes: dict[str, int]
+
+    async def receive(self, send: SendBlob, expected: str = "") -> str: ...
+    async def has(self, digest: str) -> bool: ...
+    async def download(self, digest: str) -> None: ...
+    async def read(self, digest: str) -> bytes: ...
+
+
 class BuildRegistry:
     """Serves the blobs of one attempt, with the part of the registry API that containerd's client uses.
 
     `open_image` makes the blobs of a built image readable, and returns False if it is not one that the masters store.
     """
 
-    def __init__(self, blobs: ImageBlobs, open_image: Callable[[str], Awaitable[bool]]) -> None:
+    def __init__(self, blobs: ServedBlobs, open_image: Callable[[str], Awaitable[bool]]) -> None:
         self._blobs, self._open_image = blobs, open_image
         #: The digest of each tag. A push can move only a tag that is listed, and "" stands for no image.
         self.tags: dict[str, str] = {}

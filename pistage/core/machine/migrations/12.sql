@@ -13,4 +13,5 @@ CREATE TABLE protected_branch (
   PRIMARY KEY (repository_id, branch)
 ) WITHOUT ROWID;
 
+ALTER TABLE head ADD COLUMN layers_removed_at INTEGER;
 CREATE INDEX artifact_by_image ON artifact (name) WHERE name GLOB '.image-*';

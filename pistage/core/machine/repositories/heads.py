@@ -27,8 +27,9 @@ from pistage.value import replace
 _PLACE: Final = "SELECT commit_id, json_extract(pull_request, '$.base') FROM head WHERE repository_id = ? AND ref = ?"
 _CREATED_AT: Final = "SELECT created_at, may_have_caches FROM head WHERE repository_id = ? AND ref = ?"
 _PUT: Final = """
-INSERT OR REPLACE INTO head (repository_id, ref, commit_id, at, pull_request, files, skips, may_have_caches)
-VALUES (?, ?, ?, ?, ?, ?, ?, ?)
+INSERT OR REPLACE INTO head (
+  repository_id, ref, commit_id, at, pull_request, files, skips, may_have_caches, layers_removed_at)
+VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, (SELECT layers_removed_at FROM head WHERE repository_id = ?1 AND ref = ?2))
 """
 _SET_CAUSES: Final = "UPDATE head SET causes = ? WHERE repository_id = ? AND ref = ?"
 _NOTE: Final = """

@@ -15,7 +15,7 @@ from pistage.core.machine.runs import stored_bytes
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
 from pistage.core.machine.runs.debug_marks import load_mark
 from pistage.core.model import INSTANT_MAX
-from pistage.core.plans.build_storage import IMAGE_ARTIFACT
+from pistage.core.plans.build_storage import IMAGE_ARTIFACT, LAYERS_KEY
 from pistage.core.plans.git import STORED_CHECKOUT
 from pistage.value import astuple
 
@@ -56,6 +56,7 @@ SET run_id = excluded.run_id, bundle = excluded.bundle, files = excluded.files, 
 _CACHE: Final = f"WHERE ({CACHE_KEY}) = (?, ?, ?, ?, ?, ?, ?, ?, ?)"
 _IS_MANUAL: Final = "SELECT 1 FROM run WHERE id = ? AND git_event = 'manual'"
 _MARK_HEAD: Final = "UPDATE head SET may_have_caches = 1 WHERE repository_id = ? AND ref = ?"
+_DISCARD_DATA_ROOTS: Final = "UPDATE head SET layers_removed_at = ? WHERE repository_id = ? AND ref = ?"
 _HAS_HEAD: Final = "SELECT 1 FROM head WHERE repository_id = ? AND ref = ?"
 
 
@@ -103,7 +104,8 @@ def store_cache(tx: Transaction, event: c.CacheStored, *, run_id: str) -> None:
     about = (event.key, event.files_hash, run_id, event.bundle, event.files, event.size, tx.at, tx.at)
     replaced = _release(tx, tx.db.execute(f"SELECT size, bundle FROM cache {_CACHE}", (*astuple(owner), *about[:2])))
     tx.db.execute(_PUT_CACHE, (*astuple(owner), *about))
-    tx.db.execute(_MARK_HEAD, (owner.repository_id, owner.git_ref))
+    if not _is_layers(tx, event.files_hash):  # they reach a reusable result only through a digest in its key
+        tx.db.execute(_MARK_HEAD, (owner.repository_id, owner.git_ref))
     tx.bundles.append(event.bundle)
     stored_bytes.count(tx, owner.project, event.size - replaced, is_untrusted=owner.is_untrusted)
 
@@ -159,6 +161,10 @@ def _is_checkout(tx: Transaction, name: str) -> bool:
     return name.startswith(STORED_CHECKOUT) and command_version(tx.db) >= versions.STORED_CHECKOUTS_SINCE
 
 
+def _is_layers(tx: Transaction, files_hash: str) -> bool:
+    return files_hash.startswith(LAYERS_KEY) and command_version(tx.db) >= versions.STORED_IMAGES_SINCE
+
+
 def _remove_caches(tx: Transaction, command: c.RemoveCaches) -> dict[str, object]:
     removed = 0
     for key in command.keys:
@@ -167,6 +173,8 @@ def _remove_caches(tx: Transaction, command: c.RemoveCaches) -> dict[str, object
             continue
         gone = tx.db.execute(f"DELETE FROM cache {_CACHE} RETURNING size, bundle", _cache_key(key)).fetchall()
         removed += len(gone)
+        if _is_layers(tx, key.files_hash):
+            tx.db.execute(_DISCARD_DATA_ROOTS, (tx.at, key.repository_id, key.git_ref))
         stored_bytes.count(tx, key.project, -_release(tx, gone), is_untrusted=key.is_untrusted)
     return {"removed": removed}
 

@@ -10,7 +10,7 @@ from aiohttp import web
 
 from pistage import wire
 from pistage.core import limits
-from pistage.core.commands import versions
+from pistage.core.commands import RemoveCaches, versions
 from pistage.errors import Code, PistageError
 from pistage.master.agents.credentials import invited_in
 from pistage.master.agents.file_access import AgentFileAccess
@@ -18,7 +18,7 @@ from pistage.master.api.declaration import By, Route, summary
 from pistage.master.consensus.replica import Replica
 from pistage.master.files.storage import FileStorage
 from pistage.master.files.transport import BLOCKS_PATH
-from pistage.master.state.queries import file_queries, image_queries
+from pistage.master.state.queries import assignment_queries, file_queries, image_queries
 from pistage.master.web import http
 from pistage.master.web.authentication import AGENT
 from pistage.master.web.permissions import Permission
@@ -127,11 +127,19 @@ class AgentFileHandlers(Mutable, kw_only=False):
     @summary("Find the layers for a build: those of the same step, or else the newest that had the same secrets.")
     async def find_layers(self, request: web.Request) -> web.Response:
         wanted = unpack_fields(LayersRequest, await http.read_body(request))
-        scope, bundle = await self.own_files.layer_scope(wanted.attempt_id, wanted.secrets), ""
         async with self.replica.reader.snapshot() as snapshot:
             attempt = await file_queries.storing_attempt(snapshot, wanted.attempt_id, wanted.fence, request.get(AGENT))
+            task = await assignment_queries.task_of_attempt(snapshot, wanted.attempt_id)
+            if task is None or not task.has_build:
+                raise PistageError(Code.FORBIDDEN, "this task builds no image")
+            scope, bundle = self.own_files.layer_scope(task, wanted.secrets), ""
             found = await image_queries.layers(snapshot, attempt, f"{scope}:", files_hash := f"{scope}:{wanted.build}")
-        if found:
+        if task.renews_layers:  # a manual run stores no caches, so only their removal renews the layers of later runs
+            old = [one for one in found if one["git_ref"] == attempt.git_ref and one["run_id"] != attempt.run_id]
+            for at in range(0, len(old), limits.STORED_REMOVALS_MAX):
+                keys = map(file_queries.cache_key, old[at : at + limits.STORED_REMOVALS_MAX])
+                await self.replica.propose(RemoveCaches(keys=tuple(keys)))
+        elif found:
             self.files.retention.note_use(found[0])
             bundle = found[0]["bundle"]
             if AGENT in request:

@@ -14,7 +14,6 @@ from pistage.core.approvals import variables_of
 from pistage.core.bounded_cache import memoized
 from pistage.core.commands import Finished
 from pistage.core.commands.versions import DIGESTS_SINCE, SERVICE_LOGS_SINCE, STORED_IMAGES_SINCE, VOLUME_CHECKS_SINCE
-from pistage.core.definition.templates.runtime_expressions import paths_read_by
 from pistage.core.machine.access.project_isolation import ARE_PROJECTS_ISOLATED
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
 from pistage.core.machine.runs.matrix import SPEC
@@ -98,7 +97,8 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
 
 
 _CACHING_RUN = """
-SELECT head.created_at FROM run LEFT JOIN head ON head.repository_id = run.repository_id AND head.ref = run.git_ref
+SELECT head.created_at, head.layers_removed_at
+FROM run LEFT JOIN head ON head.repository_id = run.repository_id AND head.ref = run.git_ref
 WHERE run.id = ? AND run.debugged IS NULL AND run.git_event IS NOT 'manual'
   AND (run.repository_id IS NULL OR head.ref IS NOT NULL)
 """
@@ -110,28 +110,27 @@ async def _with_build_storage(snapshot: Snapshot, assign: wire.Assign, row: Row)
     if task.renews_layers and not is_current:  # without a data root, an older agent builds every layer too
         return replace(assign, task=replace(task, renews_layers=False))
     if any(step.build and step.build.cache.text != "false" for step in task.steps()):
-        assign = replace(assign, layer_cache=await _fetch_layer_cache(snapshot, assign), stores_layers=is_current)
+        assign = replace(assign, layer_cache=await _fetch_layer_cache(snapshot, assign))
     dependents = await image_queries.dependents(snapshot, assign.attempt_id) if is_current else []
-    is_run = any(
-        path[:2] == ("needs", name) and path[-2:] == ("outputs", "image")
-        for name, spec in dependents
-        for late in _task_from(spec).late
-        if late.kind is LateKind.IMAGE
-        for path in paths_read_by(late.text)
+    return replace(
+        assign,
+        stores_layers=is_current,
+        stores_images=any(image_queries.may_name_images(_task_from(spec), name) for name, spec in dependents),
+        needs_runnable_image=any(image_queries.runs_image(_task_from(spec), name) for name, spec in dependents),
     )
-    return replace(assign, stores_images=bool(dependents), needs_runnable_image=is_run)
 
 
 async def _fetch_layer_cache(snapshot: Snapshot, assign: wire.Assign) -> str:
     """Return the name of an attempt's data root, which is shared by the tasks that write to the same layer caches.
 
-    Return "" if the run may not store caches; see `store_cache`. A recreated ref gets a new name.
+    Return "" if the run may not store caches; see `store_cache`. A ref gets a new name once it is recreated,
+    or its layers are removed.
     """
     if (run := await snapshot.row(_CACHING_RUN, (assign.run_id,))) is None:
         return ""
     [about] = await snapshot.rows(OWNER_OF_ATTEMPT, (assign.attempt_id,))
     owner = asdict(cache_owner(tuple(about)))
-    return short_hash(assign.cluster_id, run["created_at"], owner, layers_prefix(assign.task))
+    return short_hash(assign.cluster_id, *run, owner, layers_prefix(assign.task))
 
 
 _STARTED_STEPS = f"""

@@ -5,10 +5,13 @@ from __future__ import annotations
 from sqlite3 import Row
 from typing import Final
 
+from pistage.core.definition.templates.runtime_expressions import paths_read_by
 from pistage.core.machine.runs.artifacts_and_caches import CACHE_KEY, IS_IMAGE
 from pistage.core.machine.runs.matrix import ORIGINAL_TASK
-from pistage.core.plans.build_storage import LAYERS_KEY, image_artifact
+from pistage.core.plans.build_storage import LAYERS_KEY, OWN_REF, image_artifact
 from pistage.core.plans.git import BRANCHES
+from pistage.core.plans.plan import Task
+from pistage.core.plans.runtime_expressions import LateKind
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.file_queries import StoringAttempt
@@ -26,11 +29,11 @@ ORDER BY artifact.run_id DESC LIMIT 1
 """
 # Unlike other caches, the layers of trusted runs are never offered to untrusted ones.
 _LAYERS: Final = f"""
-SELECT {CACHE_KEY}, bundle, used_at FROM cache
+SELECT {CACHE_KEY}, bundle, used_at, run_id FROM cache
 WHERE (project, pipeline, is_untrusted, stranger, action, repository_id, key) = (?1, ?2, ?3, ?4, ?5, ?6, '{LAYERS_KEY}')
   AND git_ref IN (?7, (SELECT '{BRANCHES}' || default_branch FROM repository WHERE id = ?6))
-  AND instr(files_hash, ?8) = 1
-ORDER BY files = 0, files_hash = ?9 DESC, git_ref = ?7 DESC, at DESC, files_hash
+  AND instr(files_hash, ?8) = 1 AND (git_ref = ?7 OR NOT instr(files_hash, '{OWN_REF}'))
+ORDER BY files = 0, instr(files_hash, ?9) = 1 DESC, git_ref = ?7 DESC, at DESC, files_hash
 """
 _DEPENDENTS: Final = """
 SELECT own.name, other.spec FROM attempt JOIN task AS job USING (run_id, position)
@@ -69,3 +72,15 @@ async def layers(snapshot: Snapshot, attempt: StoringAttempt, prefix: str, exact
 async def dependents(snapshot: Snapshot, attempt_id: str) -> list[Row]:
     """Return the `spec` of each task that needs the attempt's task, with the `name` by which it does."""
     return await snapshot.rows(_DEPENDENTS, (attempt_id,))
+
+
+def may_name_images(task: Task, builder: str) -> bool:
+    """Return whether `task` can learn the names of the images of `builder`, from its outputs or its artifacts."""
+    paths = (path for late in task.late for path in paths_read_by(late.text) if path[2:] != ("state",))
+    return any(one.task == builder for one in task.files) or any(one[:2] == ("needs", builder) for one in paths)
+
+
+def runs_image(task: Task, builder: str) -> bool:
+    """Return whether `task` starts a container from the output `image` of `builder`."""
+    paths = (path for late in task.late if late.kind is LateKind.IMAGE for path in paths_read_by(late.text))
+    return any(one[:2] == ("needs", builder) and one[-2:] == ("outputs", "image") for one in paths)

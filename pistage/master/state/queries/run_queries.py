@@ -26,6 +26,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.file_queries import removed_artifacts
 from pistage.master.state.queries.history_queries import reads_details
+from pistage.master.state.queries.image_queries import may_name_images
 from pistage.master.state.timestamps import local_rfc3339, rfc3339
 from pistage.value import Frozen, replace
 
@@ -129,6 +130,7 @@ async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
     makers: dict[tuple[str, str], list[str]] = {}
     for task, artifact in await removed_artifacts(snapshot, run_id):
         makers.setdefault((group_of[task], "" if artifact.startswith(IMAGE_ARTIFACT) else artifact), []).append(task)
+    images = await _image_inputs(snapshot, run_id) if any(not artifact for _, artifact in makers) else {}
     tasks = tuple(
         RetryCandidate(
             name=row["name"],
@@ -137,7 +139,11 @@ async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
             gang=row["gang"],
             leg_of=row["leg_of"],
             is_skip_planned=row["is_skip_planned"] == 1,
-            lacks_files_of=tuple(maker for taken in _files_in(row) for maker in makers.get(taken, ())),
+            lacks_files_of=tuple(
+                maker
+                for taken in (*_files_in(row["files"]), *images.get(row["name"], ()))
+                for maker in makers.get(taken, ())
+            ),
             is_replaced=bool(row["is_replaced"]),
         )
         for row in rows
@@ -146,10 +152,17 @@ async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
     return RunToRetry(title=f"{head['name']}#{head['number']}", state=head["state"], tasks=tasks, rollback_task=task)
 
 
-def _files_in(row: Row) -> list[tuple[str, str]]:
-    """Return the task name and artifact name of each input of a task. "" stands for the images of a task."""
-    images = [(name, "") for name in json.loads(row["needs"])]
-    return images + [(one["task"], one["artifact"]) for one in json.loads(row["files"] or "[]")]
+@reads_details
+async def _image_inputs(snapshot: Snapshot, run_id: str) -> dict[str, list[tuple[str, str]]]:
+    """Return for each task the builds whose images it may use, like `_files_in` but with "" as the artifact."""
+    rows = await snapshot.rows("SELECT spec FROM task WHERE run_id = ? AND spec != ''", (run_id,))
+    tasks = (codec.from_json(Task, spec) for (spec,) in rows)
+    return {one.name: [(need, "") for need in one.needs if may_name_images(one, need)] for one in tasks}
+
+
+def _files_in(text: str | None) -> list[tuple[str, str]]:
+    """Return the task name and artifact name of each entry in the JSON of a task's `files`."""
+    return [(one["task"], one["artifact"]) for one in json.loads(text or "[]")]
 
 
 _NUMBERED = re.compile(r"(?P<name>.+)#(?P<number>\d{1,15})")

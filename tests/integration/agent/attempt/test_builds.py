@@ -52,7 +52,7 @@ async def prepared(
 
 def flags_of(build: PreparedBuild) -> list[str]:
     words = shlex.split(build.script)
-    return words[words.index("buildx") + 2 : words.index("--metadata-file=$DOCKER_CONFIG/result")]
+    return words[words.index("${LAYER_FLAGS:-}") + 1 : words.index("--metadata-file=$DOCKER_CONFIG/result")]
 
 
 async def test_a_plain_build_neither_pushes_nor_pulls_nor_attests() -> None:
@@ -143,7 +143,8 @@ async def test_no_argument_can_name_the_variable_of_a_password_or_a_build_secret
 async def test_only_a_build_that_pushes_writes_the_registry_cache() -> None:
     cache = {"cache": "ghcr.io/team/app:cache"}
     read, write = (
-        f"--cache-{way}ref=ghcr.io/team/app:cache" for way in ("from=type=registry,", "to=type=registry,mode=max,")
+        f"--cache-{way}ref=ghcr.io/team/app:cache"
+        for way in ("from=type=registry,", "to=type=registry,mode=max,ignore-error=true,")
     )
     assert flags_of(await prepared(PUSH | cache))[-2:] == [read, write]
     assert flags_of(await prepared(cache))[2:] == [read]

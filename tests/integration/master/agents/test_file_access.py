@@ -17,7 +17,7 @@ from pistage.core import commands as c
 from pistage.core.commands import versions
 from pistage.core.plans.build_storage import LAYERS_KEY
 from pistage.value import replace
-from pistage.wire.bundles import BundleRoot, block_of
+from pistage.wire.bundles import BundleRoot, block_of, pack_entries
 from pistage.wire.stored_files import (
     CacheRequest,
     FoundLayers,
@@ -28,7 +28,7 @@ from pistage.wire.stored_files import (
 )
 from tests.support.master.agents.states import until_adopted
 from tests.support.master.fakes import Api, FakeAgent, a_master
-from tests.support.master.files.bundles import a_run_with, put, store_bundle
+from tests.support.master.files.bundles import a_run_with, entries_of, put, store_bundle
 from tests.support.master.join_tokens import a_line, connected, join, shown
 
 PIN = b"pin=4711"
@@ -238,12 +238,13 @@ async def test_build_stores_the_layers_that_it_was_given_but_no_others(tmp_path:
         await put(api, PIN)
         async with an_invited(api) as agent:
             assign, found = await begin()
-            bundle, root = await store_bundle(agent.own, {"layer": b"layer"})
+            bundle, root = await store_bundle(agent.own, files := {"layer": b"layer"})
+            index = pack_entries(entries_of(files))
             assert await store(root, found.files_hash)
             await agent.session.finish(assign)
         async with an_invited(api, agent_id="b") as agent:
             assign, found = await begin()
-            assert (found.bundle, await agent.missing([b"layer", PIN])) == (bundle, [PIN])
+            assert (found.bundle, await agent.missing([b"layer", *index, PIN])) == (bundle, [PIN])
             assert not await store(replace(root, contents=(block_of(PIN),)), found.files_hash)
             assert not await store(replace(root, files=2), f"{LAYERS_KEY}-of-other-secrets:1")
             assert await store(replace(root, files=2), found.files_hash)

@@ -256,6 +256,7 @@ async def test_layers_reach_branches_but_no_fork_and_no_task_with_other_secrets(
         wanted = pack_fields(LayersRequest(**about, build="1", secrets=values))
         async with api.session.post(f"{api.url}/agent/v1/layers/find", data=wanted) as answer:
             found = unpack_fields(FoundLayers, await answer.read())
+        data_roots.append(assign.layer_cache)
         assert not values or values not in found.files_hash
         about |= {"key": LAYERS_KEY, "files_hash": found.files_hash}
         as_step = await api.call("POST", "/agent/v1/caches/find", data=pack_fields(CacheRequest(**about)))
@@ -264,6 +265,7 @@ async def test_layers_reach_branches_but_no_fork_and_no_task_with_other_secrets(
         await agent.finish(assign)
         return bytes.fromhex(found.bundle).decode().strip()
 
+    data_roots = []
     for name in ("a", "b"):
         await api.call("PUT", f"/api/v1/secrets/{name}", json={"value": "a long value"})
     login, with_a = "{tags: shop, push: true, login: {username: u, password: a}}", "build: {secrets: {id: a}}"
@@ -278,13 +280,27 @@ async def test_layers_reach_branches_but_no_fork_and_no_task_with_other_secrets(
         earlier_step = "uses: {t: [{image: busybox, run: x, secrets: {A: a}}, {build: true}]}"
         assert await swap("context", a_push(commit="d" * 40), earlier_step) == ""
         assert await swap("", a_push(commit="e" * 40)) == "main"
+        with_token = earlier_step.replace("secrets: {A: a}", "id_tokens: {A: {audience: vault}}")
+        assert await swap("token", a_push(commit="f" * 40), with_token) == ""
+        assert await swap("", a_push("exchanged"), with_token) == ""
+        assert await swap("", a_push(commit="1" * 40), with_token) == "token"
+
+        assert await swap("topic", a_push("topic", "2" * 40)) == "topic"
+        await api.call("DELETE", "/api/v1/caches", params={"pipeline": "CI", "ref": "refs/heads/topic"})
+        assert await swap("", a_push("topic", "3" * 40)) != "topic"
+        assert data_roots[2] == data_roots[-2] != data_roots[-1]
 
 
 @pytest.mark.parametrize("is_current", [True, False])
 async def test_only_a_current_agent_is_told_to_store_a_needed_image(api: Api, is_current: bool) -> None:
     features = tuple(one for one in Feature if is_current or one is not Feature.STORED_IMAGES)
     tasks = {"alone": {"build": True}, "needed": {"build": True}, "run": {"build": True}}
-    tasks["next"] = {"needs": ["needed", "run"], "image": "{{ .needs.run.outputs.image }}", "run": "x"}
+    tasks["next"] = {
+        "needs": [*tasks],
+        "env": {"A": "{{ .needs.needed.outputs.image }}"},
+        "image": "{{ .needs.run.outputs.image }}",
+        "run": "x",
+    }
     async with an_agent(api, features=features) as (agent, _):
         await api.call(
             "POST", "/api/v1/runs", json={"definition": json.dumps({"name": "CI", "tasks": tasks}), "fresh": True}

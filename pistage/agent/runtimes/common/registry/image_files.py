@@ -36,6 +36,10 @@ _FILES_MAX: Final = 10_000
 _DOCUMENT_BYTES_MAX: Final = 4 * limits.MIB
 
 
+class BlobTooLargeError(RegistryError):
+    """A blob exceeds the agent's limit, so a retry would not help."""
+
+
 class ImageFiles:
     """Stores blobs as files, and evicts the least recently used ones. Methods raise OSError or RegistryError.
 
@@ -75,7 +79,7 @@ class ImageFiles:
 
             def append(chunk: bytes) -> None:
                 if file.tell() + len(chunk) > self._bytes_max:
-                    raise RegistryError("it is larger than the agent's images_max")
+                    raise BlobTooLargeError("it is larger than the agent's images_max")
                 hashed.update(chunk)
                 try:
                     file.write(chunk)

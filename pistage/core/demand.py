@@ -49,7 +49,6 @@ _FEATURES: Final = {
     Feature.STRICT_FILES: "reports.strict, cache.fallback and $PISTAGE_SPLIT_RELATIVE",
     Feature.TAGS: "the key pull",
     Feature.PUSH_KEYS: "the key publish, and passwords with from_env",
-    Feature.PUBLISH: "publishing images",
     Feature.BUILD: "image builds",
     Feature.UNTRUSTED_BUILD: "image builds in untrusted runs",
     Feature.DOCKER: "docker: true",
@@ -84,11 +83,7 @@ PERMISSIONS: Final = {
 #: The events that older agents cannot decode.
 _OF_EVENT: Final[dict[str, Feature]] = {GitEvent.MANUAL: Feature.MANUAL, GitEvent.PULL_REQUEST_CLOSED: Feature.CLOSED}
 #: The second permission that an untrusted run needs for a feature.
-_IF_UNTRUSTED: Final = {
-    Feature.BUILD: Feature.UNTRUSTED_BUILD,
-    Feature.PUBLISH: Feature.UNTRUSTED_BUILD,
-    Feature.DOCKER: Feature.UNTRUSTED_DOCKER,
-}
+_IF_UNTRUSTED: Final = {Feature.BUILD: Feature.UNTRUSTED_BUILD, Feature.DOCKER: Feature.UNTRUSTED_DOCKER}
 
 
 class Demand(Frozen):
@@ -279,8 +274,6 @@ def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912, PLR0915 - o
         yield Feature.BUILD
     if task.login_variables or any(step.publish for step in task.steps()):
         yield Feature.PUSH_KEYS
-    if task.has_publish:
-        yield Feature.PUBLISH
     if task.has_docker:
         yield Feature.DOCKER
     if task.hold_s:

@@ -105,7 +105,6 @@ class Feature(StrEnum):
     STORED_CHECKOUTS = "stored_checkouts"  # stores the checkouts of deployments, and restores them for rollbacks
     STORED_IMAGES = "stored_images"  # stores built images and their layers on the masters, and fetches them
     PUSH_KEYS = "push_keys"  # decodes `publish`, also in a skipped step, and masks a login's `from_env`
-    PUBLISH = "publish"  # runs `publish`; an untrusted run also requires `allow_untrusted_build`
     VOLUME_CHECKS = "volume_checks"  # checks that the volumes of earlier tasks still exist
     BUILD = "build"  # requires the setting `allow_build`
     UNTRUSTED_BUILD = "untrusted_build"  # requires the setting `allow_untrusted_build`

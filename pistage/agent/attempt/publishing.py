@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from functools import partial
 
 from pistage.agent.attempt.builds import resolve_push
 from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin, refused
-from pistage.agent.runtimes.common.registry.client import RegistryClient, registry_url
-from pistage.agent.runtimes.common.registry.documents import RegistryError, digest_of
+from pistage.agent.runtimes.common.registry.client import RegistryClient
+from pistage.agent.runtimes.common.registry.documents import ImageManifest, RegistryError, digest_of, read_document
 from pistage.agent.runtimes.common.registry.image_files import ScopedBlobs
 from pistage.agent.runtimes.common.registry.logins import AttemptLogins, mask_password
-from pistage.agent.runtimes.common.registry.references import parse_reference
+from pistage.agent.runtimes.common.registry.references import DIGEST, ImageReference, parse_reference
 from pistage.agent.runtimes.common.registry.repository import ImageRepository, with_retries
-from pistage.config.addresses import is_loopback
 from pistage.config.services import AgentConfig
 from pistage.core.plans.build_options import BuildOptions
 from pistage.core.plans.builds import built_digest
 from pistage.core.plans.plan import FailureClass, RegistryAuth, Step
+from pistage.core.plans.registries import registry_of
 from pistage.core.values.text import truncate_end
 from pistage.value import Frozen
 from pistage.wire import Assign
@@ -49,6 +49,9 @@ class AttemptPublisher(Frozen, kw_only=False):
             raise ExecutionError(FailureClass.FAILURE, f"cannot publish: {reason}") from None
         options, repository, note = await resolve_push(self.assign, step, env, self.fetch_login, masks)
         if options.pushes:
+            if not self.assign.is_trusted:  # the network rules of its containers do not bind the agent
+                raise refused("an untrusted run cannot publish: add a condition such as `when: .git.event == 'push'`")
+            _check_names(image, options)
             digest = await self._copy(image, digest, options, say)
             image = repository and f"{repository}@{digest}"
         await say("\n".join(filter(None, (f"image: {image or digest}", note))))
@@ -56,20 +59,36 @@ class AttemptPublisher(Frozen, kw_only=False):
 
     async def _copy(self, image: str, digest: str, options: BuildOptions, say: Callable[[str], Awaitable[None]]) -> str:
         client = RegistryClient(self.settings.registry_mirrors if self.settings else None)
-        logins, auth, doing = AttemptLogins(self.assign, self.fetch_login), None, f"read {image}"
+        logins, auth, doing = AttemptLogins(self.assign, self.fetch_login), None, ""
+        tags = [parse_reference(one) for one in options.tags]
+        places = list({(tag.registry, tag.repository): tag for tag in tags}.values())
+        source: ScopedBlobs | ImageRepository | None = None
+
+        def destination(tag: ImageReference) -> ImageRepository:
+            nonlocal doing
+            doing = f"publish {tag}"
+            return client.destination(tag, options.logins.get(tag.registry))
+
         try:
-            self._check_trust(options)
-            source: ScopedBlobs | ImageRepository | None = await _earlier_copy(client, digest, options)
+            for place in places if digest else ():  # a rollback must work even if the original has expired
+                if await _has_image(copy := destination(place), digest):
+                    source = copy
+                    break
+            doing = f"read {image}"
             if source is None and built_digest(image):
                 assert self.fetch_built is not None, "an agent always has image files"
                 source = await self.fetch_built(image)
             elif source is None:
                 auth = await logins.login_for(image, None)
                 source, digest = await _open(client, image, auth, options)
-            for tag in map(parse_reference, options.tags):
-                doing = f"publish {tag}"
-                await client.destination(tag, options.logins.get(tag.registry)).push(source, digest, [tag.tag])
+            for place in places[1:]:  # no tag moves until every repository has accepted the image
+                await destination(place).push(source, digest)
+            for tag in tags:
+                await destination(tag).push(source, digest, [tag.tag])
                 await say(f"published {tag}")
+        except ExecutionError as error:  # nothing has been written, and `lost` would pause the environment
+            is_lost = error.failure is FailureClass.LOST
+            raise ExecutionError(FailureClass.PULL if is_lost else error.failure, error.reason) from None
         except (RegistryError, OSError) as error:
             reason = f"cannot {doing}: {error}{logins.refusal and '; the stored login was not used: '}{logins.refusal}"
             for one in (auth, *options.logins.values()):
@@ -81,21 +100,24 @@ class AttemptPublisher(Frozen, kw_only=False):
             await client.close()
         return digest
 
-    def _check_trust(self, options: BuildOptions) -> None:
-        for tag in () if self.assign.is_trusted else map(parse_reference, options.tags):
-            if not (self.settings and self.settings.allow_untrusted_build):
-                raise refused("an untrusted run can publish only on an agent with allow_untrusted_build")
-            if is_loopback(registry_url(tag.registry, {}).host or ""):
-                raise refused(f"an untrusted run cannot use the registry {tag.registry} on the agent's loopback")
+
+def _check_names(image: str, options: BuildOptions) -> None:
+    """Reject a lone digest or tag, which would be taken for an official image of Docker Hub."""
+    if re.fullmatch(DIGEST, image):
+        raise ExecutionError(FailureClass.FAILURE, "cannot publish a digest: use the build's output 'image'")
+    if tag := next((one for one in options.tags if "/" not in one), ""):
+        raise ExecutionError(FailureClass.FAILURE, f"cannot publish as {tag!r}: write each tag as HOST/NAME:TAG")
 
 
-async def _earlier_copy(client: RegistryClient, digest: str, options: BuildOptions) -> ImageRepository | None:
-    """Return a destination that has the image already. A rollback then works even if the original has expired."""
-    for tag in map(parse_reference, options.tags if digest else ()):
-        repository = client.destination(tag, options.logins.get(tag.registry))
-        if await with_retries(partial(repository.has_manifest, digest, digest)):
-            return repository
-    return None
+async def _has_image(repository: ImageRepository, digest: str) -> bool:
+    """Return whether a repository has all of an image. A cleanup of untagged manifests can remove its platforms."""
+    if not await with_retries(partial(repository.has_manifest, digest, digest)):
+        return False
+    manifest = read_document(
+        ImageManifest, "its manifest", await with_retries(partial(repository.fetch_manifest, digest))
+    )
+    parts = (one.digest for one in manifest.manifests or ())
+    return all([await with_retries(partial(repository.has_manifest, one, one)) for one in parts])
 
 
 async def _open(
@@ -104,12 +126,15 @@ async def _open(
     """Return the repository and digest of an image. The step's login is tried before `auth`, the one for pulls."""
     name = parse_reference(image)
 
-    async def resolve(login: RegistryAuth | None) -> tuple[ImageRepository, str]:
-        source = client.repository(name, login)
+    async def resolve(source: ImageRepository) -> tuple[ImageRepository, str]:
         manifest = await with_retries(partial(source.fetch_manifest, name.digest or name.tag))
         return source, name.digest or digest_of(manifest)
 
-    if (own := options.logins.get(name.registry)) and auth:
-        with suppress(RegistryError):
-            return await resolve(own)
-    return await resolve(auth or own)
+    if own := options.logins.get(name.registry):
+        try:
+            return await resolve(client.destination(name, own))  # a mirror must not get a login that can push
+        except RegistryError as error:
+            if auth is None or error.is_outage:
+                raise
+    is_destination = name.registry in map(registry_of, options.tags)  # a mirror's copy of a tag may be outdated
+    return await resolve((client.destination if is_destination else client.repository)(name, auth))

@@ -58,7 +58,7 @@ GUARDED: Final = {
     Step: {
         "secrets": "the rule of each secret",
         "cache": "each external contributor has separate caches",
-        "publish": "`allow_untrusted_build` of agents, and no stored login",
+        "publish": "agents refuse it",
         "build": "`allow_untrusted_build` of agents, and separate layer caches",
     },
 }

@@ -212,6 +212,9 @@ class BuildReader(Mutable, kw_only=False):
         if (mapping := map_field(self.report, node, "publish", hint=hint)) is None:
             return Publication()
         check_keys(self.report, mapping, _PUBLISH)
+        for key in sorted(mapping.keys.keys() & BUILD.keys - _PUBLISH.keys):  # ignoring `push: false` would publish
+            way = "put the condition in the step's 'when'" if key == "push" else "move it to 'build'"
+            self.report.error(mapping.keys[key], "no-effect", f"'{key}' has no effect in 'publish'", way)
         self._check_literals(mapping)
         image, tags = mapping.get("image"), self._tags(mapping)
         if image is None or not tags:

@@ -33,6 +33,7 @@ PASSWORD = "pw"
 class Registry:
     host: str = ""
     status: int = 201
+    manifests: dict[str, bytes] = field(default_factory=lambda: {f"shop/manifests/{DIGEST}": b"{}"})
     written: list[str] = field(default_factory=list)
 
     async def answer(self, request: web.BaseRequest) -> web.Response:
@@ -40,8 +41,8 @@ class Registry:
             self.written.append(request.path)
             errors = {"errors": [{"code": "X", "message": f"not with {PASSWORD}"}]}
             return web.json_response(errors, status=self.status, headers={"Retry-After": "0"})
-        if request.path == f"/v2/shop/manifests/{DIGEST}":
-            return web.Response(body=b"{}", headers={"Docker-Content-Digest": DIGEST})
+        if content := self.manifests.get(request.path.removeprefix("/v2/")):
+            return web.Response(body=content, headers={"Docker-Content-Digest": digest_of(content)})
         return web.Response(status=404)
 
 
@@ -54,7 +55,7 @@ async def registry() -> AsyncIterator[Registry]:
 
 
 async def expired(name: str) -> NoReturn:
-    raise ExecutionError(FailureClass.PULL, "the image has expired")
+    raise ExecutionError(FailureClass.LOST, "the image has expired")
 
 
 async def published(
@@ -75,9 +76,47 @@ async def published(
 async def test_a_rollback_needs_only_the_copy_in_the_registry(registry: Registry) -> None:
     outputs = await published(f"{registry.host}/shop:dev")
     assert outputs == {"image": f"{registry.host}/shop@{DIGEST}".encode(), "digest": DIGEST.encode()}
-    with pytest.raises(ExecutionError, match="has expired"):
+    with pytest.raises(ExecutionError, match="has expired") as raised:
         await published(f"{registry.host}/other:dev")
+    assert raised.value.failure is FailureClass.PULL, "`lost` would pause the environment"
     assert registry.written == ["/v2/shop/manifests/dev"]
+
+
+async def test_a_copy_that_has_lost_a_platform_is_repaired(registry: Registry) -> None:
+    digest = digest_of(index := json.dumps({"manifests": [{"digest": DIGEST, "size": 2}]}).encode())
+    registry.manifests |= {f"{name}/manifests/{digest}": index for name in ("shop", "cleaned")}
+    await published(f"{registry.host}/cleaned:dev", f"{registry.host}/shop@{digest}")
+    assert registry.written == [f"/v2/cleaned/manifests/{name}" for name in (DIGEST, "dev")]
+
+
+async def test_no_tag_moves_if_another_registry_refuses_the_image(registry: Registry) -> None:
+    async with RawTestServer(Registry(status=403).answer) as other:
+        with pytest.raises(ExecutionError, match=r"cannot publish .*/other:dev: .* 403"):
+            await published(f"{registry.host}/shop:dev,127.0.0.1:{other.port}/other:dev")
+    assert not registry.written
+
+
+async def test_a_tag_is_promoted_without_asking_a_mirror(registry: Registry) -> None:
+    registry.manifests["shop/manifests/dev"] = b"{}"
+    async with RawTestServer(Registry(manifests={"shop/manifests/dev": b"{ }"}).answer) as mirror:
+        settings = AgentConfig(registry_mirrors={registry.host: f"http://127.0.0.1:{mirror.port}"})
+        outputs = await published(f"{registry.host}/shop:stable", f"{registry.host}/shop:dev", settings=settings)
+    assert outputs["digest"] == DIGEST.encode()
+
+
+async def test_a_web_site_that_accepts_every_request_is_not_a_registry(registry: Registry) -> None:
+    registry.status, registry.manifests["shop/manifests/dev"] = 200, b"<html>"
+    with pytest.raises(ExecutionError, match="check that it is a registry"):
+        await published(f"{registry.host}/shop:dev")
+
+
+@pytest.mark.parametrize(("image", "more", "reason"), [(DIGEST, "", "output 'image'"), (BUILT, ",1.2", "HOST/NAME")])
+async def test_a_lone_digest_or_tag_is_a_mistake(
+    registry: Registry, monkeypatch: pytest.MonkeyPatch, image: str, more: str, reason: str
+) -> None:
+    monkeypatch.delattr("pistage.agent.attempt.publishing.RegistryClient")  # both names would lead to Docker Hub
+    with pytest.raises(ExecutionError, match=reason):
+        await published(f"{registry.host}/shop:dev{more}", image)
 
 
 @pytest.mark.parametrize(("status", "failure", "tries"), [(503, "pull", 3), (429, "pull", 3), (403, "failure", 1)])
@@ -95,8 +134,7 @@ async def test_only_a_temporary_failure_is_retried(registry: Registry, status: i
         ({"image": "two words"}, "is not a valid image name"),
         ({"password": None}, "the variable P, which is not set"),
         ({"password": ""}, "the password in the variable P is empty"),
-        ({"is_trusted": False}, "allow_untrusted_build"),
-        ({"is_trusted": False, "settings": AgentConfig(allow_untrusted_build=True)}, "on the agent's loopback"),
+        ({"is_trusted": False, "settings": AgentConfig(allow_untrusted_build=True)}, "an untrusted run cannot"),
     ],
 )
 async def test_a_step_that_cannot_publish_says_why(registry: Registry, given: dict[str, Any], reason: str) -> None:

@@ -214,7 +214,12 @@ class ImageRepository:
         async def put() -> None:
             if not await self.has_manifest(name, digest):
                 upload = _Upload(lambda write: write(content), len(content), kind)
-                await self._fetch(f"manifests/{name}", _Request(method="PUT", upload=upload))
+                answer = await self._fetch(f"manifests/{name}", _Request(method="PUT", upload=upload))
+                # A web site or a sign-in page may answer every request with 200.
+                stored = answer.headers.get("Docker-Content-Digest", digest if answer.status == 201 else "")
+                if stored != digest and await self.fetch_manifest(name) != content:
+                    reason = f"{answer.url.host} did not store the image unchanged; check that it is a registry"
+                    raise RegistryError(reason, status=answer.status)
 
         await with_retries(put)
 

@@ -254,6 +254,8 @@ def test_publish_needs_no_container_even_if_its_file_has_some(task):
     ("task", "code"),
     [
         ("{publish: true}", "wrong-kind"),
+        ("{publish: {image: a, tags: b/c, push: false}}", "no-effect"),
+        ("{publish: {image: a, tags: b/c, platforms: linux/arm64}}", "no-effect"),
         ("{publish: {tags: a}}", "bad-build"),
         ("{publish: {image: a, tags: []}}", "bad-build"),
         ("{publish: {image: a, tags: 'A b'}}", "bad-build"),
@@ -269,14 +271,9 @@ def test_a_mistake_in_publish_is_reported(task, code):
 
 
 @pytest.mark.parametrize(
-    ("step", "features"),
-    [
-        (PUBLISH, {Feature.PUSH_KEYS, Feature.PUBLISH}),
-        (f"{PUBLISH}, when: false", {Feature.PUSH_KEYS}),
-        ("build: {login: {username: ci, password: {from_env: P}}}", {Feature.PUSH_KEYS}),
-    ],
+    "step", [PUBLISH, f"{PUBLISH}, when: false", "build: {login: {username: ci, password: {from_env: P}}}"]
 )
-def test_older_agents_and_masters_get_no_new_way_to_push(step, features):
+def test_older_agents_and_masters_get_no_new_way_to_push(step):
     plan = plan_of(document(f"[{{run: x}}, {{{step}}}]"))
-    assert {*demand.from_json(demand.demands_of(plan)[0]).features} & {Feature.PUSH_KEYS, Feature.PUBLISH} == features
+    assert Feature.PUSH_KEYS in demand.from_json(demand.demands_of(plan)[0]).features
     assert max(versions_in(plan)) == 7

@@ -256,9 +256,10 @@ class StepRunner:
 
         The returned result is `result`, except that a success becomes a failure if a collected value is invalid.
         """
-        if result.state is State.LOST:
-            return result
         step = active.step
+        # A build names its image before the agent has pushed or stored it.
+        if result.state is State.LOST or (step.build and result.state is not State.SUCCEEDED):
+            return result
         may_have_summary = step.id in self._progress.started and active.may_have_summary and step.as_build is None
         if may_have_summary and not self._added.has_overflowed:
             await collect_summary(self._entry, self._executor, step, self.masks)

@@ -240,7 +240,8 @@ async def test_only_a_login_for_pushes_pushes_and_no_fork_gets_it(builder: Build
     command = f"pistage registry login {builder.registry} --push"
     assert command in (await builder.run("FROM busybox", PUSH))["reason"]
     await builder.log_in("--push", password="wrong password")
-    assert "check the password" in (await builder.run("FROM busybox", PUSH))["reason"]
+    rejected = await builder.run("FROM busybox", PUSH)
+    assert "check the password" in rejected["reason"] and "image" not in rejected
     await builder.log_in("--push")
     await deliveries.put(
         builder.api, definition=builder.file("FROM busybox", PUSH), inputs={}, untrusted={"fork": True}

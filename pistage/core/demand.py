@@ -49,6 +49,7 @@ _FEATURES: Final = {
     Feature.STRICT_FILES: "reports.strict, cache.fallback and $PISTAGE_SPLIT_RELATIVE",
     Feature.TAGS: "the key pull",
     Feature.PUSH_KEYS: "the key publish, and passwords with from_env",
+    Feature.STORED_IMAGES: "storing an image for publish",
     Feature.BUILD: "image builds",
     Feature.UNTRUSTED_BUILD: "image builds in untrusted runs",
     Feature.DOCKER: "docker: true",
@@ -118,7 +119,13 @@ def demands_of(plan: Plan) -> list[str]:
     if plan.is_backfill or (plan.scheduled is not None and names_schedule(plan)):
         of_run.add(Feature.DATES)
         of_run.update([Feature.DAYS] if plan.scheduled and plan.scheduled.day else [])
-    return [to_json(_demand(task, [task] if task.gang is None else gangs[task.gang], of_run)) for task in plan.tasks]
+    # The unpushed image of an older agent could never be published.
+    of_build = of_run | {Feature.STORED_IMAGES for task in plan.tasks if task.has_publish}
+    members = ([task] if task.gang is None else gangs[task.gang] for task in plan.tasks)
+    return [
+        to_json(_demand(task, gang, of_build if any(one.has_build for one in gang) else of_run))
+        for task, gang in zip(plan.tasks, members, strict=True)
+    ]
 
 
 def demand_with(

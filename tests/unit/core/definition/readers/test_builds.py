@@ -277,3 +277,9 @@ def test_older_agents_and_masters_get_no_new_way_to_push(step):
     plan = plan_of(document(f"[{{run: x}}, {{{step}}}]"))
     assert Feature.PUSH_KEYS in demand.from_json(demand.demands_of(plan)[0]).features
     assert max(versions_in(plan)) == 7
+
+
+@pytest.mark.parametrize("later", [PUBLISH, "run: x"])
+def test_an_image_for_publish_is_built_by_an_agent_that_stores_it(later):
+    plan = plan_of(f"name: P\ntasks: {{image: {{build: true}}, later: {{needs: image, {later}}}}}")
+    assert (Feature.STORED_IMAGES in demand.from_json(demand.demands_of(plan)[0]).features) is (later == PUBLISH)

@@ -12,15 +12,18 @@ from contextlib import suppress
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError, Exit, LaunchGate, Sink
+from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.exec_connection import ContainerLink
 from pistage.agent.runtimes.kubernetes.pod import ENDS, RESTARTED, AttemptPod
-from pistage.agent.runtimes.kubernetes.specs import SPOOLS
+from pistage.agent.runtimes.kubernetes.specs import PROGRAM, SPOOLS
 from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.requests import start_arguments
 from pistage.agent.runtimes.supervisor.trailer import TrailerReader
 from pistage.core.plans.plan import FailureClass
 
+_PROBE: Final = "oom-"  # key prefix of the commands that ask for OOM kills
+_HAS_KILLED: Final = 4  # an exit code of the supervisor's `oom` (run.c)
 _STREAMS: Final = {SupervisorAnswer.STDOUT: STDOUT, SupervisorAnswer.STDERR: STDERR}
 
 
@@ -106,14 +109,16 @@ class PodCommand:
     async def _untold(self, kind: SupervisorAnswer, why: str, *, has_begun: bool) -> Exit:
         """Handle a command that ended without reporting its exit status.
 
-        If the kernel killed its whole container for lack of memory, return an OOM exit status. Otherwise the command
-        has no result, so raise `ExecutionError`.
+        If the kernel killed its container or its supervisor for lack of memory, return an OOM exit status. Otherwise
+        the command has no result, so raise `ExecutionError`.
         """
         if why == RESTARTED and await self._pod.was_oom(self._container):
             if has_begun:
                 return Exit(code=137, is_oom=True)
             reason = "its whole container was killed for using too much memory, and cannot run further commands"
             raise ExecutionError(FailureClass.OOM, reason)
+        if kind is SupervisorAnswer.GONE and await self._has_met_oom_kill():
+            return Exit(code=137, is_oom=True)
         if why:
             reason = ENDS.get(why, "its container has ended")
         elif kind is SupervisorAnswer.GONE:
@@ -121,6 +126,21 @@ class PodCommand:
         else:
             reason = f"a step has removed the contents of {SPOOLS}"
         raise await self._pod.lose(reason, is_cut_off=has_begun)
+
+    async def _has_met_oom_kill(self) -> bool:
+        """Return whether the kernel has killed a process or the whole container since the command started.
+
+        A restarted container may answer before it knows of its restart. It does know when it gets the next command.
+        """
+        if self._key.startswith(_PROBE):
+            return False
+        probe = PodCommand(self._pod, self._container, _PROBE + self.nonce)
+        try:
+            await probe.start((PROGRAM, "oom", self._key), {}, workdir="/")
+            ended = await probe.ended(OutputTail())
+        except ExecutionError as failure:
+            return failure.failure is FailureClass.OOM
+        return ended.code == _HAS_KILLED or ended.is_oom or self._pod.container(self._container).is_oom
 
     async def signal(self, name: str) -> None:
         with suppress(KubernetesGoneError, ExecutionError):  # the caller retries

@@ -282,6 +282,16 @@ async def test_oom_kill_is_reported_even_if_the_whole_container_dies(
     assert "its whole container was killed" in master.steps_of(whole.attempt_id)["2"].result.reason
 
 
+async def test_a_killed_supervisor_is_an_oom_kill_only_if_the_kernel_has_counted_one(
+    master: FakeMaster, start_agent: StartAgent, restricted: Namespace
+) -> None:
+    await start_agent(**settings_in(restricted))
+    small, hog = Resources(memory_bytes=64 * MIB), "(dd if=/dev/zero of=/dev/null bs=200M count=1) || true"
+    tasks = [task(script(f"{first}; kill -9 $PPID; sleep 1000")) for first in (hog, "true")]
+    assigns = [await master.assign(with_contexts(one, resources=small)) for one in tasks]
+    assert [(await master.finished(one)).result.failure for one in assigns] == [FailureClass.OOM, FailureClass.LOST]
+
+
 def first_process_of(container_id: str) -> int:
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):

@@ -34,6 +34,7 @@ static int rename_variables(int count, char **words) {
 /* feed FILE WORD…: exec a command with FILE as its standard input. */
 int feed(int count, char **words) {
     if (count < 2) return 2;
+    words[count] = NULL;        /* `attend` pads its words with empty strings instead */
     int from = open(words[0], O_RDONLY);
     if (from > 0) copy_fd(from, 0), close(from);
     int cause = from < 0 ? -from : turn_into(words + 1);

@@ -35,7 +35,8 @@ from pistage.core.plans.builds import BUILT_REPOSITORY, built_digest, built_owne
 from pistage.core.plans.plan import RegistryAuth
 from pistage.core.plans.registries import DOCKER_HUB, digest_in, with_digest
 from pistage.core.runtimes import PullPolicy
-from pistage.value import replace
+from pistage.validation import Model
+from pistage.value import field, replace
 from pistage.wire import Assign
 
 log = logging.getLogger(__name__)
@@ -170,7 +171,8 @@ class RegistryMirror:
         manifest = read_document(ImageManifest, "its manifest", content)
         if manifest.manifests is None and manifest.config is None:
             raise RegistryError("it is not a manifest")
-        response.content_type = manifest.media_type or (MANIFEST_TYPE if manifest.manifests is None else INDEX_TYPE)
+        declared = read_document(_Typed, "its manifest", content).media_type
+        response.content_type = declared or (MANIFEST_TYPE if manifest.manifests is None else INDEX_TYPE)
         response.content_length = len(content)
         response.headers["Docker-Content-Digest"] = reference.digest or digest_of(content)
         return lambda write: write(content)
@@ -292,3 +294,7 @@ async def _discard(_: bytes) -> None:
 
 class _ClientGoneError(Exception):
     """The engine has closed the connection. An OSError would make the download from the registry resume."""
+
+
+class _Typed(Model):
+    media_type: str = field(default="", name="mediaType")

@@ -318,7 +318,7 @@ def pod_of(
             for one in containers
         ],
     }
-    ours |= _seeders(ours["containers"], list(claims.values()), assigned or {})
+    ours |= _seeders(task, ours["containers"], list(claims.values()), assigned or {})
     labels = {"cluster": assign.cluster_id, "run": assign.run_id, "attempt": assign.attempt_id}
     about = {f"{LABEL}run": f"{assign.run_name}#{assign.run_number}", f"{LABEL}task": task.name}
     metadata: Manifest = owner.metadata(pod_name(assign), **labels) | {"annotations": about}
@@ -330,9 +330,13 @@ def pod_of(
     return {"metadata": merged(base["metadata"], metadata), "spec": merged(spec, ours)}
 
 
-def _seeders(containers: Sequence[Manifest], claims: Sequence[str], assigned: Mapping[str, int]) -> Manifest:
+def _seeders(
+    task: Task, containers: Sequence[Manifest], claims: Sequence[str], assigned: Mapping[str, int]
+) -> Manifest:
     own = {f"claim-{at}" for at, claim in enumerate(claims) if claim.startswith(_OURS)}
-    found = [seeder for one in containers if (seeder := _seeder(one, own))]
+    # The first image fills a volume, and on the other runtimes services start before steps.
+    in_order = sorted(containers, key=lambda one: any(context.id == one["name"] for context in task.contexts))
+    found = [seeder for one in in_order if (seeder := _seeder(one, own))]
     if user := assigned.get("runAsUser"):  # an admission policy may overlook init containers
         found = [merged({"securityContext": {"runAsUser": user}}, one) for one in found]
     return {"initContainers": found} if found else {}
@@ -344,15 +348,15 @@ def _seeder(container: Manifest, claims: set[str]) -> Manifest | None:
     Both share their `resources` and `securityContext` objects, so that adapting one to a namespace adapts the other.
     """
     mounted = (one for one in container["volumeMounts"] if one["name"] in claims)
-    targets = {one["name"]: one["mountPath"].replace("$", "$$") for one in mounted}  # commands expand $(NAME)
+    targets = [(one["name"], one["mountPath"].replace("$", "$$")) for one in mounted]  # commands expand $(NAME)
     if not targets or container["name"] == ENGINE:
         return None
     mounts = [one for one in container["volumeMounts"] if one["name"] == "pistage-program"]
     shared = ("image", "imagePullPolicy", "resources", "securityContext", "terminationMessagePolicy")
     return {key: container[key] for key in shared} | {
         "name": SEEDER + container["name"],
-        "command": [PROGRAM, "seed", *(word for name, path in targets.items() for word in (path, f"{SEEDED}/{name}"))],
-        "volumeMounts": mounts + [{"name": name, "mountPath": f"{SEEDED}/{name}"} for name in targets],
+        "command": [PROGRAM, "seed", *(word for name, path in targets for word in (path, f"{SEEDED}/{name}"))],
+        "volumeMounts": mounts + [{"name": name, "mountPath": f"{SEEDED}/{name}"} for name in dict(targets)],
     }
 
 

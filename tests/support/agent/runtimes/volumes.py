@@ -27,6 +27,6 @@ async def check_that_new_volumes_are_seeded(master: FakeMaster) -> None:
         return master.stdout(end.attempt_id).splitlines()
 
     of_image = await listing("true")
-    assert await listing('set -- *; rm "$1"', mount) == of_image
+    assert await listing('set -- *; rm "$1"', mount, Mount(kind="volume", source="data", target="/v")) == of_image
     assert await listing("true", mount) == of_image[1:]
     await master.send(Release(run_id=run_id))

@@ -66,6 +66,13 @@ def test_pipeline_file_controls_only_images_limits_names_and_mounts() -> None:
     }
 
 
+def test_image_of_a_service_fills_a_volume_before_that_of_a_step() -> None:
+    mounts = (Mount(kind="volume", source="v", target="/v"),)
+    context, service = Context(id="c1", image="step", mounts=mounts), Service(name="db", image="db", mounts=mounts)
+    pod = pod_of(task(script("true"), contexts=(context,), services=(service,)), volumes=(Volume(name="v"),))
+    assert [one["image"] for one in pod["spec"]["initContainers"]] == ["db", "step"]
+
+
 def test_requests_add_up_to_the_reservation_and_stay_within_limits() -> None:
     for seed in range(200):
         rng = Random(seed)

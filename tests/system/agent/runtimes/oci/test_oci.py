@@ -28,6 +28,7 @@ from tests.support.agent.fake_master import FakeMaster, info_of, program, script
 from tests.support.agent.fixtures import StartAgent, StopAgent
 from tests.support.agent.runtimes.contexts import with_contexts
 from tests.support.agent.runtimes.oci import an_oci_agent, an_oci_process, containers_in, oci_settings
+from tests.support.agent.runtimes.volumes import check_that_new_volumes_are_seeded
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.engine, pytest.mark.root]
@@ -327,6 +328,14 @@ async def test_rootless_read_only_mount_works_on_a_nosuid_file_system(master: Fa
                 assert " ro,nosuid,nodev,noatime" in await said_by(master, work, volumes=(Volume(name="data"),))
     finally:
         await call_tool(["umount", "--lazy", str(home)])
+
+
+@pytest.mark.parametrize("has_subordinate_ids", [True, False])
+async def test_rootless_volume_starts_with_the_files_of_the_image(
+    master: FakeMaster, tmp_path: Path, has_subordinate_ids: bool
+) -> None:
+    async with an_oci_process(master, tmp_path, is_root=False, has_subordinate_ids=has_subordinate_ids):
+        await check_that_new_volumes_are_seeded(master)
 
 
 async def end_container(tmp_path: Path, assign: Assign) -> None:

@@ -8,9 +8,9 @@ import pytest
 
 from pistage.core import commands as c
 from pistage.core.model import Result
-from pistage.core.plans.plan import Task, When
+from pistage.core.plans.plan import Task, Volume, When
 from pistage.core.reasons import Reason, ReasonCode
-from pistage.master.state.queries import agent_queries, placement_queries
+from pistage.master.state.queries import agent_queries, assignment_queries, placement_queries
 from tests.support.core.machine.cluster import DONE, FAILED
 from tests.support.core.plans import a_plan, a_task
 from tests.support.scheduler_simulator.placement_model import LOST, PlacementModel
@@ -30,7 +30,7 @@ def sharing(name: str, *needs: str, when: When = When.SUCCESS) -> Task:
 def run_first(model: PlacementModel, *tasks: Task, result: Result = DONE) -> str:
     """Run the first task on one agent, add a second agent, and return the first agent's id."""
     home = model.join(slots=4)
-    assert not model.submit(a_plan(*tasks)).error
+    assert not model.submit(replace(a_plan(*tasks), volumes=(Volume(name="data"),))).error
     (first,) = model.schedule()
     model.tell(first, c.StepStarted, step="1")
     model.end(first, result)
@@ -65,6 +65,22 @@ def test_run_does_not_pass_if_only_its_cleanup_lacked_the_volumes(model: Placeme
     assert (model.run()[0], code_of(model, 1)) == ("failed", "volumes_lost")
 
 
+def test_unrelated_failure_does_not_let_a_retry_keep_a_cleanup_without_volumes(model: PlacementModel) -> None:
+    flaky = a_task("flaky", needs=("up",))
+    model.lose(run_first(model, sharing("up"), flaky, sharing("pack", "up", when=When.ALWAYS)))
+    first, second = sorted(model.schedule(), key=lambda one: one.task)
+    model.end(first, FAILED)
+    model.end(second, DONE)
+    assert model.states() == {"up": "succeeded", "flaky": "failed", "pack": "failed"}
+
+
+def test_no_task_builds_on_a_cleanup_without_volumes(model: PlacementModel) -> None:
+    pack, ship = sharing("pack", "test", when=When.ALWAYS), a_task("ship", needs=("pack",))
+    model.lose(run_first(model, sharing("up"), sharing("test", "up"), pack, ship))
+    model.end(*model.schedule(), DONE)
+    assert (model.states()["ship"], code_of(model, 2)) == ("skipped", "volumes_lost")
+
+
 def test_cleanup_that_deploys_needs_its_volumes(model: PlacementModel) -> None:
     model.lose(run_first(model, sharing("up"), replace(sharing("ship", "up", when=When.ALWAYS), deploys="production")))
     assert (model.schedule(), model.run()[0], code_of(model, 1)) == ([], "failed", "volumes_lost")
@@ -75,12 +91,14 @@ def test_volumes_of_an_allowed_failure_count_too(model: PlacementModel) -> None:
     assert (model.schedule(), code_of(model, 1)) == ([], "volumes_lost")
 
 
-def test_volume_that_a_cleanup_recreates_stays_lost_for_other_tasks(model: PlacementModel) -> None:
+async def test_volume_that_a_cleanup_recreates_stays_lost_for_other_tasks(model: PlacementModel) -> None:
     run_first(model, sharing("up"), sharing("down", "up", when=When.ALWAYS), sharing("load", "up"))
     down, load = model.schedule()
     model.tell(model.held.pop(down.id), c.Finished, result=LOST, missing_volume="data")
     model.now += 60_000
     (again,) = model.schedule()
+    assigns, _ = await assignment_queries.assignments(model.snapshot, [load.id, again.id])
+    assert {one.task.name: one.used_volumes for one in assigns} == {"load": ("data",), "down": ()}
     model.end(load, DONE)
     model.end(again, DONE)
     assert (model.states()["down"], code_of(model, 2)) == ("succeeded", "volume_removed")

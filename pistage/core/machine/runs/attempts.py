@@ -281,10 +281,10 @@ def end(
 
 
 def _fails_for_volumes(tx: Transaction, key: TaskKey, result: Result, *, is_fatal: bool) -> bool:
-    """Return whether the loss of its volumes fails a task. Successful cleanup fails only in an otherwise green run."""
+    """Return whether the loss of its volumes fails a task. Successful cleanup fails if its result could be used."""
     if is_fatal:
         return result.state is not State.CANCELLED
-    return result.state is State.SUCCEEDED and not tx.db.execute(_HAS_FAILED, (key.run_id,)).fetchone()
+    return result.state is State.SUCCEEDED and not tx.db.execute(_IS_RESULT_UNUSED, key.id).fetchone()
 
 
 def _reason_of(
@@ -323,8 +323,14 @@ def _is_one_of_many(tx: Transaction, key: TaskKey, result: Result) -> bool:
     return True
 
 
-_HAS_FAILED = """
-SELECT 1 FROM task WHERE run_id = ? AND (state = 'cancelled' OR state IN ('failed', 'lost') AND may_fail IS NULL)
+# A co-located task that has not passed keeps the run from passing, and makes every retry repeat this task too.
+_IS_RESULT_UNUSED = """
+SELECT 1 FROM task AS job JOIN task AS own ON own.run_id = ?1 AND own.position = COALESCE(job.leg_of, job.position)
+WHERE job.run_id = ?1 AND job.position = ?2
+AND EXISTS (SELECT 1 FROM task WHERE run_id = ?1 AND gang = own.gang
+  AND (state = 'cancelled' OR state IN ('failed', 'lost') AND may_fail IS NULL))
+AND NOT EXISTS (SELECT 1 FROM task, json_each(task.needs) AS need
+  WHERE task.run_id = ?1 AND task.state = 'pending' AND task.run_when = 'success' AND need.value = own.name)
 """
 _STEP_RESULTS = "SELECT id, state, failure, exit_code, finished_at FROM step WHERE attempt_id = ? ORDER BY id"
 _KEEP_USAGE = "UPDATE step SET cpu_ms = ?, memory_bytes = ? WHERE attempt_id = ? AND id = ?"

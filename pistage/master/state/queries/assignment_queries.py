@@ -15,6 +15,7 @@ from pistage.core.bounded_cache import memoized
 from pistage.core.commands import Finished
 from pistage.core.commands.versions import DIGESTS_SINCE, SERVICE_LOGS_SINCE, STORED_IMAGES_SINCE, VOLUME_CHECKS_SINCE
 from pistage.core.machine.access.project_isolation import ARE_PROJECTS_ISOLATED
+from pistage.core.machine.placement.colocation import FATAL_VOLUME_LOSS
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.model import AgentInfo, Feature, Result, State
@@ -142,8 +143,8 @@ GROUP BY COALESCE(task.leg_of, task.position)
 
 
 async def _used_volumes(snapshot: Snapshot, row: Row, assign: wire.Assign) -> tuple[str, ...]:
-    """Return the volumes of an attempt that a finished task has mounted, unless they are known to be lost."""
-    if row["volume_loss"]:
+    """Return the volumes of an attempt that a finished task has mounted, unless it cleans up after their loss."""
+    if row["runs_without_volumes"]:
         return ()
     wanted, used = mounted_volumes(_task_from(row["spec"]).containers), set[str]()
     for spec, started in await snapshot.rows(_STARTED_STEPS, (assign.run_id, row["gang"])):
@@ -179,7 +180,7 @@ SELECT attempt.id, attempt.fence, attempt.number, run.id AS run_id, run.number A
   run.plan, {SPEC} AS spec, task.name AS task_name, task_values.late, task_values.matrix,
   run.project, run.is_untrusted, task.demand, agent.info, approval.decided_by, approval.inputs,
   (SELECT CAST(value AS INTEGER) >= {VOLUME_CHECKS_SINCE} FROM meta WHERE key = 'command_version') AS checks_volumes,
-  task.gang, task.volume_loss,
+  task.gang, task.volume_loss IS NOT NULL AND {FATAL_VOLUME_LOSS} IS NULL AS runs_without_volumes,
   run.owner, run.retry_of, {ARE_PROJECTS_ISOLATED} AS has_walls,
   EXISTS (SELECT 1 FROM deployment WHERE deployment.run_id = run.id) AS has_deployment,
   task.may_fail OR EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id AND hold.task = task.name

@@ -27,7 +27,8 @@ _PROJECT = f"""
 mkdir src; head -c {_SOURCE_BYTES} /dev/urandom >src/changed
 cat >Dockerfile <<END
 FROM {IMAGE}
-RUN mkdir /vendor && head -c ${{MB}}000000 /dev/urandom | split -a 4 -b 100000 - /vendor/ && date +%s >/id
+RUN mkdir /vendor && seq $((MB * 2)) | xargs -I N dd if=/dev/urandom of=/vendor/N bs=500000 count=1 status=none
+RUN date +%s >/id
 COPY src /src
 END
 """

@@ -42,6 +42,15 @@ class PlacementCluster:
         self._agents: set[str] = set()
         self._built: set[str] = set()
 
+    async def start_master(self, *flags: str) -> None:
+        key = ("--cluster-key-file", str(self.owned.directory / "key"))
+        self.owned.start_master(*key, "--public-url", self.owned.url, "--default-image", "alpine", *flags)
+
+        async def is_ready() -> bool:
+            return (await self.api.call("GET", "/api/v1/agents"))[0] == 200
+
+        await until(is_ready)
+
     async def add_agent(self, name: str, runtime: str, *, is_once: bool = False) -> None:
         """Start an agent that joins with a join token, and has the label `machine=NAME`."""
         token = await self.client.make_agent_token(name=name, labels={"machine": name}, is_once=is_once)
@@ -125,13 +134,7 @@ async def a_placement_cluster(
     make_key_file(directory / "key")
     async with processes(directory) as (owned, api), Client([owned.url], TOKEN) as client:
         owned.program, cluster = tuple(command), PlacementCluster(owned, api, client, runtimes)
-        key = ("--cluster-key-file", str(directory / "key"))
-        owned.start_master(*key, "--public-url", owned.url, "--default-image", "alpine", *flags)
-
-        async def is_ready() -> bool:
-            return (await api.call("GET", "/api/v1/agents"))[0] == 200
-
-        await until(is_ready)
+        await cluster.start_master(*flags)
         try:
             yield cluster
         finally:

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
@@ -12,8 +13,10 @@ import pytest
 from pistage.core.plans.build_storage import OWN_REF
 from pistage.master.state.layout import MasterPath
 from tests.support.e2e.processes import output_of, until
+from tests.support.e2e.upgrade.releases import LAST_RELEASE
 from tests.support.placement.clusters import PlacementCluster, a_placement_cluster
 from tests.support.placement.pipelines import SECRETS, a_dockerfile, building, image_of, reading
+from tests.support.program import PISTAGE
 
 pytestmark = [pytest.mark.engine, pytest.mark.root]
 nightly = pytest.mark.nightly(__file__)
@@ -193,3 +196,41 @@ async def test_another_run_gets_an_image_only_with_the_same_owner_and_without_se
     own = (await in_other_project(pipeline("a", building(DOCKERFILE))))[0]["outputs"]["image"]
     for name in (plain, own[:-64] + plain[-64:], f"pistage-build@sha256:{plain[-64:]}"):
         assert {task["state"] for task in await in_other_project(using(name))} == {"failed"}, name
+
+
+@nightly
+async def test_an_image_survives_a_restore_and_its_layers_are_built_again(cluster: PlacementCluster) -> None:
+    first = await passed(cluster, pipeline("a", building(DOCKERFILE)))
+    await cluster.pistage("cluster", "backup", backup := str(cluster.owned.directory / "backup"))
+    cluster.owned.kill("master", signal.SIGTERM)
+    shutil.rmtree(data_dir := cluster.owned.directory / "master")
+    await cluster.pistage("cluster", "restore", backup, "--data-dir", str(data_dir))
+    await cluster.start_master()
+    await cluster.add_agent("c", "oci")
+    using = {"name": "Other", "agent": "machine=c", "image": first["outputs"]["image"]["image"], "run": "cat /id"}
+    assert (
+        first["outputs"]["look"]["seen"] == (await passed(cluster, using))["log"].strip() != await id_of(cluster, "c")
+    )
+
+
+@nightly
+@pytest.mark.package_index
+async def test_builds_work_at_each_stage_of_an_upgrade(tmp_path: Path) -> None:
+    released = (str(LAST_RELEASE.install(tmp_path)),)
+    async with a_placement_cluster(tmp_path / "cluster", command=released) as cluster:
+
+        async def image_on(builder: str, runner: str, **options: Any) -> str:
+            document = pipeline(builder, building(DOCKERFILE))
+            document["tasks"]["look"]["agent"] = f"machine={runner}"
+            return (await passed(cluster, document, **options))["outputs"]["image"]["image"]
+
+        await cluster.add_agent("old", "oci")
+        cluster.owned.program = PISTAGE
+        await cluster.add_agent("new", "oci")
+        earlier = await image_on("new", "new")
+        cluster.owned.kill("master", signal.SIGTERM)
+        await cluster.start_master()
+        await image_on("old", "old", fresh=True)
+        await passed(cluster, {"name": "Other", "agent": "machine=new", "image": earlier, "run": "cat /id"})
+        await cluster.add_agent("other", "oci")
+        await image_on("new", "other")

@@ -286,7 +286,7 @@ async def test_layers_reach_branches_but_no_fork_and_no_task_with_other_secrets(
         assert await swap("", a_push(commit="1" * 40), with_token) == "token"
 
         assert await swap("topic", a_push("topic", "2" * 40)) == "topic"
-        await api.call("DELETE", "/api/v1/caches", params={"pipeline": "CI", "ref": "refs/heads/topic"})
+        assert (await api.call("DELETE", "/api/v1/caches/shop%2Fprices%2FCI?ref=refs/heads/topic"))[0] == 200
         assert await swap("", a_push("topic", "3" * 40)) != "topic"
         assert data_roots[2] == data_roots[-2] != data_roots[-1]
 

@@ -8,16 +8,18 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final, NoReturn
 
 from pistage.agent.runtimes.common.contract import refused
-from pistage.agent.runtimes.common.registry.attempt_tags import used_images
 from pistage.agent.runtimes.common.registry.client import RegistryClient
-from pistage.agent.runtimes.common.registry.documents import ImageContents, RegistryError
+from pistage.agent.runtimes.common.registry.documents import ImageContents, ImageLayer, RegistryError, digest_of
 from pistage.agent.runtimes.common.registry.image_files import ImageFiles
 from pistage.agent.runtimes.common.registry.logins import mask_password
 from pistage.agent.runtimes.common.registry.references import parse_reference
+from pistage.agent.runtimes.common.registry.repository import with_retries
 from pistage.agent.runtimes.common.registry.tags import TagResolver
+from pistage.agent.runtimes.kubernetes.specs import containers_of
 from pistage.config.services import AgentConfig
 from pistage.core.plans.builds import built_digest, built_owner
 from pistage.core.plans.plan import RegistryAuth, Task
@@ -28,6 +30,8 @@ NO_SCRATCH_REGISTRY: Final = (
     "on Kubernetes, an image that is not pushed can be a task's image or a service only through a scratch registry: "
     "set the agent's kubernetes_scratch_registry, or `push: true`"
 )
+_IS_PUBLIC: Final = "anyone can read the agent's kubernetes_scratch_registry: make it require a login for pulls"
+_PROBE: Final = b"pistage"
 
 
 class ScratchImages:
@@ -46,13 +50,18 @@ class ScratchImages:
         """Push a built image. It gets a tag, because some registries soon delete a manifest without one."""
         reference, auth = parse_reference(scratch_repository(self._settings, name)), scratch_login(self._settings)
         blobs, digest = self._files.built_by(built_owner(name)), built_digest(name)
-        try:
-            await self._registries.destination(reference, auth).push(blobs, digest, [digest.partition(":")[2]])
+        own, public = (self._registries.destination(reference, login) for login in (auth, None))
+        probe = ImageLayer(digest=digest_of(_PROBE), size=len(_PROBE), diff_id="")
+        try:  # the image may hold secrets, so a harmless blob goes first
+            await with_retries(partial(own.push_blob, probe, lambda write: write(_PROBE)))
+            if await public.offers(probe):
+                raise refused(_IS_PUBLIC)
+            await own.push(blobs, digest, [digest.partition(":")[2]])
         except RegistryError as error:
             raise RegistryError(f"the scratch registry did not take it: {mask_password(str(error), auth)}") from None
-        with suppress(RegistryError):
-            await self._registries.destination(reference, None).fetch_manifest(digest)
-            raise refused("anyone can read the agent's kubernetes_scratch_registry: make it require a login for pulls")
+        with suppress(RegistryError):  # a registry may serve only the blobs that a manifest names
+            await public.fetch_manifest(digest)
+            raise refused(_IS_PUBLIC)
 
 
 def scratch_repository(settings: AgentConfig, name: str) -> str:
@@ -76,7 +85,9 @@ def scratch_login(settings: AgentConfig) -> RegistryAuth:
 
 def refuse_scratch_names(settings: AgentConfig, task: Task) -> None:
     """Raise ExecutionError if a task could get another owner's image from a node, which checks no login for it."""
-    for name in used_images(task) if settings.kubernetes_scratch_registry else ():
+    # A pod whose steps are all skipped still has a container.
+    names = (one.image for one in containers_of(task, settings) if one.image)
+    for name in names if settings.kubernetes_scratch_registry else ():
         is_id = re.fullmatch(r"sha256:[0-9a-f]+|[0-9a-f]{64}", name)
         if is_id or str(parse_reference(name)).startswith(f"{settings.kubernetes_scratch_registry}/"):
             raise refused(f"{name} is an image ID or in the scratch registry: use the output `image` of a build")

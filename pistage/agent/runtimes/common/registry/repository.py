@@ -208,7 +208,7 @@ class ImageRepository:
             await self._push_manifest(source, entry.digest, entry.digest, depth + 1)
         for blob in filter(None, (manifest.config, *(manifest.layers or ()))):
             layer = ImageLayer(digest=blob.digest, size=blob.size, diff_id="")
-            await with_retries(partial(self._push_blob, layer, partial(source.send, layer)))
+            await with_retries(partial(self.push_blob, layer, partial(source.send, layer)))
         kind = manifest.media_type or MANIFEST_TYPES[manifest.manifests is None]  # optional in the two OCI types
 
         async def put() -> None:
@@ -223,8 +223,9 @@ class ImageRepository:
 
         await with_retries(put)
 
-    async def _push_blob(self, blob: ImageLayer, send: SendBlob) -> None:
+    async def push_blob(self, blob: ImageLayer, send: SendBlob) -> None:
         """Upload a blob in one request (Distribution Specification, "POST then PUT"). The registry verifies it."""
+        self._is_pushing = True
         if await self._find(f"blobs/{blob.digest}") is None:
             session = await self._fetch("blobs/uploads/", _Request(method="POST"))
             url = self._next(session.url, session.headers.get("Location", ""))

@@ -48,8 +48,6 @@ _CONFIGURATION: Final = {
     "hosts": [DOCKER_HOST, "unix:///var/run/docker.sock"],  # containers often mount the second one
     "features": {"containerd-snapshotter": True},
     "builder": {"gc": {"enabled": True, "policy": [_CACHE_BOUND]}},
-    # The engine's networks hide other hosts with their addresses, so they take only the ends of Docker's usual ranges.
-    "default-address-pools": [{"base": f"172.{second}.240.0/20", "size": 24} for second in range(17, 32)],
     "log-level": "warn",
 }
 _CLIENT: Final = with_shell_variables(load_shell_program("runtimes/common/docker_client.sh"), pistage_shared=SHARED)

@@ -65,6 +65,7 @@ async def digest_of_dev(registry: str) -> str:
 @pytest.mark.nightly("tests/system/placement/test_oracle.py")
 async def test_a_fork_shares_no_layer_with_main_and_only_main_publishes(tmp_path: Path) -> None:
     text = next(one.text for one in examples_of("guides/images") if one.section == "Publish after the tests")
+    text = text.replace("pull_request: true", "pull_request: true, manual: true")
     with a_registry(tmp_path, auth=with_passwords(tmp_path)) as registry:
         async with (
             server.a_gitea(tmp_path / "gitea") as gitea,

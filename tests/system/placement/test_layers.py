@@ -204,6 +204,7 @@ async def test_an_image_survives_a_restore_and_its_layers_are_built_again(cluste
     await cluster.pistage("cluster", "backup", backup := str(cluster.owned.directory / "backup"))
     cluster.owned.kill("master", signal.SIGTERM)
     shutil.rmtree(data_dir := cluster.owned.directory / "master")
+    cluster.owned.environ["PISTAGE_CLUSTER_KEY_FILE"] = str(cluster.owned.directory / "key")
     await cluster.pistage("cluster", "restore", backup, "--data-dir", str(data_dir))
     await cluster.start_master()
     await cluster.add_agent("c", "oci")

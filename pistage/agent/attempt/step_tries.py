@@ -108,7 +108,8 @@ class StepTries:
             if number and FailureClass.TIMEOUT in step.retried:
                 bounds = StopConditions(self._deadline_from_now(step), cases)
             result = await self._result_of_try(active, number, bounds)
-            if result.failure not in step.retried or self._stops.is_over(cases):
+            is_push = result.failure is FailureClass.PULL and step.build is not None
+            if (FailureClass.FAILURE if is_push else result.failure) not in step.retried or self._stops.is_over(cases):
                 break
         return self._engine.explained(result, None if active.build is None else active.build.options), number + 1
 
@@ -141,18 +142,17 @@ class StepTries:
             if self._stops.is_over(bounds.cases | {When.FAILURE}):
                 raise
             return self._progress.interrupted(step, interruption)
+        except ExecutionError as error:  # the agent's own push is a part of the try
+            if step.as_build is None or error.failure is FailureClass.LOST or error.is_cut_off:
+                raise
+            return results.failed(error.failure, error.reason, error.exit_code)
         return results.result_of(ended, self._assign.task.context_of(step))
 
     async def _try_to_publish(self, active: ActiveStep, bounds: StopConditions) -> Result:
         active.output.commands = 1
         await self._runner.report_started(active.step)
-        try:
-            async with self._stops.scope(*bounds):
-                await self._publish(active)
-        except ExecutionError as error:
-            if error.failure is FailureClass.LOST:
-                raise
-            return results.failed(error.failure, error.reason)
+        async with self._stops.scope(*bounds):
+            await self._publish(active)
         return Result(state=State.SUCCEEDED, exit_code=0)
 
     async def _try(self, active: ActiveStep, number: int, bounds: StopConditions) -> Exit:

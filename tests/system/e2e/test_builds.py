@@ -240,7 +240,8 @@ async def test_only_a_login_for_pushes_pushes_and_no_fork_gets_it(builder: Build
     command = f"pistage registry login {builder.registry} --push"
     assert command in (await builder.run("FROM busybox", PUSH))["reason"]
     await builder.log_in("--push", password="wrong password")
-    rejected = await builder.run("FROM busybox", PUSH)
+    rejected = await builder.run("FROM busybox", PUSH, retry=1)
+    assert rejected["log"].count("\nimage: ") == 2
     assert "check the password" in rejected["reason"] and "image" not in rejected
     await builder.log_in("--push")
     await deliveries.put(

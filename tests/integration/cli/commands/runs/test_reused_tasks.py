@@ -25,6 +25,8 @@ class ReusingMaster(FakeMaster):
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         if request.path.endswith("/retry"):
+            if request.method == "GET":
+                return web.json_response({"also_repeated": []})
             return web.json_response(self.run(RETRIED) | {"number": 2}, status=201)
         return await super().handle(request)
 

@@ -403,8 +403,8 @@ MUTANTS = (
         "work for an agent that was lost, or was another then",
         (
             "runs.assignments",
-            'if agent is None or agent[0] != epoch or agent[1] != "up" or agent[2]:',
-            "if agent is None or agent[2]:",
+            'if agent is None or agent[0] != epoch or agent[1] != "up" or',
+            "if agent is None or",
         ),
     ),
     _state(

@@ -139,7 +139,8 @@ async def answers(api: Api, *run_ids: str) -> list[str]:
         if route.startswith("/api/v1/") and route not in UNASKED and "/sso/" not in route:  # this cluster has no SSO
             kinds = names.get(route.split("/")[3], [])
             paths |= {route, *(route.replace("{id}", name).replace("{name}", name) for name in kinds)}
-    paths = {path for path in paths if "{" not in path and not path.endswith("/changes")}
+    paths = {path for path in paths if "{" not in path and not path.endswith(("/changes", "/retry"))}
+    paths.add(f"/api/v1/runs/{run_ids[0]}/retry?from=several")  # a run without failures has nothing else to retry
     paths.add(f"/api/v1/runs/{run_ids[0]}/changes?task=several")  # only a task that deploys has changes
     assert {"/api/v1/cluster/snapshot", "/api/v1/actions/Pull", f"/api/v1/runs/{run_ids[0]}/plan"} <= paths
     found = []

@@ -106,6 +106,7 @@ class Feature(StrEnum):
     STORED_IMAGES = "stored_images"  # stores built images and their layers on the masters, and fetches them
     PUSH_KEYS = "push_keys"  # decodes `publish`, also in a skipped step, and masks a login's `from_env`
     VOLUME_CHECKS = "volume_checks"  # checks that the volumes of earlier tasks still exist
+    JOB_FILES = "job_files"  # detects conflicts between the files of matrix jobs
     BUILD = "build"  # requires the setting `allow_build`
     UNTRUSTED_BUILD = "untrusted_build"  # requires the setting `allow_untrusted_build`
     DOCKER = "docker"  # requires the setting `allow_docker`

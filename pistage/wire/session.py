@@ -194,6 +194,8 @@ class StoredFiles(Frozen):
     directory: str
     bundle: str
     source: str = ""
+    job: str = ""  # with `source`, the matrix job that stored the files
+    is_counterpart: bool = False  # that job has the matrix values of the receiving job, so its files win
 
 
 class Assign(Tagged, tag="assign"):

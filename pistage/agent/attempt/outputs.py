@@ -75,7 +75,9 @@ class AttemptOutputs:
         values = json.loads(_values(self._task, files)[0])
         for name, data in files.items():
             value = values.get(name, "")
-            for text in (data.decode(errors="replace"), *map(str, value if isinstance(value, list) else [value])):
+            items = value if isinstance(value, list) else [value]
+            parts = (part for one in items for part in ((*one, *one.values()) if isinstance(one, dict) else [one]))
+            for text in (data.decode(errors="replace"), *map(str, parts)):
                 if (secret := self.masks.secret_in(text)) is not None:
                     has = f"the output '{name}' contains a secret ({self._title_of(secret)}, or a part of it)"
                     raise ExecutionError(FailureClass.FAILURE, f"{has}, and outputs are not confidential")

@@ -15,6 +15,7 @@ from pistage.agent.attempt import results
 from pistage.agent.attempt.cancellation import StopController, StoppedError
 from pistage.agent.attempt.changing_files import store_when_stable
 from pistage.agent.attempt.foreign_mounts import StepMounts
+from pistage.agent.attempt.job_files import refuse_conflicts
 from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
 from pistage.agent.files.transfers import FileTransfers
 from pistage.agent.journal.entries import JournalEntry
@@ -96,6 +97,7 @@ class WorkspaceFiles:
                 self._remarks.add(f"{where}: {wanted.task} left no artifact {wanted.artifact}")
         if not self._assign.files:
             return
+        await refuse_conflicts(self._assign.files, self._transfers)
         tree, now_ns = await self._executor.workspace(), time.time_ns()
         for files in self._assign.files:
             try:

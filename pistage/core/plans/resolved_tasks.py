@@ -13,6 +13,7 @@ from pistage.core.plans.plan import Block, Node, Parameter, Service, Step, Task
 from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.service_steps import service_step
 from pistage.core.plans.splits import Share, Split
+from pistage.core.values.json_writer import dumps
 from pistage.value import replace
 
 #: Values keyed by their location: kind, step or container ID, and name.
@@ -68,11 +69,13 @@ def texts_of(matrix: Mapping[str, object]) -> dict[str, str]:
     Mappings are flattened: the key `cc` of the mapping `os` becomes `os_cc`.
     """
     mappings = {name: value for name, value in matrix.items() if isinstance(value, Mapping)}
-    inner = {f"{name}_{key}": one for name, value in mappings.items() for key, one in value.items()}
+    inner = {f"{name}_{key}": one for name, value in mappings.items() for key, one in texts_of(value).items()}
     return {name: _text_of(value) for name, value in {**inner, **matrix}.items() if name not in mappings}
 
 
 def _text_of(value: object) -> str:
+    if isinstance(value, list):  # an output, in a matrix over the jobs of another task
+        return dumps(value)
     return ("true" if value else "false") if isinstance(value, bool) else str(getattr(value, "text", value))
 
 

@@ -9,7 +9,7 @@ from pistage.core import limits
 from pistage.core.definition.document.units import constraint_of, constraints_in, is_label_value
 from pistage.core.definition.readers.artifacts_and_caches import cache_key_problem
 from pistage.core.definition.readers.images import can_be_image
-from pistage.core.definition.readers.matrix import is_valid_matrix_list, legs_of, problem_of_labels
+from pistage.core.definition.readers.matrix import JobRecord, is_valid_matrix_list, legs_of, problem_of_labels
 from pistage.core.definition.readers.outputs import with_defaults
 from pistage.core.definition.readers.runtime_expressions import RuntimeEvaluator
 from pistage.core.definition.repository.filters import NameFilter
@@ -98,7 +98,7 @@ def _values_of(needed: NeededTask) -> Value:
     return {
         "state": needed.state,
         "legs": [
-            {"matrix": loads(leg.matrix), "state": leg.state, "outputs": with_defaults(needed.declared, leg.outputs)}
+            JobRecord(matrix=loads(leg.matrix), state=leg.state, outputs=with_defaults(needed.declared, leg.outputs))
             for leg in needed.legs
         ],
     }
@@ -144,7 +144,9 @@ def _list(one: LateValue, evaluation: RuntimeEvaluator, needed: Sequence[NeededT
     value = _evaluated(one, evaluation, needed)
     if isinstance(value, list) and is_valid_matrix_list(one.name, value):
         return value
-    raise ResolutionError(f"{shortened(one.text.template)} is not a list of single values, as a matrix requires")
+    raise ResolutionError(
+        f"{shortened(one.text.template)} is not a list of single values or records, as a matrix requires"
+    )
 
 
 def _reads_matrix(one: LateValue) -> bool:

@@ -40,7 +40,7 @@ _MAY_FAIL_SPELLINGS: Final = (_MAY_FAIL, "mayFail")
 _LISTS_MAX: Final = 10
 _NAMES_MAX: Final = 20  # includes names that appear only in `include`
 _LABEL_CHARS_MAX: Final = 100
-_VALUE: Final = "a single value, or a mapping of one or more names to single values"
+VALUE_KINDS: Final = "a single value, or a mapping of one or more names to single values"
 _OF_MAPPINGS: Final = "write [a, b], or [{os: a, cc: b}] with letters, digits and '_' in the keys"
 
 
@@ -165,11 +165,11 @@ class MatrixReader(Frozen, kw_only=False):
         return False
 
     def _is_list(self, node: Node, name: str, value: Value) -> bool:
-        if isinstance(value, Sequence) and not isinstance(value, str) and all(map(_is_value, value)):
+        if isinstance(value, Sequence) and not isinstance(value, str) and all(map(is_matrix_value, value)):
             return True
         label = f"matrix.{shortened(name, 40)}"
         if isinstance(node, ListNode):
-            self.report.error(node, "wrong-kind", f"each item of {label} must be {_VALUE}", _OF_MAPPINGS)
+            self.report.error(node, "wrong-kind", f"each item of {label} must be {VALUE_KINDS}", _OF_MAPPINGS)
         else:
             wrong_kind(self.report, node, label, "a list of single values or mappings", _OF_MAPPINGS)
         return False
@@ -196,8 +196,10 @@ class MatrixReader(Frozen, kw_only=False):
             may_fail = key == _INCLUDE and boolean_field(self.report, row.get(_MAY_FAIL), f"{label}.{_MAY_FAIL}")
             made = {name: self._value(row.entries[name])[0] for name in sorted(given)}
             for name in given:
-                if not _is_value(made[name]):
-                    self.report.error(row.entries[name], "wrong-kind", f"{label}.{name} must be {_VALUE}", _OF_MAPPINGS)
+                if not is_matrix_value(made[name]):
+                    self.report.error(
+                        row.entries[name], "wrong-kind", f"{label}.{name} must be {VALUE_KINDS}", _OF_MAPPINGS
+                    )
             rows.append({**made, _MAY_FAIL: True} if may_fail else made)
         return rows
 
@@ -219,11 +221,11 @@ def is_valid_matrix_list(name: str, items: Sequence[Value]) -> bool:
     a matrix value.
     """
     if name in (_INCLUDE, _EXCLUDE):
-        return all(isinstance(row, Mapping) and all(map(_is_value, row.values())) for row in items)
-    return all(map(_is_value, items))
+        return all(isinstance(row, Mapping) and all(map(is_matrix_value, row.values())) for row in items)
+    return all(isinstance(one, JobRecord) or is_matrix_value(one) for one in items)
 
 
-def _is_value(value: object) -> bool:
+def is_matrix_value(value: object) -> bool:
     """Return whether `value` is a valid matrix value: a scalar, or a non-empty mapping of scalars.
 
     The keys of a mapping must be valid names, because they become parts of environment variable names.
@@ -241,6 +243,18 @@ def is_single(value: object) -> bool:
 # --- matrix jobs ---
 
 
+class JobRecord(dict[str, Value]):
+    """An item of `.needs.TASK.legs`. As a matrix value, it gives its job the label of the job that it describes."""
+
+
+def _labelling(value: Value) -> Iterator[Value]:
+    if isinstance(value, Mapping):
+        for one in [value["matrix"]] if isinstance(value, JobRecord) else value.values():
+            yield from _labelling(one)
+    else:
+        yield value
+
+
 class LegValues(Frozen):
     """The values of one matrix job by name, and whether `include` allows this job to fail."""
 
@@ -250,7 +264,7 @@ class LegValues(Frozen):
     @property
     def label(self) -> str:
         """Return a short label for the job: its values in order, separated by commas."""
-        values = (one for v in self.values.values() for one in (v.values() if isinstance(v, Mapping) else [v]))
+        values = _labelling(self.values)
         texts = ["".join(char if char.isprintable() else " " for char in _text(one)) for one in values]
         while len(texts) > 1 and not texts[-1]:  # drop values that only other jobs have
             texts.pop()

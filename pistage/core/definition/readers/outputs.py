@@ -11,6 +11,7 @@ from pistage.core import limits
 from pistage.core.definition.document.fields import text_field, wrong_kind
 from pistage.core.definition.document.findings import DocumentReport, LintReport
 from pistage.core.definition.inputs import Input, InputDomain, InputType, convert_input_value, inputs_field
+from pistage.core.definition.readers.matrix import VALUE_KINDS, is_matrix_value
 from pistage.core.definition.templates.values import Fuel, Value, json_of, value_of
 from pistage.core.plans.env_files import NAME, text_of
 from pistage.core.plans.runtime_expressions import Output
@@ -107,7 +108,26 @@ def _value(output: Output, data: bytes | None) -> Value:
         if declared.default is None:
             raise ValueError(f"{label} is missing: a step must write it to $PISTAGE_OUTPUTS/{output.name}")
         return declared.default
-    value, faults = convert_input_value(declared.domain, _given(declared.domain, text_of(data, label)), label)
+    given = _given(declared.domain, text_of(data, label))
+    takes_records = declared.domain.items in (None, InputDomain())
+    if takes_records and isinstance(given, list) and any(isinstance(one, Mapping) for one in given):
+        return _records(declared.domain, given, label)
+    return _converted(declared.domain, given, label)
+
+
+def _records(domain: InputDomain, items: list[Value], label: str) -> Value:
+    """Validate a list with mappings, which follows the rules of a list in a `matrix`."""
+    _converted(domain, list(map(dumps, items)), label)  # checks the length and size
+    for number, item in enumerate(items, 1):
+        if not is_matrix_value(item):
+            raise ValueError(f"item {number} of {label} must be {VALUE_KINDS}; names have letters, digits and '_'")
+        for one in item.values() if isinstance(item, Mapping) else [item]:
+            _converted(InputDomain(), one, f"item {number} of {label}")
+    return items
+
+
+def _converted(domain: InputDomain, given: object, label: str) -> Value:
+    value, faults = convert_input_value(domain, given, label)
     if faults:
         raise ValueError("; ".join(fault.message for fault in faults[:3]))
     return value

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import posixpath
+import re
 import shlex
 from collections.abc import AsyncIterator, Mapping, Sequence
 from sqlite3 import Row
@@ -20,6 +21,8 @@ from pistage.core.model import Feature, State
 from pistage.core.plans.build_storage import LAYERS_KEY
 from pistage.core.plans.git import BRANCHES
 from pistage.core.plans.plan import Task
+from pistage.core.plans.resolved_tasks import texts_of
+from pistage.core.values.parameters import loads
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Reader, Snapshot
 from pistage.master.state.queries.history_queries import reads_details
@@ -28,14 +31,15 @@ from pistage.wire import StoredFiles
 
 # The artifacts of a task that was carried over or reused belong to its original run.
 _OF_TASK: Final = f"""
-SELECT task.name, task.leg_of, artifact.bundle
-FROM task LEFT JOIN artifact
+SELECT task.name, task.leg_of, artifact.bundle, task_values.matrix
+FROM task LEFT JOIN task_values USING (run_id, position) LEFT JOIN artifact
   ON (artifact.run_id, artifact.position) = {ORIGINAL_TASK}
   AND artifact.name = ?3
 WHERE task.run_id = ?1 AND task.legs_max IS NULL
   AND (task.name = ?2 OR task.leg_of = (SELECT position FROM task WHERE run_id = ?1 AND name = ?2))
 ORDER BY task.position
 """
+_VALUES: Final = "SELECT matrix FROM task JOIN task_values USING (run_id, position) WHERE run_id = ? AND name = ?"
 # Finds a checkpoint stored by an earlier attempt, or by an earlier run in the chain of retries.
 _RESUMED: Final = """
 WITH RECURSIVE tried (run_id, age) AS (
@@ -95,13 +99,16 @@ async def files_at_start(snapshot: Snapshot, run_id: str, task: Task) -> tuple[S
     found: list[StoredFiles] = []
     absent: set[tuple[str, str]] = set()
     for one in task.files:
-        for row in await snapshot.rows(_OF_TASK, (run_id, one.task, one.artifact)):
-            if row["bundle"] is None:
-                absent.add((row["name"], one.artifact))
-            elif one.keeps_paths:
-                found.append(StoredFiles(directory="", bundle=row["bundle"], source=f"{one.task}.{one.artifact}"))
-            else:
-                found.append(StoredFiles(directory=_directory(one.directory, one.task, row), bundle=row["bundle"]))
+        rows = await snapshot.rows(_OF_TASK, (run_id, one.task, one.artifact))
+        absent |= {(row["name"], one.artifact) for row in rows if row["bundle"] is None}
+        rows = [row for row in rows if row["bundle"] is not None]
+        if one.keeps_paths:
+            own = await snapshot.value(_VALUES, (run_id, task.name)) if len(rows) > 1 else None
+            found += _merged(rows, f"{one.task}.{one.artifact}", texts_of(loads(own or "{}")))
+        else:
+            found += (
+                StoredFiles(directory=_directory(one.directory, one.task, row), bundle=row["bundle"]) for row in rows
+            )
     if absent and (gone := absent & await removed_artifacts(snapshot, run_id)):
         raise MissingArtifactError(*min(gone))
     for artifact in task.artifacts:
@@ -109,6 +116,20 @@ async def files_at_start(snapshot: Snapshot, run_id: str, task: Task) -> tuple[S
             bundle = await snapshot.value(_RESUMED, (run_id, task.name, artifact.name, _TRIES_MAX))
             found += [] if bundle is None else [StoredFiles(directory="", bundle=str(bundle))]
     return tuple(found)
+
+
+def _merged(rows: Sequence[Row], source: str, own: Mapping[str, str]) -> list[StoredFiles]:
+    """Return the bundles of an artifact that keeps its paths, for a task with the matrix values `own`.
+
+    Counterparts agree with `own` in every variable that both matrices have. They come last, so that their files win.
+    """
+    found = []
+    for row in rows:
+        values = texts_of(loads(row["matrix"] or "{}")) if own else {}
+        is_equal = {values[name] == own[name] for name in values.keys() & own.keys()} == {True}
+        job = row["name"] if len(rows) > 1 else ""
+        found.append(StoredFiles(directory="", bundle=row["bundle"], source=source, job=job, is_counterpart=is_equal))
+    return sorted(found, key=lambda one: one.is_counterpart)
 
 
 def _directory(directory: str, task: str, row: Row) -> str:
@@ -121,10 +142,10 @@ def directory_of_leg(matrix: str, leg: str) -> str:
     """Return the name of the directory for the files of the matrix job `leg`.
 
     It is the job's name without the prefix `<matrix>:`, percent-encoded where needed. For example, `test:linux/arm`
-    gives `linux%2Farm`.
+    gives `linux%2Farm`. A leading dot is encoded too, because `*` does not match a hidden directory.
     """
     values = leg.removeprefix(f"{matrix}:").replace("%", "%25").replace("/", "%2F")
-    return values.replace(".", "%2E") if values in {".", ".."} else values
+    return values.replace(".", "%2E") if values == ".." else re.sub(r"^\.", "%2E", values)
 
 
 class StoringAttempt(Frozen):

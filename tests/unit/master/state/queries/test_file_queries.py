@@ -113,6 +113,32 @@ async def test_matrix_artifacts_get_one_directory_per_job(cluster: Cluster) -> N
     )
 
 
+@pytest.mark.parametrize("is_old_agent", [False, True])
+async def test_files_of_the_job_with_equal_values_come_last(cluster: Cluster, is_old_agent: bool) -> None:
+    if is_old_agent:
+        cluster.db.execute("UPDATE agent SET info = replace(info, '\"job_files\",', '')")
+    matrix, files = Matrix(lists=()), (FilesFrom(directory="", task="a", artifact="rows", keeps_paths=True),)
+    cluster.submit(
+        a_plan(replace(a_task("a"), matrix=matrix), replace(a_task("b", needs=("a",)), matrix=matrix, files=files))
+    )
+
+    def expand(position: int, **jobs: str) -> None:
+        legs = tuple(c.Leg(label=label, matrix=values) for label, values in jobs.items())
+        cluster.apply(
+            c.ResolveTasks(at=cluster.now, resolutions=(c.Resolution(run_id="r1", position=position, legs=legs),))
+        )
+
+    expand(0, eu='{"r": "eu"}', us='{"r": "us"}')
+    for label in ("eu", "us"):
+        end(cluster, (await begin(cluster, f"a:{label}"))[0], ("rows", label))
+    expand(1, eu='{"r": "eu", "db": "x"}', other='{"db": "eu"}')
+    given = [(one.bundle, one.job, one.is_counterpart) for one in (await begin(cluster, "b:eu"))[1]]
+    assert given == (
+        [("us", "", False), ("eu", "", False)] if is_old_agent else [("us", "a:us", False), ("eu", "a:eu", True)]
+    )
+    assert not any(one.is_counterpart for one in (await begin(cluster, "b:other"))[1])
+
+
 async def test_next_attempt_and_retry_resume_from_the_last_checkpoint(cluster: Cluster) -> None:
     checkpoint = Artifact(name="checkpoint", paths=("c",), is_resumed=True)
     cluster.submit(a_plan(replace(a_task("train", retry=retrying(failure=1)), artifacts=(checkpoint,))))
@@ -132,7 +158,15 @@ async def test_next_attempt_and_retry_resume_from_the_last_checkpoint(cluster: C
 
 @pytest.mark.parametrize(
     ("leg", "directory"),
-    [("t:3.12", "3.12"), ("t:a/b,50%", "a%2Fb,50%25"), ("t:..", "%2E%2E"), ("t:t:t", "t:t"), ("t:тест", "тест")],
+    [
+        ("t:3.12", "3.12"),
+        ("t:a/b,50%", "a%2Fb,50%25"),
+        ("t:..", "%2E%2E"),
+        ("t:./a.csv", "%2E%2Fa.csv"),
+        ("t:.", "%2E"),
+        ("t:t:t", "t:t"),
+        ("t:тест", "тест"),
+    ],
 )
 def test_matrix_job_directory_is_a_single_path_component(leg: str, directory: str) -> None:
     assert directory_of_leg("t", leg) == directory

@@ -147,6 +147,16 @@ def demand_with(
     return _demand(task, [task, *gang], of_run | {Feature.DATES} if needs_dates else of_run)
 
 
+def demand_of_variant(job: Task, constraints: tuple[Constraint, ...], of_matrix: Demand) -> Demand:
+    """Return the requirements of a matrix job that runs a variant, with the additional label `constraints`."""
+    if job.gang is None:
+        of_run = {Feature.FACTS, Feature.DATES, Feature.DAYS, Feature.STORED_IMAGES, *_OF_EVENT.values()}
+        own = _demand(job, [job], of_run.intersection(of_matrix.features))
+    else:  # the requirements of co-located tasks cover all their variants
+        own = replace(of_matrix, resources=job.resources)
+    return replace(own, constraints=tuple(dict.fromkeys((*own.constraints, *constraints))))
+
+
 def to_json(demand: Demand) -> str:
     """Encode a task's agent requirements as JSON. Equal requirements produce identical strings."""
     return codec.to_json(Demand, demand)
@@ -220,7 +230,7 @@ def _features_of_run(*, is_of_commit: bool, event: str | None) -> set[Feature]:
 
 
 def _demand(task: Task, gang: Iterable[Task], of_run: set[Feature]) -> Demand:
-    members = list(gang)
+    members = [job for one in gang for job in (one, *(one.variants if one.gang and not one.skip_reason else ()))]
     features = {feature for one in members for feature in _features_of(one)}
     programs = [step.program for one in members for step in one.steps() if step.program is not None]
     return Demand(

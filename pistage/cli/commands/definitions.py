@@ -325,11 +325,19 @@ def _described(plan: Mapping[str, Any]) -> Iterator[str]:
         needs = (f" after {', '.join(task['needs'])}" if task.get("needs") else "") + _terms(task)
         skipped = f" — skipped: {task['skip_reason']}" if task.get("skip_reason") else ""
         yield f"task {terminal.styled(terminal.one_line(task['name'] + needs + skipped), bold=True)}"
-        contexts = {context["id"]: context for context in task["contexts"]}
-        for service in task.get("services") or []:
-            yield f"  service {terminal.one_line(service['name'])} [{terminal.one_line(service['image'])}]"
-        yield from (f"  {terminal.one_line(line)}" for line in _value_lines(task))
-        yield from _node_lines(task["body"], contexts, "  ")
+        yield from _task_lines(task)
+
+
+def _task_lines(task: Mapping[str, Any]) -> Iterator[str]:
+    variants = task.get("variants") or []
+    for service in [] if variants else task.get("services") or []:
+        yield f"  service {terminal.one_line(service['name'])} [{terminal.one_line(service['image'])}]"
+    yield from (f"  {terminal.one_line(line)}" for line in _value_lines(task))
+    for job in variants:
+        yield f"  for {terminal.one_line(job['matrix']['include'][1:-1])}"
+        yield from (f"  {line}" for line in _task_lines({**job, "matrix": None, "approval": None, "outputs": None}))
+    if not variants:
+        yield from _node_lines(task["body"], {context["id"]: context for context in task["contexts"]}, "  ")
 
 
 def _value_lines(task: Mapping[str, Any]) -> Iterator[str]:

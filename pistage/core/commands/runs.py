@@ -160,6 +160,7 @@ class Leg(Frozen):
     constraints: tuple[Constraint, ...] = ()
     skip_reason: str | None = None
     may_fail: bool = False
+    variant: Annotated[int | None, Since(7)] = None  # an index into `Task.variants`
 
 
 class Resolution(Frozen):

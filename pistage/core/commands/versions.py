@@ -107,6 +107,8 @@ PAUSES_SINCE: Final = 7
 LOGIN_SOURCES_SINCE: Final = 7
 #: From this version on, agents report missing volumes, cleanup tasks run without them, and drains have phases.
 VOLUME_CHECKS_SINCE: Final = 7
+#: A matrix job can have a plan of its own: a variant, or step names with its values.
+JOB_PLANS_SINCE: Final = 7
 #: From this version on, a schedule that keeps skipping notifies those who follow failures.
 STALLED_SCHEDULES_SINCE: Final = 7
 #: The version that introduced each command type, for types added after the first version.

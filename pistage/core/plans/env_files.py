@@ -54,7 +54,8 @@ def names_schedule(plan: Plan) -> bool:
     """Return whether any step of the plan mentions a PISTAGE_SCHEDULE_* variable, which holds the run's scheduled
     time.
     """
-    return any(SCHEDULE_PREFIX in text for task in plan.tasks for step in task.steps() for text in texts_in(step))
+    tasks = (one for task in plan.tasks for one in task.variants or [task])
+    return any(SCHEDULE_PREFIX in text for task in tasks for step in task.steps() for text in texts_in(step))
 
 
 def variables_in(files: Mapping[str, bytes]) -> dict[str, str]:

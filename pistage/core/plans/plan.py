@@ -405,6 +405,7 @@ class Task(Frozen):
     outputs: Annotated[tuple[Output, ...], Since(2)] = ()
     late: Annotated[tuple[LateValue, ...], Since(2)] = ()
     matrix: Annotated[Matrix | None, Since(2)] = None  # a matrix task never runs itself; its matrix jobs do
+    variants: Annotated[tuple[Task, ...], Since(7)] = ()  # what its matrix jobs run; see `core.plans.variants`
     split: Annotated[Split | None, Since(6)] = None
     may_fail: Annotated[bool, Since(2)] = False  # a failure neither fails the run nor blocks other tasks
     artifacts: Annotated[tuple[Artifact, ...], Since(2)] = ()

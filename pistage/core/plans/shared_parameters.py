@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from pistage.core import limits
 from pistage.core.plans.plan import Block, Node, Parameter, Plan, Step, Task
 from pistage.core.plans.transforms import redacted, with_steps
+from pistage.core.plans.variants import with_each_task
 from pistage.core.wording import displayed
 from pistage.value import Mutable, field, replace
 
@@ -66,8 +67,7 @@ def plan_for_display(plan: Plan) -> Plan:
 
     Skip reasons have their display wording, so the result must not be stored or run.
     """
-    tasks = tuple(_displayed_task(with_shared_parameters(task, has_origins=True)) for task in plan.tasks)
-    return redacted(replace(plan, tasks=tasks))
+    return redacted(with_each_task(plan, lambda task: _displayed_task(with_shared_parameters(task, has_origins=True))))
 
 
 def _displayed_task(task: Task) -> Task:

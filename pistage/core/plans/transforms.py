@@ -24,6 +24,7 @@ from pistage.core.plans.plan import (
 )
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.plans.secrets import SECRET_GIVEN
+from pistage.core.plans.variants import with_each_task
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 
@@ -47,8 +48,9 @@ def with_mounts(plan: Plan, mounts: Sequence[Mount]) -> Plan:
 
     if not mounts:
         return plan
-    tasks = [replace(_with_secrets(task, _exposed), contexts=tuple(map(mounted, task.contexts))) for task in plan.tasks]
-    return replace(plan, tasks=tuple(tasks))
+    return with_each_task(
+        plan, lambda task: replace(_with_secrets(task, _exposed), contexts=tuple(map(mounted, task.contexts)))
+    )
 
 
 def with_exposed_secrets(plan: Plan, why: str = "") -> Plan:
@@ -61,7 +63,7 @@ def with_exposed_secrets(plan: Plan, why: str = "") -> Plan:
     def exposed(secret: StepSecret) -> StepSecret:
         return replace(secret, is_exposed=True, shared=secret.shared or why)
 
-    return replace(plan, tasks=tuple(_with_secrets(task, exposed) for task in plan.tasks))
+    return with_each_task(plan, lambda task: _with_secrets(task, exposed))
 
 
 def with_hold(plan: Plan, hold_s: int) -> Plan:
@@ -77,7 +79,7 @@ def with_fresh_results(plan: Plan) -> Plan:
 
 def with_fresh_layers(plan: Plan) -> Plan:
     """Return the plan with its builds set to ignore and replace their layer caches."""
-    return replace(plan, tasks=tuple(replace(one, renews_layers=one.has_build) for one in plan.tasks))
+    return with_each_task(plan, lambda one: replace(one, renews_layers=one.has_build))
 
 
 def without_reuse(plan: Plan) -> Plan:
@@ -192,8 +194,7 @@ def without_caches(plan: Plan) -> Plan:
     def uncached(step: Step) -> Step:
         return replace(step, cache=None, build=step.build and replace(step.build, cache=BuildValue(text="false")))
 
-    tasks = (replace(task, body=with_steps(task.body, uncached)) for task in plan.tasks)
-    return replace(plan, tasks=tuple(tasks))
+    return with_each_task(plan, lambda task: replace(task, body=with_steps(task.body, uncached)))
 
 
 def redacted(plan: Plan) -> Plan:
@@ -203,7 +204,7 @@ def redacted(plan: Plan) -> Plan:
     the run lose their individual names.
     """
     notify = tuple(replace(one, url=redacted_url(one.url)) if one.url else one for one in plan.notify)
-    return replace(plan, tasks=tuple(_redacted_task(task) for task in plan.tasks), notify=notify)
+    return replace(with_each_task(plan, _redacted_task), notify=notify)
 
 
 def _redacted_task(task: Task) -> Task:

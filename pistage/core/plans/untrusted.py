@@ -6,6 +6,7 @@ from collections.abc import Container, Iterator
 from typing import Final
 
 from pistage.core.plans.plan import Context, Plan, Service, Step, Task
+from pistage.core.plans.variants import and_variants
 from pistage.value import default_of, replace
 
 _DEFAULT_QUEUE: Final = "default"
@@ -35,6 +36,7 @@ GUARDED: Final = {
     },
     Task: {
         "constraints": "`allow_untrusted` of agents",
+        "variants": "each is checked like a task",
         "checkout": "untrusted runs use separate mirrors",
         "reuse": "an untrusted run leaves no result, and removes none",
         "split": "an untrusted run leaves no durations and no partition",
@@ -85,9 +87,9 @@ def confined(plan: Plan, *, receivers: Container[str], is_queue_open: bool) -> t
 
 
 def _closed_fields(plan: Plan) -> Iterator[str]:
-    parts: list[Plan | Task | Context | Service | Step] = [plan, *plan.tasks]
-    for task in plan.tasks:
-        parts += [*task.containers, *task.steps()]
+    parts: list[Plan | Task | Context | Service | Step] = [plan]
+    for task in and_variants(plan.tasks):
+        parts += [task, *task.containers, *task.steps()]
     for part in parts:
         for name in part.__struct_fields__:
             if name not in _ALLOWED[type(part)] and getattr(part, name) != default_of(type(part), name):

@@ -83,6 +83,7 @@ NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
         "unchanged_jobs": "a skipped job has no key",
         "late": "the resolved task has the values",
         "matrix": "a job has only its own values",
+        "variants": "a job has only its own variant",
         "gang": "it only places tasks",
         "names_mask_or_summary": "it only places tasks",
         "queue_timeout_s": "it only applies before the task starts",

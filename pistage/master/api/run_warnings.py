@@ -51,7 +51,8 @@ async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str)
         for plan in plans
         for task in plan.tasks
         if task.skip_reason is None
-        for use in task.secret_uses()
+        for job in task.variants or [task]
+        for use in job.secret_uses()
         if ":" not in use.name
     }
     if not asking:

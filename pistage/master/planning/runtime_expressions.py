@@ -213,6 +213,7 @@ def _leg(leg: ResolvedLeg) -> Leg:
         constraints=made.constraints,
         skip_reason=made.skip_reason,
         may_fail=leg.may_fail,
+        variant=leg.variant,
     )
 
 

@@ -23,6 +23,7 @@ from pistage.core.plans.plan import Plan, Task
 from pistage.core.plans.resolved_tasks import with_runtime_values
 from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.splits import SPLIT_NUMBER, Share
+from pistage.core.plans.variants import task_of_job
 from pistage.core.reuse.files import digest_of_files
 from pistage.core.splitting.partition import divide, listing_of, matching_files, units_of
 from pistage.core.values.parameters import loads
@@ -146,7 +147,6 @@ class _Divider:
 
     async def with_shares(self, made: Resolution, task: Task) -> Resolution:
         """Put its share into each job of `made`, and skip the jobs that have no file. Raises PistageError."""
-        place = [one.kind for one in task.late].index(LateKind.SHARE)
         shares: dict[str, Sequence[Share]] = {}
         legs: list[Leg] = []
         size = 0
@@ -154,11 +154,12 @@ class _Divider:
             if leg.skip_reason is not None:
                 legs.append(leg)
                 continue
-            values = loads(leg.matrix)
+            job, values = task_of_job(task, leg.variant), loads(leg.matrix)
+            place = [one.kind for one in job.late].index(LateKind.SHARE)
             number, combination = int(str(values.pop(SPLIT_NUMBER))), repr(values)
             if combination not in shares:
                 title = f"{task.name}:{LegValues(values=values).label}" if values else task.name
-                shares[combination] = await self._shares(with_runtime_values(task, leg.values), title)
+                shares[combination] = await self._shares(with_runtime_values(job, leg.values), title)
             share = shares[combination][number - 1]
             filled = (*leg.values[:place], codec.to_json(Share, share), *leg.values[place + 1 :])
             if (size := size + sum(len(one.encode()) for one in filled)) > limits.LATE_VALUES_BYTES_MAX:

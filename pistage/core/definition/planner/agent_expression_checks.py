@@ -41,10 +41,10 @@ def check_agent_labels(tasks: Sequence[Task], report: DocumentReport, at: Source
     Without `is_certain`, only warn: a condition that lint cannot evaluate may skip one of the tasks.
     """
     note = report.error if is_certain else report.warn
-    groups: dict[str | int, dict[Constraint, str]] = {}
+    groups: dict[object, dict[Constraint, str]] = {}
     for position, task in enumerate(tasks):
-        if task.skip_reason is None:
-            groups.setdefault(task.gang or position, {}).update(dict.fromkeys(task.constraints, task.name))
+        for index, job in enumerate(task.variants or [task]) if task.skip_reason is None else ():
+            groups.setdefault(task.gang or (position, index), {}).update(dict.fromkeys(job.constraints, task.name))
     for askers in groups.values():
         if found := contradiction_in(askers):
             asked = " and ".join(f"{constraint_text(one)} (task '{shortened(askers[one], 40)}')" for one in found)

@@ -44,7 +44,7 @@ def check_deployments(plan: Plan, report: DocumentReport, at: SourcePosition) ->
                 message = f"the tasks '{shortened(other.name, 40)}' and '{name}' deploy to and retire '{environment}'"
                 hint = "give each a 'when' that tests .git.event and does not read .needs, or use two files"
             report.error(at, "bad-deployment", message, hint)
-        if task.on_partition is OnPartition.CONTINUE:
+        if any(one.on_partition is OnPartition.CONTINUE for one in task.variants or [task]):
             message = f"the task '{name}' deploys, so it must stop when its agent loses contact with the masters"
             report.error(at, "bad-deployment", message, "write on_partition: kill in that task")
 

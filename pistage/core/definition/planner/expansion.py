@@ -49,7 +49,7 @@ from pistage.core.definition.source.parsing import Definition, StepSource, TaskS
 from pistage.core.definition.source.shell_warnings import check_command
 from pistage.core.definition.templates.parameter_checks import check_names
 from pistage.core.definition.templates.rendering import Renderer, SpecialValues
-from pistage.core.definition.templates.runtime_expressions import RuntimeNames, RuntimeString
+from pistage.core.definition.templates.runtime_expressions import MATRIX, RuntimeNames, RuntimeString
 from pistage.core.definition.templates.scope import Scope, ScopedParameter, ValueSupplier
 from pistage.core.definition.templates.taint import mark_tainted
 from pistage.core.definition.templates.template import has_template
@@ -70,6 +70,7 @@ from pistage.core.plans.plan import (
 )
 from pistage.core.plans.plan import Node as PlanNode
 from pistage.core.plans.runtime_expressions import LateValue, Matrix
+from pistage.core.plans.variants import step_name_for
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, shortened, walk_nodes
 from pistage.core.values.text import with_newlines
 from pistage.value import Frozen, Mutable, field, replace
@@ -146,7 +147,8 @@ class Expander(Mutable, kw_only=False):
         if task.takes_matrix and len(use.chain) == 1:
             names = RuntimeNames(needs={}, matrix=names_in_matrix(group.matrix))
             task.matrix = matrix_of(group, use.scope, report, self.renderer)
-            use, group = replace(use, scope=replace(use.scope, late=names)), replace(group, matrix=None)
+            scope = self.renderer.matrix.bound(replace(use.scope, late=names))
+            use, group = replace(use, scope=scope), replace(group, matrix=None)
         verdict = decide_when(group.when, use.scope, self.renderer, report, may_be_list=use.is_root)
         if verdict.skip_reason is not None:
             use = replace(
@@ -258,7 +260,7 @@ class Expander(Mutable, kw_only=False):
         exported, inherited = (spot.task.exported(one, use.scope) for one in (scope, use.scope))
         made = Step(
             id=spot.task.next_id(),
-            name=step.name or (title_of(step.node) if program is not None else None) or "",
+            name=_name_of(step, scope) or (title_of(step.node) if program is not None else None) or "",
             context=context,
             script=self._script(step, scope, use),
             program=program,
@@ -412,7 +414,7 @@ class Expander(Mutable, kw_only=False):
         return (
             replace(
                 node,
-                name=step.name or definition.name,
+                name=_name_of(step, use.scope) or definition.name,
                 when=verdict.when or inner.when or node.when,
                 is_async=step.is_async or definition.is_async or node.is_async,
                 may_fail=step.may_fail or node.may_fail,
@@ -584,6 +586,10 @@ def _workspace_of(
     has_files = task.checkout is not None or any(step.node.get("settings") is not None for step in group.steps)
     kept = {"artifacts": group.artifacts, "files": group.files, "reports": group.reports}
     return workspace_with_files(asked or (Workspace.SHARED if has_files else None), kept, report)
+
+
+def _name_of(step: StepSource, scope: Scope) -> str | None:
+    return step.name and step_name_for(step.name, None if scope.has_secret(MATRIX) else scope.values.get(MATRIX))
 
 
 def _has_command(step: StepSource) -> bool:

@@ -29,6 +29,7 @@ class ActionUse(Frozen):
     task: str
     steps: range
     given: str
+    variant: int | None = None  # an index into the variants of the task
 
 
 def with_isolation_checked(
@@ -42,6 +43,24 @@ def with_isolation_checked(
 
     `declared_in` maps each declared volume and network to the chain of actions that declared it.
     """
+    # Each variant counts as a task of its own.
+    jobs = {f"{task.name}\0{index}": one for task in tasks for index, one in _jobs_of(task)}
+    calls = [replace(use, task=key) for use in uses if (key := f"{use.task}\0{use.variant}") in jobs]
+    checked = {one.name: one for one in _checked([replace(jobs[key], name=key) for key in jobs], calls, declared_in)}
+    made = []
+    for task in tasks:
+        own = tuple(replace(checked[f"{task.name}\0{index}"], name=task.name) for index, _ in _jobs_of(task))
+        made.append(replace(task, variants=own) if task.variants else own[0])
+    return tuple(made)
+
+
+def _jobs_of(task: Task) -> Sequence[tuple[int | None, Task]]:
+    return list(enumerate(task.variants)) or [(None, task)]
+
+
+def _checked(
+    tasks: Sequence[Task], uses: Sequence[ActionUse], declared_in: Mapping[Storage, tuple[str, ...]]
+) -> tuple[Task, ...]:
     shared: dict[str, dict[tuple[str, str], str]] = {}  # keyed by task, then by (step, action)
     asking = {secret.action for task in tasks for step in task.steps() for secret in step.secrets}
     for action in asking - {""}:

@@ -18,6 +18,7 @@ from pistage.core.plans.plan import Plan, Step, Task
 from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.secrets import ID_TOKEN, SECRET_GIVEN, stored_name_of
 from pistage.core.plans.transforms import with_steps
+from pistage.core.plans.variants import task_of_job, variant_finder, with_each_task
 from pistage.core.values.lines import short_line
 from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
@@ -33,14 +34,18 @@ def skip_steps_without_secrets(
     repositories may use. The two must not overlap. Raise PistageError `invalid` if a task selected by `--only` ends up
     being skipped.
     """
-    tasks, warnings = [], {}
-    for task in (_with_known_logins(one, known) for one in planned.plan.tasks):
+    warnings = {}
+
+    def narrowed(task: Task) -> Task:
+        task = _with_known_logins(task, known)
         live = [step for step in task.steps() if task.skip_reason is None and step.skip_reason is None]
         lacking = {step.id: name for step in live if (name := _lacked_by(step, task, known))}
         for name in lacking.values():
             warnings[name] = _warning(name, task, reserved)
         reasons = {step_id: _reason(name, reserved) for step_id, name in lacking.items()}
-        tasks.append(_without(task, reasons, is_all=len(lacking) == len(live)) if lacking else task)
+        return _without(task, reasons, is_all=len(lacking) == len(live)) if lacking else task
+
+    tasks = with_each_task(planned.plan, narrowed).tasks
     plan = replace(planned.plan, tasks=with_needs_past_skipped(tasks))
     for name in plan.only:  # otherwise the run would pass without the requested task
         _chosen(plan, with_plain_spaces(name))
@@ -84,8 +89,13 @@ def _chosen(plan: Plan, name: str) -> tuple[Task, str | None]:
         raise PistageError(Code.INVALID, f"--only: there is no task {name[:100]!r}", hint=hint)
     label = None if name == task.name else name[len(task.name) + 1 :]
     problem = task.skip_reason and f"it is skipped: {displayed(task.skip_reason)}"
+    jobs = task.variants
     if label is not None and task.matrix and not any(one.kind is LateKind.MATRIX for one in task.late):
-        problem = problem or problem_of_labels([label], legs_of(task.matrix, {})[0])
+        legs, variant_of = legs_of(task.matrix, {})[0], variant_finder(task)
+        problem = problem or problem_of_labels([label], legs)
+        jobs = tuple(task_of_job(task, variant_of(leg.values)) for leg in legs if leg.label == label)
+    if jobs and all(one.skip_reason for one in jobs):
+        problem = problem or f"it is skipped: {displayed(jobs[0].skip_reason)}"
     if problem:
         raise PistageError(Code.INVALID, f"--only: task {task.name!r}: {problem}", hint="pistage plan shows the tasks")
     return task, label

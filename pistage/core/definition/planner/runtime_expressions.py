@@ -24,6 +24,7 @@ from pistage.core.plans.plan import Constraint, Task
 from pistage.core.plans.resolved_tasks import texts_of
 from pistage.core.plans.runtime_expressions import LateKind, LateValue, Matrix, Output
 from pistage.core.plans.service_steps import is_service_step
+from pistage.core.plans.variants import task_of_job, variant_finder
 from pistage.core.values.nodes import shortened
 from pistage.core.values.parameters import loads
 from pistage.core.values.text import strip_invisible
@@ -74,6 +75,7 @@ class ResolvedLeg(Frozen):
     matrix: str
     task: ResolvedTask
     may_fail: bool = False
+    variant: int | None = None
 
 
 class ResolutionError(Exception):
@@ -120,9 +122,15 @@ def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed:
     made = []
     size = 0
     unchanged = set(task.unchanged_jobs.patterns if task.unchanged_jobs else ())
+    variant_of = variant_finder(task)
     for leg in legs:
+        if (variant := variant_of(leg.values)) is None and task.variants:
+            raise ResolutionError(f"the job {leg.label!r} merges items of 'include' by an output: write them as one")
+        job, texts = task_of_job(task, variant), texts_of(leg.values)
         own = replace(evaluation, values={**evaluation.values, "matrix": leg.values})
-        resolved_leg = _resolved(task, own, needed, texts := texts_of(leg.values))
+        resolved_leg = (
+            ResolvedTask(skip_reason=job.skip_reason) if job.skip_reason else _resolved(job, own, needed, texts)
+        )
         if task.unchanged_jobs is not None and resolved_leg.skip_reason is None:
             patterns = tuple(_for_job(one, texts) for one in task.unchanged_jobs.paths)
             if patterns in unchanged:
@@ -133,7 +141,9 @@ def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed:
         if size > limits.LATE_VALUES_BYTES_MAX:
             raise ResolutionError(f"the values from other tasks have more than {size} characters in all matrix jobs")
         text = json_of(leg.values, evaluation.fuel)
-        made.append(ResolvedLeg(label=leg.label, matrix=text, task=resolved_leg, may_fail=leg.may_fail))
+        made.append(
+            ResolvedLeg(label=leg.label, matrix=text, task=resolved_leg, may_fail=leg.may_fail, variant=variant)
+        )
     reasons = [leg.task.skip_reason for leg in made]
     if None not in reasons:
         return ResolvedTask(skip_reason=reasons[0])

@@ -27,6 +27,7 @@ from pistage.core.definition.planner.plan_parts import PlanParts
 from pistage.core.definition.planner.plan_size import PlanSizeCounter
 from pistage.core.definition.planner.reservation import reservation_of
 from pistage.core.definition.planner.task_builder import PlanBudget, TaskBuilder
+from pistage.core.definition.planner.variants import plan_with_variants
 from pistage.core.definition.readers.artifacts_and_caches import FilesReader, names_of_artifacts
 from pistage.core.definition.readers.builds import with_build_outputs
 from pistage.core.definition.readers.captions import caption_field
@@ -251,6 +252,12 @@ def _in_group(use: CallSite, group: TaskSource, needed: Sequence[TaskSource]) ->
 def _task(
     expander: Expander, use: CallSite, group: TaskSource, needed: Sequence[TaskSource], when: When | None
 ) -> Task:
+    return plan_with_variants(expander, use, group, lambda site, own: _one_task(expander, site, own, needed, when))
+
+
+def _one_task(
+    expander: Expander, use: CallSite, group: TaskSource, needed: Sequence[TaskSource], when: When | None
+) -> Task:
     use = _in_group(use, group, needed)
     builder = _builder_of(expander, use, group)
     expanded = expander.group(use, group, builder)
@@ -265,7 +272,7 @@ def _task(
     contexts = tuple(builder.contexts)
     # In lint the memory limit may still come from a parameter, an action or a caller that is not known yet.
     unknown = (expander.renderer.needed, expander.library.missing, expander.images_missing)
-    if expander.renderer.is_strict or not any(unknown):
+    if (expander.renderer.is_strict or not any(unknown)) and not expander.renderer.matrix.is_needed:
         check_growth(use.definition.report, expanded.settings.retry, group.name, contexts)
     kept = FilesReader(use.definition.report, expander.renderer, scope).of_group(
         group.artifacts, group.files, group.reports, {one.name: names_of_artifacts(one.artifacts) for one in needed}

@@ -14,7 +14,12 @@ def deploys_field(report: DocumentReport, node: Node | None, key: str = "deploys
     name = text_field(report, node, key)
     if node is not None and isinstance(name, RuntimeString):
         message = "the name of an environment cannot use matrix values or outputs: a matrix is one deployment"
-        report.error(node, "bad-deployment", message, "use a fixed name, or a task for each environment")
+        report.error(
+            node,
+            "bad-deployment",
+            message,
+            "use a fixed name, or move the task to a file and 'call' it with the matrix",
+        )
         return None
     if node is not None and name is not None and key == "retires" and not name.startswith(PREVIEWS):
         message = f"only an environment in {PREVIEWS} can be retired, not {shortened(name)!r}"

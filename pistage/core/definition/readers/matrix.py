@@ -131,6 +131,7 @@ class MatrixReader(Frozen, kw_only=False):
             if (text := runtime_structure(rows)) is not None:
                 late.append(LateValue(kind=LateKind.MATRIX, name=key, text=text.late))
         self._check_excluded(mapping)
+        self.renderer.matrix.names = _literal_names(mapping)
         if not lists and not any(row.keys() - {_MAY_FAIL} for row in include):
             hint = "for example, write python: ['3.12', '3.13']"
             self.report.error(mapping, "empty", "the matrix has no list", hint)
@@ -202,6 +203,14 @@ class MatrixReader(Frozen, kw_only=False):
                     )
             rows.append({**made, _MAY_FAIL: True} if may_fail else made)
         return rows
+
+
+def _literal_names(matrix: MapNode) -> frozenset[str]:
+    """Return the variables that have no template, neither in their list nor in `include`."""
+    included = matrix.get(_INCLUDE)
+    rows = (one for one in (included.items if isinstance(included, ListNode) else ()) if isinstance(one, MapNode))
+    computed = {name for row in (matrix, *rows) for name, node in row.entries.items() if has_template(node)}
+    return names_in_matrix(matrix) - computed
 
 
 def _texts_in(nodes: Sequence[Node]) -> frozenset[str]:

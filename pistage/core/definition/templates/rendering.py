@@ -17,9 +17,11 @@ from pistage.core.definition.templates.git_values import (
     how_scripts_read_text,
     unknown_git_fields,
 )
+from pistage.core.definition.templates.literal_matrix import LiteralMatrix
 from pistage.core.definition.templates.parameter_checks import check_names
 from pistage.core.definition.templates.runtime_expressions import (
     LATE_NAMES,
+    MATRIX,
     WHERE,
     RuntimeString,
     how_scripts_read,
@@ -136,6 +138,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
     conditions: dict[object, ScalarNode] = field(default_factory=dict)  # the root file's values of `when`, by position
     takes_text: bool = False  # a later start can give the file free text
     assumes_text: bool = False  # in lint: check the file as if a start had given it free text
+    matrix: LiteralMatrix = field(default_factory=LiteralMatrix)
     _reads_time: dict[int, bool] = field(default_factory=dict)  # keyed by the identity of a file's root node
     _templates: dict[str, Template] = field(default_factory=dict)
     # Keyed by the identity of the scope's entries.
@@ -355,6 +358,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
 
         It may be written with or without `{{ }}`.
         """
+        scope = self.matrix.scope_for(self.segments_of(condition.text), scope)
         return bool(scope.late_names_in(self.names_in(_in_braces(condition.text))))
 
     def late_condition(self, node: ScalarNode, scope: Scope, report: DocumentReport) -> RuntimeString | None:
@@ -490,7 +494,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
                     Parameter(name=name, value=text_of(entry.value, self.fuel), origin=entry.origin), entry.value
                 )
                 for name, entry in sorted(scope.entries.items())
-                if not entry.is_unknown and entry is not self.git and not (name == SCHEDULE and has_time(scope))
+                if not entry.is_unknown
+                and entry is not self.git
+                and entry is not self.matrix.parameter
+                and not (name == SCHEDULE and has_time(scope))
             )
         except TemplateError as error:
             report.error(at, error.code, error.message, error.hint)
@@ -534,11 +541,12 @@ class Renderer(Mutable, kw_only=False, dict=True):
             return _unknown(node)
         if SpecialValues.TEXT not in may_have:
             self.refuse_input_text(node, scope, report)
+        scope = self.matrix.scope_for(template.segments, scope)
         if late := scope.late_names_in(names):
             if SpecialValues.LATE in may_have:
                 return self._late_text(node, template, late, scope, report)
-            message = f"'{sorted(late)[0]}' is known only during the run, which is too late for this key"
-            report.error(node, "late-value", message, f"{WHERE}; {how_scripts_read(template)}")
+            if not self.matrix.defer(late, scope):
+                report.error(node, "late-value", *_too_late(template, late, scope))
             return _unknown(node)
         if secret := scope.secret_names_in(names):
             if SpecialValues.SECRET in may_have:
@@ -563,8 +571,9 @@ class Renderer(Mutable, kw_only=False, dict=True):
         if template.names - late - scope.entries.keys():
             return self._without_parameters(node, unknown, template.names - late, scope, report)
         if scope.secret_names_in(template.names | template.optional):
-            message = "a template cannot combine a secret parameter with a runtime expression"
-            report.error(node, "secret-value", message, "build the string in a step")
+            if not self.matrix.defer(late, scope):
+                message = "a template cannot combine a secret parameter with a runtime expression"
+                report.error(node, "secret-value", message, "build the string in a step")
             return unknown
         problems = list(problems_of(template, scope.late)) if scope.late is not None and late & LATE_NAMES else []
         for message, hint in problems:
@@ -673,6 +682,17 @@ def _unknown(node: ScalarNode) -> ScalarNode:
     the template as `<…>`.
     """
     return replace(node, text=f"<{shortened(node.text, 40)}>", is_unknown=True)
+
+
+def _too_late(template: Template, late: frozenset[str], scope: Scope) -> tuple[str, str]:
+    """Return the error message and hint for a runtime expression in a key that is read during planning."""
+    name = min(late - {MATRIX} or late)
+    message = f"'{name}' is known only during the run, which is too late for this key"
+    if name == MATRIX and scope.late is not None:
+        if problem := next(problems_of(template, scope.late), None):
+            return problem
+        message = "this key takes a matrix variable only if the file lists all its values, without templates"
+    return message, f"{WHERE}; {how_scripts_read(template)}"
 
 
 def _in_braces(condition: str) -> str:

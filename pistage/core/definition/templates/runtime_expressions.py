@@ -99,7 +99,7 @@ def runtime_structure(value: Value) -> RuntimeString | None:
 
 def problems_of(template: Template, names: RuntimeNames) -> Iterator[tuple[str, str]]:
     """Yield a message and a hint for each invalid reference to `.needs` or `.matrix` in a template."""
-    for path in _paths_in(template.segments):
+    for path in paths_in(template.segments):
         yield from _problems_of_need(path, names) if path[0] == NEEDS else _problems_of_matrix(path, names)
 
 
@@ -108,7 +108,7 @@ def how_scripts_read(template: Template) -> str:
 
     The hint is for the first such value in `template`. Templates must not insert these values into a script's code.
     """
-    path = next(_paths_in(template.segments), ())
+    path = next(paths_in(template.segments), ())
     if len(path) > 1 and path[0] == MATRIX:
         return f"a script reads ${matrix_variable_of(path[1])}"
     if len(path) > 3 and path[2] == "outputs" and re.fullmatch(r"\w+", path[3]):
@@ -121,7 +121,7 @@ def paths_read_by(late: LateText) -> Iterator[tuple[str, ...]]:
     """Yield each reference to `.needs` or `.matrix` in a template that is evaluated during the run, as a tuple such as
     ("needs", "build", "outputs", "x").
     """
-    yield from () if late.is_structure else _paths_in(parse_template(late.template, Fuel()).segments)
+    yield from () if late.is_structure else paths_in(parse_template(late.template, Fuel()).segments)
     for inner in late.late.values():
         yield from paths_read_by(inner)
 
@@ -162,7 +162,7 @@ def _problems_of_need(path: tuple[str, ...], names: RuntimeNames) -> Iterator[tu
         yield message, f"its outputs are {known}: add it to 'outputs' there"
 
 
-def _paths_in(segments: list[Segment]) -> Iterator[tuple[str, ...]]:
+def paths_in(segments: Sequence[Segment]) -> Iterator[tuple[str, ...]]:
     """Yield each reference to `.needs` or `.matrix` in a template, as a tuple such as ("needs", "build", "outputs",
     "version").
     """
@@ -175,4 +175,4 @@ def _paths_in(segments: list[Segment]) -> Iterator[tuple[str, ...]]:
             case Branching():
                 for condition, body in segment.branches:
                     yield from () if condition is None else paths_of(LATE_NAMES, condition.tree)
-                    yield from _paths_in(body)
+                    yield from paths_in(body)

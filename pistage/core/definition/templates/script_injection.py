@@ -12,6 +12,7 @@ from pistage.core.definition.templates.template import Segment, is_template
 from pistage.core.definition.templates.values import Fuel, TemplateError
 from pistage.core.plans.env_vars import variable_of
 from pistage.core.plans.plan import Plan
+from pistage.core.plans.variants import and_variants
 from pistage.core.values.nodes import ListNode, Node, ScalarNode, shortened, walk_nodes
 from pistage.value import Mutable, field, replace
 
@@ -158,7 +159,7 @@ def _access_of(plan: Plan) -> str:
 
     Every task is considered, since one task can pass code to another through outputs and files.
     """
-    for task in plan.tasks:
+    for task in and_variants(plan.tasks):
         if any(task.secret_uses()) or any(one.auth for one in task.containers):
             return "secrets"
         if task.needs_engine:

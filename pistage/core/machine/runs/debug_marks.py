@@ -14,6 +14,7 @@ from pistage.core.approvals import ApprovalTerms
 from pistage.core.debug_marks import DebugMark, mark_in
 from pistage.core.machine.outcome import Transaction
 from pistage.core.plans.plan import Task
+from pistage.core.plans.variants import and_variants
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 
@@ -76,7 +77,7 @@ def copy_to_downstream(tx: Transaction, run_id: str, earlier_id: str) -> None:
 def _has_checkpoints(db: sqlite3.Connection, run_id: str) -> bool:
     specs = db.execute("SELECT spec FROM task WHERE run_id = ? AND leg_of IS NULL", (run_id,)).fetchall()
     tasks: list[Task | None] = [codec.from_json_or_none(Task, spec) for (spec,) in specs]
-    return any(task is None or any(one.is_resumed for one in task.artifacts) for task in tasks)
+    return None in tasks or any(one.is_resumed for task in and_variants(filter(None, tasks)) for one in task.artifacts)
 
 
 def _write(tx: Transaction, run_id: str, known: DebugMark) -> None:

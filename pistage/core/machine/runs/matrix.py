@@ -14,12 +14,13 @@ from pistage.core import commands as c
 from pistage.core import demand as demands
 from pistage.core.machine import last_passes
 from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.runs import job_plans
 from pistage.core.machine.stored_reasons import loaded_reason, stored_reason
 from pistage.core.model import State
 from pistage.core.plans.plan import Constraint, Task
 from pistage.core.reasons import Reason, ReasonCode
 
-#: SQL expression for queries on `task`: the task's plan. A matrix job uses the plan of its matrix.
+#: SQL expression for queries on `task`: the task's plan. A matrix job without one uses that of its matrix.
 SPEC: Final = """
 COALESCE(NULLIF(task.spec, ''),
   (SELECT matrix.spec FROM task AS matrix WHERE matrix.run_id = task.run_id AND matrix.position = task.leg_of))
@@ -84,6 +85,8 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
         return f"with {len(legs)} legs the run would have more than {limits.RUN_TASKS_MAX} tasks"
     demand_of = _Demands(tx.db, key)
     first = max(taken.values()) + 1
+    if (own_plans := job_plans.rows_of(tx, key, legs, first)) is None:
+        return "the plans of its jobs are too large: read $PISTAGE_MATRIX_NAME in scripts, instead of '.matrix'"
     rows, values = [], []
     for position, leg in enumerate(legs, first):
         name = _free_name(f"{key.name}:{leg.label}", taken)
@@ -99,12 +102,13 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
                 "reason": stored_reason(tx, ReasonCode.SKIPPED.of(message=leg.skip_reason) if leg.skip_reason else ""),
                 "is_skipped": int(is_skipped),
                 "finished_at": tx.at if is_skipped else None,
-                "demand": demand_of(leg.constraints),
+                "demand": demand_of(leg.constraints if leg.variant is None else ()),
                 "may_fail": 1 if leg.may_fail or demand_of.may_fail else None,
             }
         )
         values.append((key.run_id, position, codec.canonical_json(leg.values), leg.matrix))
     tx.db.executemany(_MAKE, rows)
+    tx.db.executemany(job_plans.SET, own_plans)
     tx.db.executemany(_KEEP_VALUES, values)
     last_passes.trim(tx, key)
     tx.record(key.run_id, "legs_made", task=key.name, count=len(legs))

@@ -68,7 +68,7 @@ SELECT position, needs FROM task AS matrix WHERE run_id = ? AND legs_max IS NOT 
   SELECT 1 FROM task WHERE run_id = matrix.run_id AND leg_of = matrix.position)
 ORDER BY position
 """
-# Matrix jobs have no plan of their own, but they do have the agent requirements of their matrix.
+# Most matrix jobs have no plan of their own, but they do have the agent requirements of their matrix.
 _HELD_OR_ALL = """
 SELECT position, spec, demand FROM task WHERE run_id = :run_id AND (:hold_s OR EXISTS (
   SELECT 1 FROM json_each(IIF(json_valid(demand), demand, '{}'), '$.features') WHERE value = 'hold'))

@@ -141,7 +141,7 @@ _STARTED_STEPS = f"""
 SELECT {SPEC}, json_group_array(DISTINCT step.id)
 FROM task CROSS JOIN step ON step.attempt_id = task.attempt_id
 WHERE task.run_id = ? AND gang = ? AND has_volumes AND task.finished_at IS NOT NULL AND step.started_at IS NOT NULL
-GROUP BY COALESCE(task.leg_of, task.position)
+GROUP BY IIF(task.spec = '', task.leg_of, task.position)
 """
 
 

@@ -155,7 +155,7 @@ async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
 @reads_details
 async def _image_inputs(snapshot: Snapshot, run_id: str) -> dict[str, list[tuple[str, str]]]:
     """Return for each task the builds whose images it may use, like `_files_in` but with "" as the artifact."""
-    rows = await snapshot.rows("SELECT spec FROM task WHERE run_id = ? AND spec != ''", (run_id,))
+    rows = await snapshot.rows("SELECT spec FROM task WHERE run_id = ? AND leg_of IS NULL", (run_id,))
     tasks = (codec.from_json(Task, spec) for (spec,) in rows)
     return {one.name: [(need, "") for need in one.needs if may_name_images(one, need)] for one in tasks}
 

@@ -136,6 +136,7 @@ TASK = Task(
     deploys="production",
     reuse=Reuse(),
     split=Split(patterns=("p",), share=Share(files=("f",), listing="l", title="t", jobs=1)),
+    variants=(Task(name="t", body=SequenceBlock(children=()), contexts=()),),
     unchanged_jobs=UnchangedJobs(paths=("p",), patterns=(("p",),), passed_in="CI#1"),
     checkout=Checkout(),
 )

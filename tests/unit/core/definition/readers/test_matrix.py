@@ -164,7 +164,7 @@ def test_invalid_matrix_is_rejected(matrix: str, message: str) -> None:
             "has outputs of its own",
         ),
         ("  one: {max_parallel: 2, steps: [{run: x}]}\n", "require a 'matrix'"),
-        ("  one: {steps: [{run: 'echo {{ .matrix.a }}'}]}\n", "too late for this key"),
+        ("  one: {steps: [{run: 'echo {{ .matrix.a }}'}]}\n", "'.matrix.a' has no value here"),
         ("  one: {steps: [{dep: B}, {run: x}]}\n", "has a matrix, so it cannot run as a step of this task"),
     ],
 )

@@ -1,0 +1,78 @@
+"""Plans a matrix task once for each combination of its literal values; see `core.plans.variants`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from pistage.core import codec, limits
+from pistage.core.definition.planner.call_sites import CallSite
+from pistage.core.definition.planner.expansion import Expander
+from pistage.core.definition.readers.matrix import legs_of, names_in_matrix
+from pistage.core.definition.source.parsing import TaskSource
+from pistage.core.definition.templates.literal_matrix import LiteralMatrix
+from pistage.core.definition.templates.scope import ScopedParameter
+from pistage.core.definition.templates.values import Value
+from pistage.core.plans.plan import Task
+from pistage.core.plans.runtime_expressions import LateKind, Matrix
+from pistage.core.plans.variants import variant_key
+from pistage.core.values.json_reader import read_json
+from pistage.core.values.json_writer import dumps
+from pistage.core.values.parameters import loads
+from pistage.value import replace
+
+_UNKNOWN: Final = "<unknown>"  # stands for the values that are not literals
+_Planner = Callable[[CallSite, TaskSource], Task]
+
+
+def plan_with_variants(expander: Expander, use: CallSite, group: TaskSource, plan: _Planner) -> Task:
+    """Plan a task with `plan`, and add variants if it uses `.matrix` where a runtime expression is too late."""
+    renderer, report = expander.renderer, use.definition.report
+    whole = renderer.matrix = LiteralMatrix(may_defer=group.matrix is not None or bool(group.has_matrix_of_action))
+    task, variants = plan(use, group), list[Task]()
+    for key in _keys_of(task, whole.names) if whole.is_needed else ():
+        errors, first_use = report.lint_report.errors_count, len(expander.action_uses)
+        made = _variant(expander, use, group, plan, loads(key)[0])
+        expander.action_uses[first_use:] = [
+            replace(one, variant=len(variants)) for one in expander.action_uses[first_use:]
+        ]
+        matrix = Matrix(lists=(), include=key, split_jobs=task.matrix.split_jobs if task.matrix else 0)
+        variants.append(replace(made, matrix=matrix))
+        if made.when is not task.when:
+            message = f"all matrix jobs share 'when: {made.when}', so it cannot come from '.matrix'"
+            report.error(group.when or group.node, "late-value", message, "write the keyword itself")
+        if task.skip_reason or report.lint_report.errors_count > errors:
+            break
+    renderer.matrix = LiteralMatrix()
+    return _covering(task, tuple(variants)) if variants and task.contexts else task
+
+
+def _keys_of(task: Task, names: frozenset[str]) -> list[str]:
+    """Return the keys of all variants that a job may need. A matrix that is too large is reported elsewhere."""
+    if task.matrix is None:
+        return []
+    late = {one.name for one in task.late if one.kind is LateKind.MATRIX}
+    unknown = {name: [_UNKNOWN] for name, text in task.matrix.lists if name in late or text == "[]"}
+    legs, _ = legs_of(replace(task.matrix, split_jobs=0), unknown)
+    keys = list(dict.fromkeys(variant_key(leg.values, names.intersection(leg.values)) for leg in legs))
+    return keys if len(keys) <= limits.LEGS_MAX else keys[:1]
+
+
+def _variant(expander: Expander, use: CallSite, group: TaskSource, plan: _Planner, values: Mapping[str, Value]) -> Task:
+    own = expander.renderer.matrix = LiteralMatrix(parameter=ScopedParameter(values, "the matrix"))
+    if group.matrix is not None:  # reading the whole matrix for each variant would take quadratic time
+        row = {name: values.get(name, _UNKNOWN) for name in names_in_matrix(group.matrix)}
+        group = replace(group, matrix=read_json(dumps({"include": [row]})))
+        use = replace(use, scope=own.bound(use.scope))
+    bytes_left, made = expander.budget.bytes, plan(use, group)
+    expander.budget.bytes = bytes_left - len(codec.to_json(Task, made))
+    return made
+
+
+def _covering(task: Task, variants: tuple[Task, ...]) -> Task:
+    """Add the variants to a task, and the artifacts, volumes and networks by which they relate to other tasks."""
+    mounts = dict.fromkeys(mount for job in variants for one in job.containers for mount in one.mounts)
+    networks = dict.fromkeys(network for job in variants for one in job.contexts for network in one.networks)
+    first = replace(task.contexts[0], mounts=tuple(mounts), networks=tuple(networks))
+    files = dict.fromkeys(one for job in variants for one in job.files)
+    return replace(task, variants=variants, contexts=(first, *task.contexts[1:]), files=tuple(files))

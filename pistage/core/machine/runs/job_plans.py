@@ -1,0 +1,49 @@
+"""Gives a matrix job a plan of its own, if it runs a variant or has matrix values in the names of its steps."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from pistage.core import codec, limits
+from pistage.core import commands as c
+from pistage.core import demand as demands
+from pistage.core.commands import versions
+from pistage.core.machine.masters import command_version
+from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.paths.matrix_values import has_matrix_values
+from pistage.core.plans.plan import Task
+from pistage.core.plans.transforms import with_steps
+from pistage.core.plans.variants import step_name_for, task_of_job
+from pistage.core.values.parameters import loads
+from pistage.value import replace
+
+SET: Final = """
+UPDATE task SET spec = ?, demand = COALESCE(?, demand), queue_timeout_ms = ?, cpus_milli = ?, memory_bytes = ?, gpus = ?
+WHERE run_id = ? AND position = ?
+"""
+_CHARS_MAX: Final = 4 * limits.PLAN_BYTES_MAX  # for all jobs of a matrix
+
+
+def rows_of(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg], first: int) -> list[tuple[object, ...]] | None:
+    """Return the parameters of `SET` for jobs with positions from `first`, or None if their variants are too large."""
+    spec, demand = tx.db.execute("SELECT spec, demand FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
+    task: Task | None = codec.from_json_or_none(Task, spec)
+    if task is None or command_version(tx.db) < versions.JOB_PLANS_SINCE:
+        return []
+    if not task.variants and not has_matrix_values(step.name for step in task.steps()):
+        return []
+    rows, size = list[tuple[object, ...]](), 0
+    for position, leg in enumerate(legs, first):
+        job = _with_step_names(task_of_job(task, leg.variant), loads(leg.matrix))
+        if (size := size + len(text := codec.to_json(Task, job))) > _CHARS_MAX:
+            return None if task.variants else []  # names alone are no reason to fail
+        own = demands.demand_of_variant(job, leg.constraints, demands.from_json(demand)) if task.variants else None
+        timeout_ms = None if job.queue_timeout_s is None else round(job.queue_timeout_s * 1000)
+        room = (job.resources.cpus_milli or 0, job.resources.memory_bytes or 0, job.resources.gpus)
+        rows.append((text, own and demands.to_json(own), timeout_ms, *room, key.run_id, position))
+    return rows
+
+
+def _with_step_names(job: Task, values: object) -> Task:
+    return replace(job, body=with_steps(job.body, lambda step: replace(step, name=step_name_for(step.name, values))))

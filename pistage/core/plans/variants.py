@@ -1,0 +1,65 @@
+"""Variants: the plans of a matrix task for each combination of the values that its file lists.
+
+A task has variants only if a key that is read during planning, such as `run`, uses `.matrix`. The task itself then has
+placeholders in these keys, and each job runs a variant. A change to the steps of a plan must also reach the variants.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.paths.matrix_values import MATRIX_VALUE
+from pistage.core.plans.plan import Plan, Task
+from pistage.core.plans.resolved_tasks import texts_of
+from pistage.core.values.json_writer import dumps
+from pistage.core.values.lines import short_line
+from pistage.core.values.parameters import loads
+from pistage.value import replace
+
+#: The fields that are decided for a whole matrix, or after its variants were planned.
+_SHARED: Final = ("name", "needs", "when", "gang", "hold_s", "reuse", "approval", "deploys", "is_retirement")
+
+
+def variant_key(values: Mapping[str, object], names: Iterable[str]) -> str:
+    """Return the `matrix.include` of the variant for a job with `values`, of which `names` are literals."""
+    return dumps([{name: values[name] for name in sorted(names)}])
+
+
+def variant_finder(task: Task) -> Callable[[Mapping[str, object]], int | None]:
+    """Return a function that maps a job's matrix values to the index of its variant, or to None."""
+    indexes = {one.matrix.include: index for index, one in enumerate(task.variants) if one.matrix}
+    names = loads(next(iter(indexes), "[{}]"))[0]
+    return lambda values: indexes.get(variant_key(values, names))
+
+
+def task_of_job(task: Task, variant: int | None) -> Task:
+    """Return the task that a job of the matrix `task` runs, given the index of its variant."""
+    if variant is None:
+        return task
+    return replace(task.variants[variant], **{name: getattr(task, name) for name in _SHARED})
+
+
+def and_variants(tasks: Iterable[Task]) -> list[Task]:
+    """Return the tasks, each followed by its variants."""
+    return [one for task in tasks for one in (task, *task.variants)]
+
+
+def with_each_task(plan: Plan, change: Callable[[Task], Task]) -> Plan:
+    """Return the plan with `change` applied to every task and variant."""
+    tasks = (replace(change(task), variants=tuple(map(change, task.variants))) for task in plan.tasks)
+    return replace(plan, tasks=tuple(tasks))
+
+
+def step_name_for(name: str, values: object) -> str:
+    """Insert a job's matrix `values` into a step's name. A name is no template, so other braces stay as written."""
+    if not isinstance(values, Mapping) or not MATRIX_VALUE.search(name):
+        return name
+    texts = texts_of(values)
+
+    def inserted(found: re.Match[str]) -> str:
+        return texts.get("_".join(filter(None, found.groups())), found[0])
+
+    return short_line(MATRIX_VALUE.sub(inserted, name), limits.NAME_CHARS_MAX) or name

@@ -7,6 +7,7 @@ from typing import Literal
 from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.model import AgentInfo
 from pistage.core.quotas import Quota
+from pistage.core.task_slots import TaskSlot
 from pistage.value import Frozen
 
 #: Identifies a task by its run ID and its position in the run.
@@ -48,6 +49,7 @@ class WaitingTask(Frozen):
     project: str = DEFAULT_PROJECT
     refused_by: frozenset[str] = frozenset()  # agents that cannot start the task
     returned_by: str | None = None  # the agent that handed back the last attempt
+    slot: TaskSlot | None = None
 
     @property
     def id(self) -> TaskId:
@@ -88,6 +90,7 @@ class AttemptPlaced(Frozen):
     gpus: int
     project: str = DEFAULT_PROJECT
     has_volumes: bool = False  # volumes remain on the agent until the run finishes
+    slot: TaskSlot | None = None
 
 
 class AttemptEnded(Frozen, kw_only=False):

@@ -338,6 +338,7 @@ CREATE TABLE task (
   gang TEXT,
   has_volumes INTEGER NOT NULL, -- 1: the task's data exists only on the agent of its co-located tasks
   volume_loss TEXT, -- the Reason, if volumes that it shares were lost before it finished
+  slot TEXT, -- JSON, for a task with `concurrency`; see `slot_column`
   demand TEXT NOT NULL, -- JSON of its Demand
   queue_timeout_ms INTEGER, -- how long the task may wait for an agent
   cancel_reason TEXT, -- set once cancellation of this task was requested
@@ -369,6 +370,7 @@ CREATE INDEX task_cleaning ON task (cleanup_until)
   WHERE cleanup_until IS NOT NULL AND cancel_reason IS NULL AND finished_at IS NULL;
 
 CREATE INDEX task_unplaced ON task (run_id, position) WHERE unplaced_at IS NOT NULL;
+CREATE INDEX task_with_slot ON task (run_id, position) WHERE slot IS NOT NULL AND state = 'running';
 CREATE INDEX task_leg ON task (run_id, leg_of, state) WHERE leg_of IS NOT NULL;
 CREATE INDEX task_matrix ON task (run_id, state) WHERE legs_max IS NOT NULL;
 CREATE INDEX task_due ON task (run_id, position) WHERE late_state = 'due' AND state = 'pending';

@@ -414,6 +414,7 @@ class Task(Frozen):
     # A manual approval that is required before the task is queued.
     approval: Annotated[Approval | None, Since(4)] = None
     deploys: Annotated[str | None, Since(5)] = None  # an environment, whose lock the task takes before it is queued
+    concurrency: Annotated[Concurrency | None, Since(7)] = None  # its `overflow` is always `queue`
     is_retirement: Annotated[bool, Since(6)] = False  # the task removes that environment
     # The leader searches for an earlier result before the task is queued.
     reuse: Annotated[Reuse | None, Since(5)] = None
@@ -576,7 +577,7 @@ class Overflow(StrEnum):
 
 
 class Concurrency(Frozen):
-    """A concurrency group, of which at most `limit` runs execute at once. Groups are scoped to a project."""
+    """A concurrency group, of which at most `limit` runs or tasks execute at once. Groups are scoped to a project."""
 
     group: str
     limit: int = 1

@@ -76,6 +76,7 @@ class LateKind(StrEnum):
     PATTERN = "pattern"  # the file glob `name`, in the cache of the step `at` or in the task's artifacts and reports
     CHECKOUT_PATTERN = "checkout_pattern"  # the pattern `name` in the task's `reuse.paths` or `split.files`
     SHARE = "share"  # the files of a job with `split`, as JSON; it has no template
+    GROUP = "group"  # the name of the task's concurrency group
     MESSAGE = "message"  # the message of the task's approval
 
 

@@ -37,6 +37,7 @@ GUARDED: Final = {
     Task: {
         "constraints": "`allow_untrusted` of agents",
         "variants": "each is checked like a task",
+        "concurrency": "each external contributor has separate groups",
         "checkout": "untrusted runs use separate mirrors",
         "reuse": "an untrusted run leaves no result, and removes none",
         "split": "an untrusted run leaves no durations and no partition",

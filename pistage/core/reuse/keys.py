@@ -84,6 +84,7 @@ NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
         "late": "the resolved task has the values",
         "matrix": "a job has only its own values",
         "variants": "a job has only its own variant",
+        "concurrency": "it only delays tasks",
         "gang": "it only places tasks",
         "names_mask_or_summary": "it only places tasks",
         "queue_timeout_s": "it only applies before the task starts",

@@ -20,7 +20,7 @@ from pistage.value import Frozen
 #: its own queue or concurrency group. The rest are counted once the first have started.
 LINES_MAX: Final = 100
 _AGED_MAX: Final = 100  # tasks at the front of a queue among which the oldest is sought
-_UNGROUPED, _BEGUN = ConcurrencyGate(), ConcurrencyGate(is_begun=True)
+_UNGROUPED = ConcurrencyGate()
 
 
 class Shortage(Frozen, not_compared="ready_at limited_task"):
@@ -49,7 +49,7 @@ def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shorta
     """
     lines = [line for one in view.shapes if one.pin is None for line in islice(_open_lines(view, one), LINES_MAX)]
     lines.sort(key=lambda line: (-line.band.level(now), line.first))
-    counts, begun = dict[WaitingLine, int](), list[str]()
+    counts, begun, holders = dict[WaitingLine, int](), list[str](), list[TaskId]()
     reserved: dict[ProjectLoad, list[int]] = {}
     try:
         for line in lines:
@@ -57,9 +57,17 @@ def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shorta
             used = reserved.get(project, project.reserved)
             amounts = zip(project.quota.resources, used, want, strict=True)
             fitting = [max(0, most - taken) // each for most, taken, each in amounts if most is not None and each]
+            if (group := line.gate.task_group) is not None:
+                fitting.append(view.gates.slots.count_free(group, line.gate.task_limit))
             counts[line] = count = _let_through(view.gates, line, min([len(line), *fitting]), begun)
+            for _, run_id, position in islice(line, 0 if group is None else count):
+                if entry := view.entry((run_id, position)):
+                    view.gates.slots.take(entry.task.id, entry.task.slot)
+                    holders.append(entry.task.id)
             reserved[project] = [taken + count * each for taken, each in zip(used, want, strict=True)]
     finally:
+        for task in holders:
+            view.gates.slots.release(task)
         for run_id in begun:
             view.gates.release(run_id)
     gangs = set[tuple[str, str]]()
@@ -91,18 +99,17 @@ def _shortage(view: View, line: WaitingLine, count: int, gangs: set[tuple[str, s
         followers=followers,
         begun=begun,
         ready_at=oldest.ready_at,
-        limited_task=(oldest.run_id, oldest.position) if is_limited else None,
+        limited_task=(oldest.run_id, oldest.position) if is_limited or oldest.slot else None,
     )
 
 
 def _open_lines(view: View, shape: Shape) -> Iterator[WaitingLine]:
     for key in shape.bands:
         band = view.bands[key]
-        lines = band.lines[shape]
-        if view.gates.is_open(band, _UNGROUPED):
-            yield from (line for gate, line in lines.items() if view.gates.is_open(band, gate))
-        elif _BEGUN in lines:
-            yield lines[_BEGUN]
+        may_begin = view.gates.is_open(band, _UNGROUPED)
+        for gate, line in band.lines[shape].items():
+            if (may_begin or gate.is_begun) and view.gates.is_open(band, gate):
+                yield line
 
 
 def _let_through(gates: RunLimits, line: WaitingLine, most: int, begun: list[str]) -> int:

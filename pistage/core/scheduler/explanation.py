@@ -164,6 +164,12 @@ class Explainer:
     def _reached_limits(self, task: WaitingTask, line: WaitingLine) -> list[str]:
         gates, queue, project = self._view.gates, line.band.queue, line.band.project
         holds = []
+        if (slot := task.slot) is not None and not gates.slots.count_free(slot.group, slot.limit):
+            holders = {one.holder for one in gates.slots.groups[slot.group].values()}
+            taken = f"{len(holders)} of {gates.slots.limit_of(slot.group, slot.limit)} slots taken"
+            holds.append(f"concurrency group {slot.group.partition('/')[2]}: {taken} ({_named(holders)})")
+        if line.gate.is_begun:
+            return holds
         if task.group is not None and len(runs := gates.groups.get(task.group, set())) >= task.group_limit:
             group = task.group.partition("/")[2]
             holds.append(f"concurrency group {group}: {len(runs)} of {task.group_limit} running ({_named(runs)})")

@@ -15,6 +15,7 @@ from pistage.core.changes import QueueSettings
 from pistage.core.scheduler.projects import ProjectLoad
 from pistage.core.scheduler.queue_order import SortedTaskQueue
 from pistage.core.scheduler.shapes import Shape
+from pistage.core.task_slots import TaskSlots
 from pistage.value import Frozen, Mutable, field
 
 AGEING_MS: Final = 60_000  # each wait of this length adds one point of priority
@@ -42,7 +43,9 @@ class ConcurrencyGate(Frozen, kw_only=False):
 
     group: str | None = None
     limit: int = 0
-    is_begun: bool = False  # the line's runs have already started, so no limit applies to them
+    is_begun: bool = False  # the line's runs have already started, so no limit on runs applies to them
+    task_group: str | None = None  # from the `concurrency` of the tasks themselves
+    task_limit: int = 0
 
 
 class Band(Mutable, kw_only=False):
@@ -97,6 +100,7 @@ class RunLimits(Mutable, kw_only=False):
     apart: set[str] = field(default_factory=set)
     # Per concurrency group, the queued tasks of ordinary runs. Backfill runs of the group wait until there are none.
     awaited: dict[str, set[WaitingLine]] = field(default_factory=dict)
+    slots: TaskSlots = field(default_factory=TaskSlots)
 
     def hold(self, run_id: str, queue: str, group: str | None, project: str = DEFAULT_PROJECT) -> None:
         self.begun[run_id] = (queue, group, project)
@@ -145,10 +149,13 @@ class RunLimits(Mutable, kw_only=False):
         """Return whether a group of queued tasks may start without exceeding a run limit or the storage quota.
 
         `band` identifies the tasks' queue and project, and `gate` their concurrency group. Each of the three can limit
-        concurrent runs. Tasks whose run has already started are always allowed.
+        concurrent runs. Tasks whose run has already started need only a slot in their own group.
         """
-        if gate.is_begun:
-            return True
+        if gate.task_group is not None and not self.slots.count_free(gate.task_group, gate.task_limit):
+            return False
+        return gate.is_begun or self._may_begin(band, gate)
+
+    def _may_begin(self, band: Band, gate: ConcurrencyGate) -> bool:
         if gate.group is not None and len(self.groups.get(gate.group, ())) >= gate.limit:
             return False
         if band.is_backfill and gate.group in self.awaited:

@@ -65,6 +65,7 @@ class View:
         self._waiting: dict[str, dict[int, QueuedTask]] = {}
         self._count = 0
         self._lines_of_group: dict[str, dict[WaitingLine, None]] = {}
+        self._lines_of_task_group: dict[str, dict[WaitingLine, None]] = {}
         # Run -> co-location group -> the agent with its networks and volumes.
         self._gangs: dict[str, dict[str, str]] = {}
         self._gangs_to_be: dict[tuple[str, str], str] = {}  # like `_gangs`, for placements that are not committed yet
@@ -228,6 +229,7 @@ class View:
         self._tentative[task.id] = TentativePlacement(task, held, gang)
         self.fleet.reserve(held)
         self.held.note_placed(shape)
+        self.gates.slots.take(task.id, task.slot)
         self._hold_place(task.run_id, task.queue, task.group, task.project)
         if gang is not None and self.gang_agent(task) is None:
             self._gangs_to_be[gang] = agent.info.id
@@ -322,10 +324,14 @@ class View:
     def _enqueue(self, entry: QueuedTask) -> None:
         task = entry.task
         band, shape, gate = self._band(task), self.shape_of(task), self._gate(task)
+        if task.slot is not None:
+            gate = replace(gate, task_group=task.slot.group, task_limit=task.slot.limit)
         line = band.lines.setdefault(shape, {}).get(gate)
         if line is None:
             line = band.lines[shape][gate] = WaitingLine(band, shape, gate)
             shape.lines[line] = shape.bands[_band_key(task)] = None
+            if gate.task_group is not None:
+                self._lines_of_task_group.setdefault(gate.task_group, {})[line] = None
             if gate.group is not None:
                 self._lines_of_group.setdefault(gate.group, {})[line] = None
                 if not band.is_backfill:
@@ -354,6 +360,10 @@ class View:
             if not line.band.lines[line.shape]:
                 del line.band.lines[line.shape], line.shape.bands[_band_key(entry.task)]
             del line.shape.lines[line]
+            if (group := line.gate.task_group) is not None:
+                del self._lines_of_task_group[group][line]
+                if not self._lines_of_task_group[group]:
+                    del self._lines_of_task_group[group]
             if line.gate.group is not None:
                 self._leave_group(line, line.gate.group)
 
@@ -453,6 +463,7 @@ class View:
                 self._free(tentative.held)
             self.fleet.reserve(held)
         self._attempts[change.attempt_id] = held
+        self.gates.slots.take(task, change.slot)
         if (agent := self.fleet.agents.get(change.agent_id)) is not None and agent.once is not None:
             agent.once = "spent"
         if change.has_volumes:
@@ -466,6 +477,8 @@ class View:
     def _free(self, held: Reservation) -> None:
         self.fleet.free(held)
         self.held.note_growth(self.fleet.project_of(held.project))
+        if (group := self.gates.slots.release(held.task)) is not None:
+            self._note_due_if_open(self._lines_of_task_group.get(group, ()))
 
     def _move_gang(self, gang: tuple[str, str]) -> None:
         """Requeue a group of tasks that must share an agent, if a different agent is now chosen for the group.

@@ -295,7 +295,7 @@ def _drop_concurrency(conversion: Conversion, node: MapNode, *, has_environment:
     if (group := node.get("concurrency")) is None:
         return
     if not has_environment and as_text(getattr(group, "entries", {}).get("cancel-in-progress")) in {"", "false"}:
-        raise NotConvertedError("a task has no concurrency group: write 'concurrency' for the pipeline, or 'deploys'")
+        raise NotConvertedError("write 'concurrency' with this group in the task or the pipeline, or 'deploys'")
     conversion.drop(group, "'concurrency' of a job: its tasks can overlap, unless they deploy to one environment")
 
 

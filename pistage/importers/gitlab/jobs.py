@@ -46,7 +46,7 @@ _HINTS: Final = {
     "release": "write a step that creates the release through the Git provider's API",
     "secrets": "write secrets: {VARIABLE: name}, and store it with pistage secret set",
     "id_tokens": "write 'id_tokens', and let its audience trust Pistage",
-    "resource_group": "write 'deploys', or 'concurrency' for the pipeline",
+    "resource_group": "write 'concurrency' with this group in the task, or 'deploys'",
 }
 CANCELS: Final = "a new commit cancels the older runs of its pull request"
 _STATES: Final = {"": "", "on_success": "", "manual": "", "on_failure": "failure", "always": "always"}

@@ -280,7 +280,7 @@ _TABLE: Final = (
     ("", "gpus", "for example, write resources: {gpus: 1}"),
     ("async", "detach background", "write async: true"),
     ("concurrency", "max_active_runs concurrency_limit", "for example, write concurrency: 1"),
-    ("", _LOCKS, "only whole runs take a lock: write concurrency: {group: db} at the top; for deployments, 'deploys'"),
+    ("", _LOCKS, "write concurrency: {group: db} in a task or at the top; for deployments, 'deploys'"),
     ("", "concurrency_policy", "write schedule: {cron: '30 2 * * *', overlap: skip}; or overlap: cancel-old"),
     ("schedule", "cron crontab schedules schedule_interval", "for example, write schedule: '30 2 * * *'"),
     ("", "repeat_policy", "there is no equivalent; loop in the script, or repeat the whole run with 'schedule'"),
@@ -411,6 +411,7 @@ _OWN: Final[Mapping[str, Mapping[str, _Advice]]] = {
         ("inputs", "fields parameters input with", "for example, write inputs: {ticket: {required: true}}"),
     ),
     "checkout": _rows(("depth", "fetch_depth", "for example, write depth: 0, for all commits")),
+    "a task's concurrency": _rows(("", "overflow cancel_in_progress", "tasks always wait; only runs have 'overflow'")),
     "concurrency": _rows(("overflow", "cancel_in_progress", "write overflow: cancel-old")),
     "retry": _rows(
         ("limit", "max count times max_retries", "for example, write limit: 2"),

@@ -37,6 +37,7 @@ from pistage.core.definition.readers.agent_labels import constraints_field
 from pistage.core.definition.readers.approvals import approve_schema
 from pistage.core.definition.readers.artifacts_and_caches import CACHE, REPORTS, artifact_schema
 from pistage.core.definition.readers.builds import build_schema, docker_field, publish_schema
+from pistage.core.definition.readers.concurrency import TASK_CONCURRENCY, concurrency_schema
 from pistage.core.definition.readers.env_vars import environment_field, variables_schema
 from pistage.core.definition.readers.failure_hooks import ON
 from pistage.core.definition.readers.matrix import matrix_schema
@@ -323,6 +324,16 @@ _OF_TASKS: Final = (
         more="See [previews](../guides/previews.md).",
         home="a task",
         example="review/{{ .git.pull_request.number }}",
+    ),
+    KeySpec(
+        "concurrency",
+        "A limit on concurrent tasks across runs: a number, a group, or a mapping.",
+        concurrency_schema(TASK_CONCURRENCY),
+        KeyPlacement.TASK,
+        more="See [task limits](../concepts/scheduling.md#limit-a-task-across-runs).",
+        home="a pipeline or a task",
+        default_text="unlimited",
+        example={"group": "warehouse", "limit": 2},
     ),
     KeySpec(
         "reuse",

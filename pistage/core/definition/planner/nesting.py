@@ -44,6 +44,9 @@ def check_nested_group(
     if group.reuse is not None and not task.has_reuse:
         message = f"the action '{name}' has 'reuse', which has no effect when it is called from a task"
         report.warn(at, "no-effect", message, "write 'reuse' in the calling task")
+    if group.concurrency is not None:
+        message = f"a task of the action '{name}' has 'concurrency', which has no effect on a step"
+        report.error(at, "no-effect", message, "use 'call' instead of 'dep', or move 'concurrency' to the calling task")
     if group.changed is not None:
         message = f"the action '{name}' has 'changed', which has no effect when it is called from a task"
         report.error(at, "no-effect", message, "move 'changed' to the calling task")

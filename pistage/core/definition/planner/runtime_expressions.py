@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import filterfalse
 
 from pistage.core import limits
+from pistage.core.definition.document.names import problem_of_name
 from pistage.core.definition.document.units import constraint_of, constraints_in, is_label_value
 from pistage.core.definition.readers.artifacts_and_caches import cache_key_problem
 from pistage.core.definition.readers.images import can_be_image
@@ -233,6 +234,8 @@ def _checked(one: LateValue, text: str) -> str:
     if one.kind is LateKind.ENV and bytes_of(f"{one.name}={text}") > limits.WORD_BYTES_MAX:
         most = f"the limit is {limits.WORD_BYTES_MAX - bytes_of(one.name) - 1}; pass large data in a file"
         raise ResolutionError(f"the variable {one.name} has {bytes_of(text)} bytes; {most}")
+    if one.kind is LateKind.GROUP and (problem := problem_of_name(text)):
+        raise ResolutionError(f"the name of its concurrency group {problem}: {shortened(text)!r}")
     if one.kind is LateKind.CACHE and (problem := cache_key_problem(text)):
         raise ResolutionError(f"the key of its cache {problem}: {shortened(text)!r}")
     return _pattern(text, may_be_anywhere=bool(one.at)) if one.kind is LateKind.PATTERN else text

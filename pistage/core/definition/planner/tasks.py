@@ -28,6 +28,7 @@ from pistage.core.definition.planner.plan_size import PlanSizeCounter
 from pistage.core.definition.planner.reservation import reservation_of
 from pistage.core.definition.planner.task_builder import PlanBudget, TaskBuilder
 from pistage.core.definition.planner.variants import plan_with_variants
+from pistage.core.definition.planner.task_concurrency import with_concurrency
 from pistage.core.definition.readers.artifacts_and_caches import FilesReader, names_of_artifacts
 from pistage.core.definition.readers.builds import with_build_outputs
 from pistage.core.definition.readers.captions import caption_field
@@ -225,8 +226,11 @@ def _concurrency(definition: Definition, scope: Scope, renderer: Renderer, libra
     """Render and read `concurrency`. The group's name may be a template, such as `deploy-{{ .env }}`."""
     node = definition.node.get("concurrency")
     rendered = None if node is None else renderer.node(node, scope, definition.report, SpecialValues.TEXT)
-    name = definition.name if library.commit is None else run_name(library.commit.git, definition.name)
-    return concurrency_field(definition.report, rendered, name)
+    return concurrency_field(definition.report, rendered, _full_name(definition, library))
+
+
+def _full_name(definition: Definition, library: Library) -> str:
+    return definition.name if library.commit is None else run_name(library.commit.git, definition.name)
 
 
 def _in_group(use: CallSite, group: TaskSource, needed: Sequence[TaskSource]) -> CallSite:
@@ -300,6 +304,10 @@ def _one_task(
         names_env=names_env(body.steps()),
         names_mask_or_summary=names_mask_or_summary(body.steps()),
         **builder.task_fields(expanded.settings),
+    )
+    own = f"{_full_name(use.definition, expander.library)}/{group.name}"
+    task = with_concurrency(
+        task, group.concurrency, scope, use.definition.report, renderer=expander.renderer, default_group=own
     )
     task = without_containers(task, use.definition.report, group.node, has_split=group.split is not None)
     task = with_engine(task, expanded.settings.workspace, use.definition.report, group.node)

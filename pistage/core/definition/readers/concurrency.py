@@ -1,4 +1,4 @@
-"""Reader for `concurrency`, which limits how many runs of a concurrency group run at the same time."""
+"""Reader for `concurrency`, which limits how many runs or tasks of a concurrency group run at the same time."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ from typing import Final
 
 from pistage.core import limits
 from pistage.core.definition.document import schemas
-from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
+from pistage.core.definition.document.declaration import KeySpec, Level, Schema, level_of
 from pistage.core.definition.document.fields import check_keys, choice_field, count_field, name_field, wrong_kind
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.plans.plan import Concurrency, Overflow
 from pistage.core.values.nodes import MapNode, Node, ScalarNode
 from pistage.core.values.scalars import ScalarKind
+from pistage.value import replace
 
 CONCURRENCY: Final = level_of(
     "concurrency",
@@ -31,23 +32,27 @@ CONCURRENCY: Final = level_of(
         example="cancel-old",
     ),
 )
+TASK_CONCURRENCY: Final = level_of(
+    "a task's concurrency",
+    KeySpec("group", "The group, shared in the project.", schemas.name(), default_text="`PIPELINE/TASK`", example="db"),
+    replace(CONCURRENCY.declared[1], help="The maximum number of concurrent tasks and matrix jobs."),
+)
 
 
-def concurrency_schema() -> Schema:
+def concurrency_schema(level: Level = CONCURRENCY) -> Schema:
     limit: Schema = {"type": "integer", "minimum": 1, "maximum": limits.CONCURRENCY_MAX}
-    return schemas.any_of(schemas.name(), limit, schemas.mapping(CONCURRENCY))
+    return schemas.any_of(schemas.name(), limit, schemas.mapping(level))
 
 
-def concurrency_field(report: DocumentReport, node: Node | None, name: str) -> Concurrency | None:
-    """Read `concurrency`: a group name, a number of runs, or a mapping with `group`, `limit` and `overflow`.
-
-    The group defaults to `name`, the name of the pipeline.
-    """
+def concurrency_field(
+    report: DocumentReport, node: Node | None, name: str, level: Level = CONCURRENCY
+) -> Concurrency | None:
+    """Read `concurrency`: a group name, a limit, or a mapping with the keys of `level`. `name` is the default group."""
     match node:
         case None:
             return None
         case MapNode():
-            return _mapped(report, node, name)
+            return _mapped(report, node, name, level)
         case ScalarNode(kind=ScalarKind.TEXT):
             group = name_field(report, node, node, "concurrency")
             return None if group is None else Concurrency(group=group)
@@ -59,19 +64,21 @@ def concurrency_field(report: DocumentReport, node: Node | None, name: str) -> C
                 report,
                 node,
                 "concurrency",
-                "a group, a number of runs, or a mapping with 'group', 'limit' and 'overflow'",
+                "a group, a number of runs, or a mapping with 'group', 'limit' and 'overflow'"
+                if level is CONCURRENCY
+                else "one group, a number of tasks, or a mapping with 'group' and 'limit'",
                 "for example, write concurrency: 1",
             )
             return None
 
 
-def _mapped(report: DocumentReport, node: MapNode, name: str) -> Concurrency:
+def _mapped(report: DocumentReport, node: MapNode, name: str, level: Level) -> Concurrency:
     """Read `concurrency` when it is written as a mapping with `group`, `limit` and `overflow`.
 
     An invalid or not yet known value is replaced with its default. This is harmless, because no plan is produced in
     that case.
     """
-    check_keys(report, node, CONCURRENCY)
+    check_keys(report, node, level)
     group = node.get("group")
     named = None if group is None else name_field(report, group, group, "concurrency.group")
     return Concurrency(

@@ -112,6 +112,7 @@ class TaskSource(Frozen):
     deploys: Node | None = None
     retires: Node | None = None
     reuse: Node | None = None
+    concurrency: Node | None = None
     split: Node | None = None
     paths: NameFilter | None = None
     changed: ChangeCondition | None = None
@@ -317,6 +318,7 @@ def _group_with(
         deploys=keys.get("deploys"),
         retires=keys.get("retires"),
         reuse=keys.get("reuse"),
+        concurrency=keys.get("concurrency"),
         paths=check_paths(report, keys.get("paths"), task_paths_field(report, keys.get("paths"))),
         split=keys.get("split"),
         changed=_changed(keys.get("changed"), report),

@@ -16,7 +16,7 @@ from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.placement import one_task_agents
 from pistage.core.machine.placement.colocation import IS_BUSY, IS_NEEDED
-from pistage.core.machine.runs import attempts, holds, lost_volumes
+from pistage.core.machine.runs import attempts, holds, lost_volumes, task_slots
 from pistage.core.model import AgentInfo, Result, State
 from pistage.core.plans.plan import FailureClass
 from pistage.core.reasons import ReasonCode
@@ -159,6 +159,8 @@ def remove(tx: Transaction, command: c.RemoveAgent) -> dict[str, object]:
     if command.keeps_gangs and tx.db.execute(_IS_NEEDED, (command.agent_id,)).fetchone():
         raise PistageError(Code.CONFLICT, f"agent {row[0]} has networks or volumes that unfinished tasks need")
     deployments.refuse_to_abandon(tx, row[0], live)
+    if live:
+        task_slots.refuse_to_abandon(tx.db, command.agent_id, row[0])
     if live or not command.keeps_gangs:
         _lose_attempts(tx, command.agent_id, f"agent {row[0]} was removed")
     tx.db.execute("DELETE FROM agent WHERE id = ?", (command.agent_id,))

@@ -13,14 +13,15 @@ from pistage.core.machine.placement import one_task_agents
 from pistage.core.machine.placement.colocation import COLOCATION_AGENT, PINS_TASKS
 from pistage.core.machine.runs import states
 from pistage.core.machine.runs.project_quotas import RemainingQuota
+from pistage.core.machine.runs.task_slots import SLOT, FreeSlots, slot_in
 from pistage.core.machine.runs.untrusted import IS_COUNTED_SEPARATELY
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
 
-_TASK = """
+_TASK = f"""
 SELECT task.name, task.state, task.ready_at, task.attempts, task.gang, task.cpus_milli, task.memory_bytes, task.gpus,
   run.state, run.owner, run.project, run.queue, run.concurrency, run.concurrency_limit,
-  run.is_untrusted OR run.is_backfill, task.has_volumes
+  run.is_untrusted OR run.is_backfill, task.has_volumes, {SLOT}
 FROM task JOIN run ON run.id = task.run_id WHERE task.run_id = ? AND task.position = ?
 """
 _USED = """
@@ -54,12 +55,13 @@ def assign(tx: Transaction, command: c.AssignTasks) -> dict[str, object]:
     gangs: dict[tuple[str, str], str | None] = {}
     projects: dict[str, RemainingQuota] = {}
     refused: dict[str, str] = {}
+    slots = FreeSlots(tx.db)
     for assignment in command.assignments:
         try:
             room = rooms.get(assignment.agent_id)
             if room is None:
                 room = rooms[assignment.agent_id] = _Room(tx.db, assignment.agent_id)
-            _assign(tx, assignment, room, gangs, projects)
+            _assign(tx, assignment, room, gangs, projects, slots=slots)
         except PistageError as refusal:
             refused[assignment.attempt_id] = str(refusal)
     return {"fence": tx.index, "refused": refused}
@@ -105,6 +107,8 @@ def _assign(
     room: _Room,
     gangs: dict[tuple[str, str], str | None],
     projects: dict[str, RemainingQuota],
+    *,
+    slots: FreeSlots,
 ) -> None:
     run_id, position, attempt_id = assignment.run_id, assignment.position, assignment.attempt_id
     task = tx.db.execute(_TASK, (run_id, position)).fetchone()
@@ -124,6 +128,8 @@ def _assign(
         raise PistageError(Code.CONFLICT, f"agent {assignment.agent_id} has had its one task")
     if run_state == State.QUEUED:
         _refuse_unless_run_may_begin(tx.db, *task[10:14], is_untrusted=bool(task[14]))
+    if (slot := slot_in(task[16])) is not None:
+        slots.take((run_id, position), slot)
     room.take(wanted)
     project.take(wanted)
     if gang is not None:
@@ -152,6 +158,7 @@ def _assign(
             gpus=wanted[2],
             project=task[10],
             has_volumes=bool(task[15]),
+            slot=slot,
         )
     )
     if run_state == State.QUEUED:

@@ -35,10 +35,10 @@ ORIGINAL_TASK: Final = "(COALESCE(task.kept_from, task.run_id), COALESCE(task.ke
 _MAKE: Final = """
 INSERT INTO task (run_id, position, name, state, reason, needs, run_when, is_skip_planned, gang, has_volumes, demand,
                   queue_timeout_ms, cancel_reason, cleanup_until, cpus_milli, memory_bytes, gpus, ready_at, attempts,
-                  failures, finished_at, leg_of, may_fail, reuse_state, volume_loss, spec)
+                  failures, finished_at, leg_of, may_fail, reuse_state, volume_loss, slot, spec)
 SELECT run_id, :position, :name, :state, :reason, needs, run_when, :is_skipped, gang, has_volumes, :demand,
        queue_timeout_ms, cancel_reason, cleanup_until, cpus_milli, memory_bytes, gpus, 0, 0, '{}', :finished_at,
-       position, :may_fail, reuse_state, volume_loss, ''
+       position, :may_fail, reuse_state, volume_loss, slot, ''
 FROM task WHERE run_id = :run_id AND position = :matrix
 """
 _KEEP_VALUES: Final = "INSERT INTO task_values (run_id, position, late, matrix, outputs) VALUES (?, ?, ?, ?, '')"

@@ -9,17 +9,18 @@ from typing import Any
 
 from pistage.core.changes import TaskQueued, WaitingTask
 from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.runs.task_slots import SLOT, slot_in
 from pistage.value import replace
 
 #: Selects tasks for `waiting_task`. Append a WHERE clause.
-WAITING = """
+WAITING = f"""
 SELECT task.run_id, task.position, task.name, run.queue, run.owner, run.priority, run.created_at, task.ready_at,
   task.demand, task.queue_timeout_ms, task.gang, run.concurrency, run.concurrency_limit, run.is_untrusted,
   run.is_backfill, run.project, IIF(task.attempts = 0, NULL, (
     SELECT json_group_array(agent_id) FROM attempt
     WHERE run_id = task.run_id AND position = task.position AND is_returned AND failure = 'refused')),
   IIF(task.attempts = 0, NULL, (SELECT agent_id FROM attempt WHERE id = task.attempt_id AND is_returned)),
-  task.attempts
+  {SLOT} AS slot, task.attempts
 FROM task JOIN run ON run.id = task.run_id
 """
 #: Selects the agents on which a task has had attempts.
@@ -32,7 +33,7 @@ def waiting_task(row: Sequence[Any], tried_on: Iterable[str] = ()) -> WaitingTas
     `tried_on` lists the agents that ran earlier attempts of the task.
     """
     run_id, position, name, queue, owner, priority, created_at, ready_at, demand, timeout_ms, gang, *more = row
-    group, group_limit, is_untrusted, is_backfill, project, refused_by, returned_by, _ = more
+    group, group_limit, is_untrusted, is_backfill, project, refused_by, returned_by, slot, _ = more
     return WaitingTask(
         run_id=run_id,
         position=position,
@@ -53,6 +54,7 @@ def waiting_task(row: Sequence[Any], tried_on: Iterable[str] = ()) -> WaitingTas
         project=project,
         refused_by=frozenset(json.loads(refused_by) if refused_by else ()),
         returned_by=returned_by,
+        slot=slot_in(slot),
     )
 
 

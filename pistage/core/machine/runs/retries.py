@@ -47,14 +47,14 @@ FROM run WHERE id = :source
 _COPY_TASKS = """
 INSERT INTO task (run_id, position, name, state, reason, needs, run_when, is_skip_planned, gang, has_volumes,
                   demand, queue_timeout_ms, cpus_milli, memory_bytes, gpus, ready_at, attempts, failures, finished_at,
-                  leg_of, legs_max, fails_fast, may_fail, late_state, reuse_state, spec)
+                  leg_of, legs_max, fails_fast, may_fail, late_state, reuse_state, slot, spec)
 SELECT :run_id, position, name, CASE WHEN is_skip_planned = 1 THEN 'skipped' ELSE 'pending' END,
        CASE WHEN is_skip_planned = 1 THEN reason ELSE '' END, needs, run_when, is_skip_planned = 1, gang, has_volumes,
        demand, queue_timeout_ms, cpus_milli, memory_bytes, gpus, 0, 0, '{}', CASE WHEN is_skip_planned = 1 THEN :at END,
        leg_of, legs_max, fails_fast, may_fail,
        CASE WHEN position IN (SELECT value FROM json_each(:split)) THEN 'known'
             WHEN late_state IS NOT NULL THEN 'waiting' END,
-       IIF(reuse_state IS NULL, NULL, 'waiting'), spec
+       IIF(reuse_state IS NULL, NULL, 'waiting'), slot, spec
 FROM task
 WHERE run_id = :source AND (leg_of IS NULL OR leg_of IN (SELECT value FROM json_each(:split))) ORDER BY position
 """

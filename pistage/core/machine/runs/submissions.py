@@ -25,7 +25,8 @@ from pistage.core.machine.runs.cache_owners import IDENTITY_IN_DOUBT, IDENTITY_O
 from pistage.core.machine.runs.dependencies import PendingTask, Transition, run_state, transitions_of
 from pistage.core.machine.runs.due_afters import mark_due_afters
 from pistage.core.machine.runs.initiators import note_manual_start, note_schedule
-from pistage.core.machine.runs.queued_tasks import expiry
+from pistage.core.machine.runs.queued_tasks import announce, expiry
+from pistage.core.machine.runs.task_slots import slot_column
 from pistage.core.machine.schedule_history import schedule_results
 from pistage.core.machine.stored_reasons import stored_reason
 from pistage.core.model import Starter, State, Trigger, check_transition
@@ -47,7 +48,7 @@ git_file git_ref git_commit pull_request plan source timezone caption is_backfil
 _RUN_COLUMNS.append("known_by")
 _TASK_COLUMNS = """
 run_id ready_at finished_at position name state reason needs run_when is_skip_planned gang has_volumes demand
-queue_timeout_ms cpus_milli memory_bytes gpus attempts failures legs_max fails_fast may_fail late_state
+queue_timeout_ms slot cpus_milli memory_bytes gpus attempts failures legs_max fails_fast may_fail late_state
 reuse_state spec
 """.split()  # noqa: SIM905 - as above
 _INSERT_RUN = f"""
@@ -198,7 +199,11 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
         tx.db.executemany(_MARK_RUN, [(origin.repository_id, origin.needs_approval or None, one[0]) for one in made])
     tx.db.executemany(_INSERT_TASK, task_rows)
     for run_id, number, draft in made:
-        tx.changes.extend([TaskQueued(_waiting(origin, tx.at, run_id, draft, task)) for task in draft.queued])
+        for task in draft.queued:
+            if draft.plan.tasks[task.position].concurrency is None:
+                tx.changes.append(TaskQueued(_waiting(origin, tx.at, run_id, draft, task)))
+            else:
+                announce(tx, run_id, task.position)
         tx.record(run_id, "run_submitted", name=draft.name, number=number, owner=origin.owner)
         for kind, fields in draft.events:
             tx.record_text(run_id, kind, fields)
@@ -481,4 +486,4 @@ def _task_row(
     matrix = task.matrix
     of_legs = (None, None) if matrix is None else (matrix.max_parallel or limits.LEGS_MAX, int(matrix.fail_fast))
     end = (0, "{}", *of_legs, 1 if task.may_fail else None, late_state, reuse_state, codec.to_json(Task, task))
-    return state, (*head, has_volumes, demand, _timeout_ms(task), *wanted, *end)
+    return state, (*head, has_volumes, demand, _timeout_ms(task), slot_column(task), *wanted, *end)

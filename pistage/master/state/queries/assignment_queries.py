@@ -228,7 +228,7 @@ def _assignment(row: Row) -> wire.Assign:
         run_name=row["name"],
         number=row["number"],
         cluster_id=row["cluster_id"] or "",
-        task=with_shared_parameters(replace(task, name=row["task_name"])),
+        task=with_shared_parameters(replace(task, name=row["task_name"], concurrency=None)),
         matrix=texts_of(loads(row["matrix"] or "{}")),
         networks=head.networks,
         volumes=head.volumes,

@@ -28,6 +28,7 @@ from pistage.core.machine.access.project_isolation import ARE_PROJECTS_ISOLATED
 from pistage.core.machine.cluster.agents import AGENTS, agent_in
 from pistage.core.machine.runs.project_quotas import PROJECTS, project_in
 from pistage.core.machine.runs.queued_tasks import TRIED_ON, WAITING, waiting_task
+from pistage.core.machine.runs.task_slots import SLOT, slot_in
 from pistage.core.machine.runs.untrusted import STARTED_RUNS
 from pistage.core.model import State
 from pistage.errors import PistageError
@@ -80,9 +81,9 @@ _QUEUED_TASKS = f"""{WAITING}
 WHERE task.state = 'queued' AND (task.run_id, task.position) > (?, ?)
 ORDER BY task.run_id, task.position LIMIT ?
 """
-_ATTEMPTS = """
+_ATTEMPTS = f"""
 SELECT attempt.id, attempt.agent_id, attempt.run_id, attempt.position, run.owner, run.project, task.gang,
-  task.cpus_milli, task.memory_bytes, task.gpus, task.has_volumes
+  task.cpus_milli, task.memory_bytes, task.gpus, task.has_volumes, {SLOT} AS slot
 FROM attempt JOIN run ON run.id = attempt.run_id
 JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
 """
@@ -131,6 +132,7 @@ def _attempt_begun(row: Row) -> AttemptPlaced:
         gpus=row["gpus"],
         project=row["project"],
         has_volumes=bool(row["has_volumes"]),
+        slot=slot_in(row["slot"]),
     )
 
 

@@ -82,6 +82,11 @@ class GeneratedTask(TaskModel):
         return bool(self.values or self.shards_of)
 
     @property
+    def lock(self) -> str:
+        """Return the concurrency group of the task, whose limit is 1, or ""."""
+        return "database" if self.may_fail and self.flag else ""
+
+    @property
     def has_docker(self) -> bool:
         return self.image == "debian" and not self.reuse
 
@@ -139,6 +144,7 @@ class GeneratedTask(TaskModel):
             "outputs": self.has_outputs and _OUTPUTS,
             "matrix": self.is_matrix and {"n": list(self.values) or _output(self.shards_of, "shards")},
             "max_parallel": self.max_parallel,
+            "concurrency": self.lock,
             "fail_fast": self.fails_fast,
             "may_fail": self.may_fail,
             "deploys": self.deploys,

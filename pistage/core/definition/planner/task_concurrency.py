@@ -1,0 +1,35 @@
+"""Plans the `concurrency` of a task."""
+
+from __future__ import annotations
+
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.readers.concurrency import TASK_CONCURRENCY, concurrency_field
+from pistage.core.definition.templates.rendering import Renderer, SpecialValues
+from pistage.core.definition.templates.runtime_expressions import RuntimeString
+from pistage.core.definition.templates.scope import Scope
+from pistage.core.plans.plan import OnPartition, Task
+from pistage.core.plans.runtime_expressions import LateKind, LateValue
+from pistage.core.values.nodes import MapNode, Node, ScalarNode
+from pistage.value import replace
+
+_IN_GROUP = SpecialValues.LATE | SpecialValues.TEXT
+
+
+def with_concurrency(
+    task: Task, node: Node | None, scope: Scope, report: DocumentReport, *, renderer: Renderer, default_group: str
+) -> Task:
+    """Return the task with the group and limit in `node`. The group may be a runtime expression."""
+    if node is None:
+        return task
+    if task.on_partition is OnPartition.CONTINUE:
+        message = "with 'on_partition: continue', a lost agent keeps running this task, and could exceed 'concurrency'"
+        report.error(node, "conflicting-keys", message, "write on_partition: kill in this task")
+    if isinstance(node, MapNode):
+        node = renderer.map(node, scope, report, {"group": _IN_GROUP})
+        group = node.get("group")
+    else:
+        node = group = renderer.node(node, scope, report, _IN_GROUP)
+    if isinstance(group, ScalarNode) and isinstance(group.text, RuntimeString) and task.skip_reason is None:
+        task = replace(task, late=(*task.late, LateValue(kind=LateKind.GROUP, text=group.text.late)))
+    found = concurrency_field(report, node, default_group, TASK_CONCURRENCY)
+    return replace(task, concurrency=found and replace(found, group=str(found.group)))

@@ -1,0 +1,45 @@
+"""The slots of the concurrency groups of tasks, and the rule that decides whether one is free."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from pistage.value import Frozen
+
+
+class TaskSlot(Frozen):
+    """The slot that each attempt of a task takes. `group` includes its namespace, and `holder` names the task."""
+
+    group: str
+    limit: int
+    holder: str
+
+
+class TaskSlots:
+    """The slots that are taken, by run id and task position. It is rebuilt from live attempts, and never stored."""
+
+    def __init__(self) -> None:
+        self.groups: dict[str, dict[tuple[str, int], TaskSlot]] = {}
+        self._group_of: dict[tuple[str, int], str] = {}
+        self._limits: dict[str, Counter[int]] = {}
+
+    def limit_of(self, group: str, limit: int) -> int:
+        """Return the limit for a task that declares `limit`: the lowest of its own and those of the holders."""
+        return min([limit, *self._limits.get(group, ())])
+
+    def count_free(self, group: str, limit: int) -> int:
+        return max(0, self.limit_of(group, limit) - len(self.groups.get(group, ())))
+
+    def take(self, task: tuple[str, int], slot: TaskSlot | None) -> None:
+        if slot is not None and task not in self._group_of:
+            self._group_of[task] = slot.group
+            self.groups.setdefault(slot.group, {})[task] = slot
+            self._limits.setdefault(slot.group, Counter())[slot.limit] += 1
+
+    def release(self, task: tuple[str, int]) -> str | None:
+        """Free a task's slot and return its group, or None if it held none."""
+        if (group := self._group_of.pop(task, None)) is not None:
+            self._limits[group] -= Counter([self.groups[group].pop(task).limit])
+            if not self.groups[group]:
+                del self.groups[group], self._limits[group]
+        return group

@@ -131,6 +131,26 @@ class Client(
         """Fetch a run by its id, a unique prefix of it, or `name#number`."""
         return cast("Run", await self._get(_run_path(run)))
 
+    async def wait_for_run(self, run: str, *, timeout_s: float | None = None) -> Run:
+        """Wait until a run has finished, and return it whatever its `state`. The wait survives a leader change.
+
+        Raise PistageError `timeout` after `timeout_s` seconds; the run continues. Raise `unavailable` if no master
+        responds for five minutes.
+        """
+        import asyncio
+
+        try:
+            async with asyncio.timeout(timeout_s):
+                found = await self.fetch_run(run)
+                while not found.get("finished_at"):
+                    async for _ in self.follow_events(found["id"]):
+                        pass
+                    found = await self.fetch_run(found["id"])
+        except TimeoutError:
+            message = f"run {run} did not finish within {timeout_s} s"
+            raise PistageError(Code.TIMEOUT, message, hint="wait again, or cancel it") from None
+        return found
+
     async def fetch_plan(self, run: str) -> dict[str, Any]:
         """Fetch the run's plan, without credentials."""
         return cast(dict[str, Any], (await self._get(f"{_run_path(run)}/plan"))["plan"])

@@ -192,6 +192,7 @@ WEBHOOK_DELIVERY_CHARS_MAX: Final = 200  # length of the sender's delivery ID
 AFTERS_MAX: Final = 1_000  # pipelines per cluster that have an `after` trigger
 AFTERS_OF_DEFINITION_MAX: Final = 20
 AFTERS_OF_PIPELINE_MAX: Final = 20  # downstream pipelines of one pipeline
+UPSTREAM_PARAMETER_CHARS_MAX: Final = 4_096  # a longer parameter is missing from `.after.with`
 AFTER_DEPTH_MAX: Final = 20  # runs in a chain; a longer chain must be an undetected cycle
 AFTERS_AT_ONCE: Final = 100  # per Raft command
 

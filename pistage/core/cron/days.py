@@ -129,6 +129,15 @@ def time_of(schedule: Schedule, schedule_id: str, nominal: int, *, is_backfill: 
     return replace(logical_time(schedule, nominal), schedule_id=schedule_id, nominal=nominal, is_backfill=is_backfill)
 
 
+def is_latest(time: ScheduledTime, now: int) -> bool:
+    """Return whether the schedule's next time after `time` is still in the future at `now`, in milliseconds UTC."""
+    if not time.cron:
+        return not time.is_backfill
+    at = round(datetime.fromisoformat(time.at).timestamp() * 1000)
+    following = next_after(parse_cron(time.cron), zone_named(time.timezone), at)
+    return following is None or following > now
+
+
 def local_time(at: int, timezone: str) -> str:
     """Format an instant as RFC 3339 with second precision and the offset of `timezone`."""
     return datetime.fromtimestamp(at // 1000, zone_named(timezone)).isoformat().replace("+00:00", "Z")

@@ -621,6 +621,7 @@ class Plan(Frozen):
     scheduled: Annotated[ScheduledTime | None, Since(5)] = None
     only: Annotated[tuple[str, ...], Since(5)] = ()  # the tasks and matrix jobs that were selected for a partial run
     warnings: Annotated[tuple[PlanWarning, ...], Since(6)] = ()
+    parameters: Annotated[Mapping[str, str], Since(7, bool)] = field(default_factory=dict)  # for `.after.with`
     must_run_steps: Annotated[bool, Since(6)] = False  # the run fails if no step runs and nothing is reused
 
     @property

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 from pistage.core.field_versions import Since
 from pistage.value import Frozen
 
-#: The fields of `.schedule` in templates.
+#: The fields of `.schedule` that steps also get as variables.
 SCHEDULE_NAMES: Final = ("at", "date", "previous")
 SCHEDULE_PREFIX: Final = "PISTAGE_SCHEDULE_"
 

@@ -204,7 +204,7 @@ def redacted(plan: Plan) -> Plan:
     the run lose their individual names.
     """
     notify = tuple(replace(one, url=redacted_url(one.url)) if one.url else one for one in plan.notify)
-    return replace(with_each_task(plan, _redacted_task), notify=notify)
+    return replace(with_each_task(plan, _redacted_task), notify=notify, parameters={})
 
 
 def _redacted_task(task: Task) -> Task:

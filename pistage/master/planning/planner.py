@@ -122,6 +122,7 @@ class Submission(Frozen, kw_only=False):
     scheduled: ScheduledTime | None = None  # the logical date, if not the current time; see `build_plan`
     only: tuple[str, ...] = ()  # see `with_only`
     is_fresh: bool = False  # disables result reuse for its tasks
+    upstream: dict[str, Any] | None = None  # the value of `.after`
 
     def of_runner(self) -> Submission:
         """Return a copy of this request to start a run, with the restrictions of the `runner` role applied.
@@ -329,6 +330,8 @@ class Planner:
             names_secrets=submission.names_secrets,
             keeps_parameters=submission.keeps_parameters,
             scheduled=submission.scheduled,
+            upstream=submission.upstream,
+            has_parameters=self._stores_layers(),  # introduced in the same version
             now_ms=now_ms(),
             rejects_unknown_keys=is_strict,
             check_import=check_import,
@@ -442,6 +445,7 @@ class Planner:
                 check_import=check_import,
                 parse=self._tree_of,
                 may_share=self._may_share(),
+                has_parameters=self._stores_layers(),
                 has_caption=self._knows_captions(),
                 now_ms=now_ms(),
                 names_secrets=not is_of_runner,

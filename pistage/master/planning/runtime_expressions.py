@@ -20,9 +20,10 @@ from pistage.core.definition.planner.runtime_expressions import (
     ResolutionError,
     ResolvedLeg,
     resolve_task,
+    values_of_task,
 )
 from pistage.core.definition.templates.runtime_expressions import NEEDS, paths_read_by
-from pistage.core.definition.templates.values import TemplateError
+from pistage.core.definition.templates.values import TemplateError, Value
 from pistage.core.model import State
 from pistage.core.plans.plan import Task
 from pistage.errors import PistageError
@@ -137,6 +138,12 @@ async def load_due_task(snapshot: Snapshot, row: Row, read: Sequence[str]) -> Du
     """Load a due task with its dependencies, and the outputs of those in `read`."""
     size, needs = await task_queries.needed_by(snapshot, row, read)
     return DueTask(row["run_id"], row["position"], row["spec"], tuple(_Needed(*one) for one in needs), size)
+
+
+def values_of_tasks(rows: Sequence[Row]) -> dict[str, Value]:
+    """Return finished tasks by name, in the form of `.needs`. The rows have the columns of `_Needed`."""
+    tasks = [_Needed(*row) for row in rows]
+    return {one.name: values_of_task(_needed(one, tasks)) for one in tasks if one.leg_of is None}
 
 
 def _groups_read_in(specs: Sequence[str]) -> list[list[str]]:

@@ -5,13 +5,15 @@ The state machine decides which rules are due. This trigger plans their runs and
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Any, Final
 
 from pistage import wire
 from pistage.core import codec, limits
 from pistage.core.commands import AfterFire, FireAfters
+from pistage.core.definition.templates.upstream_values import may_read_upstream
 from pistage.core.machine.runs.due_afters import UNREADABLE
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.scheduled_time import ScheduledTime
@@ -22,6 +24,7 @@ from pistage.master.consensus.due_work import DueWork
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning import refused_run
 from pistage.master.planning.planner import Planner, Submission
+from pistage.master.planning.runtime_expressions import values_of_tasks
 from pistage.master.state.queries import after_queries
 from pistage.value import Frozen, replace
 
@@ -68,7 +71,11 @@ class AfterRunsTrigger:
     async def _fire_due(self) -> bool:
         due = await self._due()
         for one in due:
-            await self._fire(one)
+            async with self._replica.reader.single() as snapshot:
+                source = await after_queries.source_of(snapshot, one.after_id)
+            # Runs share a plan, unless it depends on the upstream run.
+            for runs in [(run_id,) for run_id in one.runs] if may_read_upstream(source) else [one.runs]:
+                await self._fire(replace(one, runs=runs), source)
         return bool(due)
 
     async def _due(self) -> list[_Due]:
@@ -86,9 +93,9 @@ class AfterRunsTrigger:
             found.append(_Due(row["id"], row["fence"], row["project"], row["definition"], rule, runs, time))
         return found
 
-    async def _fire(self, due: _Due) -> None:
+    async def _fire(self, due: _Due, source: str) -> None:
         self._refuse_unless_space()
-        plan = await self._plan(due)
+        plan = await self._plan(due, source)
         command = FireAfters(after_id=due.after_id, fence=due.fence, fires=())
         if isinstance(plan, PistageError):
             await self._propose(replace(command, reason=str(plan)), due.runs)
@@ -107,13 +114,18 @@ class AfterRunsTrigger:
                 instead = replace(command, plan=refused, reason=str(refusal))
                 await self._propose(instead, due.runs[start : start + at_once])
 
-    async def _plan(self, due: _Due) -> Plan | PistageError:
+    async def _plan(self, due: _Due, source: str) -> Plan | PistageError:
         """Return the plan of the downstream pipeline, or the error that prevented planning."""
         if due.rule is None:
             return PistageError(Code.INTERNAL, UNREADABLE)
-        async with self._replica.reader.single() as snapshot:
-            source = await after_queries.source_of(snapshot, due.after_id)
         submission = Submission(source, None, from_stored(due.rule.parameters, due.rule.written), names_secrets=True)
+        if may_read_upstream(source):
+            try:
+                submission = replace(submission, upstream=await self._load_upstream(due.runs[0]))
+            except PistageError as error:
+                if error.code in TRANSIENT_CODES:
+                    raise
+                return error
         found = await self._planner.plan_unattended(replace(submission, scheduled=due.time), due.project)
         if not isinstance(found, PistageError):
             return found[0].plan
@@ -121,6 +133,21 @@ class AfterRunsTrigger:
             found, submission, project=due.project, name=due.definition, planner=self._planner, replica=self._replica
         )
         return refused or found
+
+    async def _load_upstream(self, run_id: str) -> dict[str, Any]:
+        """Load the value of `.after`."""
+        async with self._replica.reader.snapshot() as snapshot:
+            run, tasks = await after_queries.upstream(snapshot, run_id)
+        if run is None:
+            raise PistageError(Code.NOT_FOUND, "the upstream run was removed")
+        return {
+            "run": run_id,
+            "pipeline": run["name"],
+            "number": run["number"],
+            "state": run["state"],
+            "with": codec.from_json(Plan, run["plan"]).parameters,
+            "tasks": await asyncio.to_thread(values_of_tasks, tasks),
+        }
 
     async def _propose(self, command: FireAfters, runs: Sequence[str]) -> None:
         fires = tuple(AfterFire(after_run=run_id, run_id=wire.new_id()) for run_id in runs)

@@ -528,3 +528,28 @@ async def test_log_follower_survives_a_master_restart() -> None:
             is_back.set()
             async with TestServer(app(), port=port):
                 assert await rest == b"def"
+
+
+async def test_wait_for_run_survives_a_lost_connection_and_an_election(serve: Serve) -> None:
+    streams: list[web.Request] = []
+
+    async def events(request: web.Request) -> web.StreamResponse:
+        streams.append(request)
+        if len(streams) == 2:
+            return web.Response(status=503)
+        response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+        await response.prepare(request)
+        if len(streams) == 1:
+            cut(request)
+        else:
+            await response.write(b"id: 1\nevent: run_finished\ndata: {}\n\n")
+        return response
+
+    async def run(_: web.Request) -> web.Response:
+        return web.json_response({"id": "r"} | ({"state": "failed", "finished_at": "now"} if streams[2:] else {}))
+
+    async with Client([await serve({"GET /runs/r/events": events, "GET /runs/r": run})]) as client:
+        with pytest.raises(PistageError) as raised:
+            await client.wait_for_run("r", timeout_s=0)
+        assert raised.value.code == "timeout"
+        assert (await client.wait_for_run("r"))["state"] == "failed"

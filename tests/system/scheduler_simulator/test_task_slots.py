@@ -14,6 +14,7 @@ from pistage.core.scheduler import Explainer
 from pistage.core.scheduler.demand import shortages
 from pistage.core.task_slots import TaskSlots
 from pistage.master.state.queries import assignment_queries, scheduler_queries
+from tests.support import nightly
 from tests.support.core.plans import a_plan, a_task
 from tests.support.raft_simulator.import_hook import mutated
 from tests.support.scheduler_simulator.placement_model import PlacementModel
@@ -31,10 +32,9 @@ async def play(seeds: int) -> Counter[str]:
     return seen
 
 
-@pytest.mark.parametrize("seeds", [8, pytest.param(150, marks=pytest.mark.nightly("tests/system/scheduler_simulator/test_task_slots.py"))])
-async def test_no_limit_is_exceeded_and_no_slot_leaks(seeds: int) -> None:
+async def test_no_limit_is_exceeded_and_no_slot_leaks() -> None:
     reached = {"wait", "refusal", "backfill", "cancellation", "partial retry", "lost holder", "new leader"}
-    assert set(await play(seeds)) == reached
+    assert set(await play(nightly.seeds(8, 150))) == reached
 
 
 @pytest.mark.parametrize(

@@ -598,7 +598,7 @@ _SETTINGS: Final = (
         EVERYWHERE,
         read=duration_field,
         more="A step's timeout starts with its command. Maximum: `7d`.",
-        default_text="`1h` for a task; a step has no limit of its own",
+        default_text="`1h` for a task, plus its steps' timeouts if they add up to more; a step has no limit of its own",
         example="1h30m",
     ),
     KeySpec(
@@ -620,7 +620,8 @@ _SETTINGS: Final = (
         ROOTS | TASKS,
         read=duration_field,
         sets=(Task, "cleanup_s"),
-        more="See [cleanup](../guides/control-flow.md#clean-up).",
+        more="If their timeouts add up to more than the default, they are added to it. "
+        "See [cleanup](../guides/control-flow.md#clean-up).",
         spellings=("cleanupTimeout",),
         reaches_in=False,
         default="5m",

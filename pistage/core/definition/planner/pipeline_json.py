@@ -209,7 +209,7 @@ class _Pipeline(Frozen, kw_only=False):
             resources=reservation_of(body, contexts, builder.services.values()),
             names_env=names_env(body.steps()),
             names_mask_or_summary=names_mask_or_summary(body.steps()),
-            **builder.task_fields(own),
+            **builder.task_fields(own, body),
         )
         check_containers(task, report, node)
         return task

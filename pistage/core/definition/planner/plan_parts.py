@@ -24,6 +24,7 @@ class PlanParts(Frozen):
     networks: Mapping[str, Network]
     volumes: Mapping[str, Volume]
     concurrency: Concurrency | None
+    parameters: Mapping[str, str] = field(default_factory=dict)
     caption: Caption | None = None
     schedules: Schedules = field(default_factory=dict)
     start_node: ScalarNode | None = None

@@ -14,6 +14,7 @@ Compatibility with older masters:
 
 - `may_share`: store shared parameters once per task. Without it, every released version can read the plan.
 - `has_caption`: add the run's caption, which needs masters of version 5.
+- `has_parameters`: add the parameters that downstream runs read, which needs masters of version 7.
 - `knows_approvals`: every master supports approvals. Otherwise an approval is an error.
 - `may_refuse_tasks`: every master can fail a single task. Otherwise a `todo` is an error.
 
@@ -34,7 +35,7 @@ from typing import Any, Literal
 
 from pistage.core import limits
 from pistage.core.codec import to_json
-from pistage.core.cron.days import logical_time
+from pistage.core.cron.days import is_latest, logical_time
 from pistage.core.definition.document.declaration import read_keys
 from pistage.core.definition.document.fields import name_field
 from pistage.core.definition.document.findings import (
@@ -74,7 +75,8 @@ from pistage.core.definition.templates.scope import GIVEN_TO_RUN, Scope, ScopedP
 from pistage.core.definition.templates.secret_values import with_stored_secrets
 from pistage.core.definition.templates.taint import mark_tainted
 from pistage.core.definition.templates.unused_parameters import check_given, check_schedules
-from pistage.core.definition.templates.values import TemplateError
+from pistage.core.definition.templates.upstream_values import upstream_parameter
+from pistage.core.definition.templates.values import TemplateError, Value
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.env_files import names_schedule
 from pistage.core.plans.git import GitEvent
@@ -156,6 +158,8 @@ def build_plan(
     commit: Commit | None = None,
     has_fingerprints: bool = False,
     has_caption: bool = False,
+    has_parameters: bool = False,
+    upstream: Mapping[str, Value] | None = None,
     foreign: Collection[str] = (),
     parse: TreeReader = read_tree,
     scheduled: ScheduledTime | None = None,
@@ -171,6 +175,7 @@ def build_plan(
     - `parameters` are the run's parameters. `start_node` overrides the start task that the file sets.
     - `default_image` is for steps without an image. If it is "", those steps need an agent without containers.
     - `scheduled` is the run's logical date. Without it, `now_ms` is used (see `_Planner.dated`).
+    - `upstream` is the value of `.after`, for a run that an `after` trigger starts.
 
     The module docstring describes the options for strictness, older masters and secrets.
 
@@ -188,12 +193,15 @@ def build_plan(
     planner.foreign, planner.library.parse = frozenset(foreign), parse
     planner.renderer.time, planner.now_ms = scheduled, 0 if scheduled else now_ms
     planner.check_import = check_import
+    planner.renderer.is_latest = scheduled is None or is_latest(scheduled, now_ms)
+    planner.renderer.upstream = None if upstream is None else upstream_parameter(upstream)
     if secret_suffix is not None:
         planner.renderer.secrets.suffix_of = secret_suffix
     plan = planner.plan(text, parameters or {}, start_node)
     if planner.lint_report.errors or plan is None:
         raise planner.lint_report.refusal()
     plan = _guarded(planner, plan, actions, has_fingerprints=has_fingerprints)
+    plan = replace(plan, parameters=planner.parameters) if has_parameters else plan
     return _planned(planner, replace(plan, caption=planner.caption) if has_caption else plan)
 
 
@@ -318,6 +326,7 @@ class _Planner:
         self.paths: Mapping[str, NameFilter] = {}
         self.with_changed: frozenset[str] = frozenset()
         self.caption: Caption | None = None
+        self.parameters: Mapping[str, str] = {}
         self.approvers: tuple[str, ...] = ()
 
     def plan(
@@ -345,6 +354,8 @@ class _Planner:
             self._note_repository(root, report)
             self._note_time(root)
             self.afters = afters_field(report, root.get("after"), self.name)
+            if self.afters and (self.renderer.keeps_parameters or not self.renderer.is_strict):  # only a check
+                self.renderer.upstream = upstream_parameter(None)
             given = self._given(parameters, report)
             known = (name for name, entry in given.entries.items() if not entry.is_unknown)
             self._check_usage(root, report, [*known, *names])
@@ -482,7 +493,7 @@ class _Planner:
         self, root: MapNode, report: DocumentReport, parts: PlanParts, start_node: str | None
     ) -> Plan | None:
         self.schedules, self.paths, self.caption = parts.schedules, parts.paths, parts.caption
-        self.with_changed = parts.with_changed
+        self.with_changed, self.parameters = parts.with_changed, parts.parameters
         self.approvers = tuple(dict.fromkeys(one for task in parts.tasks if task.approval for one in task.approval.by))
         start, at = (with_plain_spaces(start_node), NOT_IN_THE_DOCUMENT) if start_node is not None else _start_of(parts)
         dialect: Literal["pistages", "pipeline"] = "pistages" if self.dialect == "pistages" else "pipeline"

@@ -85,13 +85,13 @@ class ResolutionError(Exception):
 
 def resolve_task(task: Task, needed: Sequence[NeededTask]) -> ResolvedTask:
     """Evaluate the runtime expressions of `task`. Raise ResolutionError if one of them fails."""
-    evaluation = RuntimeEvaluator({"needs": {one.name: _values_of(one) for one in needed}})
+    evaluation = RuntimeEvaluator({"needs": {one.name: values_of_task(one) for one in needed}})
     if task.matrix is not None:
         return _with_legs(task, task.matrix, evaluation, needed)
     return _resolved(task, evaluation, needed, {})
 
 
-def _values_of(needed: NeededTask) -> Value:
+def values_of_task(needed: NeededTask) -> Value:
     """Build the value that templates read as `.needs.NAME` for a finished dependency.
 
     It holds the task's state, and its outputs or, for a matrix task, the matrix values, state and outputs of each job.

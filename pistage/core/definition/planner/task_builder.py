@@ -18,7 +18,20 @@ from pistage.core.plans.approvals import Approval
 from pistage.core.plans.artifacts_and_caches import Cache
 from pistage.core.plans.env_vars import bytes_of, omitted_parameters, oversized_arguments, variable_of
 from pistage.core.plans.git import Checkout
-from pistage.core.plans.plan import Constraint, Context, Parameter, RegistryAuth, Retry, Service, Step, Task, Workspace
+from pistage.core.plans.plan import (
+    Block,
+    Constraint,
+    Context,
+    FailureClass,
+    Parameter,
+    RegistryAuth,
+    Retry,
+    Service,
+    Step,
+    Task,
+    When,
+    Workspace,
+)
 from pistage.core.plans.runtime_expressions import LateKind, LateText, LateValue, Matrix
 from pistage.core.plans.service_steps import service_step
 from pistage.core.plans.shared_parameters import SharedParameters, size_of
@@ -199,16 +212,18 @@ class TaskBuilder(Mutable, kw_only=False):
             raise StopError
         return step
 
-    def task_fields(self, settings: SharedSettings) -> dict[str, Any]:
+    def task_fields(self, settings: SharedSettings, body: Block) -> dict[str, Any]:
         """Return the constructor arguments for `Task` that come from the task's settings, such as `retry` and
         `timeout_s`.
         """
-        fields = settings.fields_of(Task)
+        fields = {"cleanup_s": _fitting(limits.CLEANUP_S, _written_s(body, is_counted=False))} | settings.fields_of(
+            Task
+        )
         if not self.budget.may_share:  # the first release has one fixed timeout for all cleanups
             fields.pop("cleanup_s", None)
         return fields | {
             "retry": settings.retry.task if settings.retry else self.retry,
-            "timeout_s": settings.timeout_s or limits.TASK_TIMEOUT_DEFAULT_S,
+            "timeout_s": settings.timeout_s or _fitting(limits.TASK_TIMEOUT_DEFAULT_S, _written_s(body)),
             "shares_workspace": settings.workspace is Workspace.SHARED,
             "approval": self._approval,
             "deploys": self._deploys,
@@ -357,3 +372,17 @@ class TaskBuilder(Mutable, kw_only=False):
         self.late += (*_late_in(LateKind.IMAGE, at, {"": service.image}), *_late_in(LateKind.ENV, at, service.env))
         env = {name: str(value) for name, value in service.env.items()}
         self.services[service.name] = replace(service, image=str(service.image), env=env)
+
+
+def _written_s(node: Block | Step, *, is_counted: bool = True) -> float:
+    """Add up the timeouts of the steps that can run. Without `is_counted`, only cleanup counts."""
+    is_counted = is_counted or node.when is When.ALWAYS
+    if isinstance(node, Block):
+        return sum(_written_s(child, is_counted=is_counted) for child in node.children)
+    tries = 1 + node.retries if FailureClass.TIMEOUT in node.retried else 1
+    return tries * (node.timeout_s or 0) if is_counted and node.skip_reason is None else 0
+
+
+def _fitting(default_s: float, written_s: float) -> float:
+    """Return a task's default time limit, extended by its steps' timeouts if it would cut them short."""
+    return default_s if written_s <= default_s else min(default_s + written_s, float(limits.TASK_TIMEOUT_MAX_S))

@@ -50,6 +50,7 @@ from pistage.core.definition.source.parsing import Definition, TaskSource
 from pistage.core.definition.templates.rendering import Renderer, SpecialValues
 from pistage.core.definition.templates.runtime_expressions import LATE_NAMES, RuntimeNames, names_of_group
 from pistage.core.definition.templates.scope import Scope
+from pistage.core.definition.templates.upstream_values import public_parameters
 from pistage.core.paths.matrix_values import has_matrix_values
 from pistage.core.plans.dependents import dependents_of
 from pistage.core.plans.env_files import names_env, names_mask_or_summary
@@ -69,6 +70,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     check_indentation(definition)
     admitted = validate_run_inputs(definition.inputs, given, report, renderer)
     given = _with_texts(definition, admitted, library, renderer)
+    given = renderer.with_upstream(definition.node, definition.with_, given)
     given = renderer.with_time(definition.node, definition.with_, given)
     scope = renderer.defaults(definition.with_, given, report, "with of the definition", definition.node.get("inputs"))
     scope = replace(scope, late=RuntimeNames())
@@ -108,6 +110,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
         volumes=expander.volumes,
         images_missing=tuple(expander.images_missing),
         concurrency=concurrency,
+        parameters=public_parameters(scope, tasks, renderer.secrets.values.values()),
         caption=caption_field(report, definition.node.get("title"), scope, renderer),
         paths={name: one for name, one in paths.items() if one is not None},
         with_changed=frozenset(group.name for group in definition.groups if group.changed is not None),
@@ -303,7 +306,7 @@ def _one_task(
         may_fail=group.may_fail,
         names_env=names_env(body.steps()),
         names_mask_or_summary=names_mask_or_summary(body.steps()),
-        **builder.task_fields(expanded.settings),
+        **builder.task_fields(expanded.settings, body),
     )
     own = f"{_full_name(use.definition, expander.library)}/{group.name}"
     task = with_concurrency(

@@ -34,7 +34,13 @@ BACKOFF: Final = level_of(
     "retry.backoff",
     KeySpec("initial", "The first delay.", schemas.duration(), default="1s", example="5s"),
     KeySpec("factor", "The factor by which each delay grows.", schemas.number(10, 1), default=2, example=3),
-    KeySpec("max", "The longest delay.", schemas.duration(), default="1m", example="5m"),
+    KeySpec(
+        "max",
+        "The longest delay. Its default grows to `initial`, or to 60 times `initial` if `factor` is also set.",
+        schemas.duration(),
+        default="1m",
+        example="5m",
+    ),
     KeySpec("jitter", "The random variation of delays, from 0 to 1.", schemas.number(1), default=0.1, example=0.5),
 )
 MEMORY: Final = level_of(
@@ -153,6 +159,9 @@ def _backoff(report: DocumentReport, node: Node | None) -> Backoff:
     most = duration_field(report, mapping.get("max"), "retry.backoff.max")
     factor = _number(report, mapping.get("factor"), "retry.backoff.factor", (1, 10))
     jitter = _number(report, mapping.get("jitter"), "retry.backoff.jitter", (0, 1))
+    if most is None and initial is not None:  # the default must not cancel a written delay, or its written growth
+        grown = initial if factor is None else initial * default.max_s / default.initial_s
+        most = max(default.max_s, min(grown, limits.TASK_TIMEOUT_MAX_S))
     return Backoff(
         initial_s=default.initial_s if initial is None else initial,
         factor=default.factor if factor is None else factor,

@@ -275,6 +275,9 @@ def _catch_up(report: DocumentReport, node: Node | None) -> tuple[CatchUp, int, 
         mode = choice_field(report, node.get("mode"), "catch_up.mode", CatchUp) or CatchUp.LAST
         limit = count_field(report, node.get("limit"), "catch_up.limit", CAUGHT_UP_MAX, least=1)
         window_ms = _ms_field(report, node.get("window"), "catch_up.window", WINDOW_MAX_MS)
+        if node.get("mode") is None and (limit or 1) > 1:
+            message = "'limit' has no effect: without 'mode', only the last missed time runs"
+            report.warn(node.keys["limit"], "no-effect", message, "add mode: all")
         default_limit, default_ms = default_bounds(mode)
         bounds = (limit or default_limit, default_ms if window_ms is None else window_ms)
         if mode is CatchUp.ALL and bounds == default_bounds(CatchUp.NONE):

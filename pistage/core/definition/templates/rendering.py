@@ -56,6 +56,12 @@ from pistage.core.definition.templates.template import (
     value_of_expression,
 )
 from pistage.core.definition.templates.untrusted_inputs import chooses_code, input_texts_in, problem_of_text
+from pistage.core.definition.templates.upstream_values import (
+    AFTER,
+    has_upstream,
+    may_read_upstream,
+    problems_of_upstream,
+)
 from pistage.core.definition.templates.values import RAW_HINT, Fuel, TemplateError, Value, scalar_value, text_of
 from pistage.core.plans.env_vars import variable_of
 from pistage.core.plans.plan import Parameter, Step
@@ -133,6 +139,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
     secrets: SecretNames = field(default_factory=SecretNames)
     git: ScopedParameter | None = None  # `.git` for every scope, if the file belongs to a repository
     time: ScheduledTime | None = None  # the logical date; None in lint
+    is_latest: bool = True  # no later time of its schedule has come
+    upstream: ScopedParameter | None = None  # `.after`, if the run has it
     is_dated: bool = False  # a file may have read the logical date
     skips_by_git: bool = False  # a condition or a matrix that reads the Git context may skip steps
     conditions: dict[object, ScalarNode] = field(default_factory=dict)  # the root file's values of `when`, by position
@@ -203,7 +211,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def settings(self, node: MapNode, scope: Scope, report: DocumentReport) -> MapNode:
         """Render the settings of a file, task or step."""
         for name, item in env.entries.items() if isinstance(env := node.get("env"), MapNode) else ():
-            if self.git is not None and chooses_code(name):
+            if (self.git or self.upstream) and chooses_code(name):
                 self.refuse_input_text(item, scope, report, f"as ${shortened(name, 40)}")
         if not node.entries:
             return node
@@ -266,7 +274,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
             report.error(at, "free-text", *problem_of_text(name, place))
 
     def _input_texts(self, node: Node, scope: Scope) -> Iterator[tuple[ScalarNode, str]]:
-        for one in walk_nodes(node) if self.git is not None else ():
+        for one in walk_nodes(node) if self.git or self.upstream else ():
             if isinstance(one, ScalarNode) and is_template(one.text):
                 yield from ((one, name) for name in dict.fromkeys(input_texts_in(self.segments_of(one.text), scope)))
 
@@ -435,12 +443,16 @@ class Renderer(Mutable, kw_only=False, dict=True):
         if id(root) not in self._reads_time:
             self._reads_time[id(root)] = reads_schedule(root)
         self.is_dated |= self._reads_time[id(root)]
-        is_hidden = any(
-            SCHEDULE in names for names in (given.entries, given.declared or (), with_.entries if with_ else ())
-        )
-        if is_hidden or not self._reads_time[id(root)]:
+        if _is_parameter(SCHEDULE, with_, given) or not self._reads_time[id(root)]:
             return given
-        return given.with_entries({SCHEDULE: schedule_parameter(self.time)})
+        return given.with_entries({SCHEDULE: schedule_parameter(self.time, is_latest=self.is_latest)})
+
+    def with_upstream(self, root: MapNode, with_: MapNode | None, given: Scope) -> Scope:
+        """Return the scope `given` with `.after` added, if the file `root` reads it and has no such parameter."""
+        if self.upstream is None or _is_parameter(AFTER, with_, given):
+            return given
+        is_read = any(isinstance(one, ScalarNode) and may_read_upstream(one.text) for one in walk_nodes(root))
+        return given.with_entries({AFTER: self.upstream}) if is_read else given
 
     def names_in(self, text: str) -> frozenset[str]:
         """Return the names that a template uses, including optional ones. An invalid template has none."""
@@ -497,6 +509,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
                 if not entry.is_unknown
                 and entry is not self.git
                 and entry is not self.matrix.parameter
+                and entry is not self.upstream
                 and not (name == SCHEDULE and has_time(scope))
             )
         except TemplateError as error:
@@ -535,6 +548,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
         names = template.names | template.optional
         problems = list(unknown_git_fields(template.segments)) if self.git is not None and GIT in names else []
         problems += problems_of_schedule(template.segments) if SCHEDULE in names and has_time(scope) else ()
+        problems += problems_of_upstream(template.segments) if AFTER in names and has_upstream(scope) else ()
         if problems:
             for problem, hint in problems:
                 report.error(node, "unknown-fact", problem, hint)
@@ -677,6 +691,10 @@ def with_each_service(settings: MapNode, change: Callable[[MapNode], MapNode]) -
     return replace(settings, entries={**settings.entries, "services": services})
 
 
+def _is_parameter(name: str, with_: MapNode | None, given: Scope) -> bool:
+    return any(name in names for names in (given.entries, given.declared or (), with_.entries if with_ else ()))
+
+
 def _unknown(node: ScalarNode) -> ScalarNode:
     """Return a placeholder for a template that cannot be rendered: a copy of `node` that is marked as unknown and shows
     the template as `<…>`.
@@ -703,6 +721,8 @@ def _hint_for_missing(missing: Sequence[str], scope: Scope) -> str:
     """Return a hint on how to provide the missing parameters."""
     if GIT in missing:
         return "'.git' is the Git context only in files in .pistage/; elsewhere it is a parameter that needs a value"
+    if AFTER in missing:
+        return "'.after' is set only in runs that 'after' starts; add | default(…), or pass a parameter of that name"
     if SCHEDULE in missing:
         return f"{SCHEDULE_HINT}; a parameter of that name needs a value"
     strange = [name for name in missing if not scope.may_take(name)]

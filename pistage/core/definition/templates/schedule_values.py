@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from datetime import date
 from typing import Final
 
 from pistage.core.definition.templates.date_arithmetic import shifted
@@ -17,16 +18,18 @@ from pistage.core.plans.scheduled_time import SCHEDULE_NAMES, ScheduledTime
 from pistage.core.values.nodes import Node, ScalarNode, shortened, walk_nodes
 
 SCHEDULE: Final = "schedule"
-SCHEDULE_HINT: Final = f".{SCHEDULE} has {', '.join(SCHEDULE_NAMES)}"
+_FIELDS: Final = (*SCHEDULE_NAMES, "weekday", "is_latest")
+_WEEKDAYS: Final = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
+SCHEDULE_HINT: Final = f".{SCHEDULE} has {', '.join(_FIELDS)}"
 _ORIGIN: Final = "the logical date"
-_READS: Final = re.compile(rf"\b{SCHEDULE}\.({'|'.join(SCHEDULE_NAMES)})\b")
-_ALONE: Final = re.compile(rf"\{{\{{ *\.?{_READS.pattern} *(?:([-+]) *([0-9]{{1,5}}) *)?\}}\}}")
+_READS: Final = re.compile(rf"\b{SCHEDULE}\.({'|'.join(_FIELDS)})\b")
+_ALONE: Final = re.compile(rf"\{{\{{ *\.?{SCHEDULE}\.({'|'.join(SCHEDULE_NAMES)}) *(?:([-+]) *([0-9]{{1,5}}) *)?\}}\}}")
 #: Lint tries templates with this date.
 SAMPLE_TIME: Final = ScheduledTime(at="2026-03-01T02:30:00+01:00", previous="2026-02-28T02:30:00+01:00")
 
 
 def schedule_parameter(
-    time: ScheduledTime | None, name: str = "", *, days: int = 0, is_date: bool = False
+    time: ScheduledTime | None, name: str = "", *, days: int = 0, is_date: bool = False, is_latest: bool = True
 ) -> ScopedParameter:
     """Build the value that templates read as `.schedule`: the date and time that the run is for.
 
@@ -36,7 +39,8 @@ def schedule_parameter(
     if time is None:
         return ScopedParameter("", _ORIGIN, is_unknown=True)
     if not name:
-        return ScopedParameter(time.values, _ORIGIN)
+        weekday = _WEEKDAYS[date.fromisoformat(time.date).weekday()]
+        return ScopedParameter({**time.values, "weekday": weekday, "is_latest": is_latest}, _ORIGIN)
     text = time.date if is_date and name == "at" else time.values[name]
     text = shifted(text, days) if text and days else text
     return ScopedParameter(text[:10] if is_date else text, _ORIGIN)
@@ -75,5 +79,5 @@ def problems_of_schedule(segments: Sequence[Segment]) -> Iterator[tuple[str, str
     from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain text does not need
 
     for path in (path for one in expressions_in(segments) for path in paths_of({SCHEDULE}, one.tree)):
-        if path[1:] and path[1] not in SCHEDULE_NAMES:
+        if path[1:] and path[1] not in _FIELDS:
             yield f"there is no '{shortened('.' + '.'.join(path))}'", SCHEDULE_HINT

@@ -15,6 +15,7 @@ from pistage.core.definition.templates.git_values import paths_printed_in
 from pistage.core.definition.templates.runtime_expressions import NEEDS
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.definition.templates.template import Segment
+from pistage.core.definition.templates.upstream_values import UPSTREAM_TEXT
 from pistage.core.plans.env_vars import variable_of
 from pistage.core.values.nodes import shortened
 
@@ -73,6 +74,9 @@ def problem_of_text(name: str, place: str = "here") -> tuple[str, str]:
 
     `name` comes from `input_texts_in`.
     """
+    if name == UPSTREAM_TEXT:
+        message = f"text from '{name}' is chosen by the upstream run, and could select code {place}"
+        return message, "put it in a variable of your own under 'env', and read that in a script"
     closed = "give it 'options', or a type such as version, date or integer; a 'pattern' is not enough"
     if name.startswith(f"{NEEDS}."):
         message = f"'.{shortened(name)}' may contain free text given to this run, and could select code {place}"

@@ -48,9 +48,10 @@ git_file git_ref git_commit pull_request plan source timezone caption is_backfil
 _RUN_COLUMNS.append("known_by")
 _TASK_COLUMNS = """
 run_id ready_at finished_at position name state reason needs run_when is_skip_planned gang has_volumes demand
-queue_timeout_ms slot cpus_milli memory_bytes gpus attempts failures legs_max fails_fast may_fail late_state
+queue_timeout_ms cpus_milli memory_bytes gpus attempts failures legs_max fails_fast may_fail late_state
 reuse_state spec
 """.split()  # noqa: SIM905 - as above
+_TASK_COLUMNS.append("slot")
 _INSERT_RUN = f"""
 INSERT INTO run ({", ".join(_RUN_COLUMNS)}, identity)
 SELECT *, {IDENTITY_OF_ACTION} FROM (SELECT {", ".join(f"? AS {name}" for name in _RUN_COLUMNS)}) AS run
@@ -486,4 +487,4 @@ def _task_row(
     matrix = task.matrix
     of_legs = (None, None) if matrix is None else (matrix.max_parallel or limits.LEGS_MAX, int(matrix.fail_fast))
     end = (0, "{}", *of_legs, 1 if task.may_fail else None, late_state, reuse_state, codec.to_json(Task, task))
-    return state, (*head, has_volumes, demand, _timeout_ms(task), slot_column(task), *wanted, *end)
+    return state, (*head, has_volumes, demand, _timeout_ms(task), *wanted, *end, slot_column(task))

@@ -5,7 +5,9 @@ from __future__ import annotations
 from sqlite3 import Row
 from typing import Final
 
+from pistage.core import limits
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.history_queries import reads_details
 
 
 async def rules(snapshot: Snapshot, project: str, after: str, count: int) -> list[Row]:
@@ -63,3 +65,21 @@ async def source_of(snapshot: Snapshot, rule_id: str) -> str:
     An `after` rule is a trigger that starts a pipeline when another pipeline finishes.
     """
     return str(await snapshot.value("SELECT source FROM after_rule WHERE id = ?", (rule_id,)) or "")
+
+
+@reads_details
+async def upstream(snapshot: Snapshot, run_id: str) -> tuple[Row | None, list[Row]]:
+    """Return a run and its tasks, for `.after`. The tasks are omitted if their outputs are too large to read."""
+    run = await snapshot.row(_UPSTREAM, (run_id,))
+    is_readable = run is not None and run["size"] <= limits.READ_OUTPUTS_CHARS_MAX
+    return run, await snapshot.rows(_UPSTREAM_TASKS, (run_id,)) if is_readable else []
+
+
+_UPSTREAM: Final = """
+SELECT name, number, state, plan, (SELECT TOTAL(LENGTH(outputs)) FROM task_values WHERE run_id = ?1) AS size
+FROM run WHERE id = ?1
+"""
+_UPSTREAM_TASKS: Final = """
+SELECT name, state, spec, outputs, position, legs_max IS NOT NULL, leg_of, matrix
+FROM task LEFT JOIN task_values USING (run_id, position) WHERE run_id = ? ORDER BY position
+"""

@@ -158,3 +158,14 @@ async def test_after_rule_warns_about_an_unknown_pipeline(tmp_path: Path) -> Non
         assert (await put(api))["warnings"] == []
         (warning,) = (await put(api, DEPLOY.replace("after: Build", "after: build")))["warnings"]
         assert warning["hint"] == "did you mean 'Build'?"
+
+
+async def test_each_downstream_run_reads_its_own_upstream_run(tmp_path: Path) -> None:
+    seen = "{{ .after.run }} {{ .after.with.day }} {{ .after.tasks.load.state }} {{ .after.tasks.load.outputs.rows }}"
+    load = "name: Load\nimage: busybox\ntasks: {load: {run: 'echo {{ .day }}', outputs: {rows: {default: none}}}}\n"
+    async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
+        await put(api, f"name: Report\nimage: busybox\nafter: Load\ntitle: '{seen}'\nrun: env\n")
+        for day in ("first", "second"):
+            upstream = await put(api, load, **{"with": {"day": day}})
+            await see_through(agent)
+            assert (await api.ended(await see_through(agent)))["title"] == f"{upstream['id']} {day} succeeded none"

@@ -12,7 +12,7 @@ files        no skip takes an artifact away from a job that runs
 hit          a reused result has the same inputs and image, and comes from a trusted run on the same ref or on main
 failure      no result is reused after a failed attempt or step of its job with the same files
 cache        a restored cache has the right key, and comes from the same ref or from main
-concurrency  runs of one concurrency group do not overlap, and a matrix respects `max_parallel`
+concurrency  runs or tasks of one concurrency group do not overlap, and a matrix respects `max_parallel`
 deployed     after a successful push to main, each environment has what a fresh run would deploy
 live         every run ends, and a new commit on main is deployed unless its release was rolled back
 

@@ -96,7 +96,10 @@ class PipelineOracle(Oracle):
         siblings = [name for other, name in others if other is run and pipeline.task_of(name) is task]
         if 0 < task.max_parallel <= len(siblings):
             raise Violation("concurrency", f"{job} of {run} starts while {siblings} run")
-        for other, _ in others:
+        for other, name in others:
+            is_shared = other is run or not (run.is_untrusted or other.is_untrusted)
+            if is_shared and task.lock and task.lock == other.request.pipeline.task_of(name).lock:
+                raise Violation("concurrency", f"{job} of {run} starts while {name} of {other} has its lock")
             if other is not run and run.group and other.group == run.group:
                 raise Violation("concurrency", f"{job} of {run} starts while {other} runs")
 

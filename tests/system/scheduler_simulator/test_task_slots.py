@@ -13,8 +13,10 @@ from pistage.core.plans.plan import Concurrency
 from pistage.core.scheduler import Explainer
 from pistage.core.scheduler.demand import shortages
 from pistage.core.task_slots import TaskSlots
+from pistage.master.planning.runtime_expressions import DueTask, resolution_of
 from pistage.master.state.queries import assignment_queries, scheduler_queries
 from tests.support import nightly
+from tests.support.core.definition.documents import plan_of
 from tests.support.core.plans import a_plan, a_task
 from tests.support.raft_simulator.import_hook import mutated
 from tests.support.scheduler_simulator.placement_model import PlacementModel
@@ -89,3 +91,13 @@ async def test_agents_do_not_receive_the_limit(model: PlacementModel) -> None:
     model.join(slots=1)
     (assign,), _ = await assignment_queries.assignments(model.snapshot, [model.schedule()[0].id])
     assert assign.task.concurrency is None
+
+
+@pytest.mark.parametrize(("limit", "jobs"), [("1", 2), ("{{ .matrix.n }}", 3)])
+def test_matrix_values_select_the_group_and_the_limit(model: PlacementModel, limit: str, jobs: int) -> None:
+    keys = "matrix: {n: [1, 2], v: [a, b, c]}, concurrency: {group: 'g{{ .matrix.n }}', limit: 'LIMIT'}"
+    model.submit(plan_of(f"name: M\nimage: alpine\ntasks: {{a: {{run: x, {keys.replace('LIMIT', limit)}}}}}"), "m")
+    due = DueTask("m", 0, model.columns("spec", ("m", 0))[0], (), 0)
+    model.apply(c.ResolveTasks(at=model.now, resolutions=(resolution_of(due),)))
+    model.join(slots=99)
+    assert sum(one.task[0] == "m" for one in model.schedule()) == jobs

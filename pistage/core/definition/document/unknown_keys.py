@@ -411,7 +411,6 @@ _OWN: Final[Mapping[str, Mapping[str, _Advice]]] = {
         ("inputs", "fields parameters input with", "for example, write inputs: {ticket: {required: true}}"),
     ),
     "checkout": _rows(("depth", "fetch_depth", "for example, write depth: 0, for all commits")),
-    "a task's concurrency": _rows(("", "overflow cancel_in_progress", "tasks always wait; only runs have 'overflow'")),
     "concurrency": _rows(("overflow", "cancel_in_progress", "write overflow: cancel-old")),
     "retry": _rows(
         ("limit", "max count times max_retries", "for example, write limit: 2"),

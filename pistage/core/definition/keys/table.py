@@ -331,7 +331,7 @@ _OF_TASKS: Final = (
         concurrency_schema(TASK_CONCURRENCY),
         KeyPlacement.TASK,
         more="See [task limits](../concepts/scheduling.md#limit-a-task-across-runs).",
-        home="a pipeline or a task",
+        home="the whole pipeline, or a task under 'tasks'",
         default_text="unlimited",
         example={"group": "warehouse", "limit": 2},
     ),

@@ -25,6 +25,10 @@ def with_concurrency(
         message = "with 'on_partition: continue', a lost agent keeps running this task, and could exceed 'concurrency'"
         report.error(node, "conflicting-keys", message, "write on_partition: kill in this task")
     if isinstance(node, MapNode):
+        if "overflow" in node.keys:
+            message, hint = "a task always waits for a slot, so it has no 'overflow'", "move 'concurrency' to the top"
+            report.error(node.keys["overflow"], "misplaced-key", message, hint)
+            return task
         node = renderer.map(node, scope, report, {"group": _IN_GROUP})
         group = node.get("group")
     else:

@@ -27,8 +27,8 @@ from pistage.core.definition.planner.plan_parts import PlanParts
 from pistage.core.definition.planner.plan_size import PlanSizeCounter
 from pistage.core.definition.planner.reservation import reservation_of
 from pistage.core.definition.planner.task_builder import PlanBudget, TaskBuilder
-from pistage.core.definition.planner.variants import plan_with_variants
 from pistage.core.definition.planner.task_concurrency import with_concurrency
+from pistage.core.definition.planner.variants import plan_with_variants
 from pistage.core.definition.readers.artifacts_and_caches import FilesReader, names_of_artifacts
 from pistage.core.definition.readers.builds import with_build_outputs
 from pistage.core.definition.readers.captions import caption_field
@@ -58,6 +58,7 @@ from pistage.core.plans.fingerprints import WHOLE_FILE
 from pistage.core.plans.git import Checkout, GitEvent
 from pistage.core.plans.plan import Compat, Concurrency, Retry, SequenceBlock, Task, When
 from pistage.core.plans.runtime_expressions import LateKind, LateValue, Matrix
+from pistage.core.plans.variants import and_variants
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT
 from pistage.value import replace
 
@@ -110,7 +111,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
         volumes=expander.volumes,
         images_missing=tuple(expander.images_missing),
         concurrency=concurrency,
-        parameters=public_parameters(scope, tasks, renderer.secrets.values.values()),
+        parameters=public_parameters(scope, and_variants(tasks), renderer.secrets.values.values()),
         caption=caption_field(report, definition.node.get("title"), scope, renderer),
         paths={name: one for name, one in paths.items() if one is not None},
         with_changed=frozenset(group.name for group in definition.groups if group.changed is not None),

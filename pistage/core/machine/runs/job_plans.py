@@ -11,6 +11,7 @@ from pistage.core import demand as demands
 from pistage.core.commands import versions
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.runs.task_slots import slot_column
 from pistage.core.paths.matrix_values import has_matrix_values
 from pistage.core.plans.plan import Task
 from pistage.core.plans.transforms import with_steps
@@ -19,7 +20,8 @@ from pistage.core.values.parameters import loads
 from pistage.value import replace
 
 SET: Final = """
-UPDATE task SET spec = ?, demand = COALESCE(?, demand), queue_timeout_ms = ?, cpus_milli = ?, memory_bytes = ?, gpus = ?
+UPDATE task SET spec = ?, demand = COALESCE(?, demand), queue_timeout_ms = ?, cpus_milli = ?, memory_bytes = ?,
+  gpus = ?, slot = ?
 WHERE run_id = ? AND position = ?
 """
 _CHARS_MAX: Final = 4 * limits.PLAN_BYTES_MAX  # for all jobs of a matrix
@@ -41,7 +43,7 @@ def rows_of(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg], first: int) ->
         own = demands.demand_of_variant(job, leg.constraints, demands.from_json(demand)) if task.variants else None
         timeout_ms = None if job.queue_timeout_s is None else round(job.queue_timeout_s * 1000)
         room = (job.resources.cpus_milli or 0, job.resources.memory_bytes or 0, job.resources.gpus)
-        rows.append((text, own and demands.to_json(own), timeout_ms, *room, key.run_id, position))
+        rows.append((text, own and demands.to_json(own), timeout_ms, *room, slot_column(job), key.run_id, position))
     return rows
 
 

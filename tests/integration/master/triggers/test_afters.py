@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from pistage.core.model import Feature
 from pistage.errors import Code, PistageError
 from pistage.master.triggers.afters import AfterRunsTrigger
 from tests.support.master.fake_receiver import a_receiver
@@ -134,7 +135,7 @@ async def test_the_next_leader_starts_due_after_runs_exactly_once(
         await put(leader)
         silent = masters.up[leader.url].context.after_runs_trigger
 
-        async def nothing(due: Any) -> None:
+        async def nothing(due: Any, source: str) -> None:
             await asyncio.sleep(3600)
 
         monkeypatch.setattr(silent, "_fire", nothing)
@@ -163,7 +164,7 @@ async def test_after_rule_warns_about_an_unknown_pipeline(tmp_path: Path) -> Non
 async def test_each_downstream_run_reads_its_own_upstream_run(tmp_path: Path) -> None:
     seen = "{{ .after.run }} {{ .after.with.day }} {{ .after.tasks.load.state }} {{ .after.tasks.load.outputs.rows }}"
     load = "name: Load\nimage: busybox\ntasks: {load: {run: 'echo {{ .day }}', outputs: {rows: {default: none}}}}\n"
-    async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
+    async with a_master(tmp_path) as api, an_agent(api, features=tuple(Feature)) as (agent, _):
         await put(api, f"name: Report\nimage: busybox\nafter: Load\ntitle: '{seen}'\nrun: env\n")
         for day in ("first", "second"):
             upstream = await put(api, load, **{"with": {"day": day}})

@@ -174,7 +174,7 @@ OF_THE_RUN = {"priority", "queue", "concurrency"}
 @pytest.mark.parametrize("what", ["a step", "a task", "a JSON task"])
 def test_misplaced_key_diagnostic_states_where_the_key_belongs(key: str, what: str) -> None:
     value = json.dumps(VALUES[key])
-    is_fine = what != "a step" and key not in OF_THE_RUN
+    is_fine = (what != "a step" and key not in OF_THE_RUN) or (what, key) == ("a task", "concurrency")
     group = f"name: a\nuses: {{main: {{{key}: {value}, steps: [{{image: i, run: x}}]}}}}\n"
     step = f"name: a\nuses: {{main: [{{image: i, run: x, {key}: {value}}}]}}\n"
     text = {"a task": group, "a step": step, "a JSON task": pipeline({key: VALUES[key]})}[what]
@@ -184,6 +184,7 @@ def test_misplaced_key_diagnostic_states_where_the_key_belongs(key: str, what: s
     for each in findings:
         assert each.severity == ("warning" if key in ("priority", "queue") else "error")
         home = "the whole pipeline" if key in OF_THE_RUN else "a pipeline or a task"
+        home += ", or a task under 'tasks'" if key == "concurrency" else ""
         assert each.message == f"'{key}' has no effect in {what}: it belongs to {home}"
 
 

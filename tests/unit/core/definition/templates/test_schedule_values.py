@@ -61,7 +61,10 @@ def test_a_parameter_called_schedule_keeps_its_meaning() -> None:
 
 def test_lint_reports_unknown_fields_and_unrendered_templates() -> None:
     (wrong,) = lint_pipeline(NIGHT + "run: x {{ .schedule.date }} {{ .schedule.day }}", actions=None).errors
-    assert (wrong.message, wrong.hint) == ("there is no '.schedule.day'", ".schedule has at, date, previous, weekday, is_latest")
+    assert (wrong.message, wrong.hint) == (
+        "there is no '.schedule.day'",
+        ".schedule has at, date, previous, weekday, is_latest",
+    )
     text = "name: N\nschedule: {cron: '@daily', with: {d: '{{ .schedule.date }}'}}\nrun: x {{ .d | q }}"
     assert "literal-template" in [one.code for one in lint_pipeline(text, actions=None).findings]
 

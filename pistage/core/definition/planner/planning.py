@@ -1,6 +1,14 @@
 """Planner entry points: `build_plan` turns a file into a plan, and `lint_pipeline` checks it without parameters.
 
-Three groups of options control `build_plan`.
+Four groups of options control `build_plan`.
+
+The run and its environment:
+
+- `actions` returns an action by name, and `languages` lists the available script languages.
+- `parameters` are the run's parameters. `start_node` overrides the start task that the file sets.
+- `default_image` is for steps without an image. If it is "", those steps need an agent without containers.
+- `scheduled` is the run's logical date. Without it, `now_ms` is used (see `_Planner.dated`).
+- `upstream` is the value of `.after`, for a run that an `after` trigger starts.
 
 How strictly the file is checked:
 
@@ -169,15 +177,7 @@ def build_plan(
 ) -> PlanningResult:
     """Plan a pipeline file. Raise PistageError `invalid`, with all diagnostics in its details, if it has errors.
 
-    The run and its environment:
-
-    - `actions` returns an action by name, and `languages` lists the available script languages.
-    - `parameters` are the run's parameters. `start_node` overrides the start task that the file sets.
-    - `default_image` is for steps without an image. If it is "", those steps need an agent without containers.
-    - `scheduled` is the run's logical date. Without it, `now_ms` is used (see `_Planner.dated`).
-    - `upstream` is the value of `.after`, for a run that an `after` trigger starts.
-
-    The module docstring describes the options for strictness, older masters and secrets.
+    The module docstring describes the options for the run, strictness, older masters and secrets.
 
     With a `commit`, `text` is its file `commit.git.file`, and probable mistakes are always errors. The plan gets the
     Git context and its tasks get a checkout. The event is not matched against `on`. Set `has_fingerprints` so that

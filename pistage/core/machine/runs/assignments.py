@@ -134,17 +134,7 @@ def _assign(
     project.take(wanted)
     if gang is not None:
         gangs[run_id, gang] = assignment.agent_id
-    tx.db.execute(
-        "INSERT INTO attempt (id, run_id, position, number, agent_id, fence, state, reason, runtime, assigned_at)"
-        " VALUES (?, ?, ?, ?, ?, ?, 'queued', '', '', ?)",
-        (attempt_id, run_id, position, number, assignment.agent_id, tx.index, tx.at),
-    )
-    tx.db.execute(
-        "UPDATE task SET state = 'running', reason = '', attempts = ?, attempt_id = ?,"
-        " started_at = COALESCE(started_at, ?) WHERE run_id = ? AND position = ? AND state = 'queued'",
-        (number, attempt_id, tx.at, run_id, position),
-    )
-    tx.record(run_id, "task_assigned", task=name, attempt=attempt_id, agent=assignment.agent_id, number=number)
+    _store_attempt(tx, assignment, name, number)
     tx.changes.append(
         AttemptPlaced(
             attempt_id=attempt_id,
@@ -164,6 +154,21 @@ def _assign(
     if run_state == State.QUEUED:
         states.start(tx, run_id)
     tx.effects.append(SendAssignment(attempt_id=attempt_id, agent_id=assignment.agent_id))
+
+
+def _store_attempt(tx: Transaction, assignment: c.Assignment, name: str, number: int) -> None:
+    run_id, position, attempt_id = assignment.run_id, assignment.position, assignment.attempt_id
+    tx.db.execute(
+        "INSERT INTO attempt (id, run_id, position, number, agent_id, fence, state, reason, runtime, assigned_at)"
+        " VALUES (?, ?, ?, ?, ?, ?, 'queued', '', '', ?)",
+        (attempt_id, run_id, position, number, assignment.agent_id, tx.index, tx.at),
+    )
+    tx.db.execute(
+        "UPDATE task SET state = 'running', reason = '', attempts = ?, attempt_id = ?,"
+        " started_at = COALESCE(started_at, ?) WHERE run_id = ? AND position = ? AND state = 'queued'",
+        (number, attempt_id, tx.at, run_id, position),
+    )
+    tx.record(run_id, "task_assigned", task=name, attempt=attempt_id, agent=assignment.agent_id, number=number)
 
 
 def _refuse_unless_with_its_gang(

@@ -127,6 +127,7 @@ nav:
       - reference/support.md
       - reference/benchmarks.md
       - reference/environments.md
+      - reference/waits.md
       - reference/reasons.md
       - reference/glossary.md
       - Changelog: project/CHANGELOG.md

@@ -316,7 +316,7 @@ async def _poll_waiting(client: Client, run_id: str, tell: SendResult, *, is_alo
             continue  # this poll is best-effort; the event stream reports the run's outcome
         waiting = [task for task in run["tasks"] if task["state"] == "queued" and task.get("waiting")]
         for task in run["tasks"]:
-            # A pending task that has a reason and does not await approval is a deployment waiting for its environment.
+            # A pending task that has a reason and does not await approval waits for its environment, or has `wait`.
             is_held = task["state"] == "pending" and task["name"] not in run.get("awaits_approval", ())
             reason = task["reason"] if is_held else task["state"] == "queued" and task.get("waiting")
             if reason and said.get(task["name"]) != reason:

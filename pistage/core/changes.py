@@ -134,6 +134,12 @@ class RunActivated(Frozen, kw_only=False):
     is_apart: bool = False  # an untrusted or backfill run, which counts towards limits separately from ordinary runs
 
 
+class RunParked(Frozen, kw_only=False):
+    """Scheduler event: a started run only waits. Until `RunActivated`, it counts only in its concurrency group."""
+
+    run_id: str
+
+
 class RunEnded(Frozen, kw_only=False):
     """Scheduler event: a run finished and stops counting towards any limit."""
 
@@ -213,6 +219,7 @@ Change = (
     | AttemptReturned
     | GangBound
     | RunActivated
+    | RunParked
     | RunEnded
     | AgentChanged
     | AgentRemoved

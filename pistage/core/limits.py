@@ -202,6 +202,16 @@ DEPLOYMENTS_KEPT: Final = 100  # per environment; deployments outlive their runs
 # Latest successful deployments per environment, whose runs and artifacts are exempt from retention.
 RELEASES_KEPT: Final = 5
 
+# --- waits -----------------------------------------------------------------------------------------------
+WAIT_MAX_S: Final = 90 * 86_400
+WAIT_PIPELINES_MAX: Final = 20
+WAIT_PROBES_MAX: Final = 10_000  # the log of each probe stays on disk as long as those of its run
+PROBES_KEPT: Final = 5
+OVERDUE_PROBE_CHECK_MS: Final = 60_000
+AWAITED_RUNS_MAX: Final = 2_000  # of one schedule: more than a day of minutes, or a month of hours
+AWAITED_OUTPUTS_CHARS_MAX: Final = 128 * KIB  # per waiting task, divided equally among its pipelines
+WAITS_AT_ONCE: Final = 10  # per Raft command; each may carry outputs, or skip thousands of tasks
+
 # --- approvals -------------------------------------------------------------------------------------------
 APPROVAL_TIMEOUT_DEFAULT_S: Final = 7 * 86_400.0  # outlasts a long weekend
 APPROVAL_TIMEOUT_MAX_S: Final = 90 * 86_400

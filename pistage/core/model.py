@@ -42,11 +42,12 @@ class State(StrEnum):
 _TERMINAL = frozenset({State.SUCCEEDED, State.FAILED, State.CANCELLED, State.LOST, State.SKIPPED})
 
 #: The allowed state transitions of runs and tasks; any other transition is a bug. `running -> queued` is a retry.
-#: `pending -> succeeded` happens to a matrix when its last job finishes. Terminal states never change.
+#: `pending -> succeeded` happens to a matrix when its last job finishes. `running -> pending` is a probe that must
+#: wait. Terminal states never change.
 TRANSITIONS: Mapping[State, frozenset[State]] = {
     State.PENDING: frozenset({State.QUEUED, State.SUCCEEDED, State.SKIPPED, State.CANCELLED, State.FAILED}),
     State.QUEUED: frozenset({State.RUNNING, State.SUCCEEDED, State.SKIPPED, State.CANCELLED, State.FAILED}),
-    State.RUNNING: frozenset({State.QUEUED, State.SUCCEEDED, State.FAILED, State.CANCELLED, State.LOST}),
+    State.RUNNING: frozenset({State.PENDING, State.QUEUED, State.SUCCEEDED, State.FAILED, State.CANCELLED, State.LOST}),
     State.SUCCEEDED: frozenset(),
     State.FAILED: frozenset(),
     State.CANCELLED: frozenset(),

@@ -36,6 +36,18 @@ SENTENCES: Final[Wordings] = {
     ReasonCode.REF_CHANGED: lambda r: f"{r.title} was {r.change}",
     ReasonCode.FAIL_FAST: lambda r: f"{r.job!r} failed",
     ReasonCode.RETRYING: lambda r: f"attempt {r.attempt} ended: {r.cause}",
+    ReasonCode.WAITS_FOR_RUNS: lambda r: f"waits for {', '.join(r.causes)}; times out at {r.until}",
+    ReasonCode.WAITS_FOR_TIME: lambda r: f"waits until {r.until}",
+    ReasonCode.WAITS_FOR_PROBE: lambda r: (
+        f"waits for its probe: attempt {r.attempts} exited with 75; repeats every {r.every_s:g} s until {r.until}"
+    ),
+    ReasonCode.RUN_MISSING: lambda r: f"{r.pipeline} of {r.time} ({'no run' if r.state == 'missing' else r.state})",
+    ReasonCode.RUNS_TIMEOUT: lambda r: f"timed out waiting for {', '.join(r.causes)}",
+    ReasonCode.PROBE_TIMEOUT: lambda r: (
+        f"timed out waiting for its probe to succeed, after attempt {r.attempts}"
+        if r.attempts
+        else "timed out before any agent ran its probe"
+    ),
     ReasonCode.APPROVAL_REJECTED: lambda r: f"rejected by {r.by}{r.comment and ': '}{r.comment}",
     ReasonCode.APPROVAL_EXPIRED: lambda _: "the approval timed out",
     ReasonCode.COMMIT_NOT_APPROVED: lambda _: "its commit was not approved",

@@ -46,6 +46,13 @@ class ReasonCode(StrEnum):
     # Waiting
     RETRYING = auto()
     AGENT_WAITS = auto()
+    # The key `wait`
+    WAITS_FOR_RUNS = auto()
+    WAITS_FOR_TIME = auto()
+    WAITS_FOR_PROBE = auto()
+    RUN_MISSING = auto()
+    RUNS_TIMEOUT = auto()
+    PROBE_TIMEOUT = auto()
     # Approvals
     APPROVAL_PENDING = auto()
     APPROVAL_REJECTED = auto()

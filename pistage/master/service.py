@@ -111,6 +111,7 @@ from pistage.master.triggers.approval_timeouts import ApprovalTimeouts
 from pistage.master.triggers.backfills import BackfillTrigger
 from pistage.master.triggers.notifier import Notifier
 from pistage.master.triggers.schedules import CronTrigger
+from pistage.master.triggers.waits import WaitTimer
 from pistage.master.triggers.webhook_inbox import WebhookInbox
 from pistage.master.web import csrf, http
 from pistage.master.web.authentication import require_cluster_key, require_token
@@ -464,6 +465,7 @@ class Master:
             retention=OutputRetention(replica, clock.earliest_ms),
             cleanup=Cleanup(replica, sessions, clock.earliest_ms, lost_agents_kept_s=settings.lost_agents_kept),
             resolver=RuntimeExpressionResolver(replica),
+            waits=WaitTimer(replica, clock.earliest_ms),
             approval_timeouts=ApprovalTimeouts(replica, clock.earliest_ms),
             **self._trigger_parts(stack, replica, planner, secrets, directory, excerpt=excerpt),
             **access,
@@ -653,6 +655,7 @@ async def _lead(context: ApiContext, work: list[_Work]) -> None:
             context.resolver.serve(),
             *(serve() for serve in work),
             deployer.serve(),
+            context.waits.serve(),
             context.approval_timeouts.serve(),
             context.notifier.serve(),
             context.credentials.serve(),

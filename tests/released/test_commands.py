@@ -24,6 +24,7 @@ VERSIONS = {
 ADDED: dict[int, set[str]] = {7: {"git.simulated", "cache.is_exact_only", "reports.is_strict", "split.names_relative"}}
 ADDED[7] |= {"tasks.variants", "legs.variant"}
 ADDED[7] |= {"tasks.concurrency", "plan.parameters", "plans.parameters"}
+ADDED[7] |= {"tasks.wait"}
 ADDED[7] |= {"verdicts.superseded_by"}
 ADDED[7] |= {"repository.token_branches", "repository.token_tags", "repository.waives_second_approval"}
 ADDED[7] |= {"children[step].publish", "logins.is_from_env", "tasks.renews_layers"}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -356,6 +357,8 @@ def _value_lines(task: Mapping[str, Any]) -> Iterator[str]:
     if approval := task.get("approval"):
         by, message = " or ".join(approval["by"]) or "a user with the runner role", approval["message"]
         yield f"waits up to {stdio.duration(approval['timeout_s'])} for an approval by {by}{message and ': '}{message}"
+    if wait := task.get("wait"):
+        yield _wait_line(wait)
     for output in task.get("outputs") or []:
         yield f"output {output['name']}{'' if output['declared'] == '{}' else ' ' + output['declared']}"
     yield from artifacts_and_caches.lines_of_task(task)
@@ -436,3 +439,11 @@ def _plain(value: Any) -> Any:
             return value
         case _:
             return str(value)
+
+
+def _wait_line(wait: Any) -> str:
+    if wait["until"] is not None:
+        return f"waits until {datetime.fromtimestamp(wait['until'] // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+    awaited = f"its probe, every {stdio.duration(wait['every_s'])}" if wait["every_s"] else ", ".join(wait["runs"])
+    duration = stdio.duration(wait["duration_s"])
+    return f"waits up to {duration} for {awaited}" if awaited else f"waits {duration}"

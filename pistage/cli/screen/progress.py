@@ -162,13 +162,16 @@ class RunProgress:
             case "approval_asked" | "approval_approved":
                 task.asked = request_lines(fields) if event.kind == "approval_asked" else []
                 task.reason = "waits for an approval" if task.asked else ""
+            case "task_waits":
+                task.state, task.reason = "pending", terminal.one_line(str(fields["reason"]))
             case "task_queued":
-                task.state = "queued"
+                task.state, task.reason = "queued", ""
             case "task_reused":
                 task.is_reused = True
                 self._note(fields.get("notes") or [])
             case "task_assigned":
                 self._assign(task, at)
+                task.attempts = fields.get("number", task.attempts)  # the events of old probes are deleted
             case "attempt_accepted" | "attempt_noted":
                 is_of_runtime = event.kind == "attempt_accepted" and fields.get("runtime") != "oci"
                 is_known = self._is_runtime_known and is_of_runtime

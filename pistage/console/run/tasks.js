@@ -67,7 +67,7 @@ const canBeHeld = ({ state, attempts, may_fail: mayFail, hold_s: hold }) =>
 
 function attemptLine({ state, attempts }, attempt) {
   return [
-    attempts.length > 1 ? `Attempt ${attempt.number} of ${attempts.length} on ` : 'On ',
+    attempts.length > 1 ? `Attempt ${attempt.number} of ${attempts.at(-1).number} on ` : 'On ',
     link(address(['agents', attempt.agent_id]), h('bdi', {}, attempt.agent_name ?? attempt.agent_id)),
     ' at ', time(attempt.started_at ?? attempt.assigned_at),
     attempt.started_at && `, ${attempt.finished_at ? 'took' : state === 'queued' ? 'waiting for' : 'running for'} ${taken(attempt.started_at, attempt.finished_at)}`,

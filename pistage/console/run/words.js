@@ -16,7 +16,7 @@ export function explain(task, now = Date.now()) {
 
 function stateLine({ state, reason, needs, running, waiting, approval }, now) {
   if (state === 'pending' && !approval) {
-    const open = needs.filter((need) => need.state !== 'succeeded').map((need) => inText`${need.task} (${need.state})`)
+    const open = needs.filter((need) => (reason ? !isOver(need.state) : need.state !== 'succeeded')).map((need) => inText`${need.task} (${need.state})`)
     return open.length ? `Waiting for ${open.join(', ')}.` : reason ? sentence(reason) : 'About to be queued.'
   }
   if (running) {

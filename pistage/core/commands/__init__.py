@@ -196,6 +196,7 @@ from pistage.core.commands.triggers import (
     WebhookCommand,
 )
 from pistage.core.commands.user_identities import LapseGroups, LinkAccount, PersonCommand, RenameUser, UnlinkAccount
+from pistage.core.commands.waits import AdvanceWaits
 from pistage.core.repositories.ref_updates import FileRun, HeadMove
 
 Command = (
@@ -208,6 +209,7 @@ Command = (
     | RunCommand
     | SyncSsoUser
     | ApprovalCommand
+    | AdvanceWaits
     | EnvironmentCommand
     | QueueCommand
     | RetentionCommand

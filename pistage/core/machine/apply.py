@@ -34,6 +34,7 @@ from pistage.core.machine.runs import (
     attempts,
     cancellation,
     debug_marks,
+    due_waits,
     holds,
     logs,
     removals,
@@ -83,6 +84,7 @@ def apply(db: sqlite3.Connection, index: int, command: c.Command, audited: c.Aud
         has_new_actions=tx.has_new_actions,
         has_due_afters=tx.has_due_afters,
         has_due_tasks=tx.has_due_tasks,
+        has_due_waits=tx.has_due_waits,
         deliveries=tuple(tx.deliveries),
         subjects=(*tx.subjects, *subjects_of(command)),
         access=tuple(tx.access),
@@ -198,6 +200,7 @@ def _carry_out_other(  # noqa: PLR0911, PLR0912 - one branch per command group
     | c.RepositoryCommand
     | c.FileCommand
     | c.DecideReuse
+    | c.AdvanceWaits
     | c.SecretCommand
     | c.AdmissionCommand,
 ) -> dict[str, object]:
@@ -216,6 +219,8 @@ def _carry_out_other(  # noqa: PLR0911, PLR0912 - one branch per command group
             return logins.carry_out(tx, command)
         case c.RemoveArtifacts() | c.UseCaches() | c.RemoveCaches():
             return artifacts_and_caches.carry_out(tx, command)
+        case c.AdvanceWaits():
+            return due_waits.advance(tx, command)
         case c.DecideReuse():
             return reuse_decisions.decide(tx, command)
         case c.InviteAgents() | c.AdmitAgent() | c.RevokeAgent() | c.RefreshCredentials():

@@ -113,6 +113,7 @@ class Outcome(Frozen):
     bundles: tuple[str, ...] = ()  # bundles that gained or lost an artifact or cache, for each master's block index
     has_new_actions: bool = False  # actions were added or removed
     has_due_tasks: bool = False  # tasks are waiting for the leader to evaluate runtime expressions or decide on them
+    has_due_waits: bool = False  # a task with `wait` may be due earlier than the leader expects
     has_due_afters: bool = False  # a finished run may activate `after` triggers; the leader checks all of them
     schedules: tuple[str, ...] = ()  # schedules that changed, which the leader must read again
     deliveries: tuple[tuple[str, int], ...] = ()  # new or changed notifications, as run id and position
@@ -120,6 +121,11 @@ class Outcome(Frozen):
     access: tuple[AccessChange, ...] = ()  # updates for each master's in-memory access directory
     timings: tuple[AttemptTiming, ...] = ()  # for the metrics
     index: int = 0
+
+
+def first_event_id(index: int) -> int:
+    """Return the id of the first event that the Raft log entry `index` records."""
+    return index << _EVENT_BITS
 
 
 class TaskKey(Frozen, kw_only=False):
@@ -154,6 +160,7 @@ class Transaction:
         "effects",
         "has_due_afters",
         "has_due_tasks",
+        "has_due_waits",
         "has_new_actions",
         "index",
         "runs",
@@ -179,6 +186,7 @@ class Transaction:
         self.has_new_actions = False
         self.has_due_afters = False
         self.has_due_tasks = False
+        self.has_due_waits = False
         self.runs: dict[str, None] = {}
         self._events = 0
         self._rows: list[tuple[int, str, int, str, str]] = []

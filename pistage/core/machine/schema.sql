@@ -243,6 +243,8 @@ CREATE TABLE run (
   is_delayed INTEGER NOT NULL DEFAULT 0, -- 1: queued in its concurrency group behind a backfill or a delayed run
   failed_before TEXT NOT NULL DEFAULT '[]', -- JSON: tasks that last failed for this commit, file and ref
   is_undeployed INTEGER NOT NULL DEFAULT 0, -- 1: cancelled only because of deployments that its check ignores
+  is_parked INTEGER, -- 1: the run only waits, and holds no slot of its queue or its project
+  probe_log_bytes INTEGER, -- the size of the logs of the probes whose attempts were deleted
   idle_since INTEGER, -- set while the run only waits for approvals
   idle_ms INTEGER NOT NULL DEFAULT 0, -- idle time from the run's start until idle_since or its end
   idle_before_start_ms INTEGER NOT NULL DEFAULT 0,
@@ -358,6 +360,11 @@ CREATE TABLE task (
   attempts INTEGER NOT NULL,
   failures TEXT NOT NULL, -- JSON: failure class -> count
   attempt_id TEXT, -- the current attempt, or the last one
+  wait_since INTEGER, -- when its `wait` began
+  wait_until INTEGER, -- the deadline of that wait
+  wait_due_at INTEGER, -- when the leader must check the wait; NULL once a wait for runs or a time is satisfied
+  wait_schedules TEXT, -- JSON: the ids of the schedules whose results it waits for; empty if any may matter
+  wait_version INTEGER, -- counts the changes of those results
   unplaced_at INTEGER, -- since when its attempt has been waiting for capacity on its agent; otherwise NULL
   started_at INTEGER,
   finished_at INTEGER,
@@ -371,6 +378,8 @@ CREATE INDEX task_cleaning ON task (cleanup_until)
 
 CREATE INDEX task_unplaced ON task (run_id, position) WHERE unplaced_at IS NOT NULL;
 CREATE INDEX task_with_slot ON task (run_id, position) WHERE slot IS NOT NULL AND state = 'running';
+CREATE INDEX task_leg_waiting ON task (run_id, leg_of) WHERE state = 'pending' AND wait_until IS NOT NULL;
+CREATE INDEX task_waiting ON task (wait_due_at, wait_schedules) WHERE wait_due_at IS NOT NULL AND finished_at IS NULL;
 CREATE INDEX task_leg ON task (run_id, leg_of, state) WHERE leg_of IS NOT NULL;
 CREATE INDEX task_matrix ON task (run_id, state) WHERE legs_max IS NOT NULL;
 CREATE INDEX task_due ON task (run_id, position) WHERE late_state = 'due' AND state = 'pending';
@@ -458,6 +467,7 @@ CREATE TABLE task_values (
   late TEXT NOT NULL, -- JSON list of the values of its runtime expressions, in plan order
   matrix TEXT, -- JSON: a matrix job's values, by name
   outputs TEXT NOT NULL, -- JSON: the outputs of its steps, by name; '' until the task finishes
+  awaited TEXT, -- JSON: the ids and outputs of the runs that the task waited for
   rerun TEXT, -- JSON of the Rerun, if the next attempt of a job with `split` may run only its failed files
   PRIMARY KEY (run_id, position)
 );

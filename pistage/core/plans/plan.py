@@ -25,6 +25,7 @@ from pistage.core.plans.reuse import Reuse
 from pistage.core.plans.runtime_expressions import LateKind, LateValue, Matrix, Output
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.plans.splits import Split
+from pistage.core.plans.waits import Wait
 from pistage.core.runtimes import PullPolicy
 from pistage.core.values.structures import INSIDE
 from pistage.core.wording import is_todo
@@ -413,6 +414,7 @@ class Task(Frozen):
     reports: Annotated[ReportPaths | None, Since(2)] = None
     # A manual approval that is required before the task is queued.
     approval: Annotated[Approval | None, Since(4)] = None
+    wait: Annotated[Wait | None, Since(7)] = None  # begins after the approval; never sent to agents
     deploys: Annotated[str | None, Since(5)] = None  # an environment, whose lock the task takes before it is queued
     concurrency: Annotated[Concurrency | None, Since(7)] = None  # its `overflow` is always `queue`
     is_retirement: Annotated[bool, Since(6)] = False  # the task removes that environment

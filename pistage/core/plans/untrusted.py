@@ -40,6 +40,7 @@ GUARDED: Final = {
         "concurrency": "each external contributor has separate groups",
         "checkout": "untrusted runs use separate mirrors",
         "reuse": "an untrusted run leaves no result, and removes none",
+        "wait": "the leader fails an untrusted task that waits for runs",
         "split": "an untrusted run leaves no durations and no partition",
         "renews_layers": "an untrusted run replaces only the layers of its own contributor",
         "has_docker": "`allow_untrusted_docker` of agents",

@@ -90,6 +90,7 @@ NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
         "queue_timeout_s": "it only applies before the task starts",
         "hold_s": "a task that was paused stores no result",
         "renews_layers": "a task with a build cannot have `reuse`",
+        "wait": "such a task cannot have `reuse`",
         "has_docker": "such a task cannot have `reuse`",
     },
     Step: {"build": "a task with a build cannot have `reuse`"},

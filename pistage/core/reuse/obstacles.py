@@ -35,6 +35,8 @@ def obstacles_of(task: Task) -> Iterator[Obstacle]:
     """Yield the reasons why a task must always run instead of reusing a result, such as that it deploys."""
     if task.deploys is not None:
         yield Obstacle("it has 'retires'" if task.is_retirement else "it has 'deploys'", _APART)
+    if task.wait is not None:
+        yield Obstacle("it has 'wait'", "move 'wait' to a task of its own, and list that in 'needs'")
     if task.approval is not None:
         yield Obstacle("it has 'approve'", _APART)
     if any(one.name.startswith(ID_TOKEN) for one in task.secret_uses()):

@@ -170,10 +170,10 @@ class Explainer:
             holds.append(f"concurrency group {slot.group.partition('/')[2]}: {taken} ({_named(holders)})")
         if line.gate.is_begun:
             return holds
-        if task.group is not None and len(runs := gates.groups.get(task.group, set())) >= task.group_limit:
-            group = task.group.partition("/")[2]
+        if line.gate.group is not None and len(runs := gates.groups.get(line.gate.group, set())) >= task.group_limit:
+            group = line.gate.group.partition("/")[2]
             holds.append(f"concurrency group {group}: {len(runs)} of {task.group_limit} running ({_named(runs)})")
-        elif task.is_backfill and task.group in gates.awaited:
+        elif task.is_backfill and line.gate.group in gates.awaited:
             holds.append("waits behind the other runs of its concurrency group, since it is in a backfill")
         if queue.limit is not None and (count := gates.count_in_queue(line.band)) >= queue.limit:
             named = _named(gates.queues.get(queue.name, {}).get(project.name, set())) or f"of {_OTHER_PROJECTS}"

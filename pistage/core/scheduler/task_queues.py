@@ -95,6 +95,7 @@ class RunLimits(Mutable, kw_only=False):
     queues: dict[str, dict[str, set[str]]] = field(default_factory=dict)  # by queue, then by project
     begun: dict[str, tuple[str, str | None, str]] = field(default_factory=dict)  # run -> its queue, group and project
     projects: dict[str, set[str]] = field(default_factory=dict)
+    parked: dict[str, tuple[str, str | None, str]] = field(default_factory=dict)  # these runs keep only their group
     are_queues_by_project: bool = True
     # Untrusted and backfill runs, which only count against other such runs.
     apart: set[str] = field(default_factory=set)
@@ -118,6 +119,7 @@ class RunLimits(Mutable, kw_only=False):
         self.apart.discard(run_id)
         if held is not None:
             queue, group, project = held
+            group = None if run_id in self.parked else group
             for holders, key in ((self.queues[queue], project), (self.groups, group), (self.projects, project)):
                 if key is not None:
                     holders[key].discard(run_id)

@@ -158,10 +158,15 @@ class View:
                 self._move_gang((run_id, gang))
             case ch.RunActivated(run_id=run_id, queue=queue, group=group, project=project):
                 self._begun.add(run_id)
+                self.gates.parked.pop(run_id, None)
                 self._hold_place(run_id, queue, group, project)
                 if change.is_apart:
                     self.gates.apart.add(run_id)
                     self._note_free_place(queue, group, project)
+            case ch.RunParked(run_id=run_id):
+                self._begun.discard(run_id)
+                self.gates.parked[run_id] = self.gates.begun[run_id]
+                self._release_place(run_id)
             case ch.RunEnded(run_id=run_id):
                 self._end_run(run_id)
             case ch.AgentChanged():
@@ -414,7 +419,7 @@ class View:
             return _OPEN
         if task.run_id in self.gates.begun:
             return _BEGUN
-        return ConcurrencyGate(task.group, task.group_limit)
+        return _OPEN if task.run_id in self.gates.parked else ConcurrencyGate(task.group, task.group_limit)
 
     # --- runs -----------------------------------------------------------------------------------------------------
 
@@ -439,6 +444,8 @@ class View:
         self._note_due_if_open(waiting)
 
     def _end_run(self, run_id: str) -> None:
+        if held := self.gates.parked.pop(run_id, None):
+            self.gates.hold(run_id, *held)  # so that its group is released too
         self._begun.discard(run_id)
         self._release_place(run_id)
         self._gangs.pop(run_id, None)

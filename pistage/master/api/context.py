@@ -54,6 +54,7 @@ from pistage.master.triggers.approval_timeouts import ApprovalTimeouts
 from pistage.master.triggers.backfills import BackfillTrigger
 from pistage.master.triggers.notifier import Notifier
 from pistage.master.triggers.schedules import CronTrigger
+from pistage.master.triggers.waits import WaitTimer
 from pistage.master.triggers.webhook_inbox import WebhookInbox
 from pistage.master.web.outbound import OutboundHttp
 from pistage.value import field
@@ -87,6 +88,7 @@ class ApiContext(Masters, kw_only=False):
     resolver: RuntimeExpressionResolver
     audit: AuditRecorder
     approval_timeouts: ApprovalTimeouts
+    waits: WaitTimer
     inbox: WebhookInbox
     remotes: Remotes
     provider_tokens: ProviderTokenIssuer

@@ -38,6 +38,7 @@ class DueWork:
     ) -> None:
         self._do, self._is_new, self._waiting = do, is_new, waiting
         self._has_new = asyncio.Event()
+        self.due_in_s: float | None = None  # `do` sets this if it knows when work will be due
         replica.on_applied(self._note)
 
     def _note(self, outcome: Outcome) -> None:
@@ -54,7 +55,7 @@ class DueWork:
                 await wait_after(refusal, self._waiting)
                 continue
             if not was_due:
-                await wait_at_most(self._has_new, _CHECK_EVERY_S)
+                await wait_at_most(self._has_new, min(self.due_in_s or _CHECK_EVERY_S, _CHECK_EVERY_S))
 
 
 class DueWorkers(Generic[K]):

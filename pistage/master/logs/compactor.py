@@ -236,7 +236,12 @@ class LogCompactor:
             for start in range(0, len(plain), _ROWS_AT_ONCE):
                 async with self._reader().snapshot() as snapshot:
                     details = await snapshot.of_runs([run_id])
-                    over = await log_queries.ended_among(details, plain[start : start + _ROWS_AT_ONCE])
+                    over = await log_queries.ended_among(details, asked := plain[start : start + _ROWS_AT_ONCE])
+                    ended_at = await log_queries.end_of_probing_run(snapshot, run_id)
+                if ended_at is not None:  # the plain files of deleted probes would keep the run out of the archive
+                    probes = [_EndedAttempt(one, run_id, ended_at, {}) for one in asked if one not in over]
+                    async with self._sealing:
+                        await self._seal_run(run_id, probes)
                 while len(self._pauses) + len(over) > _WAITING_MAX // 2:
                     self._has_room.clear()
                     await self._has_room.wait()

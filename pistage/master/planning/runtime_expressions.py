@@ -54,6 +54,7 @@ class _Needed(NamedTuple):
     is_matrix: int
     leg_of: int | None
     matrix: str | None
+    awaited: str | None = None
 
 
 class DueTask(Frozen, kw_only=False):
@@ -234,4 +235,6 @@ def _needed(one: _Needed, others: Sequence[_Needed]) -> NeededTask:
             if leg.leg_of == one.position
         )
     state, outputs = State(one.state), one.outputs or "{}"
-    return NeededTask(name=one.name, state=state, declared=task.outputs, outputs=outputs, legs=legs)
+    return NeededTask(
+        name=one.name, state=state, declared=task.outputs, outputs=outputs, legs=legs, awaited=one.awaited
+    )

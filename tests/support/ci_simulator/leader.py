@@ -32,6 +32,7 @@ from pistage.master.repositories.status_poster import StatusPoster
 from pistage.master.reuse import releases
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries
+from pistage.master.triggers.waits import WaitTimer
 from pistage.wire.entries import pack_command, unpack_entry
 from pistage.wire.git import GitRemote
 from tests.support.ci_simulator.forge import SimForge
@@ -100,7 +101,7 @@ class Leader:
 
     async def resolve(self) -> bool:
         me: Any = self
-        return await RuntimeExpressionResolver(me)._resolve_due()
+        return await RuntimeExpressionResolver(me)._resolve_due() | await WaitTimer(me, me.now_ms).advance()
 
     async def decide_deployments(self) -> bool:
         me: Any = self

@@ -58,6 +58,7 @@ OTHER_KEYS = {
     "It takes no template.": """args async compat dep description docker fail_fast file from language max_parallel name
         provider_token requirements script shell stdin todo""",
     "No release has it in a task, and it changes no result.": "concurrency",
+    "The latest release does not have it.": "wait",
     "It needs a repository.": "changed checkout deploys paths retires reuse split",
     "It needs an approver, a secret or a registry.": "approve build id_tokens publish pull secrets",
 }

@@ -32,5 +32,7 @@ Invariants, and where they are checked:
     fairness  equal owners get equal shares                                fairness
     ageing    the wait of a low-priority task is bounded                   fairness
 
+With `--waits`, the pipelines have `wait`, and `waiting_world` adds its own invariants.
+
 I16 (each scheduled time starts one run) is not checked, because this simulator runs no schedules.
 """

@@ -20,6 +20,7 @@ def main() -> int:
     parser.add_argument("--storm", type=float, metavar="SECONDS", help="of faults, in simulated time")
     parser.add_argument("--agents", type=int, help="so many, where the seed would say")
     parser.add_argument("--failures", type=int, default=1, help="stop after so many")
+    parser.add_argument("--waits", action="store_true", help="run pipelines that have `wait`")
     parser.add_argument("--mutant", choices=sorted(mutants.BY_NAME))
     options = parser.parse_intermixed_args()
     if options.mutants:
@@ -39,7 +40,10 @@ def _run(options: argparse.Namespace) -> int:
     seeds = sorted(
         range(int(first), int(end or int(first) + 1)), key=lambda s: s != mutants.SHOWN_BY.get(options.mutant)
     )
-    report = runs.run(seeds, storm_s=options.storm, agents=options.agents, failures_max=options.failures)
+    has_waits = options.waits or mutants.BY_NAME.get(options.mutant) in mutants.OF_WAITS
+    report = runs.run(
+        seeds, storm_s=options.storm, agents=options.agents, failures_max=options.failures, has_waits=has_waits
+    )
     print(report)
     took_s = time.process_time() - start
     print(f"{took_s:.1f} s, {report.events / took_s:,.0f} events/s", file=sys.stderr)

@@ -19,6 +19,7 @@ from pistage.master.agents.dispatch import Dispatcher
 from pistage.master.agents.failure_detector import FailureDetector
 from pistage.master.consensus.replica import OUTCOME_WAIT_S, LogClock
 from pistage.master.planning.runtime_expressions import RuntimeExpressionResolver
+from pistage.master.triggers.waits import WaitTimer
 from tests.support.core.machine.snapshot import Snapshot
 from tests.support.databases import open_database
 from tests.support.scheduler_simulator.sessions import Sessions
@@ -169,12 +170,14 @@ class Master:
         self.losses = FailureDetector(self, self.sessions, lease_s=world.lease_s)  # type: ignore[arg-type]
         self.sessions.on_change(self.dispatch.wake)
         self.resolver = RuntimeExpressionResolver(self, on_thread=_at_once)  # type: ignore[arg-type]
+        self.waits = WaitTimer(self, self.now_ms)  # type: ignore[arg-type]
         self._services: list[asyncio.Task[None]] = []
 
     def lead(self) -> None:
         self.is_leading, self.led_in = True, self.cluster.term
         self.sessions.open()
-        for service in (self.dispatch.serve(), self.losses.serve(), self.resolver.serve()):
+        waits = [self.waits.serve()] if self.world.has_waits else []
+        for service in (self.dispatch.serve(), self.losses.serve(), self.resolver.serve(), *waits):
             task = self.world.loop.create_task(service)
             task.add_done_callback(self._ended)
             self._services.append(task)

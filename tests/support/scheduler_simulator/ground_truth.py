@@ -54,7 +54,7 @@ class Execution:
 
     def _ends(self, turn: int) -> None:
         if turn == self._turn and not self.is_over:
-            self.result = _chance(self.world, self.assign)
+            self.result = self.world.forced_result(self.assign) or _chance(self.world, self.assign)
             self.world.count("out of memory", self.result.failure is FailureClass.OOM)
             self.kill()
             if self.work is not None:

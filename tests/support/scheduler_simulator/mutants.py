@@ -59,7 +59,86 @@ def _state(name: str, bug: str, module: str, old: str, new: str) -> Mutant:
     return Mutant(name, bug, ((STATE + module, old, new),))
 
 
+#: These run in `waiting_world`.
+OF_WAITS = (
+    _state(
+        "wait-is-not-woken",
+        "the end of an awaited run goes unnoticed",
+        "schedule_history.schedule_results",
+        "    _wake_waits(tx, found[0][0])\n",
+        "",
+    ),
+    _state(
+        "wait-misses-a-change",
+        "a result that changes during a check is overlooked",
+        "runs.due_waits",
+        "until if version == due.version else 0",
+        "until",
+    ),
+    Mutant(
+        "wait-takes-any-run",
+        "a run that has not succeeded ends a wait",
+        (("pistage.master.triggers.waits", "!= TimeState.SUCCEEDED", "== TimeState.MISSING"),),
+    ),
+    Mutant(
+        "wait-takes-yesterday",
+        "a daily pipeline is matched by time instead of date",
+        (("pistage.core.cron.awaited_periods", "len(set(days)) < len(days)", "days"),),
+    ),
+    _state(
+        "wait-expires-early",
+        "a wait for runs fails at its first check",
+        "runs.due_waits",
+        "until <= now:\n        _fail",
+        "until:\n        _fail",
+    ),
+    _state(
+        "deadline-restarts",
+        "each probe extends the deadline",
+        "runs.probes",
+        "SET state = 'pending'",
+        "SET state = 'pending', wait_until = wait_until + 4000",
+    ),
+    _state(
+        "probe-uses-retries",
+        "a probe counts as a failure",
+        "runs.probes",
+        "SET state = 'pending'",
+        "SET state = 'pending', failures = json_object('failure', attempts)",
+    ),
+    _state(
+        "probe-hides-errors", "every exit code means not yet", "runs.probes", " and result.exit_code == NOT_YET", ""
+    ),
+    _state(
+        "probe-ignores-cancellation",
+        "a cancelled probe waits again",
+        "runs.attempts",
+        "cancel_reason is None and probes.",
+        "probes.",
+    ),
+    _state("probes-pile-up", "old probes are kept", "runs.probes", "attempts - limits.PROBES_KEPT", "0"),
+    _state(
+        "waiting-run-keeps-its-slot",
+        "a run that only waits blocks its queue",
+        "runs.states",
+        "waits.park_if_idle(tx, run_id)",
+        "pass",
+    ),
+    Mutant(
+        "parked-run-leaks-its-group",
+        "a parked run that ends stays in its group",
+        (("pistage.core.scheduler.view", "self.gates.hold(run_id, *held)", "pass"),),
+    ),
+    _state(
+        "retry-forgets-awaited-runs",
+        "a kept wait loses its runs",
+        "runs.retries",
+        "outputs, awaited FROM",
+        "outputs, NULL FROM",
+    ),
+)
 MUTANTS = (
+    *OF_WAITS,
     # --- the view --------------------------------------------------------------------------------------------------
     _view(
         "refused-room-is-not-given-back",

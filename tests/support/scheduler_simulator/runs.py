@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from tests.support.raft_simulator.violation import Violation
+from tests.support.scheduler_simulator.waiting_world import WaitingWorld
 from tests.support.scheduler_simulator.world import World
 
 
@@ -28,11 +29,12 @@ class Failure:
     what: str
     storm_s: float
     agents: int | None
+    has_waits: bool
 
     def __str__(self) -> str:
         agents = "" if self.agents is None else f" --agents {self.agents}"
         again = f"python -m tests.support.scheduler_simulator --seeds {self.seed} --storm {self.storm_s:g}{agents}"
-        return f"seed {self.seed}: {self.invariant}: {self.what}\n  again: {again}"
+        return f"seed {self.seed}: {self.invariant}: {self.what}\n  again: {again}{' --waits' * self.has_waits}"
 
 
 @dataclass(slots=True)
@@ -52,12 +54,17 @@ class Report:
 
 
 def run(
-    seeds: Iterable[int], *, storm_s: float | None = None, agents: int | None = None, failures_max: int = 1
+    seeds: Iterable[int],
+    *,
+    storm_s: float | None = None,
+    agents: int | None = None,
+    failures_max: int = 1,
+    has_waits: bool = False,
 ) -> Report:
     """Run seeds until the maximum number of failures is reached."""
     report = Report()
     for seed in seeds:
-        world = World(seed, agents=agents)
+        world = (WaitingWorld if has_waits else World)(seed, agents=agents)
         failure = failure_of(world, storm_s or storm_of(seed), agents)
         report.seeds += 1
         report.events += world.loop.events
@@ -75,9 +82,11 @@ def failure_of(world: World, storm_s: float, agents: int | None = None) -> Failu
     try:
         world.run(storm_s)
     except Violation as violation:
-        return Failure(world.seed, violation.invariant, str(violation).partition(": ")[2], storm_s, agents)
+        return Failure(
+            world.seed, violation.invariant, str(violation).partition(": ")[2], storm_s, agents, world.has_waits
+        )
     except Exception as error:
         where = traceback.extract_tb(error.__traceback__)[-1]
         what = f"{type(error).__name__}: {error} ({where.filename.rpartition('/')[2]}:{where.lineno})"
-        return Failure(world.seed, "exception", what, storm_s, agents)
+        return Failure(world.seed, "exception", what, storm_s, agents, world.has_waits)
     return None

@@ -38,8 +38,8 @@ LEFT JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.posit
 GROUP BY agent.id ORDER BY agent.id
 """
 _WAITING = f"""
-SELECT task.run_id, task.position, task.ready_at, task.gang, {SPEC} AS spec, run.state, run.concurrency,
-  run.concurrency_limit, run.queue
+SELECT task.run_id, task.position, task.ready_at, task.gang, {SPEC} AS spec, IIF(is_parked, 'queued', run.state),
+  IIF(is_parked, NULL, run.concurrency), run.concurrency_limit, run.queue, run.is_backfill
 FROM task JOIN run ON run.id = task.run_id WHERE task.state = 'queued' ORDER BY task.run_id, task.position
 """
 _HOME = """
@@ -224,9 +224,10 @@ class Look:
             self._against_agents((run_id, position), gang, codec.from_json(Task, spec), told, is_held=is_held)
         self.world.count("look at what waits")
 
-    def _is_full(self, group: str | None, limit: int, queue: str) -> bool:
+    def _is_full(self, group: str | None, limit: int, queue: str, is_backfill: int) -> bool:
         def running(column: str, name: str) -> int:
             sql = f"SELECT COUNT(*) FROM run WHERE {column} = ? AND state = 'running'"
+            sql += f" AND is_parked IS NULL AND is_backfill <= {is_backfill}" * (column == "queue")
             return int(self.db.execute(sql, (name,)).fetchone()[0])
 
         row = self.db.execute("SELECT run_limit FROM queue WHERE name = ?", (queue,)).fetchone()

@@ -13,7 +13,7 @@ from pistage import wire
 from pistage.core import commands as c
 from pistage.core import ids, scheduler
 from pistage.core.commands import versions
-from pistage.core.model import AgentInfo
+from pistage.core.model import AgentInfo, Result
 from pistage.core.scheduler import Explainer
 from pistage.errors import PistageError
 from tests.support.raft_simulator.violation import Violation
@@ -37,6 +37,8 @@ class World:
 
     `run()` injects faults for a while (the "storm"), repairs everything and requires all work to finish.
     """
+
+    has_waits = False
 
     def __init__(self, seed: int, *, agents: int | None = None, mix: Mix | None = None) -> None:
         self.seed, self.rng = seed, Random(seed)
@@ -116,13 +118,20 @@ class World:
         """
         with self.doors():
             try:
-                People(self)
+                self.add_people()
                 Nemesis(self)
                 self.loop.run_until(storm_s)
                 self.heal()
                 self._settle()
             finally:
                 self.close()
+
+    def add_people(self) -> None:
+        People(self)
+
+    def forced_result(self, assign: wire.Assign) -> Result | None:
+        """Return the result of an attempt, or None to draw the usual ones."""
+        return None
 
     def close(self) -> None:
         self.loop.finish()

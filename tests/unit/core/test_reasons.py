@@ -17,7 +17,7 @@ from tests.support.paths import ROOT
 
 ROWS = re.findall(r"^\| `(\w+)` \|.*\|(.*)\|$", (ROOT / "docs/reference/reasons.md").read_text(), re.MULTILINE)
 FIELDS = {code: re.findall(r"`(\w+)`", fields) for code, fields in ROWS}
-SAMPLES = {"count": 2, "more": 1, "total": 9, "timeout_s": 1.5, "run": "CI#3"}
+SAMPLES = {"count": 2, "more": 1, "total": 9, "timeout_s": 1.5, "every_s": 60, "run": "CI#3"}
 
 
 @pytest.mark.parametrize("code", ReasonCode)

@@ -309,6 +309,7 @@ def _described(run: Run, reports: Sequence[Any] = ()) -> Iterator[str]:
         is_retried_by_default(task.get("retry_limits"), attempt.get("failure"))
         for task in run.get("tasks") or []
         for attempt in (task.get("attempts") or [])[: None if task["state"] == "queued" else -1]
+        if attempt.get("exit_code") != 75  # a probe uses no retry
     ):
         yield f"  note     {RETRIES}"
     yield from _tasks_with_reports(run, reports)

@@ -107,17 +107,19 @@ def _steps_or_group() -> Schema:
     others = none_of(sorted(SHORT_GROUP.keys - GROUP.keys), "has no effect together with 'steps'")
     of_steps = [key for key in others["properties"] if key in HOMES and HOMES[key].only]  # an error even if null
     others |= {"propertyNames": {"not": {"enum": of_steps}}}
-    rules = {"allOf": [{"if": has_steps, "then": others, "else": _with_work({})}]}
+    rules = {"allOf": [{"if": has_steps, "then": others, "else": _with_work({}, "wait")}]}
     return any_of(list_of(refer("step"), least=1), group) | rules
 
 
-def _with_work(step: Schema) -> Schema:
+def _with_work(step: Schema, *instead: str) -> Schema:
     """Extend the JSON Schema of a step with the rules for its command.
 
     The step needs exactly one kind of command, such as `run` or `script`, and keys such as `language` require `script`.
+    With one of the keys `instead`, the command is optional.
     """
     alone: Schema = {"not": {"required": ["dep"]}}
     without_build: Schema = {"properties": {"build": NULL, "publish": NULL}}
+    without_build["properties"] |= dict.fromkeys(instead, NULL)
     has_command = one_present("run", "dep", *_COMMANDS[1:], "settings", "todo")
     others = ("dep", *_COMMANDS, "settings", *NOT_WITH_BUILD)
     return step | {

@@ -59,6 +59,7 @@ from pistage.core.definition.readers.storage import (
     queue_field,
     workdir_field,
 )
+from pistage.core.definition.readers.waits import wait_schema
 from pistage.core.definition.repository.changes import changed_schema
 from pistage.core.definition.repository.checkouts import checkout_schema
 from pistage.core.definition.repository.events import events_schema
@@ -306,6 +307,15 @@ _OF_TASKS: Final = (
         home="a task",
         default=False,
         example=True,
+    ),
+    KeySpec(
+        "wait",
+        "Wait without an agent: for a duration, for other runs, until a time, or until the task's probe succeeds.",
+        wait_schema(),
+        KeyPlacement.TASK,
+        more="See [waits](waits.md).",
+        home="a task",
+        example="10m",
     ),
     KeySpec(
         "deploys",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.keys.settings import SharedSettings
 from pistage.core.definition.planner.task_builder import TaskBuilder
+from pistage.core.definition.planner.waits import is_note
 from pistage.core.definition.readers.artifacts_and_caches import names_of_artifacts
 from pistage.core.definition.source.parsing import TaskSource
 from pistage.core.plans.plan import Workspace
@@ -53,6 +54,9 @@ def check_nested_group(
     if group.files is not None:
         message = f"the action '{name}' passes 'files' between its tasks, so it cannot be called from a task"
         report.error(at, "nested-files", message, "copy its tasks into the pipeline")
+    if group.wait is not None and not is_note(group):
+        message = f"the action '{name}' has 'wait', so it cannot run as a step of this task"
+        report.error(at, "nested-wait", message, "use 'call' instead of 'dep'")
     if group.split is not None:
         message = f"the action '{name}' has 'split', which has no effect when it is called from a task"
         report.slip(at, "no-effect", message, "move 'split' to the calling task")

@@ -41,6 +41,7 @@ class NeededTask(Frozen):
     state: State
     declared: tuple[Output, ...] = ()
     outputs: str = ""
+    awaited: str | None = None  # the JSON of the runs that it waited for
     legs: tuple[EndedLeg, ...] | None = None  # the matrix jobs, in matrix order
 
 
@@ -97,7 +98,8 @@ def values_of_task(needed: NeededTask) -> Value:
     It holds the task's state, and its outputs or, for a matrix task, the matrix values, state and outputs of each job.
     """
     if needed.legs is None:
-        return {"state": needed.state, "outputs": with_defaults(needed.declared, needed.outputs)}
+        runs = {"runs": loads(needed.awaited)} if needed.awaited else {}
+        return {"state": needed.state, "outputs": with_defaults(needed.declared, needed.outputs), **runs}
     return {
         "state": needed.state,
         "legs": [

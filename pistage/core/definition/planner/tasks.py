@@ -29,6 +29,7 @@ from pistage.core.definition.planner.reservation import reservation_of
 from pistage.core.definition.planner.task_builder import PlanBudget, TaskBuilder
 from pistage.core.definition.planner.task_concurrency import with_concurrency
 from pistage.core.definition.planner.variants import plan_with_variants
+from pistage.core.definition.planner.waits import with_wait
 from pistage.core.definition.readers.artifacts_and_caches import FilesReader, names_of_artifacts
 from pistage.core.definition.readers.builds import with_build_outputs
 from pistage.core.definition.readers.captions import caption_field
@@ -38,6 +39,7 @@ from pistage.core.definition.readers.images import check_images_in_use
 from pistage.core.definition.readers.matrix import names_in_matrix, versions_in_matrix
 from pistage.core.definition.readers.outputs import input_of
 from pistage.core.definition.readers.retries import WITHOUT_FAILURES, check_growth
+from pistage.core.definition.readers.waits import has_key
 from pistage.core.definition.repository.changes import UNKNOWN_CHANGES, PushMatcher
 from pistage.core.definition.repository.checkouts import checkout_field
 from pistage.core.definition.repository.files import run_name
@@ -250,6 +252,7 @@ def _in_group(use: CallSite, group: TaskSource, needed: Sequence[TaskSource]) ->
         names_in_matrix(group.matrix),
         may_have_legs=(one.name for one in needed if one.has_matrix_of_action is None),
     )
+    names = replace(names, with_runs=frozenset(one.name for one in needed if has_key(one.wait, "runs")))
     if use.scope.has_given_text:
         outputs = ((one.name, output) for one in needed for output in one.outputs)
         closed = ((task, "outputs", one.name) for task, one in outputs if not input_of(one).domain.is_free_text)
@@ -313,6 +316,7 @@ def _one_task(
     task = with_concurrency(
         task, group.concurrency, scope, use.definition.report, renderer=expander.renderer, default_group=own
     )
+    task = with_wait(task, group, scope, expander.renderer, use.definition.report)
     task = without_containers(task, use.definition.report, group.node, has_split=group.split is not None)
     task = with_engine(task, expanded.settings.workspace, use.definition.report, group.node)
     _check_containers(task, group, expanded.image, expander.renderer, use.definition.report)
@@ -364,7 +368,7 @@ def _with_files(
 def _check_containers(
     task: Task, group: TaskSource, image: str | None, renderer: Renderer, report: DocumentReport
 ) -> None:
-    if report.lint_report.errors_count:
+    if report.lint_report.errors_count or not group.steps:
         return
     check_containers(task, report, group.node)
     check_image_is_used(group, task, image, report)

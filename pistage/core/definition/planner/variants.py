@@ -44,6 +44,8 @@ def plan_with_variants(expander: Expander, use: CallSite, group: TaskSource, pla
         if task.skip_reason or report.lint_report.errors_count > errors:
             break
     renderer.matrix = LiteralMatrix()
+    if variants and variants[0].wait and not task.contexts:
+        return replace(task, variants=tuple(variants))
     return _covering(task, tuple(variants)) if variants and task.contexts else task
 
 

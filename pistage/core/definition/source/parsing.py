@@ -109,6 +109,7 @@ class TaskSource(Frozen):
     files: Node | None = None
     reports: Node | None = None
     approve: Node | None = None
+    wait: Node | None = None
     deploys: Node | None = None
     retires: Node | None = None
     reuse: Node | None = None
@@ -275,6 +276,8 @@ def _described_group(name: str, node: MapNode, at: SourcePosition, report: Docum
         step = _step(node.without(*(GROUP.keys - {"image"})), report)
         return None if step is None else _group_with(name, (step,), node, report, node)
     check_keys(report, node, GROUP)
+    if "steps" not in node.entries and node.get("wait") is not None:
+        return _group_with(name, (), node, report, node)
     if node.get("steps") is None:
         hint = "write 'run: …' with a command, or 'steps:' with a list"
         report.error(at, "no-steps", f"the task '{name}' has no 'steps'", hint)
@@ -315,6 +318,7 @@ def _group_with(
         files=keys.get("files"),
         reports=keys.get("reports"),
         approve=keys.get("approve"),
+        wait=keys.get("wait"),
         deploys=keys.get("deploys"),
         retires=keys.get("retires"),
         reuse=keys.get("reuse"),

@@ -53,6 +53,7 @@ class RuntimeNames(Frozen):
 
     needs: Mapping[str, frozenset[str]] | None = None
     with_legs: frozenset[str] = frozenset()
+    with_runs: frozenset[str] = frozenset()  # dependencies with `wait.runs`
     may_have_legs: frozenset[str] = frozenset()  # dependencies that call an action that is not yet known
     matrix: frozenset[str] = frozenset()
     # For each matrix list that has one, a version such as 3.10, which is misleading as a number.
@@ -146,6 +147,9 @@ def _problems_of_need(path: tuple[str, ...], names: RuntimeNames) -> Iterator[tu
                 f"each matrix job of '{name}' has outputs of its own",
                 f"write .needs.{name}.legs, a list with all of them",
             )
+    elif path[2:3] == ("runs",) and path[1] in names.with_runs:
+        if path[4:5] not in {(), ("run",), ("tasks",)}:
+            yield f"there is no '{spelled}'", "an awaited pipeline has 'run' and 'tasks.TASK.outputs.NAME'"
     elif len(path) > 2 and path[2] == "legs" and path[1] in names.may_have_legs:
         return
     elif path[2:] != ("state",) and (len(path) < 4 or path[2] != "outputs"):

@@ -8,12 +8,18 @@ from pistage.core.commands import TurnBack
 from pistage.core.machine import meta
 from pistage.core.machine.access import rows
 from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.runs.waits import WAIT
 
 #: Statements that shift deadlines, so that the remaining time stays the same.
 _WAITS: Final = (
     "UPDATE task SET ready_at = MAX(:at, ready_at - :by) WHERE state = 'queued' AND ready_at > :at",
     "UPDATE task SET cleanup_until = MAX(:at, cleanup_until - :by) WHERE cleanup_until > :at AND finished_at IS NULL",
     "UPDATE task SET unplaced_at = :at WHERE unplaced_at > :at",
+    f"""
+    UPDATE task SET wait_since = :at, wait_until = wait_until - :by, wait_due_at = wait_due_at - :by
+    WHERE wait_due_at IS NOT NULL AND finished_at IS NULL AND wait_since > :at
+    AND json_extract({WAIT}, '$.until') IS NULL
+    """,
     "UPDATE approval SET until = until - :by, asked_at = :at WHERE state = 'waiting' AND asked_at > :at",
     "UPDATE run SET idle_since = :at WHERE state IN ('queued', 'running') AND idle_since > :at",
     "UPDATE delivery SET due_at = MAX(:at, due_at - :by) WHERE state = 'waiting' AND due_at > :at",

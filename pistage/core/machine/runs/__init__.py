@@ -3,6 +3,8 @@
 `submissions` and `retries` create runs. `states` performs the transitions that `dependencies` computes, and consults
 `runtime_expressions`, `matrix` and `approval_requests` before it queues a task. `assignments` gives queued tasks to
 agents, `attempts` applies the agents' reports, and `cancellation` stops work. `logs`, `artifacts_and_caches` and
-`removals` manage what runs leave behind. See docs/internals/decisions/0007-scheduling.md and
+`removals` manage what runs leave behind. `waits`, `due_waits` and `probes` implement the key `wait`.
+
+See docs/internals/decisions/0007-scheduling.md and
 docs/internals/decisions/0017-runtime-expressions.md.
 """

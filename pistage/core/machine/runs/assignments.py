@@ -18,9 +18,11 @@ from pistage.core.machine.runs.untrusted import IS_COUNTED_SEPARATELY
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
 
+# A parked run needs a slot like a run that has not started, but it has kept its concurrency group.
 _TASK = f"""
 SELECT task.name, task.state, task.ready_at, task.attempts, task.gang, task.cpus_milli, task.memory_bytes, task.gpus,
-  run.state, run.owner, run.project, run.queue, run.concurrency, run.concurrency_limit,
+  IIF(run.is_parked, 'queued', run.state), run.owner, run.project, run.queue,
+  IIF(run.is_parked, NULL, run.concurrency), run.concurrency_limit,
   run.is_untrusted OR run.is_backfill, task.has_volumes, {SLOT}
 FROM task JOIN run ON run.id = task.run_id WHERE task.run_id = ? AND task.position = ?
 """
@@ -36,7 +38,7 @@ SELECT (SELECT projects FROM agent_projects WHERE agent_id = ?1),
 """
 _IN_GROUP = "SELECT COUNT(*) FROM run WHERE concurrency = ? AND state = 'running'"
 _IN_QUEUE = f"""
-SELECT COUNT(*) FROM run WHERE queue = ? AND state = 'running' AND COALESCE(project = ?, 1)
+SELECT COUNT(*) FROM run WHERE queue = ? AND state = 'running' AND is_parked IS NULL AND COALESCE(project = ?, 1)
 AND (? OR NOT {IS_COUNTED_SEPARATELY})
 """
 # The networks and volumes of co-located tasks are on the agent of their latest attempt, as long as that agent is up.

@@ -26,10 +26,12 @@ from pistage.core.machine.runs import (
     debug_marks,
     holds,
     lost_volumes,
+    probes,
     queued_tasks,
     splits,
     states,
     summaries,
+    waits,
 )
 from pistage.core.machine.runs import matrix as legs
 from pistage.core.machine.runs.cancellation import CANCEL_REASON
@@ -262,10 +264,13 @@ def end(
             queued_tasks.announce(tx, *key.id, not_before=not_before)
             return
         result = Result(state=State.CANCELLED, reason=cancel_reason)
+    if cancel_reason is None and probes.wait_again(tx, key, result):
+        return
     if result.failure is not None:
         counted[result.failure] = counted.get(result.failure, 0) + 1
         has_paused = result.state is State.LOST and pauses.note_loss(tx, attempt_id)
         task = _load_task(tx.db, key) if cancel_reason is None and not has_paused else None
+        task = None if task and task.wait and probes.is_overdue(tx, key) else task
         if task is not None and counted[result.failure] <= task.retry.limits.get(result.failure, 0):
             _retry(tx, key, task, counted, attempt_id=attempt_id, result=result)
             return
@@ -320,6 +325,7 @@ def _is_one_of_many(tx: Transaction, key: TaskKey, result: Result) -> bool:
         return False
     for leg in legs.next_of(tx, key.run_id, matrix.position):
         states.queue_task(tx, leg)
+    waits.park_if_idle(tx, key.run_id)
     return True
 
 

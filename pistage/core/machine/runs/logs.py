@@ -29,10 +29,13 @@ EXISTS (SELECT 1 FROM kept_task JOIN run AS reader ON reader.id = kept_task.run_
 #: SQL condition for the runs that retention applies to. A partial index has the same condition.
 IS_SUBJECT_TO_RETENTION: Final = "run.finished_at IS NOT NULL AND run.output_dropped_at IS NULL AND run.is_pinned = 0"
 # TOTAL instead of SUM: reported sizes could overflow an integer, and an error here would crash every master.
-_TOTAL = """
-SELECT TOTAL(MAX(0, COALESCE(step.stdout_bytes, 0) - COALESCE(step.stdout_missing, 0))
-           + MAX(0, COALESCE(step.stderr_bytes, 0) - COALESCE(step.stderr_missing, 0)))
-FROM attempt JOIN step ON step.attempt_id = attempt.id WHERE attempt.run_id = ?
+STEP_LOG_BYTES: Final = """
+TOTAL(MAX(0, COALESCE(step.stdout_bytes, 0) - COALESCE(step.stdout_missing, 0))
+    + MAX(0, COALESCE(step.stderr_bytes, 0) - COALESCE(step.stderr_missing, 0)))
+"""
+_TOTAL = f"""
+SELECT {STEP_LOG_BYTES} + (SELECT TOTAL(probe_log_bytes) FROM run WHERE id = ?1)
+FROM attempt JOIN step ON step.attempt_id = attempt.id WHERE attempt.run_id = ?1
 """
 _PUT = """
 INSERT INTO retention (project, name, age_ms, bytes_max, runs_max, history_age_ms, history_runs_max)

@@ -64,11 +64,13 @@ WHERE leg.run_id = ? AND leg.position = ?
 _ROOM: Final = """
 SELECT matrix.legs_max - (
   SELECT COUNT(*) FROM task
-  WHERE run_id = matrix.run_id AND leg_of = matrix.position AND state IN ('queued', 'running'))
+  WHERE run_id = matrix.run_id AND leg_of = matrix.position AND state IN ('queued', 'running')) - (
+  SELECT COUNT(*) FROM task INDEXED BY task_leg_waiting
+  WHERE run_id = matrix.run_id AND leg_of = matrix.position AND state = 'pending' AND wait_until IS NOT NULL)
 FROM task AS matrix WHERE matrix.run_id = ? AND matrix.position = ?
 """
 _NEXT: Final = """
-SELECT position, name FROM task WHERE run_id = ? AND leg_of = ? AND state = 'pending'
+SELECT position, name FROM task WHERE run_id = ? AND leg_of = ? AND state = 'pending' AND wait_until IS NULL
 AND COALESCE(reuse_state, 'miss') = 'miss' ORDER BY position LIMIT ?
 """
 _ENDS: Final = "SELECT name, state, reason, may_fail FROM task WHERE run_id = ? AND leg_of = ? ORDER BY position"

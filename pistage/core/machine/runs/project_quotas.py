@@ -21,9 +21,10 @@ CROSS JOIN attempt ON attempt.id = task.attempt_id AND attempt.state IN ('queued
 _RESERVED: Final = f"""
 SELECT TOTAL(task.cpus_milli), TOTAL(task.memory_bytes), TOTAL(task.gpus) FROM {RESERVING} WHERE run.project = ?
 """
-_RUNNING: Final = (
-    f"SELECT COUNT(*) FROM run WHERE project = ? AND state = 'running' AND (? OR NOT {IS_COUNTED_SEPARATELY})"
-)
+_RUNNING: Final = f"""
+SELECT COUNT(*) FROM run WHERE project = ? AND state = 'running' AND is_parked IS NULL
+AND (? OR NOT {IS_COUNTED_SEPARATELY})
+"""
 
 
 def project_in(row: Sequence[Any]) -> ProjectChanged:

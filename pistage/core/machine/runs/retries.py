@@ -99,9 +99,10 @@ WHERE run_id = :run_id AND position = :position
 
 
 _KEEP_VALUES = """
-INSERT INTO task_values (run_id, position, late, matrix, outputs)
-SELECT :run_id, position, late, matrix, outputs FROM task_values WHERE run_id = :source AND position = :position
-ON CONFLICT (run_id, position) DO UPDATE SET outputs = excluded.outputs
+INSERT INTO task_values (run_id, position, late, matrix, outputs, awaited)
+SELECT :run_id, position, late, matrix, outputs, awaited FROM task_values
+WHERE run_id = :source AND position = :position
+ON CONFLICT (run_id, position) DO UPDATE SET outputs = excluded.outputs, awaited = excluded.awaited
 """
 
 

@@ -15,7 +15,7 @@ from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, TaskKey, Transaction
 from pistage.core.machine.placement.colocation import FATAL_VOLUME_LOSS
 from pistage.core.machine.repository_runs import APPROVAL_POSITION
-from pistage.core.machine.runs import approval_requests, empty_runs, logs, matrix, queued_tasks, stored_bytes
+from pistage.core.machine.runs import approval_requests, empty_runs, logs, matrix, queued_tasks, stored_bytes, waits
 from pistage.core.machine.runs.dependencies import PendingTask, run_state, transitions_of
 from pistage.core.machine.runs.due_afters import mark_due_afters
 from pistage.core.machine.runs.untrusted import STARTED_RUNS
@@ -190,13 +190,15 @@ def _needs_in(rows: Sequence[_TaskRow]) -> dict[str, list[str]]:
 
 
 def start(tx: Transaction, run_id: str) -> None:
-    """Move a queued run to the state `running`, when its first task is assigned to an agent.
+    """Move a queued run to the state `running`, when its first task is assigned to an agent, or resume a parked run.
 
     This affects no other task, so the caller need not update the run's tasks with `settle`.
     """
-    row = tx.db.execute("SELECT state FROM run WHERE id = ?", (run_id,)).fetchone()
+    row = tx.db.execute("SELECT state, is_parked FROM run WHERE id = ?", (run_id,)).fetchone()
     if row[0] == State.QUEUED:
         move_run(tx, run_id, State.QUEUED, State.RUNNING)
+    elif row[1]:
+        waits.unpark(tx, run_id)
 
 
 def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None:
@@ -209,6 +211,8 @@ def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None
         idle_time.begin(tx, run_id)
     elif not is_idle and idle_since is not None:
         idle_time.end(tx, run_id, idle_since)
+    if State.PENDING in states and State.QUEUED not in states and State.RUNNING not in states:
+        waits.park_if_idle(tx, run_id)
     old = State(state)
     new = run_state(old, states)
     if new is old:
@@ -325,6 +329,12 @@ def release_task(tx: Transaction, key: TaskKey) -> None:
 
 
 def queue_task(tx: Transaction, key: TaskKey) -> None:
+    """Queue a pending task, or begin its `wait`."""
+    if not waits.hold_back(tx, key):
+        queue_now(tx, key)
+
+
+def queue_now(tx: Transaction, key: TaskKey) -> None:
     """Move a pending task to the queue, where it waits for an agent."""
     tx.db.execute(
         "UPDATE task SET state = 'queued', ready_at = ? WHERE run_id = ? AND position = ? AND state = 'pending'",

@@ -433,11 +433,11 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
 def _is_late(task: Task) -> bool:
     """Return whether a task needs a decision from the leader during the run, and so cannot be queued directly.
 
-    That is the case if the task has runtime expressions, a matrix, an approval or a deployment, or if planning rejected
-    the task. The leader's decision also precedes any request for approval.
+    That is the case if the task has runtime expressions, a matrix, an approval, a wait or a deployment, or if planning
+    rejected the task. The leader's decision also precedes any request for approval.
     """
     return (
-        bool(task.late or task.refusal)
+        bool(task.late or task.refusal or task.wait)
         or task.matrix is not None
         or task.approval is not None
         or task.deploys is not None

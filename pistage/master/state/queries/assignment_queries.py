@@ -212,6 +212,8 @@ def _assignment(row: Row) -> wire.Assign:
         task = replace(task, constraints=demands.from_json(row["demand"]).constraints)
     if row["decided_by"] is not None:
         task = as_approved(task, variables_of(row["decided_by"], json.loads(row["inputs"])))
+    if task.wait is not None:  # older agents reject the field, and a probe's "not yet" is no failure to pause on
+        task = replace(task, wait=None, hold_s=0 if task.wait.every_s else task.hold_s)
     if task.hold_s and row["is_never_held"]:
         task = replace(task, hold_s=0)
     if row["is_untrusted"]:

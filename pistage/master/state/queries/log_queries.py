@@ -158,6 +158,13 @@ async def ended_among(snapshot: Snapshot, attempt_ids: Sequence[str]) -> list[st
     return [row[0] for row in await snapshot.rows(_ENDED_AMONG, (json.dumps(attempt_ids),))]
 
 
+async def end_of_probing_run(snapshot: Snapshot, run_id: str) -> int | None:
+    """Return when a run finished, if it has the logs of probes whose attempts were deleted."""
+    sql = "SELECT finished_at FROM run WHERE id = ? AND probe_log_bytes IS NOT NULL AND output_dropped_at IS NULL"
+    row = await snapshot.row(sql, (run_id,))
+    return None if row is None else row[0]
+
+
 async def reported_streams(snapshot: Snapshot, attempt_ids: Sequence[str]) -> list[Row]:
     """Return the size and digest of each step's log streams, for the given attempts that have finished and still have
     their logs.

@@ -20,6 +20,7 @@ from pistage.core.changes import (
     QueueScopeChanged,
     QueueSettings,
     RunActivated,
+    RunParked,
     StorageUseChanged,
     TaskQueued,
     TaskUnqueued,
@@ -53,6 +54,7 @@ async def changes(snapshot: Snapshot) -> AsyncIterator[list[Change]]:
     yield [agent for row in await snapshot.rows(f"{AGENTS} ORDER BY id") if (agent := _agent(row))]
     running = await snapshot.rows(f"{STARTED_RUNS} WHERE state = 'running' ORDER BY id")
     yield [RunActivated(*row) for row in running]
+    yield [RunParked(*row) for row in await snapshot.rows("SELECT id FROM run WHERE state = 'running' AND is_parked")]
     yield [
         change
         for row in await snapshot.rows(_GANG_ATTEMPTS)

@@ -172,7 +172,8 @@ WHERE task.run_id = ?1 AND (task.position IN read OR task.leg_of IN read)
 _NEEDED: Final = f"""
 {_WITH_NAMED} SELECT task.name, task.state, task.spec,
   CASE WHEN task.position IN read OR task.leg_of IN read THEN COALESCE(task_values.outputs, '') ELSE '' END,
-  task.position, task.legs_max IS NOT NULL, task.leg_of, task_values.matrix
+  task.position, task.legs_max IS NOT NULL, task.leg_of, task_values.matrix,
+  IIF(task.position IN read, task_values.awaited, NULL)
 FROM task LEFT JOIN task_values ON task_values.run_id = task.run_id AND task_values.position = task.position
 WHERE task.run_id = ?1 AND (task.position IN needed OR task.leg_of IN needed) ORDER BY task.position
 """

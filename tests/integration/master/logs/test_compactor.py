@@ -708,6 +708,16 @@ async def test_incomplete_attempt_is_retried_until_it_is_compacted(
         assert await place.read() == b"hello world"
 
 
+async def test_the_log_of_a_deleted_probe_is_compacted_once_its_run_has_finished(tmp_path: Path) -> None:
+    async with a_place(tmp_path) as place:
+        await place.put(TEXT)
+        place.tables.attempt(wire.new_id())
+        for finished_at in (None, 1):
+            place.tables._db.execute("UPDATE run SET probe_log_bytes = 1, finished_at = ?", (finished_at,))
+            await place.sealer._scan()
+            assert (place.plain.exists(), await place.read()) == (finished_at is None, TEXT)
+
+
 async def test_damaged_attempts_are_counted_until_their_run_is_removed(tmp_path: Path) -> None:
     async with a_place(tmp_path) as place:
         await place.put(TEXT)

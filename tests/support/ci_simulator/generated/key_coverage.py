@@ -39,6 +39,7 @@ LEFT_OUT = {name: reason for reason, names in _REASONS.items() for name in names
 INCOMPATIBLE = {
     *(frozenset(("split", other)) for other in ("checkout", "deploys", "retires")),
     *(frozenset(("reuse", other)) for other in ("approve", "deploys", "retires", "build", "publish", "docker")),
+    *(frozenset(("wait", other)) for other in ("deploys", "retires", "reuse")),
     frozenset(("deploys", "retires")),
     *(
         frozenset(("after", other))

@@ -149,6 +149,7 @@ class GeneratedTask(TaskModel):
             "may_fail": self.may_fail,
             "deploys": self.deploys,
             "approve": self.is_gated,
+            "wait": self.flag == "b" and not (self.reuse or self.deploys or self.preview) and "0s",
             "steps": [self._written_step(step) for step in self.steps],
         }
         if self.preview:

@@ -42,6 +42,7 @@ from pistage.core.plans.plan import (
 from pistage.core.plans.reuse import Reuse
 from pistage.core.plans.runtime_expressions import LateKind, LateText, LateValue, Matrix, Output
 from pistage.core.plans.splits import Share, Split
+from pistage.core.plans.waits import Wait
 from pistage.core.reuse.keys import KEYED, NOT_KEYED, TaskInputs, changed_inputs, key_of
 from pistage.core.runtimes import PullPolicy
 from pistage.value import Frozen, replace
@@ -132,6 +133,7 @@ TASK = Task(
     artifacts=(Artifact(name="a", paths=("p",), exclude=("e",), keep_s=1.0, every_s=10.0),),
     files=(FilesFrom(directory="d", task="t", artifact="a"),),
     reports=ReportPaths(junit=("j",), coverage=("c",)),
+    wait=Wait(runs=("Orders",)),
     approval=Approval(by=("ada",), inputs="{}"),
     deploys="production",
     reuse=Reuse(),

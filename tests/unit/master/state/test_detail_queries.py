@@ -17,7 +17,7 @@ COMMA_JOIN = re.compile(rf"\bFROM [\w ]+, ({'|'.join(TABLES)})\b(?![.(])")
 #: Query functions that read those tables without `reads_details` or `of_runs`, by the reason why that is correct.
 EXEMPT = {
     "reads only unfinished runs": """
-        assignment._fetch_layer_cache checkout.name_to_store checkout.stored_bundle
+        assignment._fetch_layer_cache checkout.name_to_store checkout.stored_bundle wait.due_waits wait.next_due_at
         action.unaccepted_in agent.agents agent.held_tasks approval.change_since_request approval.given_to
         approval.named_approvers approval.waiting assignment.assignments assignment.task_of_attempt
         attempt.attempts_to_evict attempt.held_by attempt.is_orphaned attempt.live_attempts attempt.live_runs

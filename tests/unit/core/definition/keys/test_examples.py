@@ -35,6 +35,8 @@ BESIDE: dict[str, dict[str, Any]] = {
     **{name: {"matrix": MATRIX} for name in ("max_parallel", "fail_fast")},
     **{name: {"crontab": "30 2 * * *"} for name in ("timezone", "runOnce")},
     "uses": {"tasks": ABSENT},
+    **{f"wait.{name}": {"timeout": "4h"} for name in ("runs", "every")},
+    "wait.timeout": {"runs": "Orders"},
     "title": {"with": {"version": "1"}},
     "split": {
         "reports": {"junit": "junit.xml"},

@@ -1,0 +1,31 @@
+"""The Raft command that advances the tasks with `wait`."""
+
+from __future__ import annotations
+
+from pistage.value import Frozen, Tagged
+
+
+class AwaitedRuns(Frozen):
+    """What the leader found out about the runs that a task waits for."""
+
+    missing: tuple[tuple[str, str, str], ...] = ()  # a pipeline, its first missing date or time, and that `TimeState`
+    schedules: tuple[str, ...] = ()  # the ids of the schedules whose runs matter; empty if any may
+    values: str = ""  # the JSON of `.needs.TASK.runs`, if nothing is missing
+    failure: str = ""  # why the task cannot wait for them
+
+
+class DueWait(Frozen):
+    """A task whose wait is due. `version` is the task's `wait_version` when the leader read `runs`."""
+
+    run_id: str
+    position: int
+    version: int
+    runs: AwaitedRuns | None = None
+
+
+class AdvanceWaits(Tagged, tag="advance_waits", since=7):
+    """Release, probe or fail the tasks whose wait was due at `read_at`, a lower bound on the leader's time."""
+
+    at: int = 0
+    read_at: int
+    waits: tuple[DueWait, ...]

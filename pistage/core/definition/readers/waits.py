@@ -1,0 +1,114 @@
+"""Reader for `wait`, which delays a task until other runs have succeeded, a time has come, or a probe succeeds."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime, time, timedelta
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.cron.zones import first_instant_at, zone_named
+from pistage.core.definition.document import schemas
+from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
+from pistage.core.definition.document.fields import check_keys, measure_field, name_field
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.plans.scheduled_time import ScheduledTime
+from pistage.core.plans.waits import Wait
+from pistage.core.values.durations import seconds_of
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode
+
+_KINDS: Final = ("runs", "until", "every")
+WAIT: Final = level_of(
+    "a wait",
+    KeySpec(
+        "runs",
+        "Scheduled pipelines that must succeed for this run's logical date.",
+        schemas.one_or_many(schemas.text(), limits.WAIT_PIPELINES_MAX),
+        example=["Orders", "Customers"],
+    ),
+    KeySpec("until", "A time of day, or a date with a time.", schemas.text(), example="06:00"),
+    KeySpec("every", "Run the task again after this delay if it exits with code 75.", schemas.lasting(), example="5m"),
+    KeySpec(
+        "timeout", "When the task fails, up to 90d. Required with `runs` and `every`.", schemas.lasting(), example="4h"
+    ),
+)
+
+
+def wait_schema() -> Schema:
+    return schemas.any_of(schemas.lasting(), schemas.mapping(WAIT))
+
+
+def has_key(node: Node | None, key: str) -> bool:
+    """Return whether the value of `wait` is a mapping with this key."""
+    return isinstance(node, MapNode) and node.get(key) is not None
+
+
+def wait_field(report: DocumentReport, node: Node, logical: ScheduledTime) -> Wait | None:
+    """Read the rendered value of `wait` for a run with this logical date. Return None if it is invalid or unknown."""
+    if not isinstance(node, MapNode):
+        duration_s = _seconds(report, node, "wait", least=0)
+        return None if duration_s is None else Wait(duration_s=duration_s)
+    check_keys(report, node, WAIT)
+    kinds = [key for key in _KINDS if has_key(node, key)]
+    if len(kinds) != 1:
+        hint = "chain several waits with 'needs'" if kinds else "for a plain delay, write wait: 10m"
+        report.error(node, "bad-wait", "'wait' takes exactly one of 'runs', 'until' and 'every'", hint)
+        return None
+    if kinds == ["until"]:
+        return _for_time(report, node, logical)
+    if not has_key(node, "timeout"):
+        report.error(node, "bad-wait", f"wait.{kinds[0]} requires a 'timeout'", "add one, such as timeout: 4h")
+    timeout_s = _seconds(report, node.get("timeout"), "wait.timeout")
+    runs, every_s = _pipelines(report, node.get("runs")), _seconds(report, node.get("every"), "wait.every")
+    if timeout_s and every_s and not 1 < timeout_s / every_s <= limits.WAIT_PROBES_MAX:
+        message = f"wait.timeout must be longer than wait.every, and at most {limits.WAIT_PROBES_MAX} times as long"
+        report.error(node, "bad-wait", message, "change one of them")
+    return Wait(runs=runs, every_s=every_s or 0.0, duration_s=timeout_s) if timeout_s and (runs or every_s) else None
+
+
+def _seconds(report: DocumentReport, node: Node | None, label: str, least: int = 1) -> float | None:
+    def parse(text: str) -> float | None:
+        seconds = seconds_of(text)
+        return seconds if seconds is not None and least <= seconds <= limits.WAIT_MAX_S else None
+
+    return measure_field(report, node, label, parse, expected=f"a duration from {least}s to 90d", sample="10m")
+
+
+def _pipelines(report: DocumentReport, node: Node | None) -> tuple[str, ...]:
+    if node is None:
+        return ()
+    items = node.items if isinstance(node, ListNode) else (node,)
+    if not 0 < len(items) <= limits.WAIT_PIPELINES_MAX:
+        message = f"wait.runs must name 1 to {limits.WAIT_PIPELINES_MAX} pipelines, not {len(items)}"
+        report.error(node, "bad-wait", message, "for example, write runs: [Orders, Customers]")
+        return ()
+    known = (one for one in items if not (isinstance(one, ScalarNode) and one.is_unknown))
+    return tuple(dict.fromkeys(filter(None, (name_field(report, one, node, "wait.runs") for one in known))))
+
+
+def _for_time(report: DocumentReport, node: MapNode, logical: ScheduledTime) -> Wait | None:
+    if has_key(node, "timeout"):
+        report.error(node.keys["timeout"], "bad-wait", "wait.timeout has no effect with 'until'", "remove it")
+    expected, sample = "a time of day, or a date with a time", "'06:00' or 2026-03-01T06:00"
+    until = measure_field(
+        report, node.get("until"), "wait.until", lambda text: _instant(text, logical), expected=expected, sample=sample
+    )
+    return None if until is None else Wait(until=until)
+
+
+def _instant(text: str, logical: ScheduledTime) -> int | None:
+    """Convert a time to ms UTC. A time of day means its first occurrence from the logical time on."""
+    try:
+        if found := re.fullmatch(r"([0-9]{1,2}):([0-9]{2})(?::([0-9]{2}))?", text):
+            start = datetime.fromisoformat(logical.at).replace(tzinfo=None)
+            moment = datetime.combine(start, time(int(found[1]), int(found[2]), int(found[3] or 0)))
+            moment += timedelta(days=moment < start)
+        else:
+            moment = datetime.fromisoformat(text)
+    except ValueError:
+        return None
+    if not 1970 < moment.year < 9999:
+        return None
+    if moment.tzinfo is not None:
+        return round(moment.timestamp() * 1000)
+    return 1000 * first_instant_at(zone_named(logical.timezone), int(moment.replace(tzinfo=UTC).timestamp()))

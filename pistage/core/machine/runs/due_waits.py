@@ -1,0 +1,83 @@
+"""Applies the leader's checks of waiting tasks: releases them, queues their next probe, or fails them."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.core import codec, limits
+from pistage.core import commands as c
+from pistage.core.commands.waits import AwaitedRuns, DueWait
+from pistage.core.machine import task_results
+from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.runs import cancellation, matrix, states, waits
+from pistage.core.model import State
+from pistage.core.plans.waits import Wait
+from pistage.core.reasons import Reason, ReasonCode
+
+_DUE: Final = """
+SELECT name, state, attempts, wait_until, wait_version FROM task
+WHERE run_id = ? AND position = ? AND wait_due_at <= ? AND finished_at IS NULL
+"""
+_WATCH: Final = "UPDATE task SET wait_schedules = ? WHERE run_id = ? AND position = ?"
+_KEEP_RUNS: Final = "UPDATE task_values SET awaited = ? WHERE run_id = ? AND position = ?"
+_CLEAR_REASON: Final = f"""
+UPDATE task SET reason = '' WHERE run_id = ? AND position = ? RETURNING json_array_length({matrix.SPEC}, '$.contexts')
+"""
+
+
+def advance(tx: Transaction, command: c.AdvanceWaits) -> dict[str, object]:
+    """Advance the listed tasks, except those that have finished or are not due any more."""
+    for run_id in dict.fromkeys([one.run_id for one in command.waits if _advance(tx, one, command.read_at)]):
+        states.settle(tx, run_id)
+    return {}
+
+
+def _advance(tx: Transaction, due: DueWait, now: int) -> bool:
+    if (row := tx.db.execute(_DUE, (due.run_id, due.position, now)).fetchone()) is None:
+        return False
+    name, state, attempts, until, version = row
+    key = TaskKey(due.run_id, due.position, name)
+    if due.runs is not None:
+        # If a result has changed since the leader read it, the task stays due.
+        waits.set_due(tx, key, until if version == due.version else 0)
+        _apply_runs(tx, key, due.runs, until, now)
+    elif not (waits.load_wait(tx.db, key) or Wait()).every_s:
+        _release(tx, key, due_at=None)
+    elif state == State.RUNNING:  # it may finish, but its agent could still return it to the queue
+        waits.set_due(tx, key, now + limits.OVERDUE_PROBE_CHECK_MS)
+    elif until <= now:
+        reason = ReasonCode.PROBE_TIMEOUT.of(until=waits.time_text(until), attempts=attempts)
+        _fail(tx, key, State(state), reason)
+    else:
+        _release(tx, key, due_at=until)
+    return True
+
+
+def _apply_runs(tx: Transaction, key: TaskKey, runs: AwaitedRuns, until: int, now: int) -> None:
+    causes = [ReasonCode.RUN_MISSING.of(pipeline=name, time=time, state=state) for name, time, state in runs.missing]
+    if runs.failure:
+        _fail(tx, key, State.PENDING, ReasonCode.REFUSED.of(message=runs.failure))
+    elif not causes:
+        tx.db.execute(_KEEP_RUNS, (runs.values, *key.id))
+        _release(tx, key, due_at=None)
+    elif until <= now:
+        _fail(tx, key, State.PENDING, ReasonCode.RUNS_TIMEOUT.of(causes=causes, until=waits.time_text(until)))
+    else:
+        tx.db.execute(_WATCH, (codec.canonical_json(runs.schedules), *key.id))
+        waits.explain(tx, key, ReasonCode.WAITS_FOR_RUNS.of(causes=causes, until=waits.time_text(until)))
+
+
+def _release(tx: Transaction, key: TaskKey, *, due_at: int | None) -> None:
+    waits.set_due(tx, key, due_at)
+    [(has_steps,)] = tx.db.execute(_CLEAR_REASON, key.id).fetchall()
+    if has_steps:
+        states.queue_now(tx, key)
+    else:
+        states.end_task(tx, key, State.PENDING, State.SUCCEEDED, "")
+        task_results.note_pass(tx, key)
+
+
+def _fail(tx: Transaction, key: TaskKey, old: State, reason: Reason) -> None:
+    states.end_task(tx, key, old, State.FAILED, reason)
+    if (found := matrix.matrix_of(tx, key)) is not None and found[1]:
+        cancellation.cancel_matrix_jobs(tx, found[0], ReasonCode.FAIL_FAST.of(job=key.name))

@@ -1,0 +1,81 @@
+"""Begins the waits of tasks, and parks the runs that do nothing but wait.
+
+A task waits in the state `pending`. Its deadline, `wait_until`, is written once. The leader reads the task again at
+`wait_due_at`, and `due_waits` applies the result.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from datetime import UTC, datetime
+from typing import Final
+
+from pistage.core import codec
+from pistage.core.changes import RunActivated, RunParked
+from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.runs.matrix import SPEC
+from pistage.core.machine.runs.untrusted import STARTED_RUNS
+from pistage.core.machine.stored_reasons import stored_reason
+from pistage.core.plans.waits import Wait
+from pistage.core.reasons import Reason, ReasonCode
+
+#: SQL expression for queries on `task`: the JSON of its `Wait`, or NULL.
+WAIT: Final = f"""IIF(instr({SPEC}, '"wait":{{') AND json_valid({SPEC}), json_extract({SPEC}, '$.wait'), NULL)"""
+_BEGIN: Final = """
+UPDATE task SET wait_since = ?, wait_until = ?, wait_due_at = ?, wait_schedules = ?, wait_version = 0
+WHERE run_id = ? AND position = ? AND wait_until IS NULL
+"""
+_EXPLAIN: Final = "UPDATE task SET reason = ?1 WHERE run_id = ?2 AND position = ?3 AND reason != ?1"
+# A run that deploys keeps its slot: the run that took the slot could wait for an environment that this one has locked.
+_PARK: Final = """
+UPDATE run SET is_parked = 1 WHERE id = ?1 AND state = 'running' AND is_parked IS NULL
+AND NOT EXISTS (SELECT 1 FROM task WHERE state IN ('queued', 'running') AND run_id = ?1)
+AND EXISTS (SELECT 1 FROM task WHERE state = 'pending' AND run_id = ?1 AND wait_until IS NOT NULL)
+AND NOT EXISTS (SELECT 1 FROM deployment WHERE run_id = ?1)
+"""
+
+
+def hold_back(tx: Transaction, key: TaskKey) -> bool:
+    """Begin the wait of a task that is otherwise ready. Return whether the task must stay pending."""
+    if (wait := load_wait(tx.db, key)) is None:
+        return False
+    until = tx.at + round(1000 * wait.duration_s) if wait.until is None else wait.until
+    tx.db.execute(_BEGIN, (tx.at, until, *((0, "[]") if wait.runs else (until, None)), *key.id))
+    tx.has_due_waits = True
+    if not (wait.runs or wait.every_s):
+        explain(tx, key, ReasonCode.WAITS_FOR_TIME.of(until=time_text(until)))
+    return not wait.every_s
+
+
+def load_wait(db: sqlite3.Connection, key: TaskKey) -> Wait | None:
+    (text,) = db.execute(f"SELECT {WAIT} FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
+    wait: Wait | None = text and codec.from_json_or_none(Wait, text)
+    return wait
+
+
+def set_due(tx: Transaction, key: TaskKey, at: int | None) -> None:
+    """Set when the leader reads a waiting task again. None ends the wait."""
+    tx.db.execute("UPDATE task SET wait_due_at = ? WHERE run_id = ? AND position = ?", (at, *key.id))
+
+
+def explain(tx: Transaction, key: TaskKey, reason: Reason) -> None:
+    """Record what a task waits for."""
+    stored = stored_reason(tx, reason)
+    if tx.db.execute(_EXPLAIN, (stored, *key.id)).rowcount:
+        tx.record(key.run_id, "task_waits", task=key.name, reason=stored)
+
+
+def time_text(at: int) -> str:
+    return f"{datetime.fromtimestamp(at // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def park_if_idle(tx: Transaction, run_id: str) -> None:
+    """Free a run's slot in its queue and its project if the run only waits, because the awaited run may need it."""
+    if tx.db.execute(_PARK, (run_id,)).rowcount:
+        tx.changes.append(RunParked(run_id))
+
+
+def unpark(tx: Transaction, run_id: str) -> None:
+    """Count a parked run again. The caller has checked that a slot is free."""
+    tx.db.execute("UPDATE run SET is_parked = NULL WHERE id = ?", (run_id,))
+    tx.changes.append(RunActivated(*tx.db.execute(f"{STARTED_RUNS} WHERE id = ?", (run_id,)).fetchone()))

@@ -1,0 +1,22 @@
+"""The condition that a task waits for, as stored in a plan."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.value import Frozen
+
+#: The exit code with which a probe reports that its condition is not met yet: EX_TEMPFAIL of sysexits.h.
+NOT_YET: Final = 75
+
+
+class Wait(Frozen):
+    """A wait for `runs`, for a probe that runs every `every_s`, or with neither, for a time.
+
+    The wait ends at `until` (ms UTC), or else `duration_s` after it began. Only a wait for a time succeeds then.
+    """
+
+    runs: tuple[str, ...] = ()
+    every_s: float = 0.0
+    until: int | None = None
+    duration_s: float = 0.0

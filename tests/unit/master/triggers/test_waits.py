@@ -1,0 +1,194 @@
+"""Tests of waits on the real state machine, with a clock that the test moves."""
+
+import json
+from datetime import datetime
+
+import pytest
+
+from pistage.core import commands as c
+from pistage.core.access import Role
+from pistage.core.changes import QueueSettings
+from pistage.core.cron import Schedule, days
+from pistage.core.definition.planner.planning import build_plan
+from pistage.core.machine.cluster import restores
+from pistage.core.model import Result
+from pistage.core.retention import Drop
+from pistage.core.trigger_settings import After, AfterRule
+from pistage.master.planning.runtime_expressions import RuntimeExpressionResolver
+from pistage.master.triggers.waits import WaitTimer
+from pistage.value import replace
+from tests.support.core.machine.cluster import DONE, FAILED
+from tests.support.core.machine.local_replica import LocalReplica
+from tests.support.core.plans import a_plan
+
+NOT_YET = replace(FAILED, exit_code=75)
+ORDERS = "w: {wait: {runs: Orders, timeout: 1h}}"
+PROBE = "w: {wait: {every: 1m, timeout: 1h}, run: x}"
+HOUR = 3_600_000
+
+
+def instant(text: str) -> int:
+    return round(datetime.fromisoformat(f"2026-03-{text}Z").timestamp() * 1000)
+
+
+class Leader(LocalReplica):
+    """A cluster with the scheduled pipeline Orders. March 9, 2026 is a Monday."""
+
+    def __init__(self, cron: str = "0 5 * * *", timezone: str = "UTC") -> None:
+        super().__init__()
+        self.register()
+        self.schedule = Schedule(cron=cron, timezone=timezone)
+        new = (c.NewSchedule(id="orders", name="Orders", schedule=self.schedule),)
+        self.apply(c.PutSchedules(since=0, project="default", owner="cluster", definition="Orders", schedules=new))
+
+    async def begin(self, tasks: str, cron: str = "0 3 * * *", **fields: object) -> tuple[str, str]:
+        time = days.logical_time(Schedule(cron=cron), instant("09T03:00"))
+        text = f"name: Report\nimage: busybox\ntasks: {{{tasks}}}"
+        self.submit(build_plan(text, actions={}.get, scheduled=time).plan, **fields)
+        return await self.after(0)
+
+    async def after(self, ms: int) -> tuple[str, str]:
+        """Let time pass, act as a new leader, and return the state and the reason of the task `w`."""
+        self.now += ms
+        while await RuntimeExpressionResolver(self)._resolve_due() or await WaitTimer(self, self.now_ms).advance():
+            pass
+        return tuple(self.db.execute("SELECT state, sentence(reason) FROM task WHERE name = 'w'").fetchone())
+
+    def orders(self, at: str, result: Result | None = DONE) -> None:
+        self.submit(a_plan(name="Orders").for_time(days.time_of(self.schedule, "orders", instant(at))), at)
+        if result:
+            self.run_to("main", result, at)
+
+    @property
+    def awaited(self) -> dict[str, str]:
+        (text,) = self.db.execute("SELECT awaited FROM task_values WHERE awaited IS NOT NULL").fetchone()
+        return {name: one["run"] for name, one in json.loads(text).items()}
+
+
+@pytest.mark.parametrize(
+    ("upstream", "timezone", "own", "needed"),
+    [
+        ("0 0 * * *", "UTC", "0 3 * * *", ["09T00:00"]),
+        ("0 23 * * *", "UTC", "0 3 * * *", ["09T23:00"]),
+        ("0 1 * * *", "Asia/Tokyo", "0 3 * * *", ["08T16:00"]),
+        ("0 5 * * *", "UTC", "0 * * * *", ["09T05:00"]),
+        ("0 5 * * *", "UTC", "0 3 * * 1-5", ["07T05:00", "08T05:00", "09T05:00"]),
+        ("0 5 * * 5", "UTC", "0 3 * * *", ["06T05:00"]),
+        ("0 3,11,19 * * *", "UTC", "0 3 * * *", ["08T11:00", "08T19:00", "09T03:00"]),
+        ("45 * * * *", "UTC", "0 * * * *", ["09T02:45"]),
+        ("0 */6 * * *", "UTC", "0 * * * *", ["09T00:00"]),
+    ],
+)
+async def test_exactly_the_runs_of_the_interval_are_awaited(
+    upstream: str, timezone: str, own: str, needed: list[str]
+) -> None:
+    for last in needed:
+        leader = Leader(upstream, timezone)
+        for at in sorted({*needed} - {last}):
+            leader.orders(at)
+        assert (await leader.begin(ORDERS, own))[0] == "pending"
+        leader.orders(last)
+        assert (await leader.after(0), leader.awaited) == (("succeeded", ""), {"Orders": needed[-1]})
+
+
+async def test_the_timeout_fails_the_run_and_names_what_is_missing() -> None:
+    leader = Leader()
+    assert (await leader.begin(ORDERS))[1].startswith("waits for Orders of 2026-03-09 (no run); times out at")
+    leader.orders("09T05:00", FAILED)
+    await leader.after(0)
+    index = leader.index
+    assert ((await leader.after(HOUR - 1))[0], leader.index) == ("pending", index)
+    await leader.after(1)
+    assert leader.run() == ("failed", "task 'w': timed out waiting for Orders of 2026-03-09 (failed)")
+
+
+@pytest.mark.parametrize(
+    ("name", "state", "run_id"), [("Orders", "succeeded", "09T05:00"), ("Clean", "pending", "next")]
+)
+async def test_each_run_of_an_after_chain_counts_by_itself(name: str, state: str, run_id: str) -> None:
+    leader, rule = Leader(), AfterRule(afters=(After(pipeline="Orders"),))
+    put = leader.apply(c.PutAfter(id="a", project="default", owner="cluster", definition="Clean", rule=rule, source=""))
+    leader.orders("09T05:00")
+    assert (await leader.begin(ORDERS.replace("Orders", name)))[0] == state
+    fires = (c.AfterFire(after_run="09T05:00", run_id="next"),)
+    leader.apply(c.FireAfters(after_id="a", fence=put.index, fires=fires, plan=a_plan(name="Clean")))
+    leader.run_to("main", DONE, "next")
+    assert ((await leader.after(0))[0], leader.awaited) == ("succeeded", {name: run_id})
+
+
+async def test_a_removed_run_still_counts() -> None:
+    leader = Leader()
+    leader.orders("09T05:00")
+    leader.apply(c.RemoveRuns(owner="o", removals=(Drop(run_id="09T05:00", reason="old"),)))
+    assert await leader.begin(ORDERS) == ("succeeded", "")
+
+
+async def test_unknown_pipelines_and_untrusted_runs_fail_at_once() -> None:
+    assert "which no schedule of this project starts" in (await Leader().begin(ORDERS.replace("Orders", "Order")))[1]
+    assert "an untrusted run cannot wait" in (await Leader().begin(ORDERS, is_untrusted=True))[1]
+
+
+async def test_a_waiting_run_lends_its_queue_slot_and_needs_it_back() -> None:
+    leader = Leader()
+    leader.apply(c.PutQueue(queue=QueueSettings(name="default", limit=1)))
+    await leader.begin("a: {run: x}, w: {needs: a, wait: 1m, run: x}")
+    leader.run_to("a", DONE)
+    await leader.after(0)
+    leader.submit(run_id="other")
+    other = leader.assign(run_id="other")
+    assert other.error is None
+    assert await leader.after(60_000) == ("queued", "")
+    assert "runs of the queue" in str(leader.assign("w", "t2").error)
+    leader.finish("t1", other.index)
+    assert leader.assign("w", "t2").error is None
+
+
+async def test_probes_leave_a_bounded_history_and_keep_their_deadline_through_a_restore() -> None:
+    leader, events = Leader(), []
+    await leader.begin(PROBE)
+    for _ in range(60):
+        leader.run_to("w", NOT_YET)
+        events.append(len(leader.kinds()))
+        restores.cancel_unfinished(leader.db, leader.index, leader.now, is_all=False)
+        assert (await leader.after(59_999))[0] == "pending"
+        await leader.after(1)
+    assert leader.run() == ("failed", "task 'w': timed out waiting for its probe to succeed, after attempt 60")
+    assert [one for (one,) in leader.db.execute("SELECT number FROM attempt ORDER BY 1")] == [56, 57, 58, 59, 60]
+    assert events[10] == events[-1]
+
+
+@pytest.mark.parametrize(("result", "state"), [(DONE, "succeeded"), (NOT_YET, "failed"), (FAILED, "failed")])
+async def test_the_probe_at_the_deadline_is_the_last(result: Result, state: str) -> None:
+    leader = Leader()
+    await leader.begin(PROBE)
+    fence = leader.assign("w").index
+    assert (await leader.after(HOUR))[0] == "running"
+    leader.finish("t1", fence, result)
+    assert (await leader.after(0))[0] == state
+
+
+async def test_the_wait_begins_after_the_approval() -> None:
+    leader = Leader()
+    await leader.begin("w: {approve: true, wait: 1h}")
+    await leader.after(2 * HOUR)
+    await leader.propose(
+        c.DecideApproval(run_id="r1", task="w", owner="cluster", role_max=Role.ADMIN, is_approved=True)
+    )
+    assert [(await leader.after(ms))[0] for ms in (HOUR - 1, 1)] == ["pending", "succeeded"]
+
+
+async def test_a_clock_correction_keeps_the_remaining_time() -> None:
+    leader = Leader()
+    leader.now = 100 * HOUR
+    await leader.begin("w: {wait: 1h}")
+    leader.now = HOUR
+    await leader.propose(c.TurnBack(was=100 * HOUR))
+    assert [(await leader.after(ms))[0] for ms in (HOUR - 1, 1)] == ["pending", "succeeded"]
+
+
+async def test_each_matrix_job_has_its_own_wait() -> None:
+    leader = Leader()
+    await leader.begin("w: {matrix: {delay: [1h, 2h]}, wait: '{{ .matrix.delay }}'}")
+    await leader.after(HOUR)
+    assert leader.states() == {"w": "pending", "w:1h": "succeeded", "w:2h": "pending"}
+    assert (await leader.after(HOUR))[0] == "succeeded"

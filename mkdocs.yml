@@ -51,6 +51,7 @@ nav:
           - guides/services.md
           - guides/images.md
           - guides/registries.md
+          - guides/calls.md
           - guides/actions.md
           - guides/scripts.md
           - guides/artifacts.md

@@ -256,6 +256,8 @@ def _demand(task: Task, gang: Iterable[Task], of_run: set[Feature]) -> Demand:
 def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912, PLR0915 - one branch per feature
     if task.shares_workspace:
         yield Feature.WORKSPACE
+    if (task.is_template or task.item) and task.has_storage:
+        yield Feature.ITEM_STORAGE
     if any(one.shm_bytes for one in task.contexts) or max(versions_in(task.services), default=1) > 1:
         yield Feature.SERVICES
     if any(one.pull for one in task.containers):

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 
 from pistage.core.model import State
+from pistage.core.plans.calls import tasks_within
 from pistage.core.plans.dependents import all_needs_of
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, replace
@@ -26,6 +27,7 @@ class RetryCandidate(Frozen):
     needs: tuple[str, ...] = ()
     gang: str | None = None
     leg_of: str | None = None  # for a matrix job, the name of the matrix task, which depends on the job
+    called_by: str | None = None
     is_skip_planned: bool = False  # skipped during planning: the task never runs, and no task waits for it
     lacks_files_of: tuple[str, ...] = ()  # tasks whose artifacts this task needs, but which have been removed
     is_replaced: bool = False  # the task deployed, and a newer deployment to that environment has started since
@@ -65,8 +67,7 @@ def kept_when_retrying_from(tasks: Sequence[RetryCandidate], start: str) -> tupl
             f"task {start!r} is skipped by the plan, also in a retry",
             hint="submit the pipeline again with other parameters or another start task",
         )
-    legs = [task.name for task in tasks if task.leg_of == start]
-    return _without(tasks, [start, *legs, *(task.name for task in tasks if task.state in _FAILED)])
+    return _without(tasks, [*_with_parts(tasks, start), *(task.name for task in tasks if task.state in _FAILED)])
 
 
 def kept_when_rolling_back(
@@ -109,10 +110,15 @@ def kept_when_repeating_rollback(
 
 def also_repeated(tasks: Sequence[RetryCandidate], kept: Sequence[str], start: str | None) -> list[str]:
     """Return the succeeded tasks and jobs that a partial retry repeats though they follow no failure and no `start`."""
-    begun = [task.name for task in tasks if task.state in _FAILED or (start and start in {task.name, task.leg_of})]
+    begun = [task.name for task in tasks if task.state in _FAILED] + (_with_parts(tasks, start) if start else [])
     asked = _run_again([replace(task, gang=None, lacks_files_of=()) for task in tasks], begun)
-    others = {*asked, *kept, *(task.leg_of for task in tasks)}
+    others = {*asked, *kept, *(task.leg_of for task in tasks), *(task.called_by for task in tasks)}
     return [task.name for task in tasks if task.state is State.SUCCEEDED and task.name not in others]
+
+
+def _with_parts(tasks: Sequence[RetryCandidate], start: str) -> list[str]:
+    """Return a task with its matrix jobs, or a call with the tasks within it."""
+    return [start, *tasks_within({start}, {task.name: task.leg_of or task.called_by for task in tasks})]
 
 
 def _without(tasks: Sequence[RetryCandidate], begun: Sequence[str]) -> tuple[str, ...]:

@@ -21,6 +21,7 @@ SENTENCES: Final[Wordings] = {
         f"{len(r.jobs) + r.more} of {r.total} matrix jobs failed: {', '.join(r.jobs)}"
         + f" and {r.more} more" * bool(r.more)
     ),
+    ReasonCode.CALL_ENDED: lambda r: f"is part of the call {r.task!r}, which ended {r.state}",
     ReasonCode.QUEUE_TIMEOUT: lambda r: (
         f"it waited for an agent for longer than its queue_timeout of {r.timeout_s:g} s"
     ),

@@ -240,6 +240,16 @@ class Assign(Tagged, tag="assign"):
     stored_checkout: str = ""  # the bundle from which a task of a rollback takes its checkout
     rerun: Rerun | None = None  # sent only by masters of 0.5.0, and ignored
 
+    @property
+    def numbered_volumes(self) -> Iterator[tuple[int, Volume]]:
+        """Yield each volume with the number that identifies it in the run. Each item of a call has its own."""
+        return enumerate(self.volumes, self.task.item * len(self.volumes))
+
+    @property
+    def numbered_networks(self) -> Iterator[tuple[int, Network]]:
+        """Yield each network with its number, as `numbered_volumes` does."""
+        return enumerate(self.networks, self.task.item * len(self.networks))
+
 
 class UnknownAssign(Tagged, tag="assign"):
     """A task assignment (`Assign`) that this agent cannot run, because it has a field that this version of Pistage does

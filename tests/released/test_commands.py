@@ -29,6 +29,8 @@ ADDED[7] |= {"verdicts.superseded_by"}
 ADDED[7] |= {"repository.token_branches", "repository.token_tags", "repository.waives_second_approval"}
 ADDED[7] |= {"children[step].publish", "logins.is_from_env", "tasks.renews_layers"}
 ADDED[7] |= {"events[finished].missing_volume"}
+ADDED[7] |= {"tasks.call", "tasks.called_by", "tasks.is_template", "tasks.item"}
+ADDED[7] |= {"text.call", "text.reads_item"}
 ADDED[6] = {
     "tasks.refusal",
     *("decisions.files_key", "decisions.patterns", "decisions.failure"),

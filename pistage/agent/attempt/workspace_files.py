@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import asynccontextmanager
 from functools import partial
 from itertools import pairwise
+from pathlib import PurePosixPath
 from typing import Any, Final
 
 from pistage.agent.attempt import results
@@ -91,7 +92,7 @@ class WorkspaceFiles:
         for wanted in self._assign.task.files:
             directory = posixpath.normpath(wanted.directory)
             # Warn unless an artifact is restored into this directory, or into a matrix job's subdirectory of it.
-            has_directory = any(directory in {one, posixpath.dirname(one) or "."} for one in there)
+            has_directory = any(PurePosixPath(one).is_relative_to(directory) for one in there)
             if not has_directory and f"{wanted.task}.{wanted.artifact}" not in sources:
                 where = f"there is no directory {wanted.directory}" if wanted.directory else "files are missing"
                 self._remarks.add(f"{where}: {wanted.task} left no artifact {wanted.artifact}")

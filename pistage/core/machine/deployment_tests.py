@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from pistage.core.machine.environment_scopes import HERE, EnvironmentKey, is_scoped
 from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.plans.calls import calls_around, tasks_within
 from pistage.core.plans.dependents import all_needs_of, dependents_of
 from pistage.core.plans.deployment_tests import tests_of
 from pistage.core.plans.plan import When
@@ -33,7 +34,7 @@ IS_BEING_TESTED: Final = f"""
   AND {IS_TEST}))
 """
 _TASKS: Final = """
-SELECT name, position, needs, run_when, deployment.state, task.finished_at IS NULL
+SELECT name, position, needs, run_when, deployment.state, task.finished_at IS NULL, call_of
 FROM task LEFT JOIN deployment USING (run_id, position) WHERE run_id = ? AND leg_of IS NULL ORDER BY position
 """
 _HAS_KEPT: Final = "SELECT 1 FROM deployment WHERE run_id = ? AND +state = 'kept'"
@@ -50,6 +51,7 @@ class _Task(NamedTuple):
     when: str
     deployment_state: str | None
     is_unfinished: bool
+    call_of: int | None
 
 
 def record(tx: Transaction, key: TaskKey) -> str | None:
@@ -80,12 +82,22 @@ def _load(tx: Transaction, run_id: str) -> tuple[list[_Task], dict[str, list[str
 def _record(tx: Transaction, key: TaskKey, tasks: Sequence[_Task], needs: Mapping[str, Sequence[str]]) -> str | None:
     deployments = {one.name for one in tasks if one.deployment_state}
     tests = tests_of(key.name, needs, deployments)
-    if reports := {one.name for one in tasks if one.when != When.SUCCESS} & tests:
+    name_at: dict[int | None, str] = {one.position: one.name for one in tasks}
+    callers = {one.name: name_at.get(one.call_of) for one in tasks}
+    tests -= {call for name in deployments for call in calls_around(name, callers)}  # they wait for other work too
+    reports = {one.name for one in tasks if one.when != When.SUCCESS}
+    if reports := (reports | tasks_within(reports, callers)) & tests:
         # A final report or cleanup often needs all deployments of a run. It belongs to the last one.
         tests -= reports & dependents_of(dependents_of([key.name], needs) & deployments, needs)
     text = "".join(f",{one.position}" for one in tasks if one.name in tests) + "," if tests else None
     tx.db.execute("UPDATE deployment SET tests = ? WHERE run_id = ? AND position = ?", (text, *key.id))
     return text
+
+
+def extend(tx: Transaction, call: TaskKey, positions: range) -> None:
+    """Count the new members of a call as tests of the deployments that the call tests."""
+    sql = "UPDATE deployment SET tests = tests || ? WHERE run_id = ? AND instr(tests, ',' || ? || ',')"
+    tx.db.execute(sql, ("".join(f"{position}," for position in positions), *call.id))
 
 
 def unfinished(tx: Transaction, key: TaskKey) -> list[TaskKey]:

@@ -63,7 +63,7 @@ def decide(tx: Transaction, command: c.DecideReuse) -> dict[str, object]:
         elif row[1] is None:  # a matrix queues its jobs when the run is settled
             states.queue_task(tx, task)
     for run_id in changed:
-        states.settle(tx, run_id)
+        states.settle(tx, run_id, [one.position for one in command.decisions if one.run_id == run_id])
     return {}
 
 

@@ -350,8 +350,10 @@ CREATE TABLE task (
   reuse_state TEXT, -- NULL without `reuse`; otherwise waiting, due (the leader must compute its key), hit or miss
   leg_of INTEGER, -- for a matrix job: the position of its matrix
   legs_max INTEGER, -- for a matrix: how many of its jobs may run at once
+  call_of INTEGER, -- for a called task or an item: the position of its call
+  call_kind TEXT, -- for a call, what its members are: tasks or items. A call also has `legs_max`
   fails_fast INTEGER, -- for a matrix, 1: the first failed job cancels the others
-  may_fail INTEGER, -- 1: a failure counts as a success for the run and for dependent tasks
+  may_fail INTEGER, -- 1: a failure counts as a success for the run and for dependent tasks; 2: its call may fail
   late_state TEXT, -- NULL if the leader has nothing to resolve, such as runtime expressions; else waiting, due or known
   cpus_milli INTEGER NOT NULL,
   memory_bytes INTEGER NOT NULL,
@@ -382,6 +384,8 @@ CREATE INDEX task_leg_waiting ON task (run_id, leg_of) WHERE state = 'pending' A
 CREATE INDEX task_waiting ON task (wait_due_at, wait_schedules) WHERE wait_due_at IS NOT NULL AND finished_at IS NULL;
 CREATE INDEX task_leg ON task (run_id, leg_of, state) WHERE leg_of IS NOT NULL;
 CREATE INDEX task_matrix ON task (run_id, state) WHERE legs_max IS NOT NULL;
+CREATE INDEX task_member ON task (run_id, call_of, state, late_state, position) WHERE call_of IS NOT NULL;
+CREATE INDEX task_called ON task (run_id, name, position) WHERE call_of IS NOT NULL;
 CREATE INDEX task_due ON task (run_id, position) WHERE late_state = 'due' AND state = 'pending';
 CREATE INDEX task_key_due ON task (run_id, position) WHERE reuse_state = 'due' AND state = 'pending';
 

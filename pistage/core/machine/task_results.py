@@ -169,7 +169,8 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
         return
     git, positions = plan.git, dict(tx.db.execute(_POSITIONS, (run_id,)).fetchall())
     about = {"repository_id": head[0], "ref": git.ref, "file": git.file, "run_id": run_id, "commit": git.commit}
-    running = [one for one in plan.fingerprints if not one.relies_on]
+    templates = {task.name for task in plan.head.tasks}
+    running = [one for one in plan.fingerprints if not one.relies_on and one.task not in templates]
     unproven = set()
     if git.event is GitEvent.MANUAL:
         unproven = {one.task for one in running}

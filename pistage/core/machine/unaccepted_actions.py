@@ -10,6 +10,8 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+from pistage.core.plans.calls import calls_around
+
 # If several versions of an action have the same text, the latest one determines whether it is accepted. Reverting to an
 # earlier text therefore needs an admin.
 _PINS: Final = """
@@ -40,11 +42,14 @@ def influencing_actions(unaccepted: str | None, task: str, *, is_isolated: bool 
     if unaccepted is None:
         return {}
     pins, tasks = json.loads(unaccepted)
+    callers = {name: one.get("called_by") for name, one in tasks.items()}
+    is_isolated = is_isolated and callers.get(task) is None  # the other tasks of a called action can pass it files
     sources = {task} if is_isolated else _with_sources(tasks, task)
     if not sources <= tasks.keys() or (not is_isolated and any(_has_storage(tasks[name]) for name in sources)):
         return dict(sorted(pins.items()))
     actions = {name: set(_actions_in(one["body"])) for name, one in tasks.items()}
     near = set().union(*(actions[name] for name in sources))
+    near |= {tasks[call]["call"]["pipeline"] for name in sources for call in calls_around(name, callers)}
     if near:  # an action that contains only `dep` has no steps of its own, so assume that it wraps these actions
         near |= pins.keys() - set().union(*actions.values())
     return {name: pins[name] for name in sorted(near & pins.keys())}
@@ -57,6 +62,8 @@ def _with_sources(tasks: Mapping[str, Any], name: str) -> set[str]:
         if (task := tasks.get(waiting.pop())) is not None:
             sources = {one["task"] for one in task.get("files") or ()}
             sources |= {need for need in task["needs"] if task.get("late") and tasks.get(need, {}).get("outputs")}
+            if task.get("call"):
+                sources |= {other for other, one in tasks.items() if one.get("called_by") == task["name"]}
             waiting += sources - found
             found |= sources
     return found

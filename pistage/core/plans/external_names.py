@@ -10,8 +10,8 @@ import re
 from typing import Final
 
 from pistage.core.access import DEFAULT_PROJECT
-from pistage.core.plans.plan import Context, Mount, Plan, Task
-from pistage.core.plans.transforms import with_each_mount
+from pistage.core.plans.plan import Plan, Task
+from pistage.core.plans.transforms import with_storage_names
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 
@@ -52,16 +52,9 @@ def with_external_names(plan: Plan, task: Task, project: str) -> tuple[Plan, Tas
         if name.lower().startswith(_OF_PROJECTS):  # some engines store volumes on a case-insensitive file system
             raise ReservedNameError(name)
 
-    def mounted(mount: Mount) -> Mount:
-        return replace(mount, source=volumes.get(mount.source, mount.source)) if mount.kind == "volume" else mount
-
-    def renamed(context: Context) -> Context:
-        joined = tuple(replace(one, network=networks.get(one.network, one.network)) for one in context.networks)
-        return replace(context, networks=joined)
-
     plan = replace(
         plan,
         volumes=tuple(replace(one, name=volumes.get(one.name, one.name)) for one in plan.volumes),
         networks=tuple(replace(one, name=networks.get(one.name, one.name)) for one in plan.networks),
     )
-    return plan, with_each_mount(replace(task, contexts=tuple(map(renamed, task.contexts))), mounted)
+    return plan, with_storage_names(task, volumes, networks)

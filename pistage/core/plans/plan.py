@@ -17,6 +17,7 @@ from pistage.core.notices import Notify
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, ReportPaths
 from pistage.core.plans.builds import Build, BuildValue, Publication
+from pistage.core.plans.calls import Call
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.fingerprints import Fingerprint, UnchangedJobs
 from pistage.core.plans.git import Checkout, GitFacts
@@ -426,6 +427,10 @@ class Task(Frozen):
     # For a task that `changed` skips: it is skipped instead of refused once it has passed at this commit or the run's.
     unchanged_since: Annotated[str, Since(6)] = ""
     unchanged_jobs: Annotated[UnchangedJobs | None, Since(6)] = None
+    call: Annotated[Call | None, Since(7)] = None
+    called_by: Annotated[str | None, Since(7)] = None  # the call that this task is a member of
+    is_template: Annotated[bool, Since(7)] = False  # copied for each item of a call; see `core.plans.called_tasks`
+    item: Annotated[int, Since(7)] = 0  # for such a copy, a number that is unique to its item
     checkout: Checkout | None = None  # only in a plan that has `git`
     names_env: Annotated[bool, Since(4)] = False  # one of the steps mentions $PISTAGE_ENV
     names_mask_or_summary: Annotated[bool, Since(6)] = False  # a step mentions `::add-mask::` or $PISTAGE_SUMMARY
@@ -447,6 +452,11 @@ class Task(Frozen):
     def has_files(self) -> bool:
         """Return whether the agent copies files into or out of the workspace, which needs the first step's image."""
         return self.checkout is not None or bool(self.files or self.artifacts)
+
+    @property
+    def has_storage(self) -> bool:
+        """Return whether the task uses a volume or a network."""
+        return bool(mounted_volumes(self.containers)) or any(one.networks for one in self.contexts)
 
     @property
     def has_strict_files(self) -> bool:
@@ -625,6 +635,16 @@ class Plan(Frozen):
     warnings: Annotated[tuple[PlanWarning, ...], Since(6)] = ()
     parameters: Annotated[Mapping[str, str], Since(7, bool)] = field(default_factory=dict)  # for `.after.with`
     must_run_steps: Annotated[bool, Since(6)] = False  # the run fails if no step runs and nothing is reused
+
+    @property
+    def callers(self) -> dict[str, str | None]:
+        """Map the name of each task to the call that it is a member of."""
+        return {task.name: task.called_by for task in self.tasks}
+
+    @property
+    def head(self) -> Plan:
+        """Return what a run stores besides the rows of its tasks. Templates come last in a plan, and have no rows."""
+        return replace(self, tasks=tuple(task for task in self.tasks if task.is_template))
 
     @property
     def is_backfill(self) -> bool:

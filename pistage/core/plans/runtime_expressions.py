@@ -35,11 +35,20 @@ class LateText(Frozen):
       Names that start with `$` are instead options for processing the result (see
       `core.definition.readers.runtime_expressions`).
     - `late` holds the parameters that are runtime expressions themselves.
+    - `call` names the call in whose pipeline the template is written, and thus which tasks `.needs` means.
+    - With `reads_item`, `.matrix` means the item of an enclosing call, and not a job of the task itself.
     """
 
     template: Annotated[str, Since(6, _reads_state)]
     given: str = "{}"
     late: Annotated[Mapping[str, LateText], Since(4, _names_places)] = field(default_factory=dict)
+    call: Annotated[str | None, Since(7)] = None
+    reads_item: Annotated[bool, Since(7)] = False
+
+    @property
+    def item_reads(self) -> int:
+        """Return how many copies of an item's values this expression needs."""
+        return self.reads_item + sum(inner.item_reads for inner in self.late.values())
 
     @property
     def is_structure(self) -> bool:

@@ -107,6 +107,19 @@ def with_each_mount(task: Task, change: Callable[[Mount], Mount]) -> Task:
     return replace(task, contexts=tuple(contexts), services=tuple(services))
 
 
+def with_storage_names(task: Task, volumes: Mapping[str, str], networks: Mapping[str, str]) -> Task:
+    """Return the task with the volumes and networks in the two mappings renamed."""
+
+    def mounted(mount: Mount) -> Mount:
+        return replace(mount, source=volumes.get(mount.source, mount.source)) if mount.kind == "volume" else mount
+
+    def renamed(context: Context) -> Context:
+        joined = tuple(replace(one, network=networks.get(one.network, one.network)) for one in context.networks)
+        return replace(context, networks=joined)
+
+    return with_each_mount(replace(task, contexts=tuple(map(renamed, task.contexts))), mounted)
+
+
 def as_approved(task: Task, variables: Mapping[str, str]) -> Task:
     """Prepare an approved task for its agent: remove the approval requirement, and add `variables` to every step's
     environment.

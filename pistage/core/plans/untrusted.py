@@ -16,7 +16,8 @@ OWN: Final = {
     Plan: "name dialect tasks start_node refusal git caption scheduled only warnings must_run_steps parameters",
     Task: """name body contexts needs when skip_reason services parameters resources retry timeout_s queue_timeout_s
         cleanup_s on_partition gang shares_workspace outputs late matrix may_fail artifacts files reports approval
-        names_env names_mask_or_summary refusal unchanged_since unchanged_jobs hold_s""",
+        names_env names_mask_or_summary refusal unchanged_since unchanged_jobs hold_s
+        call called_by is_template item""",
     Context: "id language auth resources shm_bytes",
     Service: "name command env auth health ports user links cpus_milli memory_bytes shm_bytes",
     Step: """id name context script program entrypoint command env parameters shares_parameters workdir user

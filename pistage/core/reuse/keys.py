@@ -86,6 +86,8 @@ NOT_KEYED: Final[Mapping[type, Mapping[str, str]]] = {
         "variants": "a job has only its own variant",
         "concurrency": "it only delays tasks",
         "gang": "it only places tasks",
+        **dict.fromkeys(("call", "is_template"), "such a task never runs"),
+        **dict.fromkeys(("called_by", "item"), "the task's name identifies its call"),
         "names_mask_or_summary": "it only places tasks",
         "queue_timeout_s": "it only applies before the task starts",
         "hold_s": "a task that was paused stores no result",

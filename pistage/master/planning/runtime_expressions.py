@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from sqlite3 import Row
 from typing import Any, Final, NamedTuple
 
@@ -55,6 +56,7 @@ class _Needed(NamedTuple):
     leg_of: int | None
     matrix: str | None
     awaited: str | None = None
+    call_of: int | None = None  # set if the row is loaded as a member of a dependency
 
 
 class DueTask(Frozen, kw_only=False):
@@ -143,8 +145,7 @@ async def load_due_task(snapshot: Snapshot, row: Row, read: Sequence[str]) -> Du
 
 def values_of_tasks(rows: Sequence[Row]) -> dict[str, Value]:
     """Return finished tasks by name, in the form of `.needs`. The rows have the columns of `_Needed`."""
-    tasks = [_Needed(*row) for row in rows]
-    return {one.name: values_of_task(_needed(one, tasks)) for one in tasks if one.leg_of is None}
+    return {one.name: values_of_task(one) for one in _needed_tasks([_Needed(*row) for row in rows])}
 
 
 def _groups_read_in(specs: Sequence[str]) -> list[list[str]]:
@@ -192,7 +193,7 @@ def resolution_of(due: DueTask) -> Resolution:
         return Resolution(run_id=due.run_id, position=due.position, failure=reason)
     try:
         task: Task = codec.from_json(Task, due.spec)
-        needed = [_needed(one, due.needed) for one in due.needed if one.leg_of is None]
+        needed = _needed_tasks(due.needed)
         made = resolve_task(task, needed)
         if task.refusal and made.skip_reason is None:
             return Resolution(run_id=due.run_id, position=due.position, failure=task.refusal)
@@ -225,14 +226,23 @@ def _leg(leg: ResolvedLeg) -> Leg:
     )
 
 
-def _needed(one: _Needed, others: Sequence[_Needed]) -> NeededTask:
+def _needed_tasks(rows: Sequence[_Needed]) -> list[NeededTask]:
+    parts: dict[int | None, list[_Needed]] = defaultdict(list)
+    for one in rows:
+        parts[one.call_of if one.leg_of is None else one.leg_of].append(one)
+    return [_needed(one, parts) for one in parts[None]]
+
+
+def _needed(one: _Needed, parts: Mapping[int | None, Sequence[_Needed]]) -> NeededTask:
     task: Task = codec.from_json(Task, one.spec)
+    if task.call is not None:
+        members = tuple(_needed(member, parts) for member in parts[one.position])
+        return NeededTask(name=one.name, state=State(one.state), call=task.call, members=members)
     legs = None
     if one.is_matrix:
         legs = tuple(
             EndedLeg(matrix=leg.matrix or "{}", state=State(leg.state), outputs=leg.outputs or "{}")
-            for leg in others
-            if leg.leg_of == one.position
+            for leg in parts[one.position]
         )
     state, outputs = State(one.state), one.outputs or "{}"
     return NeededTask(

@@ -59,6 +59,7 @@ OTHER_KEYS = {
         provider_token requirements script shell stdin todo""",
     "No release has it in a task, and it changes no result.": "concurrency",
     "The latest release does not have it.": "wait",
+    "No release has it; every generated pipeline is also called, and compared with itself.": "call",
     "It needs a repository.": "changed checkout deploys paths retires reuse split",
     "It needs an approver, a secret or a registry.": "approve build id_tokens publish pull secrets",
 }

@@ -46,7 +46,7 @@ def volume_names(assign: Assign) -> dict[str, str]:
     """Return the actual name on this machine of each volume in the assignment, keyed by the name that the pipeline
     uses.
     """
-    return {volume.name: physical_volume(volume, assign.run_id, index) for index, volume in enumerate(assign.volumes)}
+    return {volume.name: physical_volume(volume, assign.run_id, index) for index, volume in assign.numbered_volumes}
 
 
 def own_volumes(assign: Assign, context: Context | Service) -> tuple[str, ...]:

@@ -39,13 +39,13 @@ class AttemptAttachments:
         networks = {attachment.network for context in contexts for attachment in context.networks}
         volumes = mounted_volumes(self._assign.task.containers) - set(self._assign.used_volumes or ())
         await self.check_volumes()
-        for index, network in enumerate(self._assign.networks):
+        for index, network in self._assign.numbered_networks:
             name = policy.physical_network(network, self._assign.run_id, index)
             if network.name in networks and not network.is_external:
                 await self._resources.objects.make_network(name, network.driver, self._run_labels)
             elif network.name in networks and policy.may_be_id(name):
                 policy.refuse_unless_name(name, await self._resources.objects.network_names())
-        for index, volume in enumerate(self._assign.volumes):
+        for index, volume in self._assign.numbered_volumes:
             name = physical_volume(volume, self._assign.run_id, index)
             if volume.name in volumes and not volume.is_external:
                 await self._resources.objects.make_volume(name, volume.driver, self._run_labels)
@@ -70,7 +70,7 @@ class AttemptAttachments:
         """Return the networks that a step container joins, each with the container's aliases."""
         names = {
             network.name: policy.physical_network(network, self._assign.run_id, index)
-            for index, network in enumerate(self._assign.networks)
+            for index, network in self._assign.numbered_networks
         }
         joined: list[tuple[str, Sequence[str]]] = [
             (declared_name(names, attachment.network, "network"), attachment.aliases) for attachment in context.networks

@@ -225,7 +225,7 @@ def claims_of(assign: Assign, agent_id: str) -> dict[str, str]:
     own = f"{_OURS}{assign.run_id}-{agent_id[-8:]}".lower()
     mounted = {one.source for container in assign.task.containers for one in container.mounts if one.kind == "volume"}
     claims = {}
-    for at, volume in enumerate(assign.volumes):
+    for at, volume in assign.numbered_volumes:
         if volume.name not in mounted:
             continue
         if volume.is_external and volume.name.startswith(_OURS):

@@ -232,7 +232,7 @@ class OciExecutor:
         plans = {network.name: network for network in self._assign.networks}
         names = {
             one.name: f"{RUN_RESOURCE_PREFIX}{self._assign.run_id}-{index}"
-            for index, one in enumerate(self._assign.networks)
+            for index, one in self._assign.numbered_networks
         }
         joined = [(declared_name(names, one.network, "network"), one.aliases) for one in context.networks]
         for network in (plans[one.network] for one in context.networks):

@@ -101,7 +101,7 @@ class SandboxExecutor(ProcessExecutor):
 
     async def prepare(self) -> None:
         await super().prepare()
-        for number, volume in enumerate(self._assign.volumes):
+        for number, volume in self._assign.numbered_volumes:
             if volume.name in (self._assign.used_volumes or ()) and not (self._volumes / str(number)).is_dir():
                 raise MissingVolumeError(volume.name)
 
@@ -175,7 +175,7 @@ class SandboxExecutor(ProcessExecutor):
         return replace(command, env={**command.env, **paths}, binds=(*command.binds, (directory, _SECRETS)))
 
     def _mounts(self, context: Context) -> list[tuple[Path, str, bool]]:
-        numbers = {volume.name: number for number, volume in enumerate(self._assign.volumes)}
+        numbers = {volume.name: number for number, volume in self._assign.numbered_volumes}
         mounts = []
         for mount in context.mounts:
             source = Path(mount.source)

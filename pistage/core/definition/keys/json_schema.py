@@ -34,6 +34,7 @@ from pistage.core.definition.keys.levels import (
     PIPELINE,
     SHORT_GROUP,
     STEP,
+    WITH_CALL,
 )
 from pistage.core.definition.readers.agent_labels import agent_schema
 from pistage.core.definition.readers.builds import NOT_WITH_BUILD
@@ -107,8 +108,10 @@ def _steps_or_group() -> Schema:
     others = none_of(sorted(SHORT_GROUP.keys - GROUP.keys), "has no effect together with 'steps'")
     of_steps = [key for key in others["properties"] if key in HOMES and HOMES[key].only]  # an error even if null
     others |= {"propertyNames": {"not": {"enum": of_steps}}}
-    rules = {"allOf": [{"if": has_steps, "then": others, "else": _with_work({}, "wait")}]}
-    return any_of(list_of(refer("step"), least=1), group) | rules
+    of_call = none_of(sorted((SHORT_GROUP.keys | GROUP.keys) - WITH_CALL), "has no effect together with 'call'")
+    with_call = {"if": {"properties": {"call": NULL}}, "else": of_call}
+    rules = {"allOf": [{"if": has_steps, "then": others, "else": _with_work({}, "wait", "call")}]}
+    return any_of(list_of(refer("step"), least=1), group) | rules | {"dependentSchemas": {"call": with_call}}
 
 
 def _with_work(step: Schema, *instead: str) -> Schema:

@@ -74,6 +74,11 @@ SHORT_GROUP: Final = level_of(
     *_keys_at(KeyPlacement.TASK, but=("steps",)),
     has_work=True,
 )
+#: The keys of a task with `call`. The called tasks inherit no settings, so that they behave as they do alone.
+WITH_CALL: Final = frozenset(
+    {"call", "with", "needs", "when", "files", "paths", "checkout", "may_fail", "description", "todo"}
+    | {"matrix", "max_parallel", "fail_fast"}
+)
 #: Keys that define what a step runs. `settings` and `build` count only if no key before them is present.
 COMMANDS: Final = ("dep", "run", "script", "command", "entrypoint", "settings", "build", "publish")
 

@@ -143,6 +143,14 @@ _OF_STRUCTURE: Final = (
         example=[{"run": "make"}, {"run": "make test"}],
     ),
     KeySpec(
+        "call",
+        "Add the tasks of another pipeline to the run: an action, or a file such as `./lib/test.yaml`.",
+        text(),
+        KeyPlacement.TASK,
+        more="`with` sets its parameters. See [calling a pipeline](../guides/calls.md).",
+        example="./build.yaml",
+    ),
+    KeySpec(
         "needs",
         "Dependencies: tasks that must finish before this task starts.",
         any_of(text(), list_of(text())),

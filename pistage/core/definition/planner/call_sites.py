@@ -2,29 +2,49 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.keys.settings import SharedSettings
 from pistage.core.definition.readers.failure_hooks import FailureHooks
 from pistage.core.definition.readers.images import InheritedImages, PreviousContainer
+from pistage.core.definition.repository.filters import NameFilter
 from pistage.core.definition.source.parsing import Definition, TaskSource
 from pistage.core.definition.templates.runtime_expressions import RuntimeString
 from pistage.core.definition.templates.scope import Scope
+from pistage.core.plans.artifacts_and_caches import FilesFrom
+from pistage.core.plans.git import Checkout
 from pistage.core.plans.plan import When
 from pistage.core.values.nodes import SourcePosition
-from pistage.value import Frozen
+from pistage.value import Frozen, replace
 
 _NO_SETTINGS = SharedSettings()
 _NO_IMAGES = InheritedImages()
 _NO_REACTIONS = FailureHooks()
 
 
+class EnclosingCall(Frozen):
+    """What the tasks of a pipeline get from the `call` that adds them. The defaults describe the root file."""
+
+    name: str = ""
+    depth: int = 0
+    needs: tuple[str, ...] = ()
+    files: tuple[FilesFrom, ...] = ()
+    paths: NameFilter | None = None
+    checkout: Checkout | None = Checkout()
+    has_events: bool = False  # a caller has events in `on`, so failures are not retried by default
+    is_template: bool = False
+
+    def needs_of_member(self, declared: Sequence[str]) -> tuple[str, ...]:
+        """Add the dependencies of the call to those of a member that comes first, or that gets an item's values."""
+        return (*declared, *(self.needs if self.is_template or not declared else ()))
+
+
 class CallSite(Frozen):
     """The context in which one pipeline file is expanded: the parameters, settings and images that it gets from its
     caller.
 
-    The file is either the one being run, or an action that a step calls with `dep`. Each call has its own context, so
+    The file is either the one being run, or a pipeline that `call` or `dep` names. Each call has its own context, so
     two calls of the same action do not affect each other.
     """
 
@@ -42,15 +62,23 @@ class CallSite(Frozen):
     when: When | None = None
     is_file: bool = False  # a file of the same commit, not an action
     caller: tuple[DocumentReport, SourcePosition] | None = None  # the step in the root file that led to this call
+    call: EnclosingCall = EnclosingCall()
 
     @property
     def is_root(self) -> bool:
-        return not self.chain
+        """Return whether the file's tasks become tasks of the run, rather than steps of a `dep`."""
+        return len(self.chain) == self.call.depth
+
+    def skipped(self, reason: str | None) -> CallSite:
+        """Return a copy in which everything is skipped, if there is a `reason`. An earlier reason wins."""
+        if reason is None:
+            return self
+        return replace(self, skip_reason=self.skip_reason or reason, scope=replace(self.scope, is_skipped=True))
 
     @property
     def title(self) -> str | None:
         """Return the display name of the called action or file, or None for the root."""
-        return None if self.is_root else self.chain[-1] if self.is_file else self.definition.name
+        return None if not self.chain else self.chain[-1] if self.is_file else self.definition.name
 
     @property
     def is_alone(self) -> bool:
@@ -80,7 +108,7 @@ class CallSite(Frozen):
         module removes the label later if the action's caller could read the secret, for example through a shared
         container.
         """
-        return settings if self.is_root or self.is_file else settings.asked_by(self.chain[-1])
+        return settings if not self.chain or self.is_file else settings.asked_by(self.chain[-1])
 
 
 def has_own_images(definition: Definition, actions_with_images: Collection[str]) -> bool:

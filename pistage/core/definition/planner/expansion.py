@@ -144,20 +144,18 @@ class Expander(Mutable, kw_only=False):
         """
         report = use.definition.report
         task.todos += group.todos
-        if task.takes_matrix and len(use.chain) == 1:
+        if task.takes_matrix and len(use.chain) == use.call.depth + 1:
             names = RuntimeNames(needs={}, matrix=names_in_matrix(group.matrix))
             task.matrix = matrix_of(group, use.scope, report, self.renderer)
             scope = self.renderer.matrix.bound(replace(use.scope, late=names))
             use, group = replace(use, scope=scope), replace(group, matrix=None)
         verdict = decide_when(group.when, use.scope, self.renderer, report, may_be_list=use.is_root)
-        if verdict.skip_reason is not None:
-            use = replace(
-                use, skip_reason=use.skip_reason or verdict.skip_reason, scope=replace(use.scope, is_skipped=True)
-            )
+        use = use.skipped(verdict.skip_reason)
         rendered = self.renderer.settings(group.settings, use.scope, report)
         own = use.asking(read_settings(rendered, report, SETTINGS_AT[KeyPlacement.TASK])).over(use.own)
         if use.is_root:
-            own = replace(own, workspace=_workspace_of(group, own.workspace, task, report), checkout=task.checkout)
+            asked = Workspace.SHARED if use.call.files else own.workspace
+            own = replace(own, workspace=_workspace_of(group, asked, task, report), checkout=task.checkout)
         if not use.is_root and use.caller is not None:
             check_nested_group(group, own, use.far, use.caller, action=use.definition.name, task=task)
             use = replace(use, conditions=_with(use.conditions, verdict))
@@ -257,7 +255,7 @@ class Expander(Mutable, kw_only=False):
             spot.task.add_services(settings.services, report, step.node)
             spot.task.add_constraints(own.constraints, _with(use.conditions, verdict))
         reactions = use.reactions.over(self._reactions(step, scope, use))
-        exported, inherited = (spot.task.exported(one, use.scope) for one in (scope, use.scope))
+        exported, inherited = (spot.task.exported(one, use.scope) if use.is_root else one for one in (scope, use.scope))
         made = Step(
             id=spot.task.next_id(),
             name=_name_of(step, scope) or (title_of(step.node) if program is not None else None) or "",
@@ -458,30 +456,13 @@ class Expander(Mutable, kw_only=False):
         scope = replace(use.scope, is_skipped=use.scope.is_skipped or verdict.skip_reason is not None)
         assert step.dep is not None, "a step without a dep was expanded as one"
         name = step.dep.text
-        binding = self.renderer.entries(step.with_, scope, report, f"with beside dep {name}", is_binding=True)
-        if use.is_root:
-            binding = self._from_caller(binding, step.with_)
+        binding = self.arguments(use, step, scope, f"with beside dep {name}")
         beside = self._settings_of(step, scope, use)
         image = spot.images.replacement or self._image(step.node.get("image"), scope, use)
         reactions = self._reactions(step, scope, use)
         if definition is None:
             return None
-        if step.with_ is not None and definition.inputs is None:
-            self._check_usage(report, step.with_, self._used_by(name, definition), definition.name)
-        given = validate_action_inputs(
-            definition.inputs,
-            Scope(binding, is_root=False, is_skipped=scope.is_skipped),
-            self.renderer,
-            report,
-            name=definition.name,
-            with_=step.with_,
-            dep=step.dep,
-        )
-        if step.with_ is not None and (pin := self.library.pins.get(name)) is not None and pin.is_predefined:
-            self._reject_untrusted_inputs(name, step.with_, given, scope, report)
-        given = self.renderer.with_time(definition.node, definition.with_, given)
-        origin, inputs = f"with of action {definition.name}", definition.node.get("inputs")
-        inner_scope = self.renderer.defaults(definition.with_, given, definition.report, origin, inputs)
+        inner_scope = self.scope_of_callee(use, step, scope, definition, binding)
         own = decide_when(definition.when, inner_scope, self.renderer, definition.report)
         skip_reason = use.skip_reason or verdict.skip_reason or own.skip_reason
         conditions = _with(_with(use.conditions, verdict), own)
@@ -503,7 +484,41 @@ class Expander(Mutable, kw_only=False):
             when=own.when,
             is_file=self.library.is_file(name),
             caller=use.caller or (report, step.node),
+            call=use.call,
         )
+
+    def arguments(self, use: CallSite, step: StepSource, scope: Scope, origin: str) -> dict[str, ScopedParameter]:
+        """Render the `with` beside `dep` or `call`."""
+        binding = self.renderer.entries(step.with_, scope, use.definition.report, origin, is_binding=True)
+        return self._from_caller(binding, step.with_) if use.is_root and (use.is_file or not use.chain) else binding
+
+    def scope_of_callee(
+        self,
+        use: CallSite,
+        step: StepSource,
+        scope: Scope,
+        definition: Definition,
+        binding: Mapping[str, ScopedParameter],
+    ) -> Scope:
+        """Validate the result of `arguments` against the inputs of `definition`, and add its defaults."""
+        assert step.dep is not None, "a step without a dep was expanded as one"
+        report, name = use.definition.report, step.dep.text
+        if step.with_ is not None and definition.inputs is None:
+            self._check_usage(report, step.with_, self._used_by(name, definition), definition.name)
+        given = validate_action_inputs(
+            definition.inputs,
+            Scope(binding, is_root=False, is_skipped=scope.is_skipped),
+            self.renderer,
+            report,
+            name=definition.name,
+            with_=step.with_,
+            dep=step.dep,
+        )
+        if step.with_ is not None and (pin := self.library.pins.get(name)) is not None and pin.is_predefined:
+            self._reject_untrusted_inputs(name, step.with_, given, scope, report)
+        given = self.renderer.with_time(definition.node, definition.with_, given)
+        origin, inputs = f"with of action {definition.name}", definition.node.get("inputs")
+        return self.renderer.defaults(definition.with_, given, definition.report, origin, inputs)
 
     def _from_caller(self, binding: Mapping[str, ScopedParameter], with_: MapNode | None) -> dict[str, ScopedParameter]:
         """Mark the values that the root file passes to an action as untrusted, except its accepted constants."""

@@ -76,6 +76,20 @@ def _checked(
     )
 
 
+def shared_with_caller(tasks: Sequence[Task], action: str) -> str:
+    """Describe what the tasks of a `call` get from their caller besides parameters, or return "" for nothing.
+
+    Only a task that requests a secret of the action has caches of its own; see `core.machine.runs.cache_owners`.
+    """
+    for task in (one for one in tasks if one.skip_reason is None):
+        if task.checkout is not None:
+            return "a checkout (unless the call has 'checkout: false')"
+        is_cached = task.reuse or task.has_build or any(step.cache for step in task.steps())
+        if is_cached and all(use.action != action for use in task.secret_uses()):
+            return f"the caches of '{shortened(task.name, 40)}', which requests none of its secrets,"
+    return ""
+
+
 def _unbound(shared: Mapping[tuple[str, str], str], step: Step) -> Step:
     secrets = (
         replace(secret, action="", shared=said) if (said := shared.get((step.id, secret.action))) else secret

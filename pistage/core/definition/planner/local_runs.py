@@ -13,6 +13,7 @@ from pistage.core.definition.document.names import with_plain_spaces
 from pistage.core.definition.planner.graph import all_upstream_of, with_needs_past_skipped
 from pistage.core.definition.planner.planning import PlanningResult
 from pistage.core.definition.readers.matrix import legs_of, problem_of_labels
+from pistage.core.plans.calls import calls_around
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.plan import Plan, Step, Task
 from pistage.core.plans.runtime_expressions import LateKind
@@ -65,6 +66,7 @@ def with_only(plan: Plan, names: Sequence[str]) -> Plan:
         task, label = _chosen(plan, with_plain_spaces(name))
         labels.setdefault(task.name, []).append(label)
     needed = all_upstream_of(labels, {task.name: task.needs for task in plan.tasks})
+    needed |= {call for name in labels for call in calls_around(name, plan.callers)}
     title = short_line(f"only {', '.join(names)}", limits.TITLE_CHARS_MAX)
 
     def narrowed(task: Task) -> Task:

@@ -76,7 +76,7 @@ def _runs_in_any_case(task: Task) -> bool:
 
 
 def _try_values(task: Task, at: SourcePosition, report: DocumentReport) -> None:
-    if any(path[0] == NEEDS for one in task.late for path in paths_read_by(one.text)):
+    if task.is_template or any(path[0] == NEEDS for one in task.late for path in paths_read_by(one.text)):
         return
     try:
         resolve_task(task, ())

@@ -14,6 +14,7 @@ from pistage.core.definition.planner.graph import Needs, all_upstream_of, with_n
 from pistage.core.definition.repository.filters import ChangedFiles, NameFilter
 from pistage.core.definition.repository.job_paths import Patterns, patterns_of_jobs
 from pistage.core.definition.templates.runtime_expressions import NEEDS, paths_read_by
+from pistage.core.plans.calls import calls_around, tasks_within
 from pistage.core.plans.deployment_tests import tests_of
 from pistage.core.plans.fingerprints import WHOLE_FILE, Fingerprint, UnchangedJobs
 from pistage.core.plans.plan import Network, Plan, Task, Volume, When
@@ -112,7 +113,9 @@ def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str
     tests = _tests_by_deployment(flow.tasks)
     while True:  # a test that has to run may need another deployment, which has tests too
         skipped = {name: holding[name] for name in _unneeded(plan, flow, filters, holding, passed)}
-        if not (retested := {test for name in tests.keys() - skipped for test in tests[name]} & holding.keys()):
+        retested = {test for name in tests.keys() - skipped for test in tests[name]}
+        due = {name for name in filters.keys() - skipped if name not in holding or holding[name].has_passed}
+        if not (retested := (retested | _called_with(plan, due & flow.tasks.keys())) & holding.keys()):
             break
         holding, passed = {name: holding[name] for name in holding.keys() - retested}, passed - retested
     reasons = {one.task: skip_reason_of(one, skipped[one.task]) for one in plan.fingerprints if one.task in skipped}
@@ -127,6 +130,13 @@ def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str
         replace(one, relies_on=skipped[one.task].run_id) if one.task in skipped else one for one in plan.fingerprints
     )
     return replace(plan, tasks=with_needs_past_skipped(tasks), fingerprints=tuple(marked))
+
+
+def _called_with(plan: Plan, due: set[str]) -> set[str]:
+    """Return the tasks that share the `paths` of a call with a task in `due`, which may need their setup or cleanup."""
+    callers, calls = plan.callers, {one.name for one in plan.tasks if one.call and one.call.has_paths}
+    running = (one.name for one in plan.tasks if one.name in due and one.when is not When.FAILURE)
+    return tasks_within(calls & {call for name in running for call in calls_around(name, callers)}, callers)
 
 
 def _unneeded(
@@ -272,12 +282,30 @@ class DataFlow(Frozen):
         tasks = {task.name: task for task in plan.tasks if task.skip_reason is None}
         files = {name: tuple(_files_from(task, tasks, plan.volumes)) for name, task in tasks.items()}
         outputs = {name: tuple(_read_by(task.late) & tasks.keys()) for name, task in tasks.items()}
+        files, outputs = _past_calls(files, tasks, "artifacts"), _past_calls(outputs, tasks, "outputs")
         sources = {name: (*files[name], *outputs[name]) for name in tasks}
         return DataFlow(tasks=tasks, files=files, outputs=outputs, sources=sources)
 
     def all_sources_of(self, names: Iterable[str]) -> frozenset[str]:
         """Return the tasks from which `names` get data, directly or indirectly."""
         return all_upstream_of(names, self.sources)
+
+
+def _past_calls(sources: Needs, tasks: Mapping[str, Task], kind: str) -> dict[str, tuple[str, ...]]:
+    """Replace each call among `sources` with the tasks in it that have data of this kind.
+
+    A call stays if its own runtime expressions decide what runs.
+    """
+    callers = {name: task.called_by for name, task in tasks.items()}
+
+    @cache
+    def producers(name: str) -> list[str]:
+        if tasks[name].call is None:
+            return [name]
+        within = (tasks[one] for one in sorted(tasks_within({name}, callers) | {name}))
+        return [one.name for one in within if (one.late or one.matrix if one.call else getattr(one, kind))]
+
+    return {name: tuple(one for source in own for one in producers(source)) for name, own in sources.items()}
 
 
 def volumes_of(task: Task) -> set[str]:

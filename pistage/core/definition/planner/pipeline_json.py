@@ -68,13 +68,18 @@ _TASK_SETTINGS: Final = (
 )
 
 
-def plan_pipeline(root: MapNode, report: DocumentReport, given: Scope, renderer: Renderer) -> PlanParts | None:
-    """Plan a pipeline JSON file. It has no templates: steps get inputs and parameters only as variables."""
+def plan_pipeline(
+    root: MapNode, report: DocumentReport, given: Scope, renderer: Renderer, of_caller: PlanBudget | None = None
+) -> PlanParts | None:
+    """Plan a pipeline JSON file. It has no templates: steps get inputs and parameters only as variables.
+
+    A caller passes its budget, and has validated the parameters.
+    """
     root = with_canonical_keys(report, root, PIPELINE_SPELLINGS)
     pipeline_name = _name(root, report)
     check_keys(report, root, PIPELINE)
     inputs = inputs_field(report, root.get("inputs"))
-    given = validate_run_inputs(inputs, given, report, renderer)
+    given = given if of_caller else validate_run_inputs(inputs, given, report, renderer)
     check_names(given, report, None)
     far = read_settings(root, report, SETTINGS_AT[KeyPlacement.JSON_PIPELINE])
     nodes = _task_nodes(root, report)
@@ -82,7 +87,7 @@ def plan_pipeline(root: MapNode, report: DocumentReport, given: Scope, renderer:
         return None
     asked = {name: _dependencies(node, report) for name, node in nodes.items()}
     needs = checked_needs(asked, report, "task")
-    budget = PlanBudget(may_share=renderer.may_share)
+    budget = of_caller or PlanBudget(may_share=renderer.may_share)
     planner = _Pipeline(report, given, renderer, budget)
     outputs = {name: outputs_field(report, node.get("outputs")) for name, node in nodes.items()}
     tasks = []

@@ -31,3 +31,18 @@ class PlanParts(Frozen):
     images_missing: tuple[str, ...] = ()
     with_changed: frozenset[str] = frozenset()  # the tasks that have `changed`
     paths: Mapping[str, NameFilter] = field(default_factory=dict)  # keyed by task name or WHOLE_FILE
+
+    @property
+    def used_networks(self) -> tuple[Network, ...]:
+        """Return the declared networks and the undeclared networks that a step joins."""
+        used = [joined.network for task in self.tasks for context in task.contexts for joined in context.networks]
+        implicit = {name: Network(name=name) for name in used if name not in self.networks}
+        return (*self.networks.values(), *implicit.values())
+
+    @property
+    def used_volumes(self) -> tuple[Volume, ...]:
+        """Return the declared volumes and the undeclared volumes that a container mounts."""
+        mounts = [mount for task in self.tasks for one in task.containers for mount in one.mounts]
+        used = [mount.source for mount in mounts if mount.kind == "volume"]
+        implicit = {name: Volume(name=name) for name in used if name not in self.volumes}
+        return (*self.volumes.values(), *implicit.values())

@@ -7,10 +7,10 @@ This check counts each action once and adds up the totals without expanding anyt
 from __future__ import annotations
 
 from pistage.core import limits
-from pistage.core.definition.document.findings import StopError
+from pistage.core.definition.document.findings import DocumentReport, StopError
 from pistage.core.definition.source.library import Library
 from pistage.core.definition.source.parsing import Definition
-from pistage.core.values.nodes import ScalarNode
+from pistage.core.values.nodes import ScalarNode, SourcePosition
 from pistage.value import Frozen, Mutable, field
 
 NODES_MAX = 500_000  # keys and values that expansion may visit in all files, counted once per call
@@ -31,13 +31,27 @@ class PlanSizeCounter(Mutable, kw_only=False):
 
     library: Library
     _counts: dict[str, ExpansionSize] = field(default_factory=dict)
+    _total: ExpansionSize = ExpansionSize(0, 0)
+    _called_tasks: int = 0
 
-    def check(self, definition: Definition) -> None:
-        """Report an error and raise StopError if a plan of `definition` would be too large."""
-        total = ExpansionSize(0, 0)
+    def add_call(
+        self, callee: Definition | None, chain: tuple[str, ...], report: DocumentReport, at: SourcePosition
+    ) -> None:
+        """Count one `call` or item, as `check` counts the root file."""
+        self._called_tasks += 1 + (sum(group.call is None for group in callee.groups) if callee else 0)
+        self._total = ExpansionSize(self._total.steps, self._total.nodes + (callee.node_count if callee else 0))
+        if self._called_tasks > limits.PLAN_TASKS_MAX or self._total.nodes > NODES_MAX:
+            message = f"the calls expand to more than {limits.PLAN_TASKS_MAX} tasks or {NODES_MAX} keys and values"
+            report.error(at, "plan-too-large", message, "split the work into several runs")
+            raise StopError
+        if callee is not None:
+            self.check(callee, chain)
+
+    def check(self, definition: Definition, chain: tuple[str, ...] = ()) -> None:
+        """Report an error and raise StopError if the plan would be too large with the steps of `definition`."""
         for step in (step for group in definition.groups for step in group.steps):
-            added = self._step(step.dep, definition, ())
-            total = ExpansionSize(total.steps + added.steps, total.nodes + added.nodes)
+            added = self._step(step.dep, definition, chain)
+            total = self._total = ExpansionSize(self._total.steps + added.steps, self._total.nodes + added.nodes)
             if total.steps > limits.PLAN_STEPS_MAX:
                 message = f"with this step the plan has more than {limits.PLAN_STEPS_MAX} steps"
             elif total.nodes > NODES_MAX:

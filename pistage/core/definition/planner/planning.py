@@ -85,11 +85,12 @@ from pistage.core.definition.templates.taint import mark_tainted
 from pistage.core.definition.templates.unused_parameters import check_given, check_schedules
 from pistage.core.definition.templates.upstream_values import upstream_parameter
 from pistage.core.definition.templates.values import TemplateError, Value
+from pistage.core.plans.calls import tasks_within
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.env_files import names_schedule
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.languages import DEFAULTS, Language
-from pistage.core.plans.plan import Network, Plan, Task, Volume
+from pistage.core.plans.plan import Plan, Task
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.plans.transforms import with_exposed_secrets, without_caches
 from pistage.core.repositories.commits import DIRECTORY, Commit
@@ -512,8 +513,8 @@ class _Planner:
             name=self.name or NAMELESS,
             dialect=dialect,
             tasks=tuple(replace(task, gang=gangs.get(task.name)) for task in tasks),
-            networks=_used_networks(tasks, parts.networks),
-            volumes=_used_volumes(tasks, parts.volumes),
+            networks=parts.used_networks,
+            volumes=parts.used_volumes,
             pins=tuple(pin for _, pin in sorted(self.library.pins.items())),
             start_node=start,
             concurrency=parts.concurrency,
@@ -551,6 +552,7 @@ class _Planner:
             )
             return parts.tasks
         upstream = upstream_of(start, parts.needs) - {task.name for task in parts.tasks if task.has_todo}
+        upstream -= tasks_within({start}, {task.name: task.called_by for task in parts.tasks})
         check_start(parts.tasks, upstream, start, report, at)
         reason = f"the run starts at '{start}', which comes after it"
         return tuple(
@@ -619,17 +621,3 @@ def _has_no_start(root: MapNode, commit: Commit) -> bool:
 
 def _start_of(parts: PlanParts) -> tuple[str | None, SourcePosition]:
     return (parts.start_node.text, parts.start_node) if parts.start_node is not None else (None, SourcePosition())
-
-
-def _used_networks(tasks: tuple[Task, ...], declared: Mapping[str, Network]) -> tuple[Network, ...]:
-    """Return the declared networks and the undeclared networks that a step joins."""
-    used = [joined.network for task in tasks for context in task.contexts for joined in context.networks]
-    implicit = {name: Network(name=name) for name in used if name not in declared}
-    return (*declared.values(), *implicit.values())
-
-
-def _used_volumes(tasks: tuple[Task, ...], declared: Mapping[str, Volume]) -> tuple[Volume, ...]:
-    mounts = [mount for task in tasks for one in task.containers for mount in one.mounts]
-    used = [mount.source for mount in mounts if mount.kind == "volume"]
-    implicit = {name: Volume(name=name) for name in used if name not in declared}
-    return (*declared.values(), *implicit.values())

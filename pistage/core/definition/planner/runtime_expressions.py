@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import filterfalse
+from typing import Any
 
 from pistage.core import limits
 from pistage.core.definition.document.names import problem_of_name
@@ -20,6 +21,7 @@ from pistage.core.demand import constraint_text, contradiction_in
 from pistage.core.model import State
 from pistage.core.paths.matrix_values import pattern_for_job
 from pistage.core.paths.patterns import PathPatternError, clean_pattern
+from pistage.core.plans.calls import Call, member_name
 from pistage.core.plans.env_vars import bytes_of
 from pistage.core.plans.plan import Constraint, Task
 from pistage.core.plans.resolved_tasks import texts_of
@@ -43,6 +45,8 @@ class NeededTask(Frozen):
     outputs: str = ""
     awaited: str | None = None  # the JSON of the runs that it waited for
     legs: tuple[EndedLeg, ...] | None = None  # the matrix jobs, in matrix order
+    call: Call | None = None
+    members: tuple[NeededTask, ...] = ()
 
 
 class EndedLeg(Frozen):
@@ -92,11 +96,16 @@ def resolve_task(task: Task, needed: Sequence[NeededTask]) -> ResolvedTask:
     return _resolved(task, evaluation, needed, {})
 
 
-def values_of_task(needed: NeededTask) -> Value:
+def values_of_task(needed: NeededTask) -> dict[str, Any]:
     """Build the value that templates read as `.needs.NAME` for a finished dependency.
 
     It holds the task's state, and its outputs or, for a matrix task, the matrix values, state and outputs of each job.
     """
+    if needed.call is not None and needed.call.has_items:
+        items = ((loads(one.call.values), one) for one in needed.members if one.call and needed.state != State.SKIPPED)
+        return {"state": needed.state, "legs": [{"matrix": values, **values_of_task(one)} for values, one in items]}
+    if needed.call is not None:
+        return {"state": needed.state, "outputs": dict(_exported(needed, needed.call))}
     if needed.legs is None:
         runs = {"runs": loads(needed.awaited)} if needed.awaited else {}
         return {"state": needed.state, "outputs": with_defaults(needed.declared, needed.outputs), **runs}
@@ -107,6 +116,17 @@ def values_of_task(needed: NeededTask) -> Value:
             for leg in needed.legs
         ],
     }
+
+
+def _exported(needed: NeededTask, call: Call) -> Iterator[tuple[str, Value]]:
+    """Yield the outputs of a call. The output of a matrix in it is a list of the values that its jobs produced."""
+    members = {one.name: values_of_task(one) for one in needed.members}
+    for export, (task, name) in call.outputs.items() if members else ():
+        member = members[member_name(needed.name, task)]
+        if "legs" in member:
+            yield export, [leg["outputs"][name] for leg in member["legs"] if name in leg["outputs"]]
+        elif name in member["outputs"]:
+            yield export, member["outputs"][name]
 
 
 def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]) -> ResolvedTask:

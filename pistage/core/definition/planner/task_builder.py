@@ -184,7 +184,7 @@ class TaskBuilder(Mutable, kw_only=False):
         `reuse.parameters` limits what the step inherits from the root file's scope, `of_file`. What `with` passes to
         the step or to an action is never removed.
         """
-        if (names := self.parameter_names) is None or not scope.is_root:
+        if (names := self.parameter_names) is None:
             return scope
         if self._named is None:
             self._named = replace(

@@ -6,14 +6,16 @@ other tasks then continue, and the run fails.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 
-from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.document.findings import DocumentReport, StopError
 from pistage.core.definition.planner.cache_warnings import check_caches_are_stored
-from pistage.core.definition.planner.call_sites import CallSite
+from pistage.core.definition.planner.call_sites import CallSite, EnclosingCall
+from pistage.core.definition.planner.calls import CallPlanner
 from pistage.core.definition.planner.container_checks import check_containers, with_engine, without_containers
 from pistage.core.definition.planner.expansion import Expander, matrix_of
-from pistage.core.definition.planner.graph import Needs, needs_of
+from pistage.core.definition.planner.graph import Needs, layers_of, needs_of
 from pistage.core.definition.planner.image_warnings import check_clone_is_seen, check_image_is_used
 from pistage.core.definition.planner.input_validation import (
     reject_env_injection,
@@ -22,6 +24,7 @@ from pistage.core.definition.planner.input_validation import (
     with_text_inputs,
 )
 from pistage.core.definition.planner.isolation import with_isolation_checked
+from pistage.core.definition.planner.joined_pipelines import JoinedPipelines, with_sources_needed
 from pistage.core.definition.planner.order_warnings import check_indentation, check_when_has_needs
 from pistage.core.definition.planner.plan_parts import PlanParts
 from pistage.core.definition.planner.plan_size import PlanSizeCounter
@@ -54,6 +57,7 @@ from pistage.core.definition.templates.runtime_expressions import LATE_NAMES, Ru
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.definition.templates.upstream_values import public_parameters
 from pistage.core.paths.matrix_values import has_matrix_values
+from pistage.core.plans.calls import member_name
 from pistage.core.plans.dependents import dependents_of
 from pistage.core.plans.env_files import names_env, names_mask_or_summary
 from pistage.core.plans.fingerprints import WHOLE_FILE
@@ -61,15 +65,14 @@ from pistage.core.plans.git import Checkout, GitEvent
 from pistage.core.plans.plan import Compat, Concurrency, Retry, SequenceBlock, Task, When
 from pistage.core.plans.runtime_expressions import LateKind, LateValue, Matrix
 from pistage.core.plans.variants import and_variants
-from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT
+from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, shortened
 from pistage.value import replace
 
 
 def plan_groups(definition: Definition, given: Scope, library: Library, renderer: Renderer) -> PlanParts:
     """Plan all tasks of the pipeline file being run, using the run's parameters in `given`."""
     report = definition.report
-    PlanSizeCounter(library).check(definition)
-    needs = needs_of(definition.groups, report)
+    (sizes := PlanSizeCounter(library)).check(definition)
     check_indentation(definition)
     admitted = validate_run_inputs(definition.inputs, given, report, renderer)
     given = _with_texts(definition, admitted, library, renderer)
@@ -84,40 +87,118 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     concurrency = _concurrency(definition, scope, renderer, library)
     expander = Expander(library, renderer, PlanBudget(may_share=renderer.may_share))
     verdict = decide_when(definition.when, scope, renderer, report)
-    is_skipped = verdict.skip_reason is not None
-    use = CallSite(definition=definition, scope=replace(scope, is_skipped=is_skipped), skip_reason=verdict.skip_reason)
-    use = expander.settled(use)
-    group_of = {group.name: _with_action(_with_outputs(group), library, report) for group in definition.groups}
-    changed = ChangedFiles(library.commit)
-    uses = {name: _unless_unchanged(use, group, changed) for name, group in group_of.items()}
-    matcher = _matcher_of(definition, library)
-    tasks = tuple(
-        _task_if_changed(
-            expander, uses[name], group_of[name], [group_of[one] for one in needed], verdict.when, matcher=matcher
-        )
-        for name, needed in needs.items()
-    )
-    tasks = _blocked_by_todos(tasks, needs)
-    check_when_has_needs(definition, [task for task in tasks if not task.has_todo])
+    use = CallSite(definition=definition, scope=scope, when=verdict.when).skipped(verdict.skip_reason)
+    calls = CallPlanner(expander, sizes, graph := JoinedPipelines(), _plan_file)
+    tasks = tuple(sorted(map(with_sources_needed, _plan_file(calls, use)), key=lambda task: task.is_template))
+    for name in (name for name, count in Counter(task.name for task in tasks).items() if count > 1):
+        message = f"a call adds a second task with the name '{shortened(name)}'"
+        report.error(definition.node, "repeated-name", message, "rename one of them")
+        raise StopError
+    tasks = _blocked_by_todos(tasks, needs := {task.name: task.needs for task in tasks})
     if library.is_of_repository:
         check_caches_are_stored(definition, tasks, library.commit)
     _check_effects(definition, tasks, scope, renderer)
     if given.has_given_text and any(step.compat is Compat.GITHUB for task in tasks for step in task.steps()):
         reject_env_injection(definition.inputs, admitted, report)
-    paths = {group.name: group.paths for group in definition.groups}
-    paths[WHOLE_FILE] = None if definition.events is None else definition.events.paths
+    if definition.events is not None and definition.events.paths is not None:
+        graph.paths[WHOLE_FILE] = definition.events.paths
     return PlanParts(
-        tasks=with_isolation_checked(tasks, expander.action_uses, expander.declared_in),
+        tasks=with_isolation_checked(tasks, graph.action_uses, graph.declared_in),
         needs=needs,
-        networks=expander.networks,
-        volumes=expander.volumes,
+        networks=graph.networks,
+        volumes=graph.volumes,
         images_missing=tuple(expander.images_missing),
         concurrency=concurrency,
         parameters=public_parameters(scope, and_variants(tasks), renderer.secrets.values.values()),
         caption=caption_field(report, definition.node.get("title"), scope, renderer),
-        paths={name: one for name, one in paths.items() if one is not None},
-        with_changed=frozenset(group.name for group in definition.groups if group.changed is not None),
+        paths=graph.paths,
+        with_changed=frozenset(graph.with_changed),
     )
+
+
+def _plan_file(calls: CallPlanner, use: CallSite) -> list[Task]:
+    """Plan the tasks of the root file or of a called one, in file order and with their names in the run."""
+    definition, library = use.definition, calls.expander.library
+    needs = needs_of(definition.groups, definition.report)
+    expander = replace(calls.expander, volumes={}, networks={}, action_uses=[], declared_in={})
+    use = expander.settled(use)
+    groups = (
+        _with_action(_with_outputs(_with_paths(one, use)), library, definition.report) for one in definition.groups
+    )
+    group_of = {group.name: group for group in groups}
+    planned = _plan_calls(calls, use, group_of, needs)
+    own = [group for group in group_of.values() if group.call is None]
+    changed, matcher = ChangedFiles(library.commit), _matcher_of(use, library)
+    tasks = tuple(
+        _task_if_changed(
+            expander,
+            _unless_unchanged(use, group, changed),
+            group,
+            [group_of[one] for one in needs[group.name]],
+            use.when,
+            matcher=matcher,
+        )
+        for group in own
+    )
+    as_written = (replace(call, name=name, needs=needs[name]) for name, (call, *_) in planned.items())
+    check_when_has_needs(definition, [*(task for task in tasks if not task.has_todo), *as_written])
+    parts = PlanParts(
+        tasks=tasks,
+        needs=needs,
+        networks=expander.networks,
+        volumes=expander.volumes,
+        concurrency=None,
+        paths={group.name: group.paths for group in own if group.paths is not None},
+        with_changed=frozenset(group.name for group in own if group.changed is not None),
+    )
+    planned |= {group.name: [task] for group, task in zip(own, calls.graph.add(use, parts, expander), strict=True)}
+    return [task for name in needs for task in planned[name]]
+
+
+def _plan_calls(
+    calls: CallPlanner, use: CallSite, group_of: dict[str, TaskSource], needs: Needs
+) -> dict[str, list[Task]]:
+    """Plan the calls of a file, and note in `group_of` which outputs and artifacts each of them exports."""
+    planned, library = {}, calls.expander.library
+    layers = layers_of(needs) if any(group.call for group in group_of.values()) else []
+    for group in (group_of[name] for layer in layers for name in layer if group_of[name].call):
+        needed = [group_of[one] for one in needs[group.name]]
+        site = _in_group(use, group, needed)
+        _with_limits(None, group, use.definition.report)
+        tasks = planned[group.name] = calls.plan(site, group, _enclosing(calls.expander, site, group, needed))
+        is_known = all(one.call.pipeline not in library.missing for one in tasks if one.call)
+        exported = frozenset(tasks[0].call.artifacts) if tasks[0].call and is_known else None
+        group_of[group.name] = replace(group, outputs=tasks[0].outputs, exported_artifacts=exported)
+    return planned
+
+
+def _enclosing(expander: Expander, use: CallSite, group: TaskSource, needed: Sequence[TaskSource]) -> EnclosingCall:
+    """Return what the members of the call `group` inherit."""
+    outer, reader = use.call, FilesReader(use.definition.report, expander.renderer, use.scope)
+    files = reader.of_group(None, group.files, None, _artifacts_of(needed)).files
+    return replace(
+        outer,
+        name=member_name(outer.name, group.name),
+        depth=outer.depth + 1,
+        needs=outer.needs_of_member([member_name(outer.name, one.name) for one in needed]),
+        files=(*outer.files, *(replace(one, task=member_name(outer.name, one.task)) for one in files)),
+        paths=group.paths,
+        checkout=_checkout(use, group, expander.library),
+        has_events=outer.has_events or use.definition.events is not None,
+    )
+
+
+def _artifacts_of(needed: Sequence[TaskSource]) -> dict[str, frozenset[str] | None]:
+    return {one.name: one.exported_artifacts if one.call else names_of_artifacts(one.artifacts) for one in needed}
+
+
+def _with_paths(group: TaskSource, use: CallSite) -> TaskSource:
+    if use.call.paths is None:
+        return group
+    if group.paths is not None:
+        message = f"this task has 'paths', and so has the call '{shortened(use.call.name, 40)}'"
+        use.definition.report.error(group.node, "set-twice", message, "remove one of them")
+    return replace(group, paths=use.call.paths)
 
 
 def _with_texts(definition: Definition, given: Scope, library: Library, renderer: Renderer) -> Scope:
@@ -162,21 +243,17 @@ def _with_action(group: TaskSource, library: Library, report: DocumentReport) ->
 
 def _unless_unchanged(use: CallSite, group: TaskSource, changed: ChangedFiles) -> CallSite:
     paths = None if group.paths is None or has_matrix_values(group.paths.patterns) else group.paths
-    reason = use.skip_reason or changed.reason_to_skip(paths)
-    return use if reason is None else _skipped(use, reason)
+    return use.skipped(use.skip_reason or changed.reason_to_skip(paths))
 
 
-def _skipped(use: CallSite, reason: str) -> CallSite:
-    return replace(use, skip_reason=reason, scope=replace(use.scope, is_skipped=True))
-
-
-def _matcher_of(definition: Definition, library: Library) -> PushMatcher | None:
+def _matcher_of(use: CallSite, library: Library) -> PushMatcher | None:
     """Return the matcher for the run's `changed` filters, and report an error if that of `on` cannot be decided."""
     if library.commit is None or not library.is_strict:
         return None
     matcher = PushMatcher(library.commit)
-    if definition.events and matcher.matches(definition.events.changed.get(library.commit.git.event)) is None:
-        definition.report.error(definition.node.keys["on"], "unknown-changes", UNKNOWN_CHANGES)
+    events = None if use.chain else use.definition.events
+    if events and matcher.matches(events.changed.get(library.commit.git.event)) is None:
+        use.definition.report.error(use.definition.node.keys["on"], "unknown-changes", UNKNOWN_CHANGES)
     return matcher
 
 
@@ -209,7 +286,7 @@ def _task_if_changed(
         return task if task.skip_reason or task.refusal else replace(task, refusal=UNKNOWN_CHANGES)
     own = evaluate_when(group.when, _in_group(use, group, needed).scope, expander.renderer, use.definition.report)
     reason = use.skip_reason or own.skip_reason
-    task = _task(expander, _skipped(use, reason or matcher.reason_to_skip(files)), group, needed, when)
+    task = _task(expander, use.skipped(reason or matcher.reason_to_skip(files)), group, needed, when)
     return task if reason or task.refusal else matcher.guarded(task, files)
 
 
@@ -219,11 +296,11 @@ def _blocked_by_todos(tasks: Sequence[Task], needs: Needs) -> tuple[Task, ...]:
     return tuple(replace(task, when=When.SUCCESS) if task.name in blocked else task for task in tasks)
 
 
-def _checkout(definition: Definition, group: TaskSource, library: Library) -> Checkout | None:
+def _checkout(use: CallSite, group: TaskSource, library: Library) -> Checkout | None:
     # Such a file is not from a commit, and may have been stored by a release that ignored `checkout`.
-    if definition.report.forgives_slips:
+    if (definition := use.definition).report.forgives_slips and not library.is_of_repository:
         return None
-    of_file = checkout_field(definition.report, definition.node.get("checkout"), Checkout())
+    of_file = checkout_field(definition.report, definition.node.get("checkout"), use.call.checkout)
     of_group = checkout_field(definition.report, group.checkout, of_file)
     return of_group if library.is_of_repository else None
 
@@ -245,7 +322,7 @@ def _in_group(use: CallSite, group: TaskSource, needed: Sequence[TaskSource]) ->
     `use` holds the parameters and settings with which the pipeline file is expanded. `needed` holds the task's
     dependencies, whose outputs appear under `.needs`.
     """
-    may_split = not use.definition.report.forgives_slips  # see `_checkout`
+    may_split = not use.definition.report.lint_report.is_stored  # see `_checkout`
     names = names_of_group(
         {one.name: one.outputs for one in needed},
         (one.name for one in needed if one.matrix is not None or one.has_matrix_of_action or (one.split and may_split)),
@@ -253,6 +330,7 @@ def _in_group(use: CallSite, group: TaskSource, needed: Sequence[TaskSource]) ->
         may_have_legs=(one.name for one in needed if one.has_matrix_of_action is None),
     )
     names = replace(names, with_runs=frozenset(one.name for one in needed if has_key(one.wait, "runs")))
+    names = replace(names, unknown_calls=frozenset(name for name, one in _artifacts_of(needed).items() if one is None))
     if use.scope.has_given_text:
         outputs = ((one.name, output) for one in needed for output in one.outputs)
         closed = ((task, "outputs", one.name) for task, one in outputs if not input_of(one).domain.is_free_text)
@@ -286,7 +364,7 @@ def _one_task(
     if (expander.renderer.is_strict or not any(unknown)) and not expander.renderer.matrix.is_needed:
         check_growth(use.definition.report, expanded.settings.retry, group.name, contexts)
     kept = FilesReader(use.definition.report, expander.renderer, scope).of_group(
-        group.artifacts, group.files, group.reports, {one.name: names_of_artifacts(one.artifacts) for one in needed}
+        group.artifacts, group.files, group.reports, _artifacts_of(needed)
     )
     matrix, lists = builder.matrix
     parameters = builder.shared_parameters()  # must precede reading `builder.late`, which this may extend
@@ -333,8 +411,8 @@ def _builder_of(expander: Expander, use: CallSite, group: TaskSource) -> TaskBui
         has_reports=group.reports is not None,
         has_reuse=group.reuse is not None,
         parameter_names=parameter_names(group.reuse, use.scope, use.definition.report),
-        checkout=_checkout(use.definition, group, expander.library),
-        retry=Retry() if use.definition.events is None else WITHOUT_FAILURES,
+        checkout=_checkout(use, group, expander.library),
+        retry=Retry() if use.definition.events is None and not use.call.has_events else WITHOUT_FAILURES,
         takes_matrix=bool(group.has_matrix_of_action),
     )
 

@@ -200,12 +200,16 @@ class FilesReader(Frozen, kw_only=False):
     has_templates: bool = True
 
     def of_group(
-        self, artifacts: Node | None, files: Node | None, reports: Node | None, needed: Mapping[str, frozenset[str]]
+        self,
+        artifacts: Node | None,
+        files: Node | None,
+        reports: Node | None,
+        needed: Mapping[str, frozenset[str] | None],
     ) -> TaskFileSettings:
         """Read a task's `artifacts`, `files` and `reports` keys.
 
         `files` downloads artifacts of other tasks, so it is checked against `needed`, which maps each dependency to the
-        names of its artifacts.
+        names of its artifacts, or to None if they are not known yet.
         """
         late: dict[str, LateValue] = {}
         kept = self._artifacts(artifacts, late)
@@ -320,7 +324,7 @@ class FilesReader(Frozen, kw_only=False):
             self.report.error(mapping, "empty", "reports.strict has no report to check", "add junit: junit.xml")
         return ReportPaths(junit=junit, coverage=coverage, is_strict=is_strict) if junit or coverage else None
 
-    def _files(self, node: Node | None, needed: Mapping[str, frozenset[str]]) -> tuple[FilesFrom, ...]:
+    def _files(self, node: Node | None, needed: Mapping[str, frozenset[str] | None]) -> tuple[FilesFrom, ...]:
         if isinstance(node, ListNode):
             sources = dict.fromkeys(filter(None, (self._source(item, needed) for item in node.items)))
             return tuple(FilesFrom(directory="", task=task, artifact=name, keeps_paths=True) for task, name in sources)
@@ -346,7 +350,7 @@ class FilesReader(Frozen, kw_only=False):
             return None
         return "" if directory == "." else directory
 
-    def _source(self, node: Node, needed: Mapping[str, frozenset[str]]) -> tuple[str, str] | None:
+    def _source(self, node: Node, needed: Mapping[str, frozenset[str] | None]) -> tuple[str, str] | None:
         """Parse a reference such as `build.dist` into a task name and an artifact name."""
         node = self.renderer.node(node, self.scope, self.report) if self.has_templates else node
         text = text_field(self.report, node, "an artifact in files")
@@ -359,8 +363,8 @@ class FilesReader(Frozen, kw_only=False):
             known = ", ".join(shortened(name, 40) for name in list(needed)[:20]) or "nothing"
             hint = f"it needs {known}: add the task to 'needs'"
             self.report.error(node, "bad-artifact", f"this task's 'needs' does not list '{shortened(group, 40)}'", hint)
-        elif artifact not in needed[group]:
-            known = ", ".join(shortened(name, 40) for name in sorted(needed[group])[:20]) or "none"
+        elif (names := needed[group]) is not None and artifact not in names:
+            known = ", ".join(shortened(name, 40) for name in sorted(names)[:20]) or "none"
             message = f"the task '{shortened(group, 40)}' declares no artifact '{shortened(artifact, 40)}'"
             self.report.error(node, "bad-artifact", message, f"its artifacts are {known}: add it to 'artifacts' there")
         else:

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from pistage.core.definition.inputs import InputDomain, InputType, chars_in, convert_input_value
 from pistage.core.definition.readers.outputs import input_of
-from pistage.core.definition.templates.runtime_expressions import RuntimeString
+from pistage.core.definition.templates.runtime_expressions import NEEDS, RuntimeString
 from pistage.core.definition.templates.template import Template, parse_template, render, value_of_expression
 from pistage.core.definition.templates.values import Fuel, TemplateError, Value, is_truthy, setting_of, text_of
 from pistage.core.plans.plan import When
@@ -94,7 +94,7 @@ class RuntimeEvaluator(Mutable, kw_only=False):
         if late.is_structure:
             value: Value = with_leaves(loads(late.template), inner)
         else:
-            value = self._rendered(late.template, {**self.values, **given, **inner})
+            value = self._rendered(late.template, {**self._values_in(late.call), **given, **inner})
         if _INPUT in given:
             value = self._admitted(value, *given[_INPUT])
         if _WHEN in given and isinstance(value, str) and value.strip() in {When.FAILURE, When.ALWAYS}:
@@ -102,6 +102,13 @@ class RuntimeEvaluator(Mutable, kw_only=False):
         if _BOOLEAN in given:
             return is_truthy(value)
         return setting_of(value, self.fuel) if _SETTING in given else value
+
+    def _values_in(self, call: str | None) -> Mapping[str, Value]:
+        """Return `values` with the tasks in `.needs` named as in the pipeline of `call`."""
+        if not call or not isinstance(needs := self.values.get(NEEDS), Mapping):
+            return self.values
+        own = {name[len(call) + 1 :]: one for name, one in needs.items() if name.startswith(f"{call}/")}
+        return {**self.values, NEEDS: own}
 
     def _rendered(self, source: str, names: Mapping[str, Value]) -> Value:
         if source not in self._templates:

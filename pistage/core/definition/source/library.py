@@ -15,7 +15,7 @@ from pistage.core.definition.other_tools.documents import note_resource
 from pistage.core.definition.readers.builds import looks_like_build, names_tags
 from pistage.core.definition.repository.files import dep_for, name_by_file, names_a_file, path_of
 from pistage.core.definition.source.loading import TreeReader, read_document
-from pistage.core.definition.source.parsing import Definition, parse_pistages
+from pistage.core.definition.source.parsing import Definition, parse_pistages, unparsed_json
 from pistage.core.plans.languages import DEFAULTS, Language
 from pistage.core.plans.plan import Pin
 from pistage.core.repositories.commits import DIRECTORY, ENDINGS, Commit
@@ -167,6 +167,17 @@ class Library(Mutable, kw_only=False):
 
         `chain` lists the calling actions, outermost first.
         """
+        found, name = self.pipeline_of(dep, report, chain), shortened(dep.text)
+        if found is None or (found.groups and not any(group.call for group in found.groups)):
+            return found
+        problem = "has a task with 'call', so it cannot become steps"
+        if not found.groups:
+            problem = "is pipeline JSON; 'dep' must name an action with 'run' or 'tasks'"
+        report.error(dep, "dep-on-pipeline", f"'{name}' {problem}", f"write a task with call: {name}")
+        return None
+
+    def pipeline_of(self, dep: ScalarNode, report: DocumentReport, chain: tuple[str, ...]) -> Definition | None:
+        """Return the pipeline that `call` names. Unlike `definition_of`, this accepts any pipeline."""
         name = dep.text
         if self.is_file(name) and report.is_of_action:  # the file would run with the action's secrets
             message = f"a registered action cannot use the file '{shortened(name)}' of its caller"
@@ -204,7 +215,7 @@ class Library(Mutable, kw_only=False):
             sha256=found.sha256 or sha256(found.text.encode()).hexdigest(),
             is_predefined=found.is_predefined,
         )
-        return self._parse(found.name, found.text, dep, report)
+        return self._parse(found.name, found.text)
 
     def _load_file(self, dep: ScalarNode, report: DocumentReport) -> Definition | None:
         path = path_of(dep.text)
@@ -213,23 +224,16 @@ class Library(Mutable, kw_only=False):
             self._note_missing_file(dep, report)
             return None
         self.lint_report.files.add(path)
-        return self._parse(path, self.commit.files[path], dep, report, file=path)
+        return self._parse(path, self.commit.files[path], file=path)
 
-    def _parse(
-        self, name: str, text: str | bytes, dep: ScalarNode, report: DocumentReport, *, file: str = ""
-    ) -> Definition | None:
+    def _parse(self, name: str, text: str | bytes, *, file: str = "") -> Definition | None:
         document = read_document(text, self.lint_report, action=name, parse=self.parse)
         if document is None:
             return None
         inside = self.lint_report.for_document(name)
         dialect = dialect_of(document.root, inside)
         if dialect == "pipeline":
-            report.error(
-                dep,
-                "dep-on-pipeline",
-                f"'{shortened(name)}' is pipeline JSON; 'dep' must name an action with 'run' or 'tasks'",
-                "run that pipeline by itself",
-            )
+            return unparsed_json(name, document.root, inside)
         if dialect != "pistages":
             return None
         return parse_pistages(document.root, inside, default_name=name_by_file(file), file=file)

@@ -27,7 +27,17 @@ from pistage.core.definition.document.names import HINT, normalised_reference, p
 from pistage.core.definition.document.tasks_key import TASKS_KEYS, tasks_key_of
 from pistage.core.definition.document.unknown_keys import TRIGGERS_HINT, explain_unknown_key
 from pistage.core.definition.inputs import Inputs, inputs_field
-from pistage.core.definition.keys.levels import COMMANDS, DEFINITION, GROUP, HOMES, LEAF, SETTINGS, SHORT_GROUP, STEP
+from pistage.core.definition.keys.levels import (
+    COMMANDS,
+    DEFINITION,
+    GROUP,
+    HOMES,
+    LEAF,
+    SETTINGS,
+    SHORT_GROUP,
+    STEP,
+    WITH_CALL,
+)
 from pistage.core.definition.readers.builds import NOT_WITH_BUILD, names_tags
 from pistage.core.definition.readers.outputs import outputs_field
 from pistage.core.definition.readers.scripts import check_script
@@ -118,6 +128,8 @@ class TaskSource(Frozen):
     paths: NameFilter | None = None
     changed: ChangeCondition | None = None
     checkout: Node | None = None
+    call: StepSource | None = None  # `call` and `with`, in the form of a step with `dep`
+    exported_artifacts: frozenset[str] | None = None  # of a call, once the planner has found its pipeline
     todos: tuple[str, ...] = ()  # the messages of the `todo` keys that replace its steps
 
 
@@ -178,6 +190,23 @@ def parse_pistages(
     )
 
 
+def unparsed_json(name: str, root: MapNode, report: DocumentReport) -> Definition:
+    """Wrap a called pipeline JSON file. The result has no tasks, because that dialect has its own planner."""
+    return Definition(
+        name=name,
+        node=root,
+        report=report,
+        groups=(),
+        inputs=inputs_field(report, root.get("inputs")),
+        with_=None,
+        is_async=False,
+        image=None,
+        when=None,
+        settings=_NO_SETTINGS,
+        node_count=sum(1 for _ in walk_nodes(root)),
+    )
+
+
 def _blocking_todos(node: MapNode, report: DocumentReport, *, has_work: bool) -> tuple[str, ...]:
     """Report any `todo` key in `node`, and return its messages if the node is only a placeholder for unfinished work.
 
@@ -206,13 +235,12 @@ def _with_shell(steps: tuple[StepSource, ...], far: ShellSetting, report: Docume
 
 
 def _with_files_spelt_once(group: TaskSource, file: str) -> TaskSource:
-    steps = (
-        replace(step, dep=replace(step.dep, text=normalize_file_dep(step.dep.text, file)))
-        if step.dep is not None and names_a_file(step.dep.text)
-        else step
-        for step in group.steps
-    )
-    return replace(group, steps=tuple(steps))
+    def normalized(step: StepSource) -> StepSource:
+        if step.dep is None or not names_a_file(step.dep.text):
+            return step
+        return replace(step, dep=replace(step.dep, text=normalize_file_dep(step.dep.text, file)))
+
+    return replace(group, steps=tuple(map(normalized, group.steps)), call=group.call and normalized(group.call))
 
 
 def _leaf(root: MapNode, on: Node | None, report: DocumentReport) -> tuple[TaskSource, ...]:
@@ -253,7 +281,12 @@ def _group(name: str, uses: MapNode, report: DocumentReport) -> TaskSource | Non
     match node:
         case ListNode():
             return _group_of(name, node, node, report, _NO_SETTINGS)
+        case MapNode() if node.get("call") and not any(node.get(key) for key in ("steps", *COMMANDS)):
+            return _calling_group(name, node, report)
         case MapNode():
+            if node.get("call") is not None:
+                message, hint = "'call' has no effect in a task with steps", "give the call a task of its own"
+                report.slip(node.keys["call"], "misplaced-key", message, hint)
             return _described_group(name, node, uses.keys[name], report)
         case _:
             report.error(
@@ -265,6 +298,21 @@ def _group(name: str, uses: MapNode, report: DocumentReport) -> TaskSource | Non
                 "give it a list of steps: '- run: …' or '- dep: …'",
             )
             return None
+
+
+def _calling_group(name: str, node: MapNode, report: DocumentReport) -> TaskSource | None:
+    """Parse a task with `call`."""
+    check_keys(report, node, SHORT_GROUP)
+    _blocking_todos(node, report, has_work=True)
+    others = [key for key in node.entries if key in SHORT_GROUP.keys - WITH_CALL and node.get(key) is not None]
+    for key in others:
+        hint = "write it in the called pipeline, and pass values in 'with'; or in a task that this one needs"
+        report.error(node.keys[key], "no-effect", f"'{key}' has no effect in a task with 'call'", hint)
+    if text_field(report, callee := node.entries["call"], "call") is None or not isinstance(callee, ScalarNode):
+        return None
+    dep, with_ = normalised_reference(callee), map_field(report, node.get("with"), "with")
+    call = StepSource(node=node, name=None, dep=dep, with_=with_, on=None, is_async=False, settings=_NO_SETTINGS)
+    return replace(_group_with(name, (), node, report, node.without(*others)), call=call)
 
 
 def _described_group(name: str, node: MapNode, at: SourcePosition, report: DocumentReport) -> TaskSource | None:

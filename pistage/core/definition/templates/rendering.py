@@ -462,6 +462,11 @@ class Renderer(Mutable, kw_only=False, dict=True):
             return frozenset()
         return template.names | template.optional
 
+    def reads(self, name: str, condition: Node | None) -> bool:
+        """Return whether the value of a `when` key reads `name`."""
+        nodes = walk_nodes(condition) if condition else ()
+        return any(isinstance(one, ScalarNode) and name in self.names_in(_in_braces(one.text)) for one in nodes)
+
     def reads_git(self, node: Node | None, scope: Scope, *, is_condition: bool = False) -> bool:
         """Return whether a template in `node` reads the Git context, directly or through a parameter."""
         if self.git is None or node is None:
@@ -729,7 +734,7 @@ def _hint_for_missing(missing: Sequence[str], scope: Scope) -> str:
     if strange:
         return f"declare '{shortened(strange[0], 40)}' in 'inputs', or derive it from inputs in 'with'"
     name = shortened(missing[0], 40) if missing else ""  # empty if only a part of a supplied value is missing
-    how = "pass it to the run" if scope.is_root else "pass it in the 'with' of the 'dep' step"
+    how = "pass it to the run" if scope.is_root else "pass it in the 'with' beside 'dep' or 'call'"
     how += f": --with {name}=…" if scope.is_root and name else ""
     if scope.declared is not None:
         return f"{how}, or give the input a 'default', or make it 'required'"

@@ -12,6 +12,7 @@ from typing import Final
 
 from pistage.core.definition.templates.template import Branching, Segment, Template, parse_template
 from pistage.core.definition.templates.values import Expression, Fuel, Value
+from pistage.core.plans.calls import member_name
 from pistage.core.plans.env_vars import matrix_variable_of
 from pistage.core.plans.runtime_expressions import LateText, Output
 from pistage.core.values.json_writer import dumps
@@ -55,6 +56,7 @@ class RuntimeNames(Frozen):
     with_legs: frozenset[str] = frozenset()
     with_runs: frozenset[str] = frozenset()  # dependencies with `wait.runs`
     may_have_legs: frozenset[str] = frozenset()  # dependencies that call an action that is not yet known
+    unknown_calls: frozenset[str] = frozenset()  # dependencies that call a pipeline that is not yet known
     matrix: frozenset[str] = frozenset()
     # For each matrix list that has one, a version such as 3.10, which is misleading as a number.
     versions: Mapping[str, str] = field(default_factory=dict)
@@ -120,9 +122,13 @@ def how_scripts_read(template: Template) -> str:
 
 def paths_read_by(late: LateText) -> Iterator[tuple[str, ...]]:
     """Yield each reference to `.needs` or `.matrix` in a template that is evaluated during the run, as a tuple such as
-    ("needs", "build", "outputs", "x").
+    ("needs", "build", "outputs", "x"). A task has the name that it has in the run.
     """
-    yield from () if late.is_structure else paths_in(parse_template(late.template, Fuel()).segments)
+    for path in () if late.is_structure else paths_in(parse_template(late.template, Fuel()).segments):
+        if path[0] == NEEDS and late.call and path[1:]:
+            yield NEEDS, member_name(late.call, path[1]), *path[2:]
+        elif path[0] != MATRIX or not late.reads_item:
+            yield path
     for inner in late.late.values():
         yield from paths_read_by(inner)
 
@@ -160,7 +166,7 @@ def _problems_of_need(path: tuple[str, ...], names: RuntimeNames) -> Iterator[tu
             f"this task's 'needs' does not list '{shortened(path[1], 40)}'",
             f"it needs {known}: add the task to 'needs'",
         )
-    elif path[3] not in names.needs[path[1]]:
+    elif path[3] not in names.needs[path[1]] and path[1] not in names.unknown_calls:
         known = ", ".join(sorted(names.needs[path[1]])[:20]) or "none"
         message = f"the task '{shortened(path[1], 40)}' declares no output '{shortened(path[3], 40)}'"
         yield message, f"its outputs are {known}: add it to 'outputs' there"

@@ -19,7 +19,7 @@ WHERE run_id = ? AND tests IS NOT NULL AND +state IN ('succeeded', 'kept') ORDER
 """
 _TASKS: Final = """
 SELECT name, position, needs, instr(spec, '"approval":{'),
-  IIF(may_fail AND state IN ('failed', 'lost'), 'succeeded', state)
+  IIF(may_fail IS 1 AND state IN ('failed', 'lost'), 'succeeded', state)
 FROM task WHERE run_id = ? AND leg_of IS NULL
 """
 _SET: Final = "UPDATE deployment SET is_untested = ? WHERE run_id = ? AND position = ?"

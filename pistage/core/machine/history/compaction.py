@@ -17,14 +17,15 @@ from pistage.core.model import INSTANT_MAX, State
 from pistage.core.plans.secrets import KEPT_PASSWORD
 
 # The counts come from indexes, without reading the task rows. A matrix counts as one task until its jobs are created,
-# and then only the jobs count.
+# and then only the jobs count. So does a call with its members.
 _UNPLACED: Final = (
     "(SELECT COUNT(*) FROM task INDEXED BY task_unplaced WHERE unplaced_at IS NOT NULL AND run_id = run.id)"
 )
 _COUNTED: Final = ", ".join(
     f"'{state}', (SELECT COUNT(*) FROM task INDEXED BY task_by_state WHERE state = '{state}' AND run_id = run.id)"
     f" - (SELECT COUNT(*) FROM task AS matrix WHERE state = '{state}' AND run_id = run.id AND legs_max IS NOT NULL"
-    " AND EXISTS (SELECT 1 FROM task AS leg WHERE leg.run_id = matrix.run_id AND leg.leg_of = matrix.position))"
+    " AND EXISTS (SELECT 1 FROM task AS leg WHERE leg.run_id = matrix.run_id AND leg.leg_of = matrix.position"
+    " UNION ALL SELECT 1 FROM task AS member WHERE member.run_id = matrix.run_id AND member.call_of = matrix.position))"
     + {State.QUEUED: f" + {_UNPLACED}", State.RUNNING: f" - {_UNPLACED}"}.get(state, "")
     for state in State
 )

@@ -282,7 +282,9 @@ def end(
         task_results.note_pass(tx, key)
     states.end_task(tx, key, State(state), result.state, _reason_of(tx, key, attempt_id, result, cancel_reason))
     if not _is_one_of_many(tx, key, result):
-        states.settle(tx, key.run_id)
+        states.settle(tx, key.run_id, [key.position])
+    if result.state in {State.FAILED, State.LOST}:
+        cancellation.cancel_other_items(tx, key)
 
 
 def _fails_for_volumes(tx: Transaction, key: TaskKey, result: Result, *, is_fatal: bool) -> bool:
@@ -336,7 +338,8 @@ WHERE job.run_id = ?1 AND job.position = ?2
 AND EXISTS (SELECT 1 FROM task WHERE run_id = ?1 AND gang = own.gang
   AND (state = 'cancelled' OR state IN ('failed', 'lost') AND may_fail IS NULL))
 AND NOT EXISTS (SELECT 1 FROM task, json_each(task.needs) AS need
-  WHERE task.run_id = ?1 AND task.state = 'pending' AND task.run_when = 'success' AND need.value = own.name)
+  WHERE task.run_id = ?1 AND task.state = 'pending' AND task.run_when = 'success' AND need.value = own.name
+    AND task.position IS NOT own.call_of)
 """
 _STEP_RESULTS = "SELECT id, state, failure, exit_code, finished_at FROM step WHERE attempt_id = ? ORDER BY id"
 _KEEP_USAGE = "UPDATE step SET cpu_ms = ?, memory_bytes = ? WHERE attempt_id = ? AND id = ?"

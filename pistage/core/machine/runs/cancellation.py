@@ -17,10 +17,12 @@ from pistage.core.commands import versions
 from pistage.core.machine import deployments
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import CancelAttempt, TaskKey, Transaction
+from pistage.core.machine.runs import calls
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.runs.states import end_task, settle
 from pistage.core.machine.stored_reasons import stored_reason
 from pistage.core.model import State
+from pistage.core.plans.calls import calls_around, tasks_within
 from pistage.core.plans.dependents import dependents_of
 from pistage.core.plans.plan import When
 from pistage.core.reasons import Reason, ReasonCode
@@ -47,6 +49,12 @@ WHERE run_id = :run_id AND position = :position
 _CLEANUP_S = f"""
 SELECT MAX(CASE WHEN json_valid({SPEC}) THEN json_extract({SPEC}, '$.cleanup_s') END) FROM task
 WHERE run_id = :run_id AND finished_at IS NULL AND (name = :task OR :task IS NULL)
+"""
+# `fails_fast` is 2 once it has been applied, so that a later failure does not cancel the item that failed first.
+_FAILING_CALL = """
+SELECT call.position, call.name, call.fails_fast = 1 AND call.state = 'pending'
+FROM task JOIN task AS call ON call.run_id = task.run_id AND call.position = task.call_of
+WHERE task.run_id = ? AND task.position = ? AND task.may_fail IS NOT 1
 """
 _SPARE_TASK = "UPDATE task SET cleanup_until = :until WHERE run_id = :run_id AND position = :position"
 
@@ -88,7 +96,7 @@ def _cancel_tasks(
     tx: Transaction, run_id: str, reason: Reason | str, spared: Container[int], *, is_final: bool
 ) -> None:
     until, stored = _cleanup_until(tx, run_id, is_final=is_final), stored_reason(tx, reason)
-    cleaning = frozenset() if until is None or is_final else _cleanup_tasks(tx, run_id)
+    cleaning = frozenset() if until is None or is_final else _cleanup_tasks(tx, run_id, spared)
     running: list[CancelAttempt] = []
     for position, name, state, attempt_id, agent_id, _, is_split in tx.db.execute(_OPEN_TASKS, (run_id,)).fetchall():
         about = {"run_id": run_id, "position": position, "reason": stored, "until": until}
@@ -132,7 +140,9 @@ def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
     about = {"run_id": command.run_id, "position": position, "reason": stored, "until": until}
     tx.db.execute(_CANCEL_TASK, about)
     tx.record(command.run_id, "task_cancelling", task=command.task, reason=stored, owner=command.owner)
-    if row[4]:
+    if row[4] and (members := calls.positions_within(tx, TaskKey(command.run_id, position, command.task))):
+        cancel_some(tx, command.run_id, members, reason, is_final=command.is_final)
+    elif row[4]:
         cancel_matrix_jobs(tx, TaskKey(command.run_id, position, command.task), reason, is_final=command.is_final)
         settle(tx, command.run_id)
     elif state is State.RUNNING:
@@ -145,11 +155,24 @@ def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
     return {"state": state, "is_new": True}
 
 
-def cancel_some(tx: Transaction, run_id: str, positions: Container[int | None], reason: Reason | str) -> None:
+def cancel_some(
+    tx: Transaction, run_id: str, positions: Container[int | None], reason: Reason | str, *, is_final: bool = False
+) -> None:
     """Cancel some tasks of a run with their matrix jobs. Those with `when: always` get their grace period."""
     rows = tx.db.execute(_OPEN_TASKS, (run_id,)).fetchall()
     others = {position for position, *_, leg_of, _ in rows if position not in positions and leg_of not in positions}
-    _cancel_tasks(tx, run_id, reason, others, is_final=False)
+    _cancel_tasks(tx, run_id, reason, others, is_final=is_final)
+
+
+def cancel_other_items(tx: Transaction, failed: TaskKey) -> None:
+    """Apply `fail_fast` in the calls around a task that has failed. Its own item continues, as it would alone."""
+    key = failed
+    while row := tx.db.execute(_FAILING_CALL, key.id).fetchone():
+        item, key = key, TaskKey(key.run_id, *row[:2])
+        if row[2]:
+            others = calls.positions_within(tx, key) - calls.positions_within(tx, item) - {item.position}
+            tx.db.execute("UPDATE task SET fails_fast = 2 WHERE run_id = ? AND position = ?", key.id)
+            cancel_some(tx, key.run_id, others, ReasonCode.FAIL_FAST.of(job=failed.name))
 
 
 def cancel_unstarted(tx: Transaction, tasks: Sequence[TaskKey], reason: Reason | str) -> None:
@@ -199,13 +222,21 @@ def _cleanup_until(tx: Transaction, run_id: str, task: str | None = None, *, is_
     return tx.at + round(1000 * (limits.CLEANUP_S if cleanup_s is None else cleanup_s))
 
 
-def _cleanup_tasks(tx: Transaction, run_id: str) -> frozenset[str]:
-    """Return the tasks with `when: always` that depend, directly or indirectly, on a task that has started."""
+def _cleanup_tasks(tx: Transaction, run_id: str, spared: Container[int]) -> frozenset[str]:
+    """Return the tasks with `when: always` that depend, directly or indirectly, on a task that has started.
+
+    Such a call counts with all its tasks, unless it is `spared` because the cancellation is meant for those.
+    """
     rows = tx.db.execute(
-        "SELECT name, needs, run_when, attempts FROM task WHERE run_id = ? ORDER BY position", (run_id,)
+        "SELECT name, needs, run_when, attempts, position FROM task WHERE run_id = ? ORDER BY position", (run_id,)
     ).fetchall()
-    always = {name for name, _, run_when, _ in rows if run_when == When.ALWAYS}
+    always = {name for name, _, run_when, _, position in rows if run_when == When.ALWAYS and position not in spared}
     if not always:
         return frozenset()
-    needs = {name: json.loads(text) for name, text, _, _ in rows}
-    return frozenset(always & dependents_of([name for name, _, _, attempts in rows if attempts], needs))
+    needs, callers = {name: json.loads(text) for name, text, *_ in rows}, calls.callers_in(tx, run_id)
+    started = {name for name, _, _, attempts, _ in rows if attempts}
+    started |= {call for name in started for call in calls_around(name, callers)}
+    # A called pipeline cleans up only after its own tasks, as it does alone.
+    needs = {name: [one for one in own if callers.get(one) == callers.get(name)] for name, own in needs.items()}
+    cleaning = always & dependents_of(started, needs)
+    return frozenset(cleaning | tasks_within(cleaning, callers))

@@ -28,7 +28,7 @@ UPDATE task SET reason = '' WHERE run_id = ? AND position = ? RETURNING json_arr
 def advance(tx: Transaction, command: c.AdvanceWaits) -> dict[str, object]:
     """Advance the listed tasks, except those that have finished or are not due any more."""
     for run_id in dict.fromkeys([one.run_id for one in command.waits if _advance(tx, one, command.read_at)]):
-        states.settle(tx, run_id)
+        states.settle(tx, run_id, [one.position for one in command.waits if one.run_id == run_id])
     return {}
 
 
@@ -81,3 +81,4 @@ def _fail(tx: Transaction, key: TaskKey, old: State, reason: Reason) -> None:
     states.end_task(tx, key, old, State.FAILED, reason)
     if (found := matrix.matrix_of(tx, key)) is not None and found[1]:
         cancellation.cancel_matrix_jobs(tx, found[0], ReasonCode.FAIL_FAST.of(job=key.name))
+    cancellation.cancel_other_items(tx, key)

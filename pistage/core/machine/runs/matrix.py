@@ -17,6 +17,7 @@ from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.runs import job_plans
 from pistage.core.machine.stored_reasons import loaded_reason, stored_reason
 from pistage.core.model import State
+from pistage.core.plans.calls import free_name
 from pistage.core.plans.plan import Constraint, Task
 from pistage.core.reasons import Reason, ReasonCode
 
@@ -35,10 +36,10 @@ ORIGINAL_TASK: Final = "(COALESCE(task.kept_from, task.run_id), COALESCE(task.ke
 _MAKE: Final = """
 INSERT INTO task (run_id, position, name, state, reason, needs, run_when, is_skip_planned, gang, has_volumes, demand,
                   queue_timeout_ms, cancel_reason, cleanup_until, cpus_milli, memory_bytes, gpus, ready_at, attempts,
-                  failures, finished_at, leg_of, may_fail, reuse_state, volume_loss, slot, spec)
+                  failures, finished_at, leg_of, call_of, may_fail, reuse_state, volume_loss, slot, spec)
 SELECT run_id, :position, :name, :state, :reason, needs, run_when, :is_skipped, gang, has_volumes, :demand,
        queue_timeout_ms, cancel_reason, cleanup_until, cpus_milli, memory_bytes, gpus, 0, 0, '{}', :finished_at,
-       position, :may_fail, reuse_state, volume_loss, slot, ''
+       position, call_of, :may_fail, reuse_state, volume_loss, slot, ''
 FROM task WHERE run_id = :run_id AND position = :matrix
 """
 _KEEP_VALUES: Final = "INSERT INTO task_values (run_id, position, late, matrix, outputs) VALUES (?, ?, ?, ?, '')"
@@ -56,7 +57,7 @@ WHERE task.run_id = ? AND task.position = ? ORDER BY other.position
 """
 _OPEN: Final = "('pending', 'queued', 'running')"
 _MATRIX_OF: Final = f"""
-SELECT matrix.position, matrix.name, matrix.fails_fast, leg.may_fail,
+SELECT matrix.position, matrix.name, matrix.fails_fast, leg.may_fail IS 1,
   EXISTS (SELECT 1 FROM task WHERE run_id = leg.run_id AND leg_of = leg.leg_of AND state IN {_OPEN})
 FROM task AS leg JOIN task AS matrix ON matrix.run_id = leg.run_id AND matrix.position = leg.leg_of
 WHERE leg.run_id = ? AND leg.position = ?
@@ -73,7 +74,7 @@ _NEXT: Final = """
 SELECT position, name FROM task WHERE run_id = ? AND leg_of = ? AND state = 'pending' AND wait_until IS NULL
 AND COALESCE(reuse_state, 'miss') = 'miss' ORDER BY position LIMIT ?
 """
-_ENDS: Final = "SELECT name, state, reason, may_fail FROM task WHERE run_id = ? AND leg_of = ? ORDER BY position"
+_ENDS: Final = "SELECT name, state, reason, may_fail IS 1 FROM task WHERE run_id = ? AND leg_of = ? ORDER BY position"
 _NAMED_MAX: Final = 5
 
 
@@ -91,7 +92,7 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
         return "the plans of its jobs are too large: read $PISTAGE_MATRIX_NAME in scripts, instead of '.matrix'"
     rows, values = [], []
     for position, leg in enumerate(legs, first):
-        name = _free_name(f"{key.name}:{leg.label}", taken)
+        name = free_name(f"{key.name}:{leg.label}", taken)
         taken[name] = position
         is_skipped = leg.skip_reason is not None
         rows.append(
@@ -105,7 +106,7 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
                 "is_skipped": int(is_skipped),
                 "finished_at": tx.at if is_skipped else None,
                 "demand": demand_of(leg.constraints if leg.variant is None else ()),
-                "may_fail": 1 if leg.may_fail or demand_of.may_fail else None,
+                "may_fail": 1 if leg.may_fail else demand_of.may_fail,
             }
         )
         values.append((key.run_id, position, codec.canonical_json(leg.values), leg.matrix))
@@ -115,13 +116,6 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
     last_passes.trim(tx, key)
     tx.record(key.run_id, "legs_made", task=key.name, count=len(legs))
     return None
-
-
-def _free_name(name: str, taken: dict[str, int]) -> str:
-    free, number = name, 2
-    while free in taken:
-        free, number = f"{name} ({number})", number + 1
-    return free
 
 
 class _Demands:

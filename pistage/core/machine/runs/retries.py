@@ -12,7 +12,7 @@ from pistage.core.machine import commit_statuses, deployments, environment_scope
 from pistage.core.machine.deployments import pauses
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import ref_of
-from pistage.core.machine.runs import approval_requests, cancellation, concurrency, debug_marks, splits, states
+from pistage.core.machine.runs import approval_requests, calls, cancellation, concurrency, debug_marks, splits, states
 from pistage.core.machine.runs.artifacts_and_caches import copy_checkouts
 from pistage.core.machine.runs.retry_admission import admit_retry
 from pistage.core.machine.runs.submissions import (
@@ -25,6 +25,7 @@ from pistage.core.machine.runs.submissions import (
 from pistage.core.machine.schedule_history import schedule_results
 from pistage.core.machine.stored_reasons import stored_reason
 from pistage.core.model import Starter, State, Trigger
+from pistage.core.plans.calls import calls_around
 from pistage.core.plans.dependents import all_needs_of, dependents_of
 from pistage.core.plans.plan import Plan, Task
 from pistage.core.reasons import ReasonCode
@@ -47,11 +48,11 @@ FROM run WHERE id = :source
 _COPY_TASKS = """
 INSERT INTO task (run_id, position, name, state, reason, needs, run_when, is_skip_planned, gang, has_volumes,
                   demand, queue_timeout_ms, cpus_milli, memory_bytes, gpus, ready_at, attempts, failures, finished_at,
-                  leg_of, legs_max, fails_fast, may_fail, late_state, reuse_state, slot, spec)
+                  leg_of, call_of, call_kind, legs_max, fails_fast, may_fail, late_state, reuse_state, slot, spec)
 SELECT :run_id, position, name, CASE WHEN is_skip_planned = 1 THEN 'skipped' ELSE 'pending' END,
        CASE WHEN is_skip_planned = 1 THEN reason ELSE '' END, needs, run_when, is_skip_planned = 1, gang, has_volumes,
        demand, queue_timeout_ms, cpus_milli, memory_bytes, gpus, 0, 0, '{}', CASE WHEN is_skip_planned = 1 THEN :at END,
-       leg_of, legs_max, fails_fast, may_fail,
+       leg_of, call_of, call_kind, legs_max, fails_fast > 0, may_fail,
        CASE WHEN position IN (SELECT value FROM json_each(:split)) THEN 'known'
             WHEN late_state IS NOT NULL THEN 'waiting' END,
        IIF(reuse_state IS NULL, NULL, 'waiting'), slot, spec
@@ -140,6 +141,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     tx.db.execute(_COPY_RUN, about | own | _admitted_columns(origin, draft, plan))
     tx.db.execute(_COPY_TASKS, about | {"split": json.dumps(_split_again(tx, command))})
     tx.db.execute(_COPY_LEGS, about)
+    calls.drop_stale_items(tx, command.run_id, command.kept)
     if command.reruns_failed:
         splits.copy_reruns(tx, command.run_id, command.retry_of)
     _set_hold(tx, command)
@@ -183,7 +185,8 @@ def _copy_deployments(tx: Transaction, command: c.RetryRun, plan: Plan) -> None:
         cancellation.cancel_unstarted(tx, stale, ReasonCode.TEST_SUPERSEDED.of(environment=None, run=None))
         return
     needs = {name: json.loads(text) for name, text in tx.db.execute(_NEEDS, (command.run_id,))}
-    own = dependents_of([rollback.name], needs) | {rollback.name}
+    callers = calls.callers_in(tx, command.run_id)
+    own = dependents_of([rollback.name], needs).difference(calls_around(rollback.name, callers)) | {rollback.name}
     involved = all_needs_of(own, needs)
     others += (one for one in stale if one.name not in involved)
     if environment_scopes.has_pauses(tx.db):
@@ -192,6 +195,7 @@ def _copy_deployments(tx: Transaction, command: c.RetryRun, plan: Plan) -> None:
             pauses.note_rollback(tx, rollback)
         later = own & {one.name for one in others}
         involved = all_needs_of(own - later - dependents_of(later, needs), needs)
+        involved |= {call for name in involved for call in calls_around(name, callers)}
         left = tx.db.execute(_LEFT_BEHIND, (command.retry_of,)).fetchall()
         others += (TaskKey(command.run_id, position, name) for position, name in left if name not in involved)
     _skip_beside_rollback(tx, rollback, list(dict.fromkeys(others)))

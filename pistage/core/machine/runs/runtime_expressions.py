@@ -11,23 +11,17 @@ from typing import Final
 
 from pistage.core import codec
 from pistage.core import commands as c
-from pistage.core.commands import versions
 from pistage.core.machine import deployments
-from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
-from pistage.core.machine.runs import approval_requests, matrix, splits, states
+from pistage.core.machine.runs import approval_requests, call_items, matrix, splits, states
 from pistage.core.model import State
 from pistage.core.plans.plan import Constraint, Task
 from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.reasons import ReasonCode
 
-_TASK: Final = "SELECT name, state, late_state, spec, reuse_state FROM task WHERE run_id = ? AND position = ?"
-_UNMET_NEED: Final = """
-SELECT 1 FROM task AS own JOIN task AS need USING (run_id)
-WHERE run_id = ? AND own.position = ? AND own.run_when != 'success' AND need.state != 'succeeded'
-  AND need.name IN (SELECT value FROM json_each(own.needs)) AND NOT need.is_skip_planned
-  AND NOT (IFNULL(need.may_fail, 0) AND need.state IN ('failed', 'lost'))
-"""
+_TASK: Final = (
+    "SELECT name, state, late_state, spec, reuse_state, call_kind FROM task WHERE run_id = ? AND position = ?"
+)
 _KEEP_VALUES: Final = """
 INSERT INTO task_values (run_id, position, late, outputs) VALUES (?, ?, ?, '')
 ON CONFLICT (run_id, position) DO UPDATE SET late = excluded.late
@@ -49,16 +43,12 @@ def resolve(tx: Transaction, command: c.ResolveTasks) -> dict[str, object]:
         key = TaskKey(one.run_id, one.position, row[0])
         tx.db.execute("UPDATE task SET late_state = 'known' WHERE run_id = ? AND position = ?", key.id)
         splits.note_partitions(tx, one.run_id, one.partitions)
-        failure = matrix.make(tx, key, one.legs) if one.legs else one.failure
+        failure = (call_items if row[5] else matrix).make(tx, key, one.legs) if one.legs else one.failure
         if failure is not None:
             states.end_task(tx, key, State.PENDING, State.FAILED, ReasonCode.REFUSED.of(message=failure))
         elif one.skip_reason is not None:
-            # Both 1 and 2 in `is_skip_planned` mean that the skip does not block dependent tasks. With 2, a retry
-            # decides again whether to skip the task.
-            if not _follows_failure(tx, key):
-                tx.db.execute("UPDATE task SET is_skip_planned = 2 WHERE run_id = ? AND position = ?", key.id)
-            states.end_task(tx, key, State.PENDING, State.SKIPPED, ReasonCode.SKIPPED.of(message=one.skip_reason))
-        elif not one.legs:  # matrix jobs are queued later, by `settle`
+            states.skip_task(tx, key, ReasonCode.SKIPPED.of(message=one.skip_reason))
+        elif not one.legs and not row[5]:  # matrix jobs and called tasks are queued later, by `settle`
             tx.db.execute(_KEEP_VALUES, (*key.id, json.dumps(one.values, ensure_ascii=False)))
             _constrain(tx, key, row[3], one.constraints)
             if row[4] is not None:
@@ -66,14 +56,8 @@ def resolve(tx: Transaction, command: c.ResolveTasks) -> dict[str, object]:
             elif not deployments.hold_back(tx, key) and not approval_requests.hold_back(tx, key, key):
                 states.release_task(tx, key)
     for run_id in dict.fromkeys(one.run_id for one in command.resolutions):
-        states.settle(tx, run_id)
+        states.settle(tx, run_id, [one.position for one in command.resolutions if one.run_id == run_id])
     return {"refused": refused}
-
-
-def _follows_failure(tx: Transaction, key: TaskKey) -> bool:
-    """Return whether a task is due only because of `always` or `failure`. Its skip must not hide that failure."""
-    is_known = command_version(tx.db) >= versions.TASK_STATES_SINCE
-    return is_known and tx.db.execute(_UNMET_NEED, key.id).fetchone() is not None
 
 
 def _constrain(tx: Transaction, key: TaskKey, spec: str, constraints: tuple[Constraint, ...]) -> None:

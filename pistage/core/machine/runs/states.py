@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Container, Sequence
 from typing import NamedTuple
 
 from pistage.core import commands as c
+from pistage.core import limits
 from pistage.core.changes import RunActivated, RunEnded, RunReprioritised, TaskUnqueued
 from pistage.core.commands import versions
 from pistage.core.machine import commit_statuses, deployments, idle_time, notices
@@ -15,7 +16,16 @@ from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, TaskKey, Transaction
 from pistage.core.machine.placement.colocation import FATAL_VOLUME_LOSS
 from pistage.core.machine.repository_runs import APPROVAL_POSITION
-from pistage.core.machine.runs import approval_requests, empty_runs, logs, matrix, queued_tasks, stored_bytes, waits
+from pistage.core.machine.runs import (
+    approval_requests,
+    calls,
+    empty_runs,
+    logs,
+    matrix,
+    queued_tasks,
+    stored_bytes,
+    waits,
+)
 from pistage.core.machine.runs.dependencies import PendingTask, run_state, transitions_of
 from pistage.core.machine.runs.due_afters import mark_due_afters
 from pistage.core.machine.runs.untrusted import STARTED_RUNS
@@ -56,13 +66,17 @@ def set_priority(tx: Transaction, command: c.SetRunPriority) -> dict[str, object
     return {"priority": command.priority}
 
 
-def settle(tx: Transaction, run_id: str) -> None:
+def settle(tx: Transaction, run_id: str, changed: Sequence[int] = ()) -> None:
     """Propagate changes in a run's tasks: queue or skip the pending tasks that depend on them, and update the run's own
     state.
+
+    `changed` may hold the positions of all the tasks that have changed. If they are called tasks, only their calls
+    are read, so that the cost does not grow with the number of items.
     """
     # Read all tasks only if one is pending, so that finishing one of 2,000 independent tasks does not read 2,000 rows.
     if State.PENDING in (states := _states_in(tx, run_id)):
-        while _settle_tasks(tx, run_id):
+        is_done = [_settle_upward(tx, run_id, position) for position in changed]
+        while not (changed and all(is_done)) and _settle_tasks(tx, run_id):
             pass
         states = _states_in(tx, run_id)
     # A late command may name a run that has been compacted or removed.
@@ -96,29 +110,100 @@ class _TaskRow(NamedTuple):
     legs_max: int | None
     may_fail: int | None
     reuse_state: str | None
+    call_of: int | None
+    call_kind: str | None
+    fails_fast: int | None
     fatal_volume_loss: str | None
+
+    def needs_among(self, siblings: Container[str]) -> list[str]:
+        """Return the dependencies that are members of the same call; see `core.plans.calls`."""
+        return [name for name in json.loads(self.needs) if name in siblings]
 
     @property
     def is_split(self) -> bool:
-        """Return whether this task is a matrix that has been expanded into jobs and is waiting for those jobs."""
+        """Return whether this task is a matrix that is waiting for its jobs, or a call for its members."""
         return self.legs_max is not None and self.late_state == "known" and self.state == State.PENDING
 
 
-_TASKS = f"SELECT {', '.join(_TaskRow._fields[:-1])}, {FATAL_VOLUME_LOSS} FROM task WHERE run_id = ? ORDER BY position"
+_ROWS = f"SELECT {', '.join(_TaskRow._fields[:-1])}, {FATAL_VOLUME_LOSS} FROM task"
+_TASKS = f"{_ROWS} WHERE run_id = ? AND +call_of IS ? ORDER BY position"
+_MEMBERS = f"{_ROWS} INDEXED BY task_member WHERE run_id = ? AND call_of = ? ORDER BY position"
+_ROW = f"{_ROWS} WHERE run_id = ? AND position = ?"
 _UNAPPROVED = ReasonCode.COMMIT_NOT_APPROVED.of()
 
 
-def _settle_tasks(tx: Transaction, run_id: str) -> bool:
-    """Move the pending tasks whose turn has come. Return whether one has failed, which requires another pass."""
-    rows = [_TaskRow(*row) for row in tx.db.execute(_TASKS, (run_id,)).fetchall()]
-    first = State(rows[APPROVAL_POSITION].state)
-    if first.is_terminal and first is not State.SUCCEEDED and _needs_approval(tx, run_id):
-        for row in (row for row in rows if row.state == State.PENDING):  # including tasks with `when: always`
-            end_task(tx, TaskKey(run_id, row.position, row.name), State.PENDING, State.CANCELLED, _UNAPPROVED)
+def _settle_upward(tx: Transaction, run_id: str, position: int) -> bool:
+    """Settle the calls around a changed task. Return whether one of them continues, which hides the change."""
+    found = tx.db.execute(_ROW, (run_id, position)).fetchone()
+    if found is None or (row := _TaskRow(*found)).call_of is None:
         return False
+    while row.call_kind is None or _settle_call(tx, run_id, row, is_deep=row.position == position).is_terminal:
+        if row.call_of is None:
+            return False
+        row = _TaskRow(*tx.db.execute(_ROW, (run_id, row.call_of)).fetchone())
+    return True
+
+
+def _settle_call(tx: Transaction, run_id: str, row: _TaskRow, *, is_deep: bool = True) -> State:
+    """Move the members of a call, and finish the call after the last of them. Return the call's state.
+
+    Without `is_deep`, the items of the call are assumed to be settled.
+    """
+    key, state = TaskKey(run_id, row.position, row.name), State(row.state)
+    if state.is_terminal:
+        _end_members(tx, key, state)
+    if not row.is_split or row.call_kind is None:
+        return state
+    if row.call_kind == calls.CallKind.ITEMS:
+        for item in tx.db.execute(_MEMBERS, key.id).fetchall() if is_deep else ():
+            _settle_call(tx, run_id, _TaskRow(*item))
+        _start_items(tx, key, row)
+    else:
+        while _settle_tasks(tx, run_id, row.position):
+            pass
+    if (ended := calls.end_of(tx, key, row.call_kind)) is None:
+        return state
+    state, reason = ended
+    if state is State.SKIPPED and isinstance(reason, Reason) and reason.code is not ReasonCode.ROLLBACK_ONLY:
+        skip_task(tx, key, reason)
+    else:
+        end_task(tx, key, State.PENDING, state, reason)
+    return state
+
+
+def _start_items(tx: Transaction, key: TaskKey, row: _TaskRow) -> None:
+    if row.fails_fast and (failed := calls.failed_item(tx, key)):
+        for item in calls.next_items(tx, key, limits.LEGS_MAX):
+            end_task(tx, item, State.PENDING, State.CANCELLED, ReasonCode.FAIL_FAST.of(job=failed))
+            _end_members(tx, item, State.CANCELLED)
+    for item in calls.next_items(tx, key, row.legs_max or 0):
+        _ask_for_values(tx, item)
+
+
+def _end_members(tx: Transaction, call: TaskKey, state: State) -> None:
+    """End the tasks within a call that has ended without them, including those with `when: always`."""
+    for key, old in calls.unstarted_within(tx, call):
+        new = State.SKIPPED if old is State.PENDING and state is not State.CANCELLED else State.CANCELLED
+        tx.db.execute(_INHERIT_SKIP, (*key.id, call.position))
+        end_task(tx, key, old, new, ReasonCode.CALL_ENDED.of(task=call.name, state=state))
+
+
+_INHERIT_SKIP = """
+UPDATE task SET is_skip_planned = 2 WHERE run_id = ?1 AND position = ?2
+AND (SELECT is_skip_planned FROM task WHERE run_id = ?1 AND position = ?3)
+"""
+
+
+def _settle_tasks(tx: Transaction, run_id: str, call: int | None = None) -> bool:
+    """Move the pending tasks of the root pipeline, or of a `call`. Return whether another pass is required."""
+    rows = [_TaskRow(*row) for row in tx.db.execute(_TASKS if call is None else _MEMBERS, (run_id, call)).fetchall()]
+    if call is None and _cancel_if_unapproved(tx, run_id, rows):
+        return False
+    if [row for row in rows if row.call_kind and _settle_call(tx, run_id, row) != row.state]:
+        return True
     states = {row.name: _state_for_others(State(row.state), row.may_fail) for row in rows}
     for row in rows:
-        if row.is_split:
+        if row.is_split and row.call_kind is None:
             if row.reuse_state is not None:
                 ask_for_keys(tx, run_id, row.position)
             states[row.name] = _settle_matrix(tx, TaskKey(run_id, row.position, row.name), row.may_fail)
@@ -128,7 +213,7 @@ def _settle_tasks(tx: Transaction, run_id: str) -> bool:
     late = {row.position for row in rows if row.late_state is not None}
     unkeyed = {row.position for row in rows if row.reuse_state is not None}
     pending = [
-        PendingTask(row.position, row.name, json.loads(row.needs), When(row.run_when))
+        PendingTask(row.position, row.name, row.needs_among(states), When(row.run_when))
         for row in rows
         if row.state == State.PENDING and row.leg_of is None and not row.is_split
     ]
@@ -148,7 +233,20 @@ def _settle_tasks(tx: Transaction, run_id: str) -> bool:
             queue_task(tx, key)
         else:
             end_task(tx, key, State.PENDING, move.to, move.reason)
-    return has_failed
+    return has_failed or any(row.call_kind and states[row.name] is State.SKIPPED != row.state for row in rows)
+
+
+def _cancel_if_unapproved(tx: Transaction, run_id: str, rows: Sequence[_TaskRow]) -> bool:
+    """Cancel all tasks of a fork's run that was not approved, including those with `when: always`."""
+    first = State(rows[APPROVAL_POSITION].state)
+    if not first.is_terminal or first is State.SUCCEEDED or not _needs_approval(tx, run_id):
+        return False
+    for row in rows:
+        key = TaskKey(run_id, row.position, row.name)
+        if row.state == State.PENDING:
+            end_task(tx, key, State.PENDING, State.CANCELLED, _UNAPPROVED)
+        _end_members(tx, key, State.CANCELLED)
+    return True
 
 
 def _needs_approval(tx: Transaction, run_id: str) -> bool:
@@ -156,7 +254,7 @@ def _needs_approval(tx: Transaction, run_id: str) -> bool:
 
 
 def _state_for_others(state: State, may_fail: int | None) -> State:
-    return State.SUCCEEDED if may_fail and state in {State.FAILED, State.LOST} else state
+    return State.SUCCEEDED if may_fail == 1 and state in {State.FAILED, State.LOST} else state
 
 
 def _settle_matrix(tx: Transaction, key: TaskKey, may_fail: int | None) -> State:
@@ -181,7 +279,8 @@ def _needs_in(rows: Sequence[_TaskRow]) -> dict[str, list[str]]:
 
     A matrix task waits for its own jobs, as well as for its declared dependencies.
     """
-    needs: dict[str, list[str]] = {row.name: json.loads(row.needs) for row in rows}
+    names = {row.name for row in rows}
+    needs = {row.name: row.needs_among(names) for row in rows}
     name_of = {row.position: row.name for row in rows}
     for row in rows:
         if row.leg_of is not None:
@@ -232,7 +331,7 @@ def _run_reason(tx: Transaction, run_id: str, new: State, cancel_reason: str | N
     if new in {State.FAILED, State.LOST}:
         row = tx.db.execute(
             "SELECT name, reason FROM task WHERE run_id = ? AND state = ? AND may_fail IS NULL"
-            " ORDER BY finished_at, position LIMIT 1",
+            " ORDER BY finished_at, call_kind IS NOT NULL, position LIMIT 1",
             (run_id, new),
         ).fetchone()
         return task_ended(tx.db, *row)
@@ -256,7 +355,7 @@ AND EXISTS (SELECT 1 FROM deployment WHERE run_id = ?1 AND (begun IS NOT NULL OR
 ORDER BY finished_at, position LIMIT 1
 """
 _ALLOWED_FAILURES = """
-SELECT name FROM task WHERE run_id = ? AND state IN ('failed', 'lost') AND may_fail ORDER BY position
+SELECT name FROM task WHERE run_id = ? AND state IN ('failed', 'lost') AND may_fail = 1 ORDER BY position
 """
 
 
@@ -342,6 +441,25 @@ def queue_now(tx: Transaction, key: TaskKey) -> None:
     )
     tx.record(key.run_id, "task_queued", task=key.name)
     queued_tasks.announce(tx, key.run_id, key.position)
+
+
+def skip_task(tx: Transaction, key: TaskKey, reason: Reason) -> None:
+    """Skip a pending task whose condition is false. The caller must then call `settle`.
+
+    The skip does not block dependent tasks, and a retry decides it again. As an exception, a task that is due only
+    because of `always` or `failure` must not hide that failure.
+    """
+    if command_version(tx.db) < versions.TASK_STATES_SINCE or not tx.db.execute(_UNMET_NEED, key.id).fetchone():
+        tx.db.execute("UPDATE task SET is_skip_planned = 2 WHERE run_id = ? AND position = ?", key.id)
+    end_task(tx, key, State.PENDING, State.SKIPPED, reason)
+
+
+_UNMET_NEED = """
+SELECT 1 FROM task AS own JOIN task AS need USING (run_id)
+WHERE run_id = ? AND own.position = ? AND own.run_when != 'success' AND need.state != 'succeeded'
+  AND need.name IN (SELECT value FROM json_each(own.needs)) AND NOT need.is_skip_planned
+  AND need.call_of IS own.call_of AND NOT (need.may_fail IS 1 AND need.state IN ('failed', 'lost'))
+"""
 
 
 def end_task(tx: Transaction, key: TaskKey, old: State, new: State, reason: Reason | str) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import filterfalse
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
@@ -19,7 +20,7 @@ from pistage.core.machine.access.rows import known_by_column
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, Transaction
 from pistage.core.machine.repository_runs import ref_of, repository_id_of
-from pistage.core.machine.runs import cancellation, empty_runs, states, untrusted
+from pistage.core.machine.runs import calls, cancellation, empty_runs, states, untrusted
 from pistage.core.machine.runs import concurrency as groups
 from pistage.core.machine.runs.cache_owners import IDENTITY_IN_DOUBT, IDENTITY_OF_ACTION
 from pistage.core.machine.runs.dependencies import PendingTask, Transition, run_state, transitions_of
@@ -205,6 +206,7 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
                 tx.changes.append(TaskQueued(_waiting(origin, tx.at, run_id, draft, task)))
             else:
                 announce(tx, run_id, task.position)
+        calls.link(tx, run_id, enumerate(draft.plan.tasks[: len(draft.tasks)]))
         tx.record(run_id, "run_submitted", name=draft.name, number=number, owner=origin.owner)
         for kind, fields in draft.events:
             tx.record_text(run_id, kind, fields)
@@ -324,7 +326,7 @@ class Draft(Frozen, kw_only=False):
         if time is None:
             return self
         plan = replace(self.plan, scheduled=time)
-        return replace(self, plan=plan, head=codec.to_json(Plan, replace(plan, tasks=())))
+        return replace(self, plan=plan, head=codec.to_json(Plan, plan.head))
 
 
 def _run_row(origin: Origin, at: int, run_id: str, number: int, draft: Draft) -> tuple[object, ...]:
@@ -385,6 +387,7 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
 
     Any number of runs can be created from the result, but only in the same transaction.
     """
+    whole, plan = plan, _without_templates(plan)
     is_plain = all(task.when is not When.FAILURE for task in plan.tasks) or command_version(tx.db) == versions.FIRST
     states = {task.name: State.PENDING for task in plan.tasks}
     needs = None if is_plain else {task.name: task.needs for task in plan.tasks}
@@ -406,14 +409,14 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
             stored_reason(tx, empty_runs.describe((move.name, move.reason) for move in moved.values())),
         )
     events = [_event_of(move, reasons[move.name]) for move in moved.values()]
-    asked = demands_of(plan)
+    asked = demands_of(whole)
     if state is not State.QUEUED:
         check_transition("a new run", State.QUEUED, state)
         events.append(("run_finished", {"state": state, "reason": reason}))
     return Draft(
-        plan=plan,
+        plan=whole,
         concurrency=plan.concurrency,
-        head=codec.to_json(Plan, replace(plan, tasks=())),
+        head=codec.to_json(Plan, whole.head),
         state=state,
         tasks=tuple(
             _task_row(n, task, moved.get(task.name), asked[n], reasons.get(task.name, ""), is_due=task.name in due)
@@ -430,6 +433,25 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
     )
 
 
+def _without_templates(plan: Plan) -> Plan:
+    if not (templates := {task.name for task in plan.tasks if task.is_template}):
+        return plan
+    tasks = (task for task in plan.tasks if not task.is_template)
+    return replace(
+        plan, tasks=tuple(replace(one, needs=tuple(filterfalse(templates.__contains__, one.needs))) for one in tasks)
+    )
+
+
+def add_tasks(tx: Transaction, run_id: str, first: int, tasks: Sequence[tuple[Task, str]]) -> None:
+    """Add members of a call to a run, each with its demand, from the position `first` on."""
+    for position, (task, demand) in enumerate(tasks, first):
+        move = None if task.skip_reason is None else Transition(position, task.name, State.SKIPPED)
+        reason = stored_reason(tx, ReasonCode.SKIPPED.of(message=task.skip_reason) if move else "")
+        _, row = _task_row(position, task, move, demand, reason, is_due=False)
+        tx.db.execute(_INSERT_TASK, (run_id, 0, move and tx.at, *row))
+    calls.link(tx, run_id, enumerate((task for task, _ in tasks), first))
+
+
 def _is_late(task: Task) -> bool:
     """Return whether a task needs a decision from the leader during the run, and so cannot be queued directly.
 
@@ -439,6 +461,7 @@ def _is_late(task: Task) -> bool:
     return (
         bool(task.late or task.refusal or task.wait)
         or task.matrix is not None
+        or task.call is not None
         or task.approval is not None
         or task.deploys is not None
     )
@@ -458,8 +481,19 @@ def _first_moves(
             excused.add(task.name)
             code = ReasonCode.UNCHANGED if task.name in unchanged else ReasonCode.SKIPPED
             yield Transition(position, task.name, State.SKIPPED, code.of(message=task.skip_reason))
-    waiting = [PendingTask(position, task.name, task.needs, task.when) for position, task in enumerate(plan.tasks)]
+    called = {task.name for task in plan.tasks if task.called_by is not None}
+    waiting = [
+        PendingTask(position, task.name, [name for name in task.needs if name not in called], task.when)
+        for position, task in enumerate(plan.tasks)
+        if task.name not in called
+    ]
     yield from transitions_of(waiting, states, excused, needs)
+    for position, task in enumerate(plan.tasks):
+        if task.called_by and (states[task.called_by], states[task.name]) == (State.SKIPPED, State.PENDING):
+            states[task.name] = State.SKIPPED
+            yield Transition(
+                position, task.name, State.SKIPPED, ReasonCode.CALL_ENDED.of(task=task.called_by, state=State.SKIPPED)
+            )
 
 
 def _event_of(move: Transition, reason: str) -> tuple[str, dict[str, object]]:

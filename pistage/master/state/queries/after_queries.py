@@ -80,6 +80,6 @@ SELECT name, number, state, plan, (SELECT TOTAL(LENGTH(outputs)) FROM task_value
 FROM run WHERE id = ?1
 """
 _UPSTREAM_TASKS: Final = """
-SELECT name, state, spec, outputs, position, legs_max IS NOT NULL, leg_of, matrix
+SELECT name, state, spec, outputs, position, legs_max IS NOT NULL, leg_of, matrix, NULL, call_of
 FROM task LEFT JOIN task_values USING (run_id, position) WHERE run_id = ? ORDER BY position
 """

@@ -150,12 +150,14 @@ async def _used_volumes(snapshot: Snapshot, row: Row, assign: wire.Assign) -> tu
     if row["runs_without_volumes"]:
         return ()
     wanted, used = mounted_volumes(_task_from(row["spec"]).containers), set[str]()
+    external = {one.name for one in _plan_from(row["plan"]).volumes if one.is_external}
     for spec, started in await snapshot.rows(_STARTED_STEPS, (assign.run_id, row["gang"])):
         if used == wanted:
             break
         task, step_ids = _task_from(spec), json.loads(started)
         if contexts := [task.context_of(step) for step in task.steps() if step.id in step_ids]:
-            used |= wanted & mounted_volumes([*contexts, *task.services])
+            shared = wanted if task.item == assign.task.item else wanted & external
+            used |= shared & mounted_volumes([*contexts, *task.services])
     # The assignment has the project's own names for external volumes.
     pairs = zip(_plan_from(row["plan"]).volumes, assign.volumes, strict=True)
     return tuple(sent.name for planned, sent in pairs if planned.name in used)
@@ -205,6 +207,7 @@ ORDER BY asked.key
 
 def _assignment(row: Row) -> wire.Assign:
     head, task = _plan_from(row["plan"]), with_runtime_values(_task_from(row["spec"]), json.loads(row["late"] or "[]"))
+    task = replace(task, called_by=None, item=task.item if task.has_storage else 0)  # older agents know neither
     if row["has_walls"]:
         head, task = with_external_names(head, task, row["project"])
     # Send the resolved agent labels, because the agent may use them to select a Kubernetes pod template.

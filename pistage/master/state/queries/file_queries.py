@@ -16,30 +16,17 @@ from pistage.core.machine.history.details import ARTIFACT_TASK
 from pistage.core.machine.runs.artifacts_and_caches import CACHE_KEY, IS_CHECKOUT
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
 from pistage.core.machine.runs.logs import ARE_LOGS_NEEDED
-from pistage.core.machine.runs.matrix import ORIGINAL_TASK
 from pistage.core.model import Feature, State
 from pistage.core.plans.build_storage import LAYERS_KEY
 from pistage.core.plans.git import BRANCHES
 from pistage.core.plans.plan import Task
-from pistage.core.plans.resolved_tasks import texts_of
-from pistage.core.values.parameters import loads
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Reader, Snapshot
+from pistage.master.state.queries.artifact_sources import ArtifactSource, matrix_values_of, sources_of
 from pistage.master.state.queries.history_queries import reads_details
 from pistage.value import Frozen, asdict
 from pistage.wire import StoredFiles
 
-# The artifacts of a task that was carried over or reused belong to its original run.
-_OF_TASK: Final = f"""
-SELECT task.name, task.leg_of, artifact.bundle, task_values.matrix
-FROM task LEFT JOIN task_values USING (run_id, position) LEFT JOIN artifact
-  ON (artifact.run_id, artifact.position) = {ORIGINAL_TASK}
-  AND artifact.name = ?3
-WHERE task.run_id = ?1 AND task.legs_max IS NULL
-  AND (task.name = ?2 OR task.leg_of = (SELECT position FROM task WHERE run_id = ?1 AND name = ?2))
-ORDER BY task.position
-"""
-_VALUES: Final = "SELECT matrix FROM task JOIN task_values USING (run_id, position) WHERE run_id = ? AND name = ?"
 # Finds a checkpoint stored by an earlier attempt, or by an earlier run in the chain of retries.
 _RESUMED: Final = """
 WITH RECURSIVE tried (run_id, age) AS (
@@ -99,16 +86,14 @@ async def files_at_start(snapshot: Snapshot, run_id: str, task: Task) -> tuple[S
     found: list[StoredFiles] = []
     absent: set[tuple[str, str]] = set()
     for one in task.files:
-        rows = await snapshot.rows(_OF_TASK, (run_id, one.task, one.artifact))
-        absent |= {(row["name"], one.artifact) for row in rows if row["bundle"] is None}
-        rows = [row for row in rows if row["bundle"] is not None]
+        sources = await sources_of(snapshot, run_id, one.task, one.artifact)
+        absent |= {(source.task, source.artifact) for source in sources if not source.bundle}
+        sources = [source for source in sources if source.bundle]
         if one.keeps_paths:
-            own = await snapshot.value(_VALUES, (run_id, task.name)) if len(rows) > 1 else None
-            found += _merged(rows, f"{one.task}.{one.artifact}", texts_of(loads(own or "{}")))
+            own = await matrix_values_of(snapshot, run_id, task.name) if len(sources) > 1 else {}
+            found += _merged(sources, f"{one.task}.{one.artifact}", own)
         else:
-            found += (
-                StoredFiles(directory=_directory(one.directory, one.task, row), bundle=row["bundle"]) for row in rows
-            )
+            found += (StoredFiles(directory=_directory(one.directory, it), bundle=it.bundle) for it in sources)
     if absent and (gone := absent & await removed_artifacts(snapshot, run_id)):
         raise MissingArtifactError(*min(gone))
     for artifact in task.artifacts:
@@ -118,24 +103,22 @@ async def files_at_start(snapshot: Snapshot, run_id: str, task: Task) -> tuple[S
     return tuple(found)
 
 
-def _merged(rows: Sequence[Row], source: str, own: Mapping[str, str]) -> list[StoredFiles]:
+def _merged(rows: Sequence[ArtifactSource], source: str, own: Mapping[str, str]) -> list[StoredFiles]:
     """Return the bundles of an artifact that keeps its paths, for a task with the matrix values `own`.
 
     Counterparts agree with `own` in every variable that both matrices have. They come last, so that their files win.
     """
     found = []
     for row in rows:
-        values = texts_of(loads(row["matrix"] or "{}")) if own else {}
+        values = row.values if own else {}
         is_equal = {values[name] == own[name] for name in values.keys() & own.keys()} == {True}
-        job = row["name"] if len(rows) > 1 else ""
-        found.append(StoredFiles(directory="", bundle=row["bundle"], source=source, job=job, is_counterpart=is_equal))
+        job = row.task if len(rows) > 1 else ""
+        found.append(StoredFiles(directory="", bundle=row.bundle, source=source, job=job, is_counterpart=is_equal))
     return sorted(found, key=lambda one: one.is_counterpart)
 
 
-def _directory(directory: str, task: str, row: Row) -> str:
-    if row["leg_of"] is None:
-        return directory or "."
-    return posixpath.join(directory, directory_of_leg(task, row["name"]))
+def _directory(directory: str, source: ArtifactSource) -> str:
+    return posixpath.join(directory, *(directory_of_leg(matrix, job) for matrix, job, _ in source.jobs)) or "."
 
 
 def directory_of_leg(matrix: str, leg: str) -> str:

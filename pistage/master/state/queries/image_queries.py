@@ -36,10 +36,12 @@ WHERE (project, pipeline, is_untrusted, stranger, action, repository_id, key) = 
 ORDER BY files = 0, instr(files_hash, ?9) = 1 DESC, git_ref = ?7 DESC, at DESC, files_hash
 """
 _DEPENDENTS: Final = """
-SELECT own.name, other.spec FROM attempt JOIN task AS job USING (run_id, position)
-JOIN task AS own ON own.run_id = job.run_id AND own.position = COALESCE(job.leg_of, job.position)
-JOIN task AS other ON other.run_id = own.run_id AND other.leg_of IS NULL AND other.is_skip_planned IS NOT 1
-WHERE attempt.id = ? AND own.name IN (SELECT value FROM json_each(other.needs))
+WITH RECURSIVE own (run_id, name, parent) AS (
+  SELECT run_id, name, COALESCE(leg_of, call_of) FROM attempt JOIN task USING (run_id, position) WHERE attempt.id = ?
+  UNION ALL SELECT run_id, task.name, call_of FROM own JOIN task USING (run_id) WHERE position = parent)
+SELECT own.name, other.spec FROM own
+CROSS JOIN task AS other ON other.run_id = own.run_id AND other.leg_of IS NULL AND other.is_skip_planned IS NOT 1
+WHERE own.name IN (SELECT value FROM json_each(other.needs))
 """
 
 
@@ -70,12 +72,14 @@ async def layers(snapshot: Snapshot, attempt: StoringAttempt, prefix: str, exact
 
 
 async def dependents(snapshot: Snapshot, attempt_id: str) -> list[Row]:
-    """Return the `spec` of each task that needs the attempt's task, with the `name` by which it does."""
+    """Return the `spec` of each task that needs the attempt's task or its call, with the `name` by which it does."""
     return await snapshot.rows(_DEPENDENTS, (attempt_id,))
 
 
 def may_name_images(task: Task, builder: str) -> bool:
     """Return whether `task` can learn the names of the images of `builder`, from its outputs or its artifacts."""
+    if task.call is not None and task.matrix is not None:  # its tasks may not exist yet
+        return builder in task.needs
     paths = (path for late in task.late for path in paths_read_by(late.text) if path[2:] != ("state",))
     return any(one.task == builder for one in task.files) or any(one[:2] == ("needs", builder) for one in paths)
 

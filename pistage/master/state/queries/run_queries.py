@@ -15,11 +15,13 @@ from pistage.core.debug_marks import mark_in
 from pistage.core.machine.deployments import IS_REPLACED
 from pistage.core.machine.history.compaction import TASK_COUNTS
 from pistage.core.machine.history.details import PACKED_SOURCE, text_of
+from pistage.core.machine.runs.calls import CALL_NAME
 from pistage.core.machine.runs.matrix import MATRIX_NAME
 from pistage.core.model import State
 from pistage.core.notices import Notify
 from pistage.core.partial_retry import RetryCandidate
 from pistage.core.plans.build_storage import IMAGE_ARTIFACT
+from pistage.core.plans.calls import calls_around
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.plan import Plan, Task
 from pistage.errors import Code, PistageError
@@ -87,7 +89,8 @@ async def plan_of(snapshot: Snapshot, run_id: str) -> Plan:
     specs = await snapshot.rows(
         "SELECT spec FROM task WHERE run_id = ? AND leg_of IS NULL ORDER BY position", (run_id,)
     )
-    return replace(head, tasks=tuple(codec.from_json(Task, spec) for (spec,) in specs))
+    tasks = (codec.from_json(Task, spec) for (spec,) in specs)
+    return replace(head, tasks=(*(task for task in tasks if not task.item), *head.tasks))
 
 
 @reads_details
@@ -122,14 +125,16 @@ async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
     [head] = await snapshot.rows("SELECT name, number, state FROM run WHERE id = ?", (run_id,))
     rows = await snapshot.rows(
         f"SELECT name, state, needs, gang, is_skip_planned, {MATRIX_NAME} AS leg_of, {IS_REPLACED} AS is_replaced,"
+        f" {CALL_NAME} AS called_by,"
         " json_extract(NULLIF(spec, ''), '$.files') AS files FROM task WHERE run_id = ? ORDER BY position",
         (run_id,),
     )
-    group_of = {row["name"]: row["leg_of"] or row["name"] for row in rows}
+    parents = {row["name"]: row["leg_of"] or row["called_by"] for row in rows}
     # The tasks that produced each deleted artifact, keyed as `files` refers to it.
     makers: dict[tuple[str, str], list[str]] = {}
     for task, artifact in await removed_artifacts(snapshot, run_id):
-        makers.setdefault((group_of[task], "" if artifact.startswith(IMAGE_ARTIFACT) else artifact), []).append(task)
+        for source in (task, *calls_around(task, parents)):
+            makers.setdefault((source, "" if artifact.startswith(IMAGE_ARTIFACT) else artifact), []).append(task)
     images = await _image_inputs(snapshot, run_id) if any(not artifact for _, artifact in makers) else {}
     tasks = tuple(
         RetryCandidate(
@@ -138,6 +143,7 @@ async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
             needs=tuple(json.loads(row["needs"])),
             gang=row["gang"],
             leg_of=row["leg_of"],
+            called_by=row["called_by"],
             is_skip_planned=row["is_skip_planned"] == 1,
             lacks_files_of=tuple(
                 maker
@@ -162,7 +168,7 @@ async def _image_inputs(snapshot: Snapshot, run_id: str) -> dict[str, list[tuple
 
 def _files_in(text: str | None) -> list[tuple[str, str]]:
     """Return the task name and artifact name of each entry in the JSON of a task's `files`."""
-    return [(one["task"], one["artifact"]) for one in json.loads(text or "[]")]
+    return [(one["task"], one["artifact"].rpartition("/")[2]) for one in json.loads(text or "[]")]
 
 
 _NUMBERED = re.compile(r"(?P<name>.+)#(?P<number>\d{1,15})")

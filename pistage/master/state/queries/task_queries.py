@@ -8,6 +8,7 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.core import codec, limits
+from pistage.core.machine.runs.calls import POSITION_OF
 from pistage.core.machine.runs.matrix import MATRIX_NAME, ORIGINAL_TASK, SPEC
 from pistage.core.model import State
 from pistage.core.plans.plan import Task
@@ -148,7 +149,7 @@ async def needed_by(snapshot: Snapshot, due: Row, read: Sequence[str]) -> tuple[
     length exceeds `READ_OUTPUTS_CHARS_MAX`.
     """
     about = (due["run_id"], due["needs"], json.dumps(read))
-    size = int(await snapshot.value(_READ_CHARS, about) or 0)
+    size = int(await snapshot.value(_READ_CHARS, about) or 0) if read else 0
     return size, await snapshot.rows(_NEEDED, about) if size <= limits.READ_OUTPUTS_CHARS_MAX else []
 
 
@@ -161,19 +162,24 @@ _DUE_UNCHANGED: Final = f"""
 SELECT run_id, position, name, {_SINCE} AS since, json_extract(spec, '$.refusal') AS refusal
 FROM task INDEXED BY task_due WHERE late_state = 'due' AND state = 'pending' AND since != '' ORDER BY run_id, position
 """
-_WITH_NAMED: Final = """
-WITH needed AS (SELECT position FROM task WHERE run_id = ?1 AND name IN (SELECT value FROM json_each(?2))),
-  read AS (SELECT position FROM task WHERE run_id = ?1 AND name IN (SELECT value FROM json_each(?3)))
+# The dependencies in ?2. Those in ?3 are read, and come with their matrix jobs or the tasks that they call.
+_WITH_NAMED: Final = f"""
+WITH RECURSIVE needed (position, is_read, call_of) AS (
+  SELECT {POSITION_OF.format("need.value")}, need.value IN (SELECT value FROM json_each(?3)), NULL
+  FROM json_each(?2) AS need
+  UNION ALL SELECT task.position, 1, NULL FROM needed CROSS JOIN task INDEXED BY task_leg
+  WHERE is_read AND run_id = ?1 AND leg_of = needed.position
+  UNION ALL SELECT task.position, 1, task.call_of FROM needed CROSS JOIN task INDEXED BY task_member
+  WHERE is_read AND run_id = ?1 AND task.call_of = needed.position AND leg_of IS NULL)
 """
 _READ_CHARS: Final = f"""
-{_WITH_NAMED} SELECT SUM(LENGTH(task_values.outputs)) FROM task JOIN task_values USING (run_id, position)
-WHERE task.run_id = ?1 AND (task.position IN read OR task.leg_of IN read)
+{_WITH_NAMED} SELECT SUM(LENGTH(outputs)) FROM needed CROSS JOIN task_values USING (position)
+WHERE run_id = ?1 AND is_read
 """
 _NEEDED: Final = f"""
-{_WITH_NAMED} SELECT task.name, task.state, task.spec,
-  CASE WHEN task.position IN read OR task.leg_of IN read THEN COALESCE(task_values.outputs, '') ELSE '' END,
-  task.position, task.legs_max IS NOT NULL, task.leg_of, task_values.matrix,
-  IIF(task.position IN read, task_values.awaited, NULL)
-FROM task LEFT JOIN task_values ON task_values.run_id = task.run_id AND task_values.position = task.position
-WHERE task.run_id = ?1 AND (task.position IN needed OR task.leg_of IN needed) ORDER BY task.position
+{_WITH_NAMED} SELECT task.name, task.state, task.spec, IIF(is_read, COALESCE(task_values.outputs, ''), ''),
+  task.position, task.legs_max IS NOT NULL, task.leg_of, task_values.matrix, IIF(is_read, awaited, NULL), needed.call_of
+FROM needed CROSS JOIN task ON task.run_id = ?1 AND task.position = needed.position
+LEFT JOIN task_values ON task_values.run_id = task.run_id AND task_values.position = task.position
+WHERE is_read OR task.state NOT IN ('pending', 'succeeded') ORDER BY task.position
 """

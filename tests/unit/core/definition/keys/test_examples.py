@@ -44,6 +44,7 @@ BESIDE: dict[str, dict[str, Any]] = {
     },
     "schedule": {"with": {"region": "us"}, "env": {"REGION": "{{ .region }}"}},
     "inputs": {"on": {"manual": True}, "tasks": {"test": {"run": 'echo "$PISTAGE_PARAM_TARGET"'}}},
+    "call": {"run": ABSENT, "steps": ABSENT},
     "onSuccess": {"onFailure": True},
     "artifacts.resume": {"every": "10m"},
     "cache.fallback": {"files": "uv.lock"},

@@ -1,0 +1,236 @@
+"""Planner for tasks with `call`: plans the called pipeline as if it ran alone, and adds its tasks to the run."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.definition.document.findings import StopError
+from pistage.core.definition.planner.call_sites import CallSite, EnclosingCall
+from pistage.core.definition.planner.expansion import Expander, matrix_of
+from pistage.core.definition.planner.graph import upstream_of
+from pistage.core.definition.planner.isolation import ActionUse, shared_with_caller
+from pistage.core.definition.planner.joined_pipelines import JoinedPipelines
+from pistage.core.definition.planner.pipeline_json import plan_pipeline
+from pistage.core.definition.planner.plan_size import PlanSizeCounter
+from pistage.core.definition.readers.conditions import ConditionResult, decide_when
+from pistage.core.definition.readers.matrix import LegValues, legs_of
+from pistage.core.definition.repository.filters import NameFilter
+from pistage.core.definition.source.parsing import Definition, TaskSource
+from pistage.core.definition.templates.runtime_expressions import MATRIX, RuntimeNames, RuntimeString
+from pistage.core.definition.templates.scope import Scope
+from pistage.core.paths.matrix_values import pattern_for_job
+from pistage.core.paths.patterns import PathPatternError
+from pistage.core.plans.called_tasks import TEMPLATE_LABEL, written_in
+from pistage.core.plans.calls import Call, Exports, free_name
+from pistage.core.plans.plan import SequenceBlock, Task, When
+from pistage.core.plans.resolved_tasks import texts_of
+from pistage.core.plans.runtime_expressions import LateKind, LateValue
+from pistage.core.plans.variants import and_variants
+from pistage.core.values.json_writer import dumps
+from pistage.core.values.nodes import MapNode, shortened
+from pistage.value import Frozen, replace
+
+#: Keys of a called pipeline that only a whole run can follow. Its triggers and its title are simply not used.
+_OF_RUNS: Final = ("notify", "priority", "queue")
+_PER_ITEM_HINT: Final = f"write at most {limits.PLANNED_ITEMS_MAX} items in the file, or pass them as a parameter"
+
+
+class CallPlanner(Frozen, kw_only=False):
+    """Plans the calls of a run. Each method returns a call, followed by all the tasks within it.
+
+    `plan_file` plans the tasks of one pipeline, and returns here for the calls among them.
+    """
+
+    expander: Expander
+    sizes: PlanSizeCounter
+    graph: JoinedPipelines
+    plan_file: Callable[[CallPlanner, CallSite], list[Task]]
+
+    def plan(self, use: CallSite, group: TaskSource, inner: EnclosingCall) -> list[Task]:
+        """Plan the task `group` of the file `use`. `inner` is what its members inherit."""
+        if group.matrix is None:
+            return self._once(use, group, inner, use.call.name)
+        report, renderer = use.definition.report, self.expander.renderer
+        if not renderer.reads(MATRIX, group.when):  # a skipped call must not evaluate its lists
+            use = use.skipped(self._verdict(use, group).skip_reason)
+        matrix, lists = matrix_of(group, use.scope, report, renderer)
+        legs, count = legs_of(matrix, {}) if matrix and not lists else ([], 0)
+        if not lists and count <= limits.PLANNED_ITEMS_MAX:
+            members = self._items(use, group, inner, legs)
+            task = replace(members[0], late=(), skip_reason=_common_skip(members, inner.name))
+        else:
+            verdict = self._verdict(use, group)
+            members = self._templates(use, group, inner)
+            late = (replace(one, text=written_in(use.call.name, one.text)) for one in (*lists, *_conditions(verdict)))
+            task = replace(members[0], matrix=matrix, late=tuple(late), when=verdict.when or members[0].when)
+        assert task.call is not None, "an item is a call"
+        call = replace(task.call, has_items=True, values="", has_paths=False)
+        task = replace(
+            task,
+            name=inner.name,
+            needs=(*inner.needs, *(one.name for one in members if one.called_by == inner.name)),
+            may_fail=group.may_fail,
+            call=replace(call, max_parallel=group.max_parallel, fail_fast=group.fail_fast),
+            called_by=use.call.name or None,
+            is_template=use.call.is_template,
+        )
+        return [task, *(replace(one, when=When.SUCCESS) if one.called_by == task.name else one for one in members)]
+
+    def _items(self, use: CallSite, group: TaskSource, inner: EnclosingCall, legs: Sequence[LegValues]) -> list[Task]:
+        """Plan each item with `.matrix` as a parameter, which is as trusted as the text that its values come from."""
+        assert group.matrix is not None, "only a matrix has items"
+        renderer, written = self.expander.renderer, MapNode(entries={MATRIX: group.matrix}, keys={})
+        entry = renderer.entries(written, use.scope, use.definition.report, "the matrix")[MATRIX]
+        if not legs and not entry.is_unknown:  # one skipped item tells the dependents what the call exports
+            use = use.skipped("its matrix has no items")
+        tasks: list[Task] = []
+        for leg in legs or [LegValues(values={})]:
+            name = free_name(f"{inner.name}:{leg.label if legs else TEMPLATE_LABEL}", {one.name for one in tasks})
+            own = replace(entry, value=leg.values, is_unknown=entry.is_unknown or not legs)
+            item = replace(inner, name=name, paths=None if own.is_unknown else _paths_of(use, group, inner, leg))
+            with_values = replace(use, scope=replace(use.scope, entries={MATRIX: own, **use.scope.entries}))
+            tasks += self._once(with_values, replace(group, may_fail=leg.may_fail), item, inner.name, dumps(leg.values))
+        return tasks
+
+    def _templates(self, use: CallSite, group: TaskSource, inner: EnclosingCall) -> list[Task]:
+        """Plan the item that the state machine copies once the values of the matrix are known."""
+        item = replace(inner, name=f"{inner.name}:{TEMPLATE_LABEL}", is_template=True)
+        tasks = self._once(use, replace(group, when=None, may_fail=False), item, inner.name)
+        for task in (one for one in tasks if one.skip_reason is None):
+            refused = {
+                "'deploys' or 'retires'": task.deploys,
+                "'paths' or 'changed'": task.name in self.graph.paths or task.name in self.graph.with_changed,
+                "such items too": task.call and task.matrix,
+            }
+            for what in (what for what, is_used in refused.items() if is_used):
+                message = f"the items of this call are made during the run, so '{shortened(task.name)}' cannot have"
+                use.definition.report.error(group.node, "late-value", f"{message} {what}", _PER_ITEM_HINT)
+        return tasks
+
+    def _once(
+        self, use: CallSite, group: TaskSource, inner: EnclosingCall, called_by: str, values: str = ""
+    ) -> list[Task]:
+        """Plan a call without a matrix, or one item."""
+        assert group.call is not None and group.call.dep is not None, "the task has no call"
+        report, name = use.definition.report, group.call.dep.text
+        verdict = self._verdict(use, group)
+        use = use.skipped(verdict.skip_reason)
+        definition = self.expander.library.pipeline_of(group.call.dep, report, use.chain)
+        self.sizes.add_call(definition, (*use.chain, name), report, group.node)
+        own, members = ConditionResult(), []
+        if scope := self._scope(use, group, definition, reads_item=inner.is_template and not use.call.is_template):
+            assert definition is not None, "a missing pipeline has no scope"
+            _check_keys_of_runs(definition, use, group)
+            own = decide_when(definition.when, scope, self.expander.renderer, definition.report)
+            is_file, chain = self.expander.library.is_file(name), (*use.chain, name)
+            site = CallSite(definition=definition, scope=scope, chain=chain, when=own.when, is_file=is_file, call=inner)
+            members = self._members(site.skipped(use.skip_reason or own.skip_reason))
+        direct = {one.name[len(inner.name) + 1 :]: one for one in members if one.called_by == inner.name}
+        outputs = _exports({key: [one.name for one in task.outputs] for key, task in direct.items()})
+        artifacts = _exports({key: _artifact_names(task) for key, task in direct.items()})
+        declared = {(key, one.name): one for key, task in direct.items() for one in task.outputs}
+        late = (replace(one, text=written_in(use.call.name, one.text)) for one in _conditions(verdict, own))
+        task = Task(
+            name=inner.name,
+            body=SequenceBlock(children=()),
+            contexts=(),
+            needs=(*inner.needs, *(one.name for one in direct.values())),
+            when=verdict.when or use.when or When.SUCCESS,
+            skip_reason=use.skip_reason or _common_skip(members, inner.name),
+            outputs=tuple(replace(declared[source], name=export) for export, source in outputs.items()),
+            late=tuple(late),
+            may_fail=group.may_fail,
+            call=Call(pipeline=name, values=values, has_paths=bool(inner.paths), outputs=outputs, artifacts=artifacts),
+            called_by=called_by or None,
+            is_template=inner.is_template,
+        )
+        return [task, *members]
+
+    def _verdict(self, use: CallSite, group: TaskSource) -> ConditionResult:
+        return decide_when(group.when, use.scope, self.expander.renderer, use.definition.report, may_be_list=True)
+
+    def _scope(
+        self, use: CallSite, group: TaskSource, definition: Definition | None, *, reads_item: bool
+    ) -> Scope | None:
+        """Return the parameters of the called pipeline, or None if it cannot be loaded."""
+        assert group.call is not None, "the task has no call"
+        given = {}
+        for key, entry in self.expander.arguments(use, group.call, use.scope, "with of the call").items():
+            value = entry.value
+            if isinstance(value, RuntimeString):
+                value = RuntimeString(written_in(use.call.name, value.late, reads_item=reads_item))
+            given[key] = replace(entry, value=value, is_binding=False)
+        if definition is None:
+            return None
+        scope = self.expander.scope_of_callee(use, group.call, use.scope, definition, given)
+        return replace(scope, late=RuntimeNames(), has_given_text=use.scope.has_given_text)
+
+    def _members(self, site: CallSite) -> list[Task]:
+        """Plan the called pipeline, and note whether it is isolated enough for the secrets that are bound to it."""
+        injected = self.expander.renderer.scripts.injected
+        count, action = len(injected), site.chain[-1]
+        tasks = self.plan_file(self, site) if site.definition.groups else self._plan_json(site)
+        code = f"shell syntax or an image in '{shortened(injected[count].name, 40)}'" if injected[count:] else ""
+        given = "'files'" if site.call.files else code or shared_with_caller(and_variants(tasks), action)
+        for task in tasks:
+            use = ActionUse(action=action, task=task.name, steps=range(1, len([*task.steps()]) + 1), given=given)
+            self.graph.action_uses += [replace(use, variant=index) for index in range(len(task.variants))] or [use]
+        return tasks
+
+    def _plan_json(self, site: CallSite) -> list[Task]:
+        definition = site.definition
+        given = replace(site.scope, late=None)
+        parts = plan_pipeline(definition.node, definition.report, given, self.expander.renderer, self.expander.budget)
+        if parts is None:
+            raise StopError
+        start = parts.start_node.text if parts.start_node else ""
+        before = upstream_of(start, parts.needs) if start in parts.needs else ()
+        reason = f"the pipeline starts at '{start}', which comes after it"
+        tasks = tuple(replace(one, skip_reason=reason) if one.name in before else one for one in parts.tasks)
+        paths = dict.fromkeys(parts.needs, site.call.paths) if site.call.paths else {}
+        return self.graph.add(site, replace(parts, tasks=tasks, paths=paths))
+
+
+def _conditions(*verdicts: ConditionResult) -> list[LateValue]:
+    return [LateValue(kind=LateKind.WHEN, text=one.late.late) for one in verdicts if one.late is not None]
+
+
+def _common_skip(tasks: Sequence[Task], call: str) -> str | None:
+    """Return a reason to skip `call` if all of its members are skipped."""
+    reasons = [one.skip_reason for one in tasks if one.called_by == call]
+    return reasons[0] if reasons and None not in reasons else None
+
+
+def _artifact_names(task: Task) -> Iterable[str]:
+    return task.call.artifacts if task.call else [one.name for one in task.artifacts]
+
+
+def _exports(names: Mapping[str, Iterable[str]]) -> Exports:
+    """Export the names that the members declare. A name that several of them declare becomes `TASK/NAME`."""
+    pairs = [(task, name) for task, own in names.items() for name in own]
+    counts = Counter(name for _, name in pairs)
+    return {name if counts[name] == 1 else f"{task}/{name}": (task, name) for task, name in pairs}
+
+
+def _paths_of(use: CallSite, group: TaskSource, inner: EnclosingCall, leg: LegValues) -> NameFilter | None:
+    if group.paths is None:
+        return inner.paths
+    try:
+        return NameFilter(tuple(pattern_for_job(one, texts_of(leg.values)) for one in group.paths.patterns))
+    except PathPatternError as error:
+        use.definition.report.error(group.node, "bad-path", f"a pattern of 'paths' {error}", error.hint)
+        return None
+
+
+def _check_keys_of_runs(callee: Definition, use: CallSite, group: TaskSource) -> None:
+    report, name = use.definition.report, shortened(callee.name, 40)
+    if callee.node.get("concurrency") is not None:
+        message = f"'{name}' limits its runs with 'concurrency', but a call starts no run"
+        report.error(group.node, "no-effect", message, "move 'concurrency' to its tasks, or to the calling pipeline")
+    for key in _OF_RUNS:
+        if callee.node.get(key) is not None and use.definition.node.get(key) is None:
+            message = f"the '{key}' of '{name}' applies only to its own runs"
+            report.warn(group.node, "no-effect", message, f"write '{key}' in the calling pipeline too")

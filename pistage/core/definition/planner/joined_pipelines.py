@@ -1,0 +1,90 @@
+"""Joins the root pipeline and the pipelines that it calls, each planned with its own names, into one run."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+from pistage.core.definition.planner.call_sites import CallSite
+from pistage.core.definition.planner.expansion import Expander
+from pistage.core.definition.planner.isolation import ActionUse, Storage
+from pistage.core.definition.planner.plan_parts import PlanParts
+from pistage.core.definition.repository.filters import NameFilter
+from pistage.core.definition.templates.runtime_expressions import NEEDS, paths_read_by
+from pistage.core.plans.called_tasks import S, private_to, renamed, with_private_storage, written_in
+from pistage.core.plans.calls import member_name
+from pistage.core.plans.plan import Network, Task, Volume
+from pistage.core.values.nodes import shortened
+from pistage.value import Mutable, field, replace
+
+
+class JoinedPipelines(Mutable):
+    """What the pipelines of a run declare besides their tasks, keyed by the names in the run."""
+
+    volumes: dict[str, Volume] = field(default_factory=dict)
+    networks: dict[str, Network] = field(default_factory=dict)
+    paths: dict[str, NameFilter] = field(default_factory=dict)
+    with_changed: set[str] = field(default_factory=set)
+    action_uses: list[ActionUse] = field(default_factory=list)
+    declared_in: dict[Storage, tuple[str, ...]] = field(default_factory=dict)
+
+    def add(self, site: CallSite, parts: PlanParts, expander: Expander | None = None) -> list[Task]:
+        """Add one pipeline, except for its calls. Return its tasks with their names in the run."""
+        rename = partial(member_name, site.call.name)
+        volumes, networks = parts.used_volumes, parts.used_networks
+        declared_in = expander.declared_in if expander else {}
+        self._declare(site, "volume", self.volumes, volumes, declared_in)
+        self._declare(site, "network", self.networks, networks, declared_in)
+        self.paths |= {rename(name): one for name, one in parts.paths.items()}
+        self.with_changed.update(map(rename, parts.with_changed))
+        self.action_uses += (replace(one, task=rename(one.task)) for one in (expander.action_uses if expander else ()))
+        if not site.call.name:
+            return list(parts.tasks)
+        return [_member(site, one, volumes, networks) for one in parts.tasks]
+
+    def _declare(
+        self,
+        site: CallSite,
+        kind: str,
+        known: dict[str, S],
+        added: Sequence[S],
+        declared_in: Mapping[Storage, tuple[str, ...]],
+    ) -> None:
+        for written in added:
+            one = private_to(site.call.name, written)
+            if (chain := declared_in.get((kind, written.name))) is not None:
+                self.declared_in[kind, one.name] = chain
+            if one.name in known and not (one.is_external and known[one.name].is_external):
+                message = f"a called pipeline has another {kind} with the name '{shortened(one.name, 40)}'"
+                site.definition.report.error(site.definition.node, "repeated-name", message, f"rename the {kind}")
+            known.setdefault(one.name, one)
+
+
+def _member(site: CallSite, task: Task, volumes: Sequence[Volume], networks: Sequence[Network]) -> Task:
+    call = site.call
+    task = renamed(task, partial(member_name, call.name), partial(written_in, call.name))
+    files = () if task.only_publishes or not task.contexts else call.files
+    return replace(
+        with_private_storage(task, call.name, volumes, networks),
+        variants=tuple(_member(site, one, volumes, networks) for one in task.variants),
+        needs=call.needs_of_member(task.needs),
+        files=(*files, *task.files),
+        shares_workspace=task.shares_workspace or bool(files),
+        skip_reason=site.skip_reason or task.skip_reason,
+        called_by=call.name,
+        is_template=call.is_template,
+    )
+
+
+def with_sources_needed(task: Task) -> Task:
+    """Make a called task also need the tasks of its callers whose outputs or artifacts it receives."""
+    if task.called_by is None:
+        return task
+    read = (
+        path[1]
+        for job in (task, *task.variants)
+        for one in job.late
+        for path in paths_read_by(one.text)
+        if path[0] == NEEDS
+    )
+    return replace(task, needs=tuple(dict.fromkeys((*task.needs, *read, *(one.task for one in task.files)))))

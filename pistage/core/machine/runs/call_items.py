@@ -1,0 +1,85 @@
+"""Creates the items of a call whose matrix is known only during the run, as copies of the plan's templates."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from pistage.core import codec, limits
+from pistage.core import commands as c
+from pistage.core.demand import demands_of
+from pistage.core.machine import deployment_tests
+from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.runs import calls, submissions
+from pistage.core.plans.called_tasks import copy_for_item
+from pistage.core.plans.calls import free_name, tasks_within
+from pistage.core.plans.plan import Plan, Task, mounted_volumes
+from pistage.core.plans.variants import and_variants
+from pistage.value import replace
+
+_CALL: Final = """
+SELECT plan, spec, needs, EXISTS (SELECT 1 FROM task INDEXED BY task_member WHERE run_id = ?1 AND call_of = ?2)
+FROM task JOIN run ON run.id = run_id WHERE run_id = ?1 AND position = ?2
+"""
+_TASKS: Final = """
+SELECT name, position, IIF(leg_of IS NULL AND COALESCE(json_extract(spec, '$.item'), 0) = 0, spec, NULL),
+  leg_of IS NULL AND instr(spec, '"approval":{'), LENGTH(spec)
+FROM task WHERE run_id = ? ORDER BY position
+"""
+
+
+def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
+    """Create an item with its tasks for each of `legs`. Past a limit, create nothing and return an error message."""
+    head, spec, needs, has_items = tx.db.execute(_CALL, key.id).fetchone()
+    if has_items:  # a retry has carried them over
+        return None
+    names, positions, specs, approvals, sizes = zip(*tx.db.execute(_TASKS, (key.run_id,)).fetchall(), strict=True)
+    plan: Plan = codec.from_json(Plan, head)
+    within, hold_s = tasks_within({key.name}, plan.callers), codec.from_json(Task, spec).hold_s
+    templates = [replace(one, hold_s=hold_s) for one in plan.tasks if one.name in within]
+    size = sum(len(codec.to_json(Task, one)) for one in templates)
+    reads = sum(one.text.item_reads for task in and_variants(templates) for one in task.late)
+    of_values = reads * max(len(leg.matrix) for leg in legs)
+    for what, had, each, most in (
+        ("tasks", len(names), len(templates), limits.RUN_TASKS_MAX),
+        ("approvals", sum(approvals), sum(bool(one.approval) for one in templates), limits.APPROVALS_OF_RUN_MAX),
+        ("bytes of task definitions", sum(sizes), size + of_values, limits.RUN_PLAN_BYTES_MAX),
+    ):
+        if each and had + each * len(legs) > most:
+            return f"with {len(legs)} items the run would have more than {most} {what}: give each item several values"
+    plan = replace(plan, tasks=(*templates, *(codec.from_json(Task, one) for one in specs if one)))
+    demands, taken, shared = demands_of(plan), set(names), _gangs_with_external_storage(plan)
+    first = positions[-1] + 1
+    items = [list(_copies(templates, leg, number, taken, shared)) for number, leg in enumerate(legs, first)]
+    made = [pair for item in items for pair in zip(item, demands, strict=False)]
+    submissions.add_tasks(tx, key.run_id, first, made)
+    calls.set_needs(tx, key, [*json.loads(needs), *(item[0].name for item in items)])
+    deployment_tests.extend(tx, key, range(first, first + len(made)))
+    tx.record(key.run_id, "legs_made", task=key.name, count=len(legs))
+    return None
+
+
+def _copies(templates: Sequence[Task], leg: c.Leg, number: int, taken: set[str], shared: set[str]) -> Iterator[Task]:
+    """Yield the tasks of one item, the item first, and add their names to `taken`."""
+    endings = {one.name: one.name.removeprefix(templates[0].name) for one in templates}
+    item = free_name(f"{templates[0].called_by}:{leg.label}", taken, endings.values())
+    names = {name: item + ending for name, ending in endings.items()}
+    taken.update(names.values())
+    for template in templates:
+        task = copy_for_item(template, number, names, leg.matrix)
+        if task.call is not None and task.name == item:
+            task = replace(task, call=replace(task.call, values=leg.matrix), may_fail=leg.may_fail)
+        gang = task.gang if task.gang is None or task.gang in shared else f"{task.gang}.{number}"
+        yield replace(task, gang=gang, skip_reason=leg.skip_reason or task.skip_reason)
+
+
+def _gangs_with_external_storage(plan: Plan) -> set[str]:
+    """Return the groups of co-located tasks whose copies must all share one agent."""
+    own = {one.name for group in (plan.volumes, plan.networks) for one in group if not one.is_external}
+    return {
+        task.gang
+        for task in plan.tasks
+        if task.gang
+        and (mounted_volumes(task.containers) | {one.network for it in task.contexts for one in it.networks}) - own
+    }

@@ -1,0 +1,136 @@
+"""Queries and updates the rows of calls and their members; see `core.plans.calls`.
+
+Like a matrix, a call stays pending while its members run. It is open once the leader has evaluated its condition.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterable, Sequence
+from enum import StrEnum
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.stored_reasons import loaded_reason, task_ended
+from pistage.core.model import State
+from pistage.core.plans.calls import tasks_within
+from pistage.core.plans.plan import Task
+from pistage.core.reasons import Reason, ReasonCode
+
+
+class CallKind(StrEnum):
+    """What the members of a call are."""
+
+    TASKS = "tasks"
+    ITEMS = "items"
+
+
+#: SQL expression for queries on `task`: the name of the call that the task is a member of, or NULL.
+CALL_NAME: Final = "(SELECT name FROM task AS call WHERE call.run_id = task.run_id AND call.position = task.call_of)"
+#: SQL expression: the position of the task of run ?1 with the name `{0}`. Only called tasks have an index on names.
+POSITION_OF: Final = """COALESCE(
+  (SELECT position FROM task INDEXED BY task_called WHERE run_id = ?1 AND name = {0} AND call_of IS NOT NULL),
+  (SELECT position FROM task WHERE run_id = ?1 AND name = {0} LIMIT 1))"""
+_MEMBERS: Final = "FROM task INDEXED BY task_member WHERE run_id = ?1 AND call_of = ?2"
+_UNFINISHED: Final = f"SELECT 1 {_MEMBERS} AND state IN ('pending', 'queued', 'running') LIMIT 1"
+_UNSTARTED: Final = f"SELECT position, name, state, call_kind {_MEMBERS} AND state IN ('pending', 'queued') ORDER BY 1"
+_ENDS: Final = f"""
+SELECT name, IIF(may_fail IS 1 AND state IN ('failed', 'lost'), 'succeeded', state), reason, is_skip_planned
+{_MEMBERS} AND leg_of IS NULL ORDER BY finished_at, position
+"""
+_ITEMS: Final = f"SELECT position, name {_MEMBERS} AND state = 'pending' AND late_state = ?3 ORDER BY position LIMIT ?4"
+_STARTED: Final = f"SELECT COUNT(*) {_MEMBERS} AND state = 'pending' AND late_state IN ('due', 'known')"
+_FAILED_ITEM: Final = f"SELECT name {_MEMBERS} AND state = 'failed' AND may_fail IS NOT 1 ORDER BY position LIMIT 1"
+_LINK: Final = f"""
+UPDATE task SET (call_of, cancel_reason, cleanup_until, may_fail) = (
+  SELECT position, cancel_reason, cleanup_until, COALESCE(task.may_fail, IIF(may_fail, 2, NULL))
+  FROM task AS call WHERE run_id = ?1 AND position = {POSITION_OF.format("?3")})
+WHERE run_id = ?1 AND position = ?2
+"""
+_MARK: Final = "UPDATE task SET call_kind = ?, legs_max = ?, fails_fast = ? WHERE run_id = ? AND position = ?"
+_EXPANDED: Final = """
+SELECT name, position, needs FROM task INDEXED BY task_matrix
+WHERE run_id = ? AND legs_max IS NOT NULL AND call_kind = 'items' AND json_type(spec, '$.matrix') = 'object' ORDER BY 2
+"""
+_NAMED_MAX: Final = 5
+
+
+def link(tx: Transaction, run_id: str, tasks: Iterable[tuple[int, Task]]) -> None:
+    """Mark the calls among new tasks, and tie members to their calls. A call must precede its members."""
+    for position, task in tasks:
+        if task.called_by is not None:
+            tx.db.execute(_LINK, (run_id, position, task.called_by))
+        if (call := task.call) is not None:
+            kind = CallKind.ITEMS if call.has_items else CallKind.TASKS
+            tx.db.execute(_MARK, (kind, call.max_parallel or limits.LEGS_MAX, call.fail_fast, run_id, position))
+
+
+def callers_in(tx: Transaction, run_id: str) -> dict[str, str]:
+    """Map the name of each called task of a run to the name of its call."""
+    sql = f"SELECT name, {CALL_NAME} FROM task INDEXED BY task_called WHERE run_id = ? AND call_of IS NOT NULL"
+    return dict(tx.db.execute(sql, (run_id,)).fetchall())
+
+
+def positions_within(tx: Transaction, call: TaskKey) -> set[int]:
+    """Return the positions of all the tasks that a call contains."""
+    sql = "SELECT position, call_of FROM task INDEXED BY task_member WHERE run_id = ? AND call_of IS NOT NULL"
+    return tasks_within({call.position}, dict(tx.db.execute(sql, (call.run_id,)).fetchall()))
+
+
+def unstarted_within(tx: Transaction, call: TaskKey) -> list[tuple[TaskKey, State]]:
+    """Return the pending and queued tasks that a call contains."""
+    found = []
+    for position, name, state, kind in tx.db.execute(_UNSTARTED, call.id).fetchall():
+        key = TaskKey(call.run_id, position, name)
+        found += [(key, State(state)), *(unstarted_within(tx, key) if kind else ())]
+    return found
+
+
+def next_items(tx: Transaction, call: TaskKey, most: int) -> list[TaskKey]:
+    """Return the items that can start while at most `most` are in progress."""
+    if not tx.db.execute(_ITEMS, (*call.id, "waiting", 1)).fetchone():
+        return []
+    room = max(most - tx.db.execute(_STARTED, call.id).fetchone()[0], 0)
+    return [TaskKey(call.run_id, *row) for row in tx.db.execute(_ITEMS, (*call.id, "waiting", room)).fetchall()]
+
+
+def failed_item(tx: Transaction, call: TaskKey) -> str | None:
+    """Return the name of an item whose failure fails the call."""
+    return next((name for (name,) in tx.db.execute(_FAILED_ITEM, call.id).fetchall()), None)
+
+
+def end_of(tx: Transaction, call: TaskKey, kind: str) -> tuple[State, Reason | str] | None:
+    """Return the final state of an open call and its reason, or None while a member is unfinished."""
+    if tx.db.execute(_UNFINISHED, call.id).fetchone():
+        return None
+    rows = tx.db.execute(_ENDS, call.id).fetchall()
+    if failed := [(name, reason) for name, state, reason, _ in rows if state in {State.FAILED, State.LOST}]:
+        names, more = [name for name, _ in failed[:_NAMED_MAX]], len(failed[_NAMED_MAX:])
+        of_items = ReasonCode.MATRIX_FAILED.of(jobs=names, more=more, total=len(rows))
+        return State.FAILED, of_items if kind == CallKind.ITEMS else task_ended(tx.db, *failed[0])
+    if cancelled := [reason for _, state, reason, _ in rows if state == State.CANCELLED]:
+        return State.CANCELLED, loaded_reason(tx.db, cancelled[0])
+    skips = [(loaded_reason(tx.db, row[2]), row[3]) for row in rows if row[1] == State.SKIPPED]
+    if left_out := [one for one, is_excused in skips if one.code is ReasonCode.ROLLBACK_ONLY and not is_excused]:
+        return State.SKIPPED, left_out[0]
+    return (State.SUCCEEDED, "") if len(skips) < len(rows) else (State.SKIPPED, skips[0][0])
+
+
+def set_needs(tx: Transaction, call: TaskKey, needs: Sequence[str]) -> None:
+    """Replace the dependencies of a call whose items have been created or removed."""
+    tx.db.execute("UPDATE task SET needs = ? WHERE run_id = ? AND position = ?", (json.dumps(needs), *call.id))
+
+
+def drop_stale_items(tx: Transaction, run_id: str, kept: Collection[str]) -> None:
+    """Remove from a retry the items that its original made from a list, unless a task within them keeps its result.
+
+    A kept result proves that the tasks which produced the list do not run again.
+    """
+    for name, position, needs in tx.db.execute(_EXPANDED, (run_id,)).fetchall():
+        call, within = TaskKey(run_id, position, name), tasks_within({name}, callers_in(tx, run_id))
+        if within.isdisjoint(kept):
+            stale = [(run_id, one) for one in sorted(positions_within(tx, call))]
+            tx.db.executemany("DELETE FROM task_values WHERE run_id = ? AND position = ?", stale)
+            tx.db.executemany("DELETE FROM task WHERE run_id = ? AND position = ?", stale)
+            set_needs(tx, call, [one for one in json.loads(needs) if one not in within])

@@ -1,0 +1,56 @@
+"""The part of a plan that describes a `call`, which adds the tasks of another pipeline to the run.
+
+The calling task never runs itself. Its members are named `CALL/TASK`, and start once its dependencies and its condition
+allow it. With a matrix, its members are items named `CALL:LABEL`, each of which is a call without a matrix.
+
+`needs` describes one acyclic graph for the whole run: a call also needs its members, and its first members need what
+the call declares. The state machine follows only the edges between the members of the same call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Container, Iterator, Mapping
+from typing import TypeVar
+
+from pistage.value import Frozen, field
+
+K = TypeVar("K")
+#: Maps the name under which a caller reads an output or artifact to the member that has it, and its name there.
+Exports = Mapping[str, tuple[str, str]]
+
+
+class Call(Frozen):
+    """What a calling task has instead of steps."""
+
+    pipeline: str  # the value of `call`
+    has_items: bool = False
+    max_parallel: int | None = None
+    fail_fast: bool = False
+    values: str = ""  # for an item, its matrix values as JSON
+    has_paths: bool = False  # the members have the `paths` of the call, and are skipped only together
+    outputs: Exports = field(default_factory=dict)
+    artifacts: Exports = field(default_factory=dict)
+
+
+def member_name(call: str | None, name: str) -> str:
+    """Return the name in the run of the task `name` of a called pipeline. Without a `call`, that is `name`."""
+    return f"{call}/{name}" if call else name
+
+
+def free_name(name: str, taken: Container[str], endings: Collection[str] = ("",)) -> str:
+    """Return the name for a matrix job or item, with a number if it is taken with any of the `endings`."""
+    free, number = name, 2
+    while any(free + ending in taken for ending in endings):
+        free, number = f"{name} ({number})", number + 1
+    return free
+
+
+def calls_around(task: K, callers: Mapping[K, K | None]) -> Iterator[K]:
+    """Yield the calls that contain a task, innermost first. `callers` maps each task to its call."""
+    while (call := callers.get(task)) is not None:
+        yield (task := call)
+
+
+def tasks_within(calls: Collection[K], callers: Mapping[K, K | None]) -> set[K]:
+    """Return the tasks that any of `calls` contains, at any depth."""
+    return {task for task in callers if any(call in calls for call in calls_around(task, callers))}

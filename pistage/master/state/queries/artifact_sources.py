@@ -1,0 +1,71 @@
+"""Finds the tasks behind an entry of `files`: a task, the jobs of a matrix, or the tasks within a call."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from pistage.core.machine.runs.calls import POSITION_OF
+from pistage.core.machine.runs.matrix import ORIGINAL_TASK
+from pistage.core.plans.resolved_tasks import texts_of
+from pistage.core.values.parameters import loads
+from pistage.master.state.database import Snapshot
+
+_VALUES: Final = """COALESCE(
+  (SELECT matrix FROM task_values WHERE run_id = ?1 AND position = task.position),
+  IIF(task.call_kind IS NULL, NULL, NULLIF(json_extract(task.spec, '$.call.values'), '')), '{}')"""
+_DOWN: Final = f"json_insert(source.jobs, '$[#]', json_array(parent.name, task.name, {_VALUES}))"
+_PARENT: Final = "source CROSS JOIN task AS parent ON parent.run_id = ?1 AND parent.position = source.position"
+# The artifacts of a task that was carried over or reused belong to its original run.
+_SOURCES: Final = f"""
+WITH RECURSIVE source (position, artifact, jobs) AS (
+  SELECT {POSITION_OF.format("?2")}, ?3, '[]'
+  UNION ALL SELECT task.position, source.artifact, {_DOWN} FROM {_PARENT} CROSS JOIN task INDEXED BY task_leg
+  WHERE task.run_id = ?1 AND task.leg_of = parent.position
+  UNION ALL SELECT task.position, source.artifact, {_DOWN} FROM {_PARENT} CROSS JOIN task INDEXED BY task_member
+  WHERE parent.call_kind = 'items' AND task.run_id = ?1 AND task.call_of = parent.position
+  UNION ALL SELECT {POSITION_OF.format("parent.name || '/' || json_extract(export.value, '$[0]')")},
+    json_extract(export.value, '$[1]'), source.jobs
+  FROM {_PARENT}
+  CROSS JOIN json_each(IIF(parent.call_kind = 'tasks', parent.spec, '{{}}'), '$.call.artifacts') AS export
+  WHERE export.key = source.artifact)
+SELECT task.name, source.artifact, artifact.bundle, source.jobs
+FROM source CROSS JOIN task ON task.run_id = ?1 AND task.position = source.position
+LEFT JOIN artifact ON (artifact.run_id, artifact.position) = {ORIGINAL_TASK} AND artifact.name = source.artifact
+WHERE task.legs_max IS NULL ORDER BY task.position
+"""
+_VALUES_AROUND: Final = f"""
+WITH RECURSIVE around (position) AS (
+  SELECT {POSITION_OF.format("?2")}
+  UNION ALL SELECT call_of FROM around CROSS JOIN task USING (position) WHERE run_id = ?1)
+SELECT {_VALUES} FROM around CROSS JOIN task USING (position) WHERE run_id = ?1 ORDER BY position
+"""
+
+
+class ArtifactSource(NamedTuple):
+    """An artifact of one task. `bundle` is empty if it is not stored.
+
+    `jobs` has the matrix jobs and items on the way to the task: the name of the matrix, their own, and their values.
+    """
+
+    task: str
+    artifact: str
+    bundle: str
+    jobs: list[tuple[str, str, str]]
+
+    @property
+    def values(self) -> Mapping[str, str]:
+        return {name: text for *_, values in self.jobs for name, text in texts_of(loads(values)).items()}
+
+
+async def sources_of(snapshot: Snapshot, run_id: str, task: str, artifact: str) -> list[ArtifactSource]:
+    """Return what `TASK.ARTIFACT` stands for in an unfinished run."""
+    rows = await snapshot.rows(_SOURCES, (run_id, task, artifact))
+    return [ArtifactSource(name, own, bundle or "", json.loads(jobs)) for name, own, bundle, jobs in rows]
+
+
+async def matrix_values_of(snapshot: Snapshot, run_id: str, task: str) -> Mapping[str, str]:
+    """Return the matrix values of a task and of the items around it. The innermost value of a name wins."""
+    rows = await snapshot.rows(_VALUES_AROUND, (run_id, task))
+    return {name: text for (values,) in rows for name, text in texts_of(loads(values)).items()}

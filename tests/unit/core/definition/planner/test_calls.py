@@ -1,0 +1,128 @@
+"""Planning of `call`: what the called tasks keep, what they may be given, and what is refused."""
+
+import json
+
+import pytest
+
+from pistage.core.definition import build_plan, lint_pipeline
+from pistage.core.definition.planner.local_runs import with_only
+from pistage.core.definition.planner.path_filters import LastResult, with_skips
+from pistage.errors import PistageError
+from tests.support.core.definition.commits import a_commit, errors_at, plan_at
+from tests.support.core.definition.documents import library, plan_of, planned, refused
+
+LIB = """
+name: Lib
+image: i
+with: {n: none}
+tasks:
+  build: {run: 'make {{ .n }}', outputs: [size, id], artifacts: {dist: dist}}
+  ship: {needs: build, run: ship, outputs: [id], secrets: {KEY: key}}
+"""
+
+
+def root(tasks: str, head: str = "name: Root") -> str:
+    return f"{head}\nimage: mine\ntasks: {{{tasks}}}"
+
+
+def test_called_tasks_inherit_no_settings() -> None:
+    head = "name: Root\nenv: {A: b}\ntimeout: 1m\nretry: 3\nagent: zone=a\nvolumes: ['v:/v']"
+    called, alone = plan_of(root("c: {call: Lib}", head), {"Lib": LIB}).task_of("c/build"), plan_of(LIB).tasks[0]
+    for name in ("contexts", "timeout_s", "retry", "constraints"):
+        assert getattr(called, name) == getattr(alone, name)
+    assert called.first_step().env == {}
+
+
+def test_written_items_can_deploy_to_their_own_environments() -> None:
+    text = root("c: {call: Lib, matrix: {n: [eu, us]}, with: {n: '{{ .matrix.n }}'}}")
+    plan = plan_of(text, {"Lib": LIB.replace("run: ship", "run: ship, deploys: 'prod-{{ .n }}'")})
+    assert {one.name: one.deploys for one in plan.tasks if one.deploys} == {
+        "c:eu/ship": "prod-eu",
+        "c:us/ship": "prod-us",
+    }
+
+
+LISTED = "l: {run: x, outputs: {all: {type: list}}}, c: {needs: l, call: Lib, matrix: {n: '{{ .needs.l.outputs.all }}'}"
+
+
+@pytest.mark.parametrize(
+    ("tasks", "callee", "message"),
+    [
+        ("c: {call: Lib, retry: 2}", LIB, "'retry' has no effect in a task with 'call'"),
+        ("c: {call: Lib, run: x}", LIB, "'call' has no effect in a task with steps"),
+        ("c: {call: [Lib]}", LIB, "call must be"),
+        ("c: {call: Lib, max_parallel: 2}", LIB, "require a 'matrix'"),
+        ("c: {call: Lib}", LIB + "concurrency: 1", "a call starts no run"),
+        ("c: {call: Lib}", LIB + "  again: {call: Lib}", "circular"),
+        ("c: {dep: Lib}", LIB + "  again: {call: Other}", "cannot become steps"),
+        ("c: {call: Lib}, c/ship: {run: x}", LIB, "a second task with the name 'c/ship'"),
+        ("c: {call: Lib}, d: {needs: c, run: x, env: {A: '{{ .needs.c.outputs.id }}'}}", LIB, "build/id, ship/id"),
+        ("c: {call: Lib}, d: {needs: c, run: x, files: [c.other]}", LIB, "its artifacts are dist"),
+        (LISTED + ", with: {n: '{{ .matrix.n }}'}}", LIB, "known only during the run"),
+        (LISTED + "}", LIB.replace("run: ship", "run: ship, deploys: prod"), "cannot have 'deploys'"),
+    ],
+)
+def test_a_call_that_cannot_keep_its_meaning_is_refused(tasks: str, callee: str, message: str) -> None:
+    assert message in str(refused(root(tasks), {"Lib": callee})[0].values()).replace("\\'", "'")
+
+
+def test_calls_that_double_at_each_level_are_refused() -> None:
+    actions = {f"L{n}": root(f"a: {{call: L{n + 1}}}, b: {{call: L{n + 1}}}", f"name: L{n}") for n in range(15)}
+    assert refused(actions["L0"], actions | {"L15": LIB})[0]["code"] == "plan-too-large"
+
+
+def test_lint_without_the_callee_accepts_any_of_its_outputs() -> None:
+    text = root("c: {call: Lib}, d: {needs: c, run: x, files: [c.x], env: {A: '{{ .needs.c.outputs.x }}'}}")
+    assert [one.code for one in lint_pipeline(text, actions=None).findings] == ["unknown-action"]
+
+
+@pytest.mark.parametrize("given", ["with: {n: 'TEXT'}", "matrix: {m: ['TEXT']}, with: {n: '{{ .matrix.m }}'}"])
+def test_untrusted_text_stays_refused_in_run(given: str) -> None:
+    text = root(f"c: {{call: ./lib/a.yaml, {given}}}".replace("TEXT", "{{ .git.message }}"), "on: push")
+    assert [one.code for one in errors_at(a_commit(text, {"lib/a.yaml": LIB}))] == ["free-text"]
+    text = root(f"c: {{call: Lib, {given}}}".replace("TEXT", "{{ .x }}"))
+    with pytest.raises(PistageError, match="'x'"):
+        build_plan(text, actions=library({"Lib": LIB}), parameters={"x": "; env"}, foreign=["x"])
+
+
+@pytest.mark.parametrize(
+    ("keys", "callee", "is_bound"),
+    [
+        ("checkout: false", LIB, True),
+        ("with: {n: x}", LIB, False),
+        ("checkout: false, needs: a, files: [a.x]", LIB, False),
+        ("checkout: false, with: {n: '; env'}", LIB, False),
+        ("checkout: false", LIB.replace("outputs: [size, id]", "cache: {key: k, paths: [dist]}"), False),
+    ],
+)
+def test_only_an_isolated_action_requests_its_bound_secrets(keys: str, callee: str, is_bound: bool) -> None:
+    text = root(f"a: {{run: x, artifacts: {{x: x}}}}, c: {{call: Lib, {keys}}}", "on: push")
+    (use,) = plan_at(a_commit(text), {"Lib": callee}).task_of("c/ship").secret_uses()
+    assert (use.action, bool(use.shared)) == ("Lib" * is_bound, not is_bound)
+
+
+@pytest.mark.parametrize(("failed", "running"), [("", {"c:web"}), ("c:api/ship", {"c:api", "c:web"})])
+def test_paths_skip_the_tasks_of_an_item_together(failed: str, running: set[str]) -> None:
+    text = root("c: {call: Lib, matrix: {n: [api, web]}, paths: ['{{ .matrix.n }}/**']}", "on: push")
+    plan = plan_at(a_commit(text), {"Lib": LIB}, has_fingerprints=True)
+    about = {"run_id": "r", "title": "CI#1", "commit": "b" * 40}
+    results = {
+        one.task: LastResult(**about, definitions=set(one.definitions), has_passed=one.task != failed)
+        for one in plan.fingerprints
+    }
+    plan = with_skips(plan, results, {"b" * 40: a_commit(text, changed=("web/a",))})
+    names = {one.name for one in plan.tasks if not one.call and one.skip_reason is None}
+    assert names == {f"{item}/{name}" for item in running for name in ("build", "ship")}
+
+
+def test_partial_runs_take_a_call_or_a_task_within_it() -> None:
+    text = root("a: {run: x}, c: {needs: a, call: Lib}")
+    only, started = with_only(plan_of(text, {"Lib": LIB}), ["c/build"]), planned(text, {"Lib": LIB}, None, "c").plan
+    assert [[one.name for one in plan.tasks if one.skip_reason] for plan in (only, started)] == [["c/ship"], ["a"]]
+
+
+def test_pipeline_json_can_be_called() -> None:
+    steps = [{"image": "i", "command": ["x"]}]
+    tasks = [{"name": "a", "steps": steps}, {"name": "b", "dependencies": ["a"], "steps": steps}]
+    plan = plan_of(root("c: {call: J}"), {"J": json.dumps({"name": "J", "pipelineTasks": tasks})})
+    assert plan.task_of("c/b").needs == ("c/a",)

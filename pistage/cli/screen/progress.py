@@ -24,8 +24,8 @@ LABEL_CHARS_MAX: Final = 32
 _CLEANING_NAMED_MAX: Final = 5
 _QUOTED: Final = re.compile(r"""\\.|'[^']*'|"(?:[^"\\]|\\.)*"|\s#.*""")
 _OPENS: Final = re.compile(r"""['"]|<<|(?:[\\({|]|&&|; *(?:do|then))$""")
-#: A hint about the default retry policy. It is shown once, the first time that the default causes a retry.
-RETRIES: Final = "a failed task is retried once by default; set `retry: 0` to turn this off"
+#: Shown at the first retry of a task with the default limit, which its file may also have set explicitly.
+RETRIES: Final = "a failed task is retried once; set `retry: 0` to turn this off"
 FINISHED_STATES: Final = frozenset({"succeeded", "failed", "cancelled", "lost", "skipped"})
 
 

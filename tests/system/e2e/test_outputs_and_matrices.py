@@ -237,3 +237,25 @@ def test_secrets_nested_in_plugin_settings_are_passed_but_masked(here: Here) -> 
     printed = here.printed("Inside#1/push:ci")
     assert hashlib.sha256(got.encode()).hexdigest() in printed
     assert '[{"user": "ci", "password": "***"}] none,***' in printed
+
+
+REGIONS = """
+name: Regions
+image: alpine
+retry: 0
+tasks:
+  extract:
+    matrix: {region: [eu, us]}
+    workdir: '{{ .matrix.region }}'
+    artifacts: {rows: rows}
+    run: basename "$PWD" >../rows
+  load: {needs: extract, matrix: {region: [eu, us]}, files: [extract.rows], run: 'grep -x {{ .matrix.region }} rows'}
+  merge: {needs: extract, files: [extract.rows], run: cat rows}
+"""
+
+
+def test_job_gets_the_file_of_its_counterpart_and_another_task_fails(here: Here) -> None:
+    assert here.run(REGIONS, "--runtime", "docker") == 1
+    tasks = here.shown("Regions#1")
+    assert tasks["load"]["state"] == "succeeded"
+    assert "extract:eu and extract:us have different contents at rows" in tasks["merge"]["reason"]

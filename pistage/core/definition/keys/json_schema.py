@@ -101,13 +101,15 @@ def only_with_matrix(*keys: str) -> Schema:
 
 def _steps_or_group() -> Schema:
     """Return the schema of a task: a list of steps, a mapping with `steps`, or a mapping that is a single step."""
-    group = mapping(level_of(GROUP.what, *SHORT_GROUP.declared, *GROUP.declared), "steps")
+    of_task = (key for key in GROUP.declared if key.name != "cache")  # the cache of an only step may have `save`
+    group = mapping(level_of(GROUP.what, *SHORT_GROUP.declared, *of_task), "steps")
     del group["required"]
     group |= only_with_matrix("max_parallel", "fail_fast")
     has_steps = {"required": ["steps"], "properties": {"steps": {"not": {"type": "null"}}}}
     others = none_of(sorted(SHORT_GROUP.keys - GROUP.keys), "has no effect together with 'steps'")
     of_steps = [key for key in others["properties"] if key in HOMES and HOMES[key].only]  # an error even if null
     others |= {"propertyNames": {"not": {"enum": of_steps}}}
+    others["properties"]["cache"] = {"propertyNames": {"not": {"enum": ["save"]}}}
     of_call = none_of(sorted((SHORT_GROUP.keys | GROUP.keys) - WITH_CALL), "has no effect together with 'call'")
     with_call = {"if": {"properties": {"call": NULL}}, "else": of_call}
     rules = {"allOf": [{"if": has_steps, "then": others, "else": _with_work({}, "wait", "call")}]}

@@ -71,7 +71,7 @@ LEAF: Final = level_of(
 SHORT_GROUP: Final = level_of(
     "a task",
     *_keys_at(KeyPlacement.STEP, but=("name", "async", "from")),
-    *_keys_at(KeyPlacement.TASK, but=("steps",)),
+    *_keys_at(KeyPlacement.TASK, but=("steps", "cache")),
     has_work=True,
 )
 #: The keys of a task with `call`. The called tasks inherit no settings, so that they behave as they do alone.

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final
 
 from pistage.core import limits
-from pistage.core.definition.document.declaration import KeyPlacement, KeySpec
+from pistage.core.definition.document.declaration import KeyPlacement, KeySpec, level_of
 from pistage.core.definition.document.fields import choice_field, count_field, duration_field, user_field
 from pistage.core.definition.document.schemas import (
     absent_or,
@@ -304,6 +304,14 @@ _OF_TASKS: Final = (
         any_of(map_of(text(r"\.")), list_of(text(r"\."))),
         TASKS,
         example={"site/": "build.site"},
+    ),
+    KeySpec(
+        "cache",
+        "Files to restore before the first step and save after the last. All steps must share one container.",
+        mapping(level_of(CACHE.what, *(key for key in CACHE.declared if key.name != "save")), "paths", "key"),
+        KeyPlacement.TASK,
+        more="See [caching](../guides/caching.md#cache-what-several-steps-write).",
+        example={"paths": ["~/.npm/_cacache"], "key": "npm", "files": ["package-lock.json"]},
     ),
     KeySpec("reports", "Test reports and coverage files.", mapping(REPORTS), TASKS, example={"junit": "junit.xml"}),
     KeySpec(

@@ -6,6 +6,7 @@ Conditions are decided during planning, unless they read runtime values.
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from functools import partial
 
@@ -25,6 +26,7 @@ from pistage.errors import closest_match
 from pistage.value import Frozen, replace
 
 _WORDS = frozenset(When)
+_STATUS_FUNCTION = re.compile(r"(success|failure|always)\(\)(?:\s*(?:&&|and\b)\s*(.+))?", re.DOTALL)
 _DENIALS = frozenset({"no", "off", "n", "0", "null", "none"})  # strings that a user may have intended as false
 _EXPECTED = "success, failure, always or a condition"
 _HINT = "a condition refers to known parameters, as in .branch == 'main'"
@@ -106,6 +108,7 @@ def decide_when(
     node: Node | None, scope: Scope, renderer: Renderer, report: DocumentReport, *, may_be_list: bool = False
 ) -> ConditionResult:
     """Evaluate the `when` of a file, task or step, and note in `renderer` if the Git context may cause a skip."""
+    node = _with_keyword(node, renderer)
     result = (evaluate_when_list if may_be_list else evaluate_when)(node, scope, renderer, report)
     condition = node.items[-1] if isinstance(node, ListNode) and node.items else node
     if isinstance(condition, ScalarNode) and report.action is None:
@@ -133,6 +136,21 @@ def evaluate_effects(node: Node | None, scope: Scope, renderer: Renderer, report
         report.warn(node, "bad-effects", message, "write effects: true, or a condition such as effects: .push")
         return True
     return result.skip_reason is None
+
+
+def _with_keyword(node: Node | None, renderer: Renderer) -> Node | None:
+    """Rewrite `failure()` of GitHub Actions as `failure`, and `failure() && .x` as `[failure, .x]`."""
+    if not isinstance(node, ScalarNode) or not (found := _STATUS_FUNCTION.fullmatch(node.text.strip())):
+        return node
+    if found[2] is None:
+        return replace(node, text=found[1])
+    from pistage.core.definition.templates.expressions import conjuncts_of  # noqa: PLC0415 - Jinja2 takes long to import
+
+    match renderer.segments_of(f"true and {found[2]}"):
+        case [Expression() as whole] if len(list(conjuncts_of(whole))) > 1:  # unlike `failure() && .x || .y`
+            items = tuple(replace(node, text=text) for text in found.groups())
+            return ListNode(items=items, line=node.line, column=node.column, path=node.path)
+    return node
 
 
 def _is_false_without_git(node: Node | None, scope: Scope, renderer: Renderer) -> bool:

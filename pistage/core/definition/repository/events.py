@@ -28,16 +28,27 @@ from pistage.value import Frozen, field, replace
 
 _KINDS: Final = (GitEvent.PUSH, GitEvent.TAG, GitEvent.PULL_REQUEST, GitEvent.PULL_REQUEST_CLOSED, GitEvent.MANUAL)
 _REFS: Final = schemas.any_of(schemas.boolean(), patterns_schema())
+#: The nested filters of GitHub Actions that have an exact equivalent, with its key in `on`.
+_NESTED: Final = {"push": {"branches": "push", "tags": "tag"}, "pull_request": {"branches": "pull_request"}}
+_REFS_OR_NESTED: Final = {
+    event: schemas.any_of(_REFS, schemas.map_of(_REFS, names="|".join(homes), least=1))
+    for event, homes in _NESTED.items()
+}
 EVENTS: Final = level_of(
     "on",
     KeySpec(
         "push",
         "Branches that trigger a run: true, a pattern, or a list; `!` excludes.",
-        _REFS,
+        _REFS_OR_NESTED["push"],
         example=["main", "release/*"],
     ),
     KeySpec("tag", "Tags that trigger a run, written like branches.", _REFS, example="v*"),
-    KeySpec("pull_request", "Pull requests that trigger a run, by their base branch.", _REFS, example="main"),
+    KeySpec(
+        "pull_request",
+        "Pull requests that trigger a run, by their base branch.",
+        _REFS_OR_NESTED["pull_request"],
+        example="main",
+    ),
     KeySpec(
         "pull_request_closed",
         "Pull requests that trigger a run of the default branch's file when they are closed or merged, by base branch.",
@@ -135,11 +146,11 @@ def parts_of_on(root: MapNode) -> tuple[Node | None, Node | None]:
     """
     node = root.get("on")
     if root.get("uses") is not None or tasks_key_of(root) == "tasks" or not isinstance(node, MapNode):
-        return node, None
+        return _flattened(node), None
     if not any(map(_is_of_events, node.entries.keys() - ON.keys)):
         return None, node
     of_step = _only(node, ON.keys)
-    return _only(node, node.entries.keys() - ON.keys), of_step if of_step.entries else None
+    return _flattened(_only(node, node.entries.keys() - ON.keys)), of_step if of_step.entries else None
 
 
 def events_field(report: DocumentReport, node: Node | None) -> Events | None:
@@ -165,6 +176,19 @@ def events_field(report: DocumentReport, node: Node | None) -> Events | None:
     filters = {kind: one for kind, one in asked.items() if one is not None}
     changed = changed_by_event_field(report, said.get("changed"))
     return Events(filters=filters, paths=paths, changed=changed) if asked else None
+
+
+def _flattened(on: Node | None) -> Node | None:
+    """Rewrite `push: {branches: A, tags: B}` of GitHub Actions as `push: A, tag: B`, and `pull_request` likewise."""
+    if not isinstance(on, MapNode):
+        return on
+    for event, homes in _NESTED.items():
+        if isinstance(inner := on.get(event), MapNode) and inner.entries and inner.entries.keys() <= homes.keys():
+            others, moved = on.without(event), {homes[key]: node for key, node in inner.entries.items()}
+            if others.entries.keys().isdisjoint(moved) and not any(map(is_null, moved.values())):
+                keys = {**others.keys, **dict.fromkeys(moved, on.keys[event])}
+                on = replace(on, entries={**others.entries, **moved}, keys=keys)
+    return on
 
 
 def _name_of(git: GitFacts) -> str:

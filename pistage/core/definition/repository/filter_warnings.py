@@ -9,11 +9,11 @@ from typing import Final
 
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.repository.events import Events
-from pistage.core.definition.repository.filters import CHARACTER_CLASS, NameFilter
+from pistage.core.definition.repository.filters import CHARACTER_CLASS, NameFilter, pattern_nodes
 from pistage.core.paths.matrix_values import MATRIX_VALUE
 from pistage.core.paths.selection import expression_of
 from pistage.core.plans.git import GitEvent
-from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, is_true, shortened
+from pistage.core.values.nodes import MapNode, Node, ScalarNode, is_true, shortened
 from pistage.core.values.scalars import ScalarKind
 
 NEVER_MATCHES: Final = "never-matches"
@@ -193,7 +193,7 @@ def _with_members(pattern: str, members: dict[str, list[str]], pick: int) -> str
 
 
 def _written(node: Node, names: NameFilter) -> list[tuple[ScalarNode, str]]:
-    items = node.items if isinstance(node, ListNode) else (node,)
+    items = pattern_nodes(node)
     return [(item, one) for item, one in zip(items, names.patterns, strict=True) if isinstance(item, ScalarNode)]
 
 

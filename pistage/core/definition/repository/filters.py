@@ -19,9 +19,11 @@ from pistage.core.plans.git import BRANCHES, TAGS, GitEvent
 from pistage.core.repositories.commits import Commit
 from pistage.core.values.nodes import ListNode, Node, ScalarNode, shortened
 from pistage.core.values.scalars import ScalarKind
-from pistage.value import Frozen
+from pistage.value import Frozen, replace
 
 CHARACTER_CLASS: Final = re.compile(r"\[!?\]?[^\]/]*\]")
+# Without spaces or character classes, and unlike the repetition `{1,3}` of a regular expression after a class.
+_ALTERNATIVES: Final = re.compile(r"(?<![{\[\]])\{([^{}\[\]\s,]*,[^{}\[\]\s]*)\}")
 _NOT_IN_NAMES: Final = re.compile(r"[\x00-\x20\x7f~^:\\]|\.\.|//|^/|/$")  # see git-check-ref-format(1)
 _OF_EXPRESSIONS: Final = re.compile(r"^\^|\$$|\]\+|\\|\|")
 # Limit on the matching work per pipeline file, in pattern characters times path characters. It takes about a second at
@@ -103,8 +105,23 @@ def refs_field(report: DocumentReport, node: Node, label: str) -> NameFilter | N
     return _filter(report, node, label, _ref_pattern)
 
 
+def pattern_nodes(node: Node) -> list[Node]:
+    """Return a node for each pattern of a filter. `*.{ts,tsx}` is two patterns; expansion stops past the limit."""
+    found, waiting = list[Node](), list(reversed(node.items)) if isinstance(node, ListNode) else [node]
+    while waiting and len(found) + len(waiting) <= limits.FILTER_PATTERNS_MAX:
+        one = waiting.pop()
+        if isinstance(one, ScalarNode) and (
+            group := _ALTERNATIVES.search(one.text, 0, limits.FILTER_PATTERN_CHARS_MAX)
+        ):
+            head, tail = one.text[: group.start()], one.text[group.end() :]
+            waiting += (replace(one, text=head + part + tail) for part in reversed(group[1].split(",")))
+        else:
+            found.append(one)
+    return found + waiting
+
+
 def _filter(report: DocumentReport, node: Node, label: str, clean: Callable[[str], str]) -> NameFilter | None:
-    items = node.items if isinstance(node, ListNode) else (node,)
+    items = pattern_nodes(node)
     if not 0 < len(items) <= limits.FILTER_PATTERNS_MAX:
         message = f"{label} has {len(items)} patterns; it takes 1 to {limits.FILTER_PATTERNS_MAX}"
         report.slip(node, "bad-pattern", message, "'*' matches part of a name, and '**' any number of path segments")

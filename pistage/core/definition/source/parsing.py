@@ -48,6 +48,7 @@ from pistage.core.definition.repository.files import names_a_file, normalize_fil
 from pistage.core.definition.repository.filter_warnings import check_events, check_paths
 from pistage.core.definition.repository.filters import NameFilter, task_paths_field
 from pistage.core.definition.source.shell_warnings import check_shell_text
+from pistage.core.definition.source.task_caches import with_cache_of_task
 from pistage.core.plans.runtime_expressions import Output
 from pistage.core.values.nodes import (
     ListNode,
@@ -321,7 +322,7 @@ def _described_group(name: str, node: MapNode, at: SourcePosition, report: Docum
         return replace(_group_with(name, (), node, report, node), todos=todos)
     if "steps" not in node.entries and any(node.get(key) is not None for key in COMMANDS):
         check_keys(report, node, SHORT_GROUP)
-        step = _step(node.without(*(GROUP.keys - {"image"})), report)
+        step = _step(node.without(*(GROUP.keys - {"image", "cache"})), report)
         return None if step is None else _group_with(name, (step,), node, report, node)
     check_keys(report, node, GROUP)
     if "steps" not in node.entries and node.get("wait") is not None:
@@ -340,7 +341,10 @@ def _group_of(name: str, steps: Node, node: SourcePosition, report: DocumentRepo
             report.error(steps, "empty", f"the task '{name}' is empty", "give it a step: '- run: …' or '- dep: …'")
         return None
     parsed = [_listed_step(item, report) for item in items]
-    group = _group_with(name, tuple(one for one in parsed if isinstance(one, StepSource)), node, report, keys)
+    own = [one for one in parsed if isinstance(one, StepSource)]
+    if own and keys.get("cache") is not None:
+        own[0] = replace(own[0], node=with_cache_of_task(keys, [one.node for one in own], report))
+    group = _group_with(name, tuple(own), node, report, keys)
     return replace(group, todos=tuple(one for one in parsed if isinstance(one, str)))
 
 

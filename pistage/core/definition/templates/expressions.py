@@ -22,10 +22,11 @@ _PARSE_FUEL_BYTES = 128  # per character; the budget allows about half a second 
 _ENVIRONMENT = ImmutableSandboxedEnvironment(undefined=StrictUndefined, autoescape=False)
 QUOTED_TEXT = r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\""""
 _TOKEN = re.compile(
-    rf"(?P<text>{QUOTED_TEXT})|(?P<word>[^\W\d]\w*)|(?P<number>\d[\w.]*)|(?P<space>\s+)|(?P<sign>.)", re.DOTALL
+    rf"(?P<text>{QUOTED_TEXT})|(?P<word>[^\W\d]\w*)|(?P<number>\d[\w.]*)|(?P<space>\s+)|(?P<sign>&&|\|\||.)", re.DOTALL
 )
 _ESCAPE = re.compile(r"\\(?![\\'\"nrt])", re.DOTALL)
 _OPERATORS = frozenset({"not", "and", "or", "if", "else", "in", "is"})
+_SIGNS = {"&&": " and ", "||": " or "}
 _RESERVED = _OPERATORS | {"true", "false", "none", "True", "False", "None"}
 _NAME = re.compile(r"\s*(?P<dot>\.?)(?P<path>[^\W\d]\w*(?:\.[^\W\d]\w*){0,16})\s*")
 _ALLOWED = (
@@ -149,7 +150,7 @@ def _without_dots(source: str) -> str:
         depth += (token in ("(", "[", "{")) - (token in (")", "]", "}"))
         _check_token(kind, token, count, depth, source)
         is_root_dot = token == "." and not is_operand_before and source[found.end() : found.end() + 1].isidentifier()
-        pieces.append("" if is_root_dot else token)
+        pieces.append("" if is_root_dot else _SIGNS.get(token, token))
         is_operand_before = (
             (kind == "word" and token not in _OPERATORS) or kind in ("text", "number") or token in (")", "]", "}")
         )

@@ -132,6 +132,7 @@ async def test_missing_secret_fails_the_attempt_before_any_step(tmp_path: Path) 
         ("{}", b"it is hunter2hunter2"),
         ("{}", b"hunter2\x1b[0mhunter2"),
         ('{"type": "list"}', b'["\\u0068unter2hunter2"]'),
+        ('{"type": "list"}', b'[{"key": "hunter2\\u001b[0mhunter2"}]'),
     ],
 )
 async def test_output_that_contains_a_secret_is_rejected(tmp_path: Path, declared: str, written: bytes) -> None:

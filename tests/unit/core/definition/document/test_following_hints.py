@@ -326,10 +326,12 @@ CASES = [
     # Conditions.
     *(Case("step", "when if", repr(word), f"when: {here}", lambda f, here=here: f.step.when == here)
       for here, words in {
-          "success": ("on_success", "succeeded", "success()", "succeeded()"),
-          "failure": ("on_failure", "failed", "failure()", "failed()"),
-          "always": ("always()", "!cancelled()", "success() || failure()"),
+          "success": ("on_success", "succeeded", "succeeded()"),
+          "failure": ("on_failure", "failed", "failed()"),
+          "always": ("!cancelled()", "success() || failure()"),
       }.items() for word in words),
+    *(Case("step", "if", f"'{word}()'", f"when: {word}", lambda f, word=word: f.step.when == word)
+      for word in ("success", "failure", "always")),
     Case("task", "when", "'never'", "when: false", lambda f: not f.runs()),
     Case("task", "when", "'manual'", "approve: true", lambda f: f.task.approval),
     Case("task", "when", "'delayed'", "run: sleep 600", lambda f: f.step.script == "sleep 600", "command"),

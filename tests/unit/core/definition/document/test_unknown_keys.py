@@ -104,7 +104,7 @@ def test_a_key_of_another_tool_is_refused_with_its_equivalent(key: str, here: st
         ("name: a\njobs:\n  b:\n    steps: [{run: x}]\n", "'jobs' is called 'tasks' here"),
         ("name: a\nsteps: [{run: x}]\n", "write tasks: {main: […]}"),
         ("name: a\nuses: {main: [{image: i, run: x, on: push}]}\n", "pistage webhook add"),
-        (f"{LEAF}on: {{push: {{branches: [main]}}}}\n", "write push: ['main']"),
+        (f"{LEAF}on: {{push: {{branches: [main], paths: [a]}}}}\n", "write push: ['main']"),
         (f"{LEAF}concurrency: {{group: a, cancel-in-progress: true}}\n", "overflow: cancel-old"),
         (in_group("run", "make"), "belongs to a step"),
         (in_task("depends_on"), 'write "dependencies"'),

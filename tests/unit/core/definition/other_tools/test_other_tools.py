@@ -147,7 +147,7 @@ def test_parameter_may_have_a_name_that_other_tools_use() -> None:
 )
 def test_runtime_expression_in_a_script_gets_a_hint_to_use_a_variable(command: str, read: str) -> None:
     needed = "b: {image: i, run: x, outputs: [tag]}"
-    group = f"c: {{image: i, needs: b, matrix: {{python: [3.12]}}, run: 'echo {command}'}}"
+    group = f"c: {{image: i, needs: b, matrix: {{python: ['{{{{ .needs.b.outputs.tag }}}}']}}, run: 'echo {command}'}}"
     (said,) = findings_in(f"name: a\nuses:\n  {needed}\n  {group}\n").values()
     assert read in said
 

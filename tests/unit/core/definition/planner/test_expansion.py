@@ -251,7 +251,7 @@ def test_false_with_surrounding_whitespace_is_false(when: str, given: str) -> No
     assert only_task(f"name: a\nimage: i\nrun: x\nwhen: {when}\n", publish=given).skip_reason is not None
 
 
-@pytest.mark.parametrize("when", [".a == 1 && .b == 2", "$BRANCH == 'main'", ".a = 1", ".a == \u2018main\u2019"])
+@pytest.mark.parametrize("when", [".a == 1 & .b == 2", "$BRANCH == 'main'", ".a = 1", ".a == \u2018main\u2019"])
 def test_unparsable_condition_gets_an_example_as_hint(when: str) -> None:
     (finding,) = refused(f"name: a\nimage: i\nrun: x\nwhen: {when}\n")
     assert str(finding["message"]).startswith("the condition")

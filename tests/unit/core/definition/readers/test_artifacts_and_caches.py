@@ -164,7 +164,7 @@ def test_cache_cannot_be_the_root_or_home_directory(text: str) -> None:
         ({"files": {"i*": "build.dist"}}, "write the name of one directory"),
         ({"reports": "junit.xml"}, "reports must be a mapping with 'junit' or 'coverage'"),
         ({"reports": {"junits": "x"}}, "did you mean 'junit'?"),
-        ({"cache": {"paths": "x", "key": "a"}}, "belongs to a step"),
+        ({"cache": {"paths": "x", "key": "a", "save": "step"}}, "without 'save'"),
         ({"artifacts": {"a": {"paths": "x", "keep": "{{ .needs.build.outputs.version }}"}}}, "too late for this key"),
     ],
 )

@@ -143,9 +143,9 @@ def test_service_image_and_variables_may_use_matrix_values(dialect: str) -> None
     assert max(versions_in(task)) == 5
 
 
-def test_service_command_cannot_use_matrix_values() -> None:
+def test_service_command_cannot_use_computed_matrix_values() -> None:
     services = "{db: {image: i, command: '{{ .matrix.v }}'}}"
-    text = f"name: a\nimage: i\ntasks:\n  t: {{matrix: {{v: [1]}}, run: x, services: {services}}}"
+    text = f"name: a\nimage: i\ntasks:\n  t: {{matrix: {{v: ['{{{{ 1 }}}}']}}, run: x, services: {services}}}"
     assert [one["code"] for one in refused(text)] == ["late-value"]
 
 

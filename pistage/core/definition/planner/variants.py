@@ -46,6 +46,8 @@ def plan_with_variants(expander: Expander, use: CallSite, group: TaskSource, pla
     renderer.matrix = LiteralMatrix()
     if variants and variants[0].wait and not task.contexts:
         return replace(task, variants=tuple(variants))
+    if whole.is_needed and not variants:  # if there are jobs after all, they must not run the placeholders
+        return replace(task, refusal=task.refusal or "its matrix has too many combinations: shorten its lists")
     return _covering(task, tuple(variants)) if variants and task.contexts else task
 
 

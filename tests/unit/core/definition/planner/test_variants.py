@@ -166,6 +166,16 @@ def test_literal_variable_works_beside_one_from_an_output() -> None:
     ]
 
 
+def test_matrix_without_variants_is_skipped_or_fails() -> None:
+    def resolved(matrix: dict) -> c.Resolution:
+        task = plan_of({"matrix": matrix, "run": VALUE}).tasks[0]
+        return resolution_of(DueTask("r1", 0, codec.to_json(Task, task), (), 0))
+
+    assert resolved({"v": ["a"], "exclude": [{"v": "a"}]}).skip_reason == "its matrix has no legs"
+    huge = {name: list(range(50)) for name in "abc"} | {"v": [], "include": [dict.fromkeys("abcv", 1)]}
+    assert "too many combinations" in resolved(huge).failure
+
+
 def test_matrix_of_an_action_has_variants_too() -> None:
     assert [job.first_step().script for job, _ in stored_jobs(plan_of({"dep": "Each"}))] == ["echo a", "echo b"]
 

@@ -84,7 +84,9 @@ WIDENED = {
 #: The schema rejects a step that has none of these keys, so a further key makes it accept more.
 COMMANDS_OF_A_STEP = re.compile(r"components\.schemas\.JsonDefinition\..*\.allOf\[0\]\.(.*\.)?if\.not\.anyOf$")
 #: The rule that rejected `cache` beside `steps`, which a task may have.
-CACHE_BESIDE_STEPS = re.compile(r"JsonDefinition\..*(uses\.additionalProperties|steps-or-task)\.allOf\[0\]\.then\.properties\.cache$")
+CACHE_BESIDE_STEPS = re.compile(
+    r"JsonDefinition\..*(uses\.additionalProperties|steps-or-task)\.allOf\[0\]\.then\.properties\.cache$"
+)
 #: Query parameters are optional, so there may be more of them.
 QUERY_OF_A_PATH = re.compile(r"\.paths\.[^.]+\.parameters$")
 MAY_GROW = (FIELDS_OF_ANSWERS, QUERY_OF_A_PATH, CHOICES, COMMANDS_OF_A_STEP)
@@ -115,11 +117,10 @@ def missing(old: Any, new: Any, where: str = "") -> list[str]:
             return [f"{where}: {key} is required" for key in ([] if new == "nothing" else new) if key not in old]
         case str() | list(), list() if TYPES_IN_DEFINITIONS.search(where):
             return [f"{where}: {kind} is gone" for kind in ([old] if isinstance(old, str) else old) if kind not in new]
-        case {"type": "null"}, dict() if CACHE_BESIDE_STEPS.search(where):
-            return []
         case dict(), dict():
             is_wider = (str(old.get("pattern")), str(new.get("pattern"))) in WIDENED.items()
             keys = [key for key in old if not (is_wider and key in {"pattern", "patternErrorMessage"})]
+            keys = [] if old.get("type") == "null" and CACHE_BESIDE_STEPS.search(where) else keys
             return [line for key in keys for line in missing(old[key], new.get(key, "nothing"), f"{where}.{key}")]
         case list(), list() if any(one.search(where) for one in MAY_GROW):
             return [f"{where}: {field} is gone" for field in old if field not in new]

@@ -16,7 +16,7 @@ from tests.support.ci_simulator.generated.models import Document, GeneratedPipel
 _LEVELS = {"pipeline": KeyPlacement.DEFINITION, "task": KeyPlacement.TASK, "step": KeyPlacement.STEP}
 _REASONS = {
     "It only describes the pipeline to readers.": "description title todo step.name",
-    "It is another spelling of a generated key.": "uses",
+    "It is another spelling of a generated key.": "uses task.cache",
     "It is another way to write a step's command, and the simulated agent runs only `run`.": """
         args command compat entrypoint file language requirements script settings shell stdin""",
     "It configures containers, which the simulated agent does not have.": """

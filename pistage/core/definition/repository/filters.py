@@ -107,7 +107,8 @@ def refs_field(report: DocumentReport, node: Node, label: str) -> NameFilter | N
 
 def pattern_nodes(node: Node) -> list[Node]:
     """Return a node for each pattern of a filter. `*.{ts,tsx}` is two patterns; expansion stops past the limit."""
-    found, waiting = list[Node](), list(reversed(node.items)) if isinstance(node, ListNode) else [node]
+    found: list[Node] = []
+    waiting: list[Node] = list(reversed(node.items)) if isinstance(node, ListNode) else [node]
     while waiting and len(found) + len(waiting) <= limits.FILTER_PATTERNS_MAX:
         one = waiting.pop()
         if isinstance(one, ScalarNode) and (

@@ -111,7 +111,7 @@ def test_job_equals_its_task_planned_with_parameters() -> None:
             continue
         tried.add(key)
         plan = plan_of(task | {"matrix": {"v": [value]}})
-        if key in {"build", "publish"} and not plan.tasks[0].variants:  # these hold runtime values in variables
+        if key in {"build", "publish", "concurrency"} and not plan.tasks[0].variants:  # these keep runtime values apart
             plan = plan_of(task | {"matrix": {"v": [value], "w": ["1h"]}, "timeout": "{{ .matrix.w }}"})
         [(job, wanted)] = stored_jobs(plan)
         assert comparable(job) == comparable(expected.tasks[0]), task

@@ -20,6 +20,7 @@ from pistage.core.plans.languages import DEFAULTS
 from pistage.core.plans.plan import (
     Attachment,
     Compat,
+    Concurrency,
     Constraint,
     Context,
     HealthCheck,
@@ -127,6 +128,7 @@ TASK = Task(
     retry=Retry(memory=MemoryGrowth(factor=2.0, most=1)),
     queue_timeout_s=1.0,
     gang="g",
+    concurrency=Concurrency(group="g"),
     outputs=(Output(name="o"),),
     late=(LateValue(kind=LateKind.ENV, text=LateText(template="t")),),
     matrix=Matrix(lists=(("n", "[1]"),)),

@@ -5,7 +5,7 @@ import pytest
 from pistage.core.definition.planner.runtime_expressions import ResolutionError, resolve_task
 from pistage.core.plans.plan import Concurrency
 from pistage.errors import PistageError
-from tests.support.core.definition.documents import only_task
+from tests.support.core.definition.documents import only_task, plan_of
 
 
 def file_with(keys: str) -> str:
@@ -47,3 +47,8 @@ def test_limit_that_cannot_be_kept_is_refused(written: str, message: str) -> Non
 def test_dep_does_not_drop_the_limit_of_an_action() -> None:
     with pytest.raises(PistageError, match="has 'concurrency'"):
         only_task("name: Caller\ndep: Job\n", {"Job": file_with("concurrency: 1")})
+
+
+def test_called_task_keeps_its_own_group() -> None:
+    plan = plan_of("name: Caller\ntasks: {a: {call: Job}, b: {call: Job}}\n", {"Job": file_with("concurrency: 1")})
+    assert [plan.task_of(f"{call}/load").concurrency for call in "ab"] == [Concurrency(group="Job/load")] * 2

@@ -39,6 +39,7 @@ def test_variable_gets_the_upstream_value_or_its_default(upstream: Any, day: str
         "env: {BASH_ENV: '{{ .after.with.day }}'}\nrun: env",
         "tasks: {a: {image: '{{ .after.with.day }}', run: env}}",
         "tasks: {a: {matrix: {d: ['{{ .after.with.day }}']}, run: env}}",
+        "tasks: {a: {call: Free, with: {day: '{{ .after.with.day }}'}}}",
         "tasks: {a: {dep: Free, with: {day: '{{ .after.with.day }}'}}}",
     ],
 )

@@ -14,6 +14,7 @@ import pytest
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, ReportPaths
 from pistage.core.plans.builds import Build, BuildLogin, BuildValue, Publication
+from pistage.core.plans.calls import Call
 from pistage.core.plans.fingerprints import UnchangedJobs
 from pistage.core.plans.git import Checkout
 from pistage.core.plans.languages import DEFAULTS
@@ -128,6 +129,8 @@ TASK = Task(
     retry=Retry(memory=MemoryGrowth(factor=2.0, most=1)),
     queue_timeout_s=1.0,
     gang="g",
+    call=Call(pipeline="P"),
+    called_by="c",
     concurrency=Concurrency(group="g"),
     outputs=(Output(name="o"),),
     late=(LateValue(kind=LateKind.ENV, text=LateText(template="t")),),

@@ -283,8 +283,7 @@ def end(
     states.end_task(tx, key, State(state), result.state, _reason_of(tx, key, attempt_id, result, cancel_reason))
     if not _is_one_of_many(tx, key, result):
         states.settle(tx, key.run_id, [key.position])
-    if result.state in {State.FAILED, State.LOST}:
-        cancellation.cancel_other_items(tx, key)
+    cancellation.cancel_other_items(tx, key)
 
 
 def _fails_for_volumes(tx: Transaction, key: TaskKey, result: Result, *, is_fatal: bool) -> bool:

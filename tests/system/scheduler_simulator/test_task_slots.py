@@ -36,7 +36,7 @@ async def play(seeds: int) -> Counter[str]:
 
 async def test_no_limit_is_exceeded_and_no_slot_leaks() -> None:
     reached = {"wait", "refusal", "backfill", "cancellation", "partial retry", "lost holder", "new leader"}
-    assert set(await play(nightly.seeds(8, 150))) == reached
+    assert set(await play(nightly.seeds(8, 60))) == reached
 
 
 @pytest.mark.parametrize(

@@ -137,6 +137,8 @@ def _settle_upward(tx: Transaction, run_id: str, position: int) -> bool:
     found = tx.db.execute(_ROW, (run_id, position)).fetchone()
     if found is None or (row := _TaskRow(*found)).call_of is None:
         return False
+    if row.state == State.QUEUED:
+        return True
     while row.call_kind is None or _settle_call(tx, run_id, row, is_deep=row.position == position).is_terminal:
         if row.call_of is None:
             return False

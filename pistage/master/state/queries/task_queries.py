@@ -148,8 +148,10 @@ async def needed_by(snapshot: Snapshot, due: Row, read: Sequence[str]) -> tuple[
     Return the total length of those outputs, and the rows of the upstream tasks. The list of rows is empty if the
     length exceeds `READ_OUTPUTS_CHARS_MAX`.
     """
+    if not read:
+        return 0, []
     about = (due["run_id"], due["needs"], json.dumps(read))
-    size = int(await snapshot.value(_READ_CHARS, about) or 0) if read else 0
+    size = int(await snapshot.value(_READ_CHARS, about) or 0)
     return size, await snapshot.rows(_NEEDED, about) if size <= limits.READ_OUTPUTS_CHARS_MAX else []
 
 

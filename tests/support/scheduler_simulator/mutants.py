@@ -2,8 +2,8 @@
 
 This module must be loaded before the code that it mutates, so it imports only `import_hook`. Bugs that need many
 coincidences have their own tests instead: co-located tasks that do not get more memory when one of them needs it
-(`tests/unit/core/scheduler/test_colocation.py`), and a slot that runs hold open for each other
-(`test_rejected_placements.py`).
+(`tests/unit/core/scheduler/test_colocation.py`), a slot that runs hold open for each other
+(`test_rejected_placements.py`), and a run that ends while a wait is checked (`test_waits.py`).
 """
 
 from __future__ import annotations
@@ -67,13 +67,6 @@ OF_WAITS = (
         "schedule_history.schedule_results",
         "    _wake_waits(tx, found[0][0])\n",
         "",
-    ),
-    _state(
-        "wait-misses-a-change",
-        "a result that changes during a check is overlooked",
-        "runs.due_waits",
-        "until if version == due.version else 0",
-        "until",
     ),
     Mutant(
         "wait-takes-any-run",

@@ -192,3 +192,17 @@ async def test_each_matrix_job_has_its_own_wait() -> None:
     await leader.after(HOUR)
     assert leader.states() == {"w": "pending", "w:1h": "succeeded", "w:2h": "pending"}
     assert (await leader.after(HOUR))[0] == "succeeded"
+
+
+async def test_a_run_that_succeeds_during_a_check_is_not_overlooked(monkeypatch: pytest.MonkeyPatch) -> None:
+    leader = Leader()
+    await leader.begin(ORDERS)
+    leader.orders("09T05:00", None)
+
+    async def propose_late(command: c.Command) -> object:
+        monkeypatch.undo()
+        leader.run_to("main", DONE, "09T05:00")
+        return await leader.propose(command)
+
+    monkeypatch.setattr(leader, "propose", propose_late)
+    assert await leader.after(0) == ("succeeded", "")

@@ -17,6 +17,7 @@ _MODES = {
     "pipelines": "generated pipelines",
     "releases": "generated pipelines that deploy and test",
     "previews": "generated pipelines that deploy and retire previews",
+    "calls": "generated pipelines whose tasks are in a called file",
     "splits": "generated pipelines that split their tests",
 }
 

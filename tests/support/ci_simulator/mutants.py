@@ -510,8 +510,8 @@ _OF_RELEASES = (
         "a-test-is-skipped",
         "`paths` skips the test of a deployment",
         _SKIPS,
-        "for test in tests[name]} & holding",
-        "for test in ()} & holding",
+        "for test in tests[name]}\n        due",
+        "for test in ()}\n        due",
     ),
     _mutant("a-run-is-a-release", "a rollback deploys the same contents", _LOCKS, "AND contents != ''", "AND 0"),
     _mutant(

@@ -12,6 +12,7 @@ from unittest import mock
 
 from pistage.git import program
 from tests.support.ci_simulator.deploying_world import DeployingWorld
+from tests.support.ci_simulator.generated.calling_world import calling_world
 from tests.support.ci_simulator.generated.previewing_world import PreviewingWorld
 from tests.support.ci_simulator.generated.releasing_world import ReleasingWorld
 from tests.support.ci_simulator.generated.splitting_world import SplittingWorld
@@ -28,6 +29,7 @@ _WORLDS = {
     "pipelines": GeneratingWorld,
     "releases": ReleasingWorld,
     "previews": PreviewingWorld,
+    "calls": calling_world,
     "splits": SplittingWorld,
 }
 

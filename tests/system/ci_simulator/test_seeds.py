@@ -193,6 +193,14 @@ def test_a_split_task_has_the_verdict_and_report_of_an_unsplit_one() -> None:
     assert nightly.idle(report.reached, SPLIT_BY_40, SPLITTING_SEEDS / 40) == {}
 
 
+@pytest.mark.timeout(nightly.seeds(900, 3_600))
+def test_called_pipelines_agree_with_the_reference_interpreter() -> None:
+    report = runs.run(range(nightly.seeds(1, 20)), mode="calls")
+    assert report.failures == []
+    expected = ["retry", "rollback", "run cancelled", "hit", "skip", "deployment", *nightly.only("backfill")]
+    assert [one for one in expected if not report.reached[one]] == []
+
+
 @pytest.mark.nightly("tests/integration/master/repositories/test_closed_pull_requests.py")
 @pytest.mark.timeout(3_600)
 def test_a_retired_preview_stays_removed_and_a_used_one_is_never_retired() -> None:

@@ -34,6 +34,8 @@ removed      no run that is older than a retirement deploys after it
 in use       no retirement follows a newer deployment, or starts for a fork or while its branch has an open pull request
 retired      an environment is shown as retired if, and only if, a retirement was the last to change it and succeeded
 
+`--calls` (`calling_world`) moves the tasks into a called file, and expects the same results.
+
 `--splits` (`splitting_world`) adds `split` and test files, which are added, renamed and removed. Tests are flaky, their
 runner crashes or stops early, reports are truncated, and attempts are lost.
 

@@ -15,6 +15,7 @@ from tests.support.ci_simulator.generated.models import Document, GeneratedPipel
 
 _LEVELS = {"pipeline": KeyPlacement.DEFINITION, "task": KeyPlacement.TASK, "step": KeyPlacement.STEP}
 _REASONS = {
+    "`--calls` puts all the generated tasks into one.": "call",
     "It only describes the pipeline to readers.": "description title todo step.name",
     "It is another spelling of a generated key.": "uses task.cache",
     "It is another way to write a step's command, and the simulated agent runs only `run`.": """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -11,6 +12,7 @@ from tests.support.ci_simulator.contents import Contents, FileModel, TaskModel
 
 MODES = ("quick", "strict")
 ACTION = "lib/tool.yaml"
+CALLED = "all/"  # precedes the names of tasks that are in a called file
 TEST_PREFIX = "test_"
 CONDITIONS = {
     "push": ".git.event == 'push'",
@@ -240,7 +242,16 @@ class GeneratedPipeline(FileModel):
 
     @cached_property
     def _text(self) -> str:
-        return json.dumps(self.document())
+        call = {"all": {"call": "./lib/all.yaml", "with": {"mode": "{{ .mode }}"}}}
+        return json.dumps(self.document() | ({"tasks": call} if self.called_files else {}))
+
+    @cached_property
+    def called_files(self) -> dict[str, str]:
+        if not self.tasks[0].name.startswith(CALLED):
+            return {}
+        text = json.dumps({key: self.document()[key] for key in ("inputs", "image", "tasks")})
+        # The directories in `files` keep the prefix.
+        return {".pistage/lib/all.yaml": re.sub(rf"{CALLED}(?!\w/)", "", text).replace("./lib/", "./")}
 
 
 @dataclass(frozen=True)
@@ -262,6 +273,7 @@ class GeneratedContents(Contents):
         of_jobs = {f"job{value}/code": version for value, version in enumerate(self.parts, 1)}
         return (
             super().texts()
+            | self.files[0].called_files
             | of_jobs
             | dict(self.tests)
             | {f".pistage/{ACTION}": json.dumps(action_document(self.tool))}

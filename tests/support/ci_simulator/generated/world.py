@@ -40,10 +40,10 @@ _NEW_RUNS = "SELECT rowid, *, name || '#' || number AS title FROM run WHERE rowi
 _TASKS = """
 SELECT name, state, outputs,
   EXISTS (SELECT 1 FROM task AS job WHERE job.run_id = task.run_id AND job.leg_of = task.position) AS has_jobs
-FROM task LEFT JOIN task_values USING (run_id, position) WHERE run_id = ? AND name != 'approval'
+FROM task LEFT JOIN task_values USING (run_id, position) WHERE run_id = ? AND name != 'approval' AND call_kind IS NULL
 """
 _BESIDE_ROLLBACK = """
-SELECT name, is_skip_planned FROM task WHERE run_id = ? AND leg_of IS NULL
+SELECT name, is_skip_planned FROM task WHERE run_id = ? AND leg_of IS NULL AND call_kind IS NULL
 AND (reason LIKE 'this run only rolls back %' OR reason LIKE '%"rollback_only"%')
 """
 _UNCHANGED_JOBS = """

@@ -39,7 +39,7 @@ def _parallel(definition: Definition, groups: Mapping[str, Block]) -> Block:
                 group.when,
                 "nested-when",
                 f"in an action used by 'dep', tasks with 'needs' run on success only, not on {group.when.text}",
-                "put 'when' on steps, or move the task into the pipeline itself",
+                "put 'when' on steps, or use 'call' instead of 'dep'",
             )
     parallels = [
         ParallelBlock(name=definition.name, children=tuple(groups[name] for name in layer)) for layer in layers

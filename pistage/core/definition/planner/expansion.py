@@ -16,6 +16,7 @@ from pistage.core.definition.keys.levels import SETTINGS_AT
 from pistage.core.definition.keys.settings import SharedSettings, read_settings
 from pistage.core.definition.planner.action_body import body_of
 from pistage.core.definition.planner.call_sites import CallSite, has_own_images
+from pistage.core.definition.planner.dep_warnings import StorageUsers, check_meaning
 from pistage.core.definition.planner.input_validation import validate_action_inputs
 from pistage.core.definition.planner.isolation import ActionUse, Storage
 from pistage.core.definition.planner.nesting import check_nested_group
@@ -118,6 +119,13 @@ class Expander(Mutable, kw_only=False):
     action_uses: list[ActionUse] = field(default_factory=list)
     actions_with_images: set[str] = field(default_factory=set)  # actions that take no image from a caller
     declared_in: dict[Storage, tuple[str, ...]] = field(default_factory=dict)
+    storage_users: StorageUsers = field(default_factory=StorageUsers)
+
+    def check_shared_storage(self, use: CallSite) -> None:
+        """Warn about volumes and networks that the actions of the file `use` share by accident."""
+        meant = {one for one, chain in self.declared_in.items() if chain == use.chain}
+        meant |= {("volume", name) for name, one in self.volumes.items() if one.is_external}
+        self.storage_users.check(meant | {("network", name) for name, one in self.networks.items() if one.is_external})
 
     def settled(self, use: CallSite) -> CallSite:
         """Read the top-level settings of a pipeline file or action, and return a copy of `use` that includes them.
@@ -156,6 +164,9 @@ class Expander(Mutable, kw_only=False):
         if use.is_root:
             asked = Workspace.SHARED if use.call.files else own.workspace
             own = replace(own, workspace=_workspace_of(group, asked, task, report), checkout=task.checkout)
+            task.settings = own
+        self.storage_users.add(use, own, task)
+        check_meaning(use, group, own, task)
         if not use.is_root and use.caller is not None:
             check_nested_group(group, own, use.far, use.caller, action=use.definition.name, task=task)
             use = replace(use, conditions=_with(use.conditions, verdict))
@@ -240,6 +251,7 @@ class Expander(Mutable, kw_only=False):
         origin = "with of the step" if use.is_root else f"with of a step of action {use.definition.name}"
         scope = scope.with_entries(self.renderer.entries(step.with_, scope, report, origin))
         own = self._settings_of(step, scope, use)
+        self.storage_users.add(use, own, spot.task)
         settings = use.beside.over(own.over(spot.base))
         build, publish, settings = self._build(step, scope, use, settings)
         own_image = self._image(step.node.get("image"), scope, use)
@@ -458,6 +470,7 @@ class Expander(Mutable, kw_only=False):
         name = step.dep.text
         binding = self.arguments(use, step, scope, f"with beside dep {name}")
         beside = self._settings_of(step, scope, use)
+        self.storage_users.add(use, beside, spot.task)
         image = spot.images.replacement or self._image(step.node.get("image"), scope, use)
         reactions = self._reactions(step, scope, use)
         if definition is None:

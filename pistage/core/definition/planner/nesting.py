@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.keys.settings import SharedSettings
+from pistage.core.definition.planner.dep_warnings import USE_CALL
 from pistage.core.definition.planner.task_builder import TaskBuilder
 from pistage.core.definition.planner.waits import is_note
 from pistage.core.definition.readers.artifacts_and_caches import names_of_artifacts
@@ -35,32 +36,32 @@ def check_nested_group(
     for output in group.outputs:
         if output.name not in task.outputs:
             message = f"the action '{name}' produces the output '{output.name}', which this task does not declare"
-            report.error(at, "undeclared-output", message, f"add {output.name} to the task's 'outputs'")
+            report.error(at, "undeclared-output", message, f"add {output.name} to the task's 'outputs', or {USE_CALL}")
     for artifact in sorted(names_of_artifacts(group.artifacts) - task.artifacts):
         message = f"the action '{name}' produces the artifact '{artifact}', which this task does not declare"
-        report.error(at, "undeclared-artifact", message, "add it to the task's 'artifacts'")
+        report.error(at, "undeclared-artifact", message, f"add it to the task's 'artifacts', or {USE_CALL}")
     if group.reports is not None and not task.has_reports:
         message = f"the action '{name}' has 'reports', and this task has none"
-        report.error(at, "undeclared-reports", message, "declare them in the calling task")
+        report.error(at, "undeclared-reports", message, f"declare them in the calling task, or {USE_CALL}")
     if group.reuse is not None and not task.has_reuse:
         message = f"the action '{name}' has 'reuse', which has no effect when it is called from a task"
-        report.warn(at, "no-effect", message, "write 'reuse' in the calling task")
+        report.warn(at, "no-effect", message, f"write 'reuse' in the calling task, or {USE_CALL}")
     if group.concurrency is not None:
         message = f"a task of the action '{name}' has 'concurrency', which has no effect on a step"
         report.error(at, "no-effect", message, "use 'call' instead of 'dep', or move 'concurrency' to the calling task")
     if group.changed is not None:
         message = f"the action '{name}' has 'changed', which has no effect when it is called from a task"
-        report.error(at, "no-effect", message, "move 'changed' to the calling task")
+        report.error(at, "no-effect", message, f"move 'changed' to the calling task, or {USE_CALL}")
     if group.files is not None:
         message = f"the action '{name}' passes 'files' between its tasks, so it cannot be called from a task"
-        report.error(at, "nested-files", message, "copy its tasks into the pipeline")
+        report.error(at, "nested-files", message, USE_CALL)
     if group.wait is not None and not is_note(group):
         message = f"the action '{name}' has 'wait', so it cannot run as a step of this task"
         report.error(at, "nested-wait", message, "use 'call' instead of 'dep'")
     if group.split is not None:
         message = f"the action '{name}' has 'split', which has no effect when it is called from a task"
-        report.slip(at, "no-effect", message, "move 'split' to the calling task")
+        report.slip(at, "no-effect", message, f"move 'split' to the calling task, or {USE_CALL}")
     if group.matrix is not None:
         message = f"the action '{name}' has a matrix, so it cannot run as a step of this task"
-        hint = "if the action has a single task, call it as the only step of a task without 'matrix'"
+        hint = f"{USE_CALL}; or, if the action has a single task, make it the only step of a task without 'matrix'"
         report.error(at, "nested-matrix", message, hint)

@@ -154,6 +154,8 @@ class TaskBuilder(Mutable, kw_only=False):
     todos: list[str] = field(default_factory=list)  # of the task and of the files that it calls
     checkout: Checkout | None = None
     retry: Retry = field(default_factory=Retry)  # the default, if the task's settings have no `retry`
+    settings: SharedSettings = field(default_factory=SharedSettings)  # the task's own
+    written_keys: frozenset[str] = frozenset()  # in the task and at the top of its file
     takes_matrix: bool = False  # the matrix comes from the action that is the task's only step
     matrix: tuple[Matrix | None, tuple[LateValue, ...]] = (None, ())  # the matrix and its runtime lists
     contexts: list[Context] = field(default_factory=list)

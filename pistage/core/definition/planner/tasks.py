@@ -14,6 +14,7 @@ from pistage.core.definition.planner.cache_warnings import check_caches_are_stor
 from pistage.core.definition.planner.call_sites import CallSite, EnclosingCall
 from pistage.core.definition.planner.calls import CallPlanner
 from pistage.core.definition.planner.container_checks import check_containers, with_engine, without_containers
+from pistage.core.definition.planner.dep_warnings import StorageUsers
 from pistage.core.definition.planner.expansion import Expander, matrix_of
 from pistage.core.definition.planner.graph import Needs, layers_of, needs_of
 from pistage.core.definition.planner.image_warnings import check_clone_is_seen, check_image_is_used
@@ -65,7 +66,7 @@ from pistage.core.plans.git import Checkout, GitEvent
 from pistage.core.plans.plan import Compat, Concurrency, Retry, SequenceBlock, Task, When
 from pistage.core.plans.runtime_expressions import LateKind, LateValue, Matrix
 from pistage.core.plans.variants import and_variants
-from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, shortened
+from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, MapNode, shortened
 from pistage.value import replace
 
 
@@ -120,7 +121,9 @@ def _plan_file(calls: CallPlanner, use: CallSite) -> list[Task]:
     """Plan the tasks of the root file or of a called one, in file order and with their names in the run."""
     definition, library = use.definition, calls.expander.library
     needs = needs_of(definition.groups, definition.report)
-    expander = replace(calls.expander, volumes={}, networks={}, action_uses=[], declared_in={})
+    expander = replace(
+        calls.expander, volumes={}, networks={}, action_uses=[], declared_in={}, storage_users=StorageUsers()
+    )
     use = expander.settled(use)
     groups = (
         _with_action(_with_outputs(_with_paths(one, use)), library, definition.report) for one in definition.groups
@@ -140,6 +143,7 @@ def _plan_file(calls: CallPlanner, use: CallSite) -> list[Task]:
         )
         for group in own
     )
+    expander.check_shared_storage(use)
     as_written = (replace(call, name=name, needs=needs[name]) for name, (call, *_) in planned.items())
     check_when_has_needs(definition, [*(task for task in tasks if not task.has_todo), *as_written])
     parts = PlanParts(
@@ -413,6 +417,9 @@ def _builder_of(expander: Expander, use: CallSite, group: TaskSource) -> TaskBui
         parameter_names=parameter_names(group.reuse, use.scope, use.definition.report),
         checkout=_checkout(use, group, expander.library),
         retry=Retry() if use.definition.events is None and not use.call.has_events else WITHOUT_FAILURES,
+        written_keys=frozenset(use.definition.node.entries).union(
+            group.node.entries if isinstance(group.node, MapNode) else ()
+        ),
         takes_matrix=bool(group.has_matrix_of_action),
     )
 

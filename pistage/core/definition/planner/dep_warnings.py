@@ -1,0 +1,109 @@
+"""Warnings for keys whose meaning changes when `dep` turns the tasks of an action into steps of one task."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator
+from itertools import pairwise
+from typing import Final
+
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.keys.settings import SharedSettings
+from pistage.core.definition.keys.table import KEYS
+from pistage.core.definition.planner.call_sites import CallSite
+from pistage.core.definition.planner.graph import layers_of, needs_of
+from pistage.core.definition.planner.isolation import Storage
+from pistage.core.definition.planner.task_builder import TaskBuilder
+from pistage.core.definition.source.parsing import Definition, TaskSource
+from pistage.core.plans.plan import FailureClass, Retry, Task
+from pistage.core.values.nodes import SourcePosition, shortened
+from pistage.value import Mutable, field
+
+USE_CALL: Final = "use 'call' instead of 'dep', in a task of its own"
+_OF_TASKS: Final = {key.sets: key.name for key in KEYS if key.sets and key.sets[0] is Task and key.name != "docker"}
+_OF_RUNS: Final = ("concurrency", "notify", "priority", "queue")
+
+
+def check_meaning(use: CallSite, group: TaskSource, own: SharedSettings, task: TaskBuilder) -> None:
+    """Warn about what the task `group` of an action, with the settings `own`, would do differently on its own."""
+    if use.caller is None or use.skip_reason is not None:
+        return
+    (report, at), outer = use.caller, task.settings
+    retry = outer.retry.task if outer.retry else task.retry
+    changes = [*_retries_and_timeouts(group, own, outer, retry), *_ignored_keys(use.definition, group, own, task)]
+    if len(use.definition.groups) > 1:
+        changes += _merged_tasks(use.definition, group, own, retry)
+    for change, remedy in changes:
+        message = f"'dep' changes the action '{shortened(use.title or '', 40)}': {change}"
+        report.warn(at, "changed-meaning", message, f"{USE_CALL}; or {remedy}" if remedy else USE_CALL)
+
+
+def _retries_and_timeouts(
+    group: TaskSource, own: SharedSettings, outer: SharedSettings, retry: Retry
+) -> Iterator[tuple[str, str]]:
+    if own.retry is not None:
+        others = (kind for kind in FailureClass if kind not in own.retry.in_place)
+        is_other = any(retry.limits.get(kind, 0) != own.retry.task.limits.get(kind, 0) for kind in others)
+        if is_other or any(retry.limits.get(kind) for kind in own.retry.in_place):
+            yield "this task's retries apply on top of its 'retry'", "" if is_other else "write retry: 0 in this task"
+        if own.retry.limit and (len(group.steps) > 1 or own.retry.task != Retry(limits=own.retry.task.limits)):
+            yield "its 'retry' repeats a single step, without 'backoff' or 'memory'", "move 'retry' to its steps"
+    if own.timeout_s and outer.timeout_s and outer.timeout_s < own.timeout_s:
+        yield "this task's 'timeout' is shorter than its own", "raise this task's 'timeout'"
+    if own.timeout_s and len(group.steps) > 1:
+        yield "its 'timeout' starts again with each step", "move 'timeout' to its steps"
+
+
+def _ignored_keys(
+    definition: Definition, group: TaskSource, own: SharedSettings, task: TaskBuilder
+) -> Iterator[tuple[str, str]]:
+    keys = [
+        _OF_TASKS[key]
+        for key, value in own.fields.items()
+        if key in _OF_TASKS and task.settings.fields.get(key) != value
+    ]
+    written: dict[str, object] = {key: definition.node.get(key) for key in _OF_RUNS}
+    written |= {"may_fail": group.may_fail, "paths": group.paths}
+    written["checkout"] = task.checkout and (group.checkout or definition.node.get("checkout"))
+    for key in (*keys, *(key for key, value in written.items() if value and key not in task.written_keys)):
+        yield f"its '{key}' is ignored", f"write '{key}' in this {'pipeline' if key in _OF_RUNS else 'task'}"
+
+
+def _merged_tasks(
+    definition: Definition, group: TaskSource, own: SharedSettings, retry: Retry
+) -> Iterator[tuple[str, str]]:
+    shared = {"approve": group.approve, "deploys": group.deploys, "retires": group.retires, "services": own.services}
+    for key in (key for key, value in (shared | {"agent": group.settings.get("agent")}).items() if value):
+        yield f"all its tasks share the '{key}' of each", ""
+    if group.name != definition.groups[0].name:
+        return
+    if retry.limits.get(FailureClass.FAILURE):
+        yield "if one of its tasks fails, the others run again too", "write retry: 0 in this task"
+    layers = layers_of(needs := needs_of(definition.groups, definition.report))
+    if any(not set(before) <= set(needs[name]) for before, layer in pairwise(layers) for name in layer):
+        yield "a failed task also stops tasks that do not need it", ""
+
+
+class StorageUsers(Mutable):
+    """Finds the volumes and networks that several calls with `dep` share, although their caller does not name them."""
+
+    _calls: dict[Storage, dict[object, tuple[DocumentReport, SourcePosition]]] = field(default_factory=dict)
+    _of_caller: set[Storage] = field(default_factory=set)
+
+    def add(self, use: CallSite, settings: SharedSettings, task: TaskBuilder) -> None:
+        used = [("volume", one.source) for one in settings.mounts if one.kind == "volume"]
+        used += [("network", one.network) for one in settings.networks]
+        if use.caller is None:
+            self._of_caller.update(used)
+        elif use.skip_reason is None:
+            calls = [(task.name, id(use.caller[1]), job) for job in range(1 + ("matrix" in task.written_keys))]
+            for one in used:
+                self._calls.setdefault(one, {}).update(dict.fromkeys(calls, use.caller))
+
+    def check(self, meant: Container[Storage]) -> None:
+        """Warn about each of them, except those that are `meant` to be shared."""
+        for (kind, name), calls in self._calls.items():
+            if len(calls) > 1 and (kind, name) not in meant and (kind, name) not in self._of_caller:
+                report, at = [*calls.values()][1]
+                message = f"several calls with 'dep' share the {kind} '{shortened(name, 40)}'"
+                hint = f"{USE_CALL}; or, to share it, declare it under '{kind}s' in this pipeline"
+                report.warn(at, "changed-meaning", message, hint)

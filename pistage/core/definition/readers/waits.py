@@ -107,7 +107,7 @@ def _instant(text: str, logical: ScheduledTime) -> int | None:
             moment = datetime.fromisoformat(text)
     except ValueError:
         return None
-    if not 1970 < moment.year < 9999:
+    if not 1970 <= moment.year < 9999:
         return None
     if moment.tzinfo is not None:
         return round(moment.timestamp() * 1000)

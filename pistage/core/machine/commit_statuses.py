@@ -33,9 +33,12 @@ IS_AT_HEAD: Final = """EXISTS (SELECT 1 FROM head WHERE (head.repository_id, hea
 #: SQL expression: whether `paths` has skipped `task`.
 IS_UNCHANGED: Final = f"""IIF(json_valid(substr(task.reason, 2)),
   json_extract(substr(task.reason, 2), '$.code') IS '{ReasonCode.UNCHANGED}', {UNCHANGED_IN_TEXT})"""
-#: Selects the `CheckedTask` fields of a run's tasks. A matrix task represents all of its jobs.
+#: Selects the `CheckedTask` fields of a run's tasks. A matrix task represents all of its jobs. The failure of a
+#: called task counts once, and not again for its call.
 CHECKED_TASKS: Final = f"""
-SELECT task.name, task.state, task.reason, task.needs, task.may_fail,
+SELECT task.name, task.state, task.reason, task.needs, task.may_fail OR task.call_kind IS NOT NULL AND EXISTS (
+    SELECT 1 FROM task AS member WHERE member.run_id = task.run_id AND member.call_of = task.position
+    AND member.state IN ('failed', 'lost')),
   task.is_skip_planned = 1 AND {IS_UNCHANGED},
   task.attempts > 0 OR task.legs_max IS NOT NULL AND EXISTS (
     SELECT 1 FROM task AS leg WHERE leg.run_id = task.run_id AND leg.leg_of = task.position AND leg.attempts > 0),

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from pistage.core.machine.environment_scopes import HERE, EnvironmentKey, is_scoped
 from pistage.core.machine.outcome import TaskKey, Transaction
-from pistage.core.plans.calls import calls_around, tasks_within
+from pistage.core.plans.calls import tasks_within
 from pistage.core.plans.dependents import all_needs_of, dependents_of
 from pistage.core.plans.deployment_tests import tests_of
 from pistage.core.plans.plan import When
@@ -30,7 +30,9 @@ IS_BEING_TESTED: Final = f"""
 (deployment.tests IS NOT NULL AND EXISTS (
   SELECT 1 FROM run AS tester JOIN task ON task.run_id = tester.id
   WHERE tester.id = deployment.run_id AND tester.state = 'running'
-  AND (task.state IN ('queued', 'running') OR task.state = 'pending' AND 'due' IN (late_state, reuse_state))
+  AND (task.state IN ('queued', 'running') OR task.state = 'pending' AND ('due' IN (late_state, reuse_state)
+    OR task.call_of IS NOT NULL AND EXISTS (SELECT 1 FROM task AS call INDEXED BY task_due
+      WHERE call.run_id = tester.id AND late_state = 'due' AND call.state = 'pending' AND call.call_kind NOT NULL)))
   AND {IS_TEST}))
 """
 _TASKS: Final = """
@@ -81,10 +83,9 @@ def _load(tx: Transaction, run_id: str) -> tuple[list[_Task], dict[str, list[str
 
 def _record(tx: Transaction, key: TaskKey, tasks: Sequence[_Task], needs: Mapping[str, Sequence[str]]) -> str | None:
     deployments = {one.name for one in tasks if one.deployment_state}
-    tests = tests_of(key.name, needs, deployments)
     name_at: dict[int | None, str] = {one.position: one.name for one in tasks}
     callers = {one.name: name_at.get(one.call_of) for one in tasks}
-    tests -= {call for name in deployments for call in calls_around(name, callers)}  # they wait for other work too
+    tests = tests_of(key.name, needs, deployments, callers)
     reports = {one.name for one in tasks if one.when != When.SUCCESS}
     if reports := (reports | tasks_within(reports, callers)) & tests:
         # A final report or cleanup often needs all deployments of a run. It belongs to the last one.

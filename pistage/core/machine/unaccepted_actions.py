@@ -21,12 +21,12 @@ WHERE NOT json_extract(pin.value, '$.is_predefined') AND NOT COALESCE((
   AND action.sha256 = json_extract(pin.value, '$.sha256') ORDER BY action.version DESC LIMIT 1), 0)
 """
 #: SQL expression for queries on `run`: the JSON input for `influencing_actions`, or NULL if all of the run's actions
-#: are accepted.
+#: are accepted. A run whose calls make items has too many tasks to list, so every action influences all of them.
 UNACCEPTED: Final = f"""
 IIF(EXISTS (SELECT 1 {_PINS}), json_array(
   json((SELECT json_group_object(json_extract(pin.value, '$.name'), json_extract(pin.value, '$.sha256')) {_PINS})),
   json((SELECT json_group_object(one.name, json(one.spec)) FROM task AS one
-        WHERE one.run_id = run.id AND json_valid(one.spec)))), NULL)
+        WHERE one.run_id = IIF(json_array_length(run.plan, '$.tasks'), NULL, run.id) AND json_valid(one.spec)))), NULL)
 """
 
 

@@ -24,13 +24,14 @@ from pistage.core.definition.templates.scope import Scope
 from pistage.core.paths.matrix_values import pattern_for_job
 from pistage.core.paths.patterns import PathPatternError
 from pistage.core.plans.called_tasks import TEMPLATE_LABEL, written_in
-from pistage.core.plans.calls import Call, Exports, free_name
+from pistage.core.plans.calls import Call, Exports, free_name, tasks_within
 from pistage.core.plans.plan import SequenceBlock, Task, When
 from pistage.core.plans.resolved_tasks import texts_of
 from pistage.core.plans.runtime_expressions import LateKind, LateValue
 from pistage.core.plans.variants import and_variants
 from pistage.core.values.json_writer import dumps
 from pistage.core.values.nodes import MapNode, shortened
+from pistage.core.values.parameters import loads
 from pistage.value import Frozen, replace
 
 #: Keys of a called pipeline that only a whole run can follow. Its triggers and its title are simply not used.
@@ -51,8 +52,17 @@ class CallPlanner(Frozen, kw_only=False):
 
     def plan(self, use: CallSite, group: TaskSource, inner: EnclosingCall) -> list[Task]:
         """Plan the task `group` of the file `use`. `inner` is what its members inherit."""
-        if group.matrix is None:
-            return self._once(use, group, inner, use.call.name)
+        tasks = self._each(use, group, inner) if group.matrix else self._once(use, group, inner, use.call.name)
+        rows = loads(tasks[0].matrix.include) if tasks[0].matrix else []
+        tolerant = {one.name for one in tasks if one.call and (one.may_fail or any("may_fail" in row for row in rows))}
+        within = tasks_within(tolerant, {one.name: one.called_by for one in tasks})
+        for task in (one for one in tasks if one.name in within and one.skip_reason is None):
+            if task.approval or task.deploys or task.name in self.graph.with_changed:
+                message = f"'may_fail' would bypass the 'approve', 'deploys' or 'changed' of '{shortened(task.name)}'"
+                use.definition.report.error(group.node, "conflicting-keys", message, "move it to the called tasks")
+        return tasks
+
+    def _each(self, use: CallSite, group: TaskSource, inner: EnclosingCall) -> list[Task]:
         report, renderer = use.definition.report, self.expander.renderer
         if not renderer.reads(MATRIX, group.when):  # a skipped call must not evaluate its lists
             use = use.skipped(self._verdict(use, group).skip_reason)

@@ -145,7 +145,7 @@ def colocation_groups(tasks: Sequence[Task]) -> dict[str, str]:
     members: dict[str, list[str]] = {}
     for task in tasks:
         members.setdefault(root(task.name), []).append(task.name)
-    legged = {task.name for task in tasks if task.matrix is not None and _shared_of(task)}
+    legged = {task.name for task in tasks if (task.matrix is not None or task.is_template) and _shared_of(task)}
     together = [names for names in members.values() if len(names) > 1 or legged.intersection(names)]
     return {name: f"g{number}" for number, names in enumerate(together, 1) for name in names}
 

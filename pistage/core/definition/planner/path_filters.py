@@ -154,7 +154,8 @@ def _unneeded(
 def _tests_by_deployment(tasks: Mapping[str, Task]) -> dict[str, set[str]]:
     needs = {name: task.needs for name, task in tasks.items()}
     deployments = {name for name, task in tasks.items() if task.deploys is not None}
-    return {name: tests_of(name, needs, deployments) for name in deployments}
+    callers = {name: task.called_by for name, task in tasks.items()}
+    return {name: tests_of(name, needs, deployments, callers) for name in deployments}
 
 
 def _without_reuse(task: Task) -> Task:
@@ -281,7 +282,8 @@ class DataFlow(Frozen):
     def of(plan: Plan) -> DataFlow:
         tasks = {task.name: task for task in plan.tasks if task.skip_reason is None}
         files = {name: tuple(_files_from(task, tasks, plan.volumes)) for name, task in tasks.items()}
-        outputs = {name: tuple(_read_by(task.late) & tasks.keys()) for name, task in tasks.items()}
+        read, callers = {task.name: _read_by(task.late) & tasks.keys() for task in plan.tasks}, plan.callers
+        outputs = {name: tuple(read[name].union(*(read[one] for one in calls_around(name, callers)))) for name in tasks}
         files, outputs = _past_calls(files, tasks, "artifacts"), _past_calls(outputs, tasks, "outputs")
         sources = {name: (*files[name], *outputs[name]) for name in tasks}
         return DataFlow(tasks=tasks, files=files, outputs=outputs, sources=sources)

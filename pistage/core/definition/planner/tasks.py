@@ -439,7 +439,8 @@ def _with_files(
     knows_matrix = expander.renderer.is_strict or not (expander.renderer.needed or expander.library.missing)
     if group.paths is not None and knows_matrix:
         check_job_paths(task, group.paths.patterns, "paths", group.node, report)
-    effects, names = builder.actions_with_effects, builder.parameter_names
+    effects = [] if expander.renderer.matrix.is_needed else builder.actions_with_effects  # the variants know better
+    names = builder.parameter_names
     task = with_reuse(
         task, group.reuse, report, actions_with_effects=effects, knows_matrix=knows_matrix, parameters=names
     )

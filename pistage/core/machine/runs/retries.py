@@ -181,6 +181,8 @@ def _admitted_columns(origin: Origin, draft: Draft, original: Plan) -> dict[str,
 def _copy_deployments(tx: Transaction, command: c.RetryRun, plan: Plan) -> None:
     rollback, others = deployments.note_retry(tx, command)
     stale = deployments.tie_tests_to_kept(tx, command.run_id, plan)
+    if environment_scopes.has_pauses(tx.db):  # a kept matrix or call is pending until the run is settled
+        stale = [one for one in stale if one.name not in command.kept]
     if rollback is None:
         cancellation.cancel_unstarted(tx, stale, ReasonCode.TEST_SUPERSEDED.of(environment=None, run=None))
         return
@@ -210,8 +212,9 @@ def _skip_beside_rollback(tx: Transaction, rollback: TaskKey, others: list[TaskK
     commit_statuses.note_rollback(tx, rollback.run_id)
     rows = tx.db.execute(_UNENDED, (rollback.run_id,)).fetchall()
     needs = {name: json.loads(text) for name, text in tx.db.execute(_NEEDS, (rollback.run_id,))}
+    before = all_needs_of(needs[rollback.name], needs)
     for other in others:
-        if rollback.name in dependents_of([other.name], needs):
+        if other.name in before:
             tx.db.execute("UPDATE task SET is_skip_planned = 2 WHERE run_id = ? AND position = ?", other.id)
         for position, name, _ in (row for row in rows if other.position in {row[0], row[2]}):
             reason = ReasonCode.ROLLBACK_ONLY.of(task=rollback.name)

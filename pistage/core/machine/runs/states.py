@@ -48,7 +48,7 @@ def expire(tx: Transaction, command: c.ExpireTask) -> dict[str, object]:
         raise PistageError(Code.CONFLICT, f"task {command.position} of run {command.run_id} may wait")
     key = TaskKey(command.run_id, command.position, row[0])
     end_task(tx, key, State.QUEUED, State.FAILED, ReasonCode.QUEUE_TIMEOUT.of(timeout_s=row[3] / 1000))
-    settle(tx, command.run_id)
+    settle(tx, command.run_id, [key.position])
     return {}
 
 

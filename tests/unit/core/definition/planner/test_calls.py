@@ -8,6 +8,7 @@ import pytest
 from pistage.core.definition import build_plan, lint_pipeline
 from pistage.core.definition.planner.local_runs import with_only
 from pistage.core.definition.planner.path_filters import LastResult, with_skips
+from pistage.core.plans import deployment_tests
 from pistage.core.plans.plan import Task
 from pistage.errors import PistageError
 from pistage.value import replace
@@ -57,6 +58,8 @@ LISTED = "l: {run: x, outputs: {all: {type: list}}}, c: {needs: l, call: Lib, ma
         ("c: {call: Lib, run: x}", LIB, "'call' has no effect in a task with steps"),
         ("c: {call: [Lib]}", LIB, "call must be"),
         ("c: {call: Lib, max_parallel: 2}", LIB, "require a 'matrix'"),
+        ("c: {call: Lib, may_fail: true}", LIB + "  gate: {run: x, approve: true}", "would bypass"),
+        ("c: {call: Lib, matrix: {include: [{n: 1, may_fail: true}]}}", LIB + "  d: {run: x, deploys: e}", "bypass"),
         ("c: {call: Lib}", LIB + "concurrency: 1", "a call starts no run"),
         ("c: {call: Lib}", LIB + "  again: {call: Lib}", "circular"),
         ("c: {dep: Lib}", LIB + "  again: {call: Other}", "cannot become steps"),
@@ -118,6 +121,27 @@ def test_paths_skip_the_tasks_of_an_item_together(failed: str, running: set[str]
     plan = with_skips(plan, results, {"b" * 40: a_commit(text, changed=("web/a",))})
     names = {one.name for one in plan.tasks if not one.call and one.skip_reason is None}
     assert names == {f"{item}/{name}" for item in running for name in ("build", "ship")}
+
+
+def test_a_changed_call_runs_the_task_that_its_condition_reads() -> None:
+    call = "c: {call: Lib, needs: d, paths: [web/**], when: .needs.d.outputs.go}"
+    text = root(f"d: {{run: x, paths: [cfg/**], outputs: {{go: {{default: ''}}}}}}, {call}", "on: push")
+    plan, about = plan_at(a_commit(text), {"Lib": LIB}, has_fingerprints=True), {"title": "CI#1", "commit": "b"}
+    results = {
+        one.task: LastResult(**about, run_id="r", definitions=set(one.definitions), has_passed=True)
+        for one in plan.fingerprints
+    }
+    assert not any(
+        one.skip_reason for one in with_skips(plan, results, {"b": a_commit(text, changed=("web/a",))}).tasks
+    )
+
+
+def test_the_tests_of_a_deployment_end_at_a_called_deployment() -> None:
+    text = root("staging: {run: x, deploys: staging}, c: {needs: staging, call: Lib}, smoke: {needs: c, run: x}")
+    plan = plan_of(text, {"Lib": LIB.replace("run: ship", "run: ship, deploys: prod")})
+    needs, deployments = {one.name: one.needs for one in plan.tasks}, ["staging", "c/ship"]
+    found = [deployment_tests.tests_of(one, needs, deployments, plan.callers) for one in deployments]
+    assert found == [{"c/build"}, {"smoke"}]
 
 
 def test_partial_runs_take_a_call_or_a_task_within_it() -> None:

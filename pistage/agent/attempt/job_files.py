@@ -65,4 +65,4 @@ async def _fetch_digests(bundle: str, paths: Container[str], transfers: FileTran
 def _conflict(path: str, one: StoredFiles, other: StoredFiles) -> ExecutionError:
     problem = f"{one.job} and {other.job} have different contents at {display_path(path)}"
     hint = f"write files: {{in/: {one.source}}} for a directory per job, or give this task the same matrix"
-    return ExecutionError(FailureClass.FAILURE, f"{problem}: {hint}")
+    return ExecutionError(FailureClass.REFUSED, f"{problem}: {hint}")

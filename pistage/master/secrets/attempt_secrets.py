@@ -161,7 +161,12 @@ async def refuse_unless_grantable(snapshot: Snapshot, run_id: str, position: int
     row = await attempt_queries.unplaced_task(snapshot, run_id, position)
     task = json.loads(row["spec"])
     lates = await attempt_queries.runtime_values_of_jobs(snapshot, run_id, position) or [row["late"]]
-    uses = list(dict.fromkeys(use for late in lates for use in secret_uses_of(task, late)))
+    jobs = [(task, late) for late in lates]
+    if task.get("variants"):
+        jobs = [
+            (json.loads(spec), late) for spec, late in await attempt_queries.plans_of_jobs(snapshot, run_id, position)
+        ]
+    uses = list(dict.fromkeys(use for job, late in jobs for use in secret_uses_of(job, late)))
     passwords = _passwords_of(task)
     stored = await secret_queries.sealed(snapshot, row["project"], _stored_names(uses) + passwords, row)
     rules: dict[str, SecretRule] = {name: codec.from_json(SecretRule, one["rule"]) for name, one in stored.items()}

@@ -119,14 +119,15 @@ class AfterRunsTrigger:
         if due.rule is None:
             return PistageError(Code.INTERNAL, UNREADABLE)
         submission = Submission(source, None, from_stored(due.rule.parameters, due.rule.written), names_secrets=True)
+        unreadable = None
         if may_read_upstream(source):
             try:
                 submission = replace(submission, upstream=await self._load_upstream(due.runs[0]))
             except PistageError as error:
                 if error.code in TRANSIENT_CODES:
                     raise
-                return error
-        found = await self._planner.plan_unattended(replace(submission, scheduled=due.time), due.project)
+                unreadable = error
+        found = unreadable or await self._planner.plan_unattended(replace(submission, scheduled=due.time), due.project)
         if not isinstance(found, PistageError):
             return found[0].plan
         refused = await refused_run.plan_for(

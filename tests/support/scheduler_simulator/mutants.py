@@ -96,8 +96,8 @@ OF_WAITS = (
         "probe-uses-retries",
         "a probe counts as a failure",
         "runs.probes",
-        "SET state = 'pending'",
-        "SET state = 'pending', failures = json_object('failure', attempts)",
+        "failures = '{}'",
+        "failures = json_object('failure', attempts)",
     ),
     _state(
         "probe-hides-errors", "every exit code means not yet", "runs.probes", " and result.exit_code == NOT_YET", ""

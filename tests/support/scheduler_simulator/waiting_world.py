@@ -210,7 +210,7 @@ class WaitChecker(Checker):
         if (state == "pending") != (exit_code == 75 and not is_cancelled) and state != "cancelled":
             raise Violation("probes", f"{task} is {state} after the exit code {exit_code}; {is_cancelled=}")
         if exit_code == 75:
-            wait.next_probe = at + _EVERY_MS
+            wait.next_probe, wait.failures = at + _EVERY_MS, 0
         elif failure == "failure":
             wait.failures += 1
             if state == "failed" and wait.failures == 1 and at < wait.deadline and not is_cancelled:

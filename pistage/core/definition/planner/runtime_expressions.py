@@ -103,7 +103,10 @@ def values_of_task(needed: NeededTask) -> dict[str, Any]:
     """
     if needed.call is not None and needed.call.has_items:
         items = ((loads(one.call.values), one) for one in needed.members if one.call and needed.state != State.SKIPPED)
-        return {"state": needed.state, "legs": [{"matrix": values, **values_of_task(one)} for values, one in items]}
+        return {
+            "state": needed.state,
+            "legs": [JobRecord(matrix=values, **values_of_task(one)) for values, one in items],
+        }
     if needed.call is not None:
         return {"state": needed.state, "outputs": dict(_exported(needed, needed.call))}
     if needed.legs is None:

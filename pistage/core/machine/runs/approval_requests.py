@@ -32,6 +32,7 @@ from pistage.core.machine.repository_runs import APPROVAL_POSITION
 from pistage.core.machine.runs import approver_pools, secret_versions
 from pistage.core.machine.runs.debug_marks import load_mark
 from pistage.core.machine.runs.initiators import Starters, causes_of, note_causes, starters_of, starters_of_rollback
+from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.secret_values import values_for_task
 from pistage.core.machine.stored_reasons import stored_reason
 from pistage.core.machine.strictness import is_strict
@@ -78,7 +79,9 @@ SELECT one.id, position, run.project, :task, approval.state, asked_at, until, de
   comment, message, terms, inputs
 {OF_SAME_COMMIT} LIMIT 1
 """
-_LATE: Final = "SELECT late FROM task_values WHERE run_id = ? AND position = ?"
+_LATE: Final = (
+    f"SELECT late, {SPEC} FROM task JOIN task_values USING (run_id, position) WHERE run_id = ? AND position = ?"
+)
 _ASK: Final = """
 INSERT INTO approval (run_id, position, project, task, state, asked_at, until, comment, message, terms, inputs,
                       environment_approvers)
@@ -219,10 +222,11 @@ def _planned(db: sqlite3.Connection, task_id: tuple[str, int]) -> Task | None:
 
 def _ask(tx: Transaction, key: TaskKey, task: Task | None, approval: Approval, message: str) -> None:
     project, pipeline, number = tx.db.execute(_RUN, (key.run_id,)).fetchone()
-    named = {stored_name_of(use.name) for use in (task.secret_uses() if task else ())}
+    jobs = (task.variants or (task,)) if task else ()
+    named = {stored_name_of(use.name) for job in jobs for use in job.secret_uses()}
     named = {name for name in named if ":" not in name}
-    if task is not None and (task.has_build or task.has_publish):
-        named |= {*push_logins_of(task, (name for (name,) in tx.db.execute(_PUSH_LOGINS, (project,))))}
+    for job in (one for one in jobs if one.has_build or one.has_publish):
+        named |= {*push_logins_of(job, (name for (name,) in tx.db.execute(_PUSH_LOGINS, (project,))))}
     mark = load_mark(tx.db, key.run_id)
     terms = ApprovalTerms(
         by=approval.by,
@@ -325,7 +329,8 @@ def _late_message(db: sqlite3.Connection, task: Task, first: TaskKey) -> str:
     matrix, one of its jobs.
     """
     row = db.execute(_LATE, first.id).fetchone()
-    values = zip(task.late, json.loads(row[0]) if row else (), strict=False)
+    job: Task = codec.from_json(Task, row[1]) if row and task.variants else task
+    values = zip(job.late, json.loads(row[0]) if row else (), strict=False)
     return next((value for one, value in values if one.kind is LateKind.MESSAGE), "")
 
 

@@ -255,7 +255,7 @@ def end(
     counted: dict[str, int] = json.loads(failures)
     if loss and _fails_for_volumes(tx, key, result, is_fatal=bool(fatal_loss)):
         states.end_task(tx, key, State(state), State.FAILED, Reason.load(loss))
-        states.settle(tx, key.run_id)
+        states.settle(tx, key.run_id, [key.position])
         return
     if is_returned and (times := returned_attempts.mark_returned(tx, key, attempt_id, result)) is not None:
         if cancel_reason is None:
@@ -281,9 +281,14 @@ def end(
     if git_event is not None and result.state is State.SUCCEEDED:
         task_results.note_pass(tx, key)
     states.end_task(tx, key, State(state), result.state, _reason_of(tx, key, attempt_id, result, cancel_reason))
+    _propagate(tx, key, result)
+
+
+def _propagate(tx: Transaction, key: TaskKey, result: Result) -> None:
     if not _is_one_of_many(tx, key, result):
         states.settle(tx, key.run_id, [key.position])
-    cancellation.cancel_other_items(tx, key)
+    if result.state in {State.FAILED, State.LOST}:
+        cancellation.cancel_other_items(tx, key)
 
 
 def _fails_for_volumes(tx: Transaction, key: TaskKey, result: Result, *, is_fatal: bool) -> bool:

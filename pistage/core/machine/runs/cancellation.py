@@ -55,7 +55,6 @@ _FAILING_CALL = """
 SELECT call.position, call.name, call.fails_fast = 1 AND call.state = 'pending'
 FROM task JOIN task AS call ON call.run_id = task.run_id AND call.position = task.call_of
 WHERE task.run_id = ? AND task.position = ? AND task.may_fail IS NOT 1
-AND (task.call_kind IS NOT NULL OR task.state IN ('failed', 'lost'))
 """
 _SPARE_TASK = "UPDATE task SET cleanup_until = :until WHERE run_id = :run_id AND position = :position"
 
@@ -166,7 +165,7 @@ def cancel_some(
 
 
 def cancel_other_items(tx: Transaction, failed: TaskKey) -> None:
-    """Apply `fail_fast` in the calls around a task, if it has failed. Its own item continues, as it would alone."""
+    """Apply `fail_fast` in the calls around a task that has failed. Its own item continues, as it would alone."""
     key = failed
     while row := tx.db.execute(_FAILING_CALL, key.id).fetchone():
         item, key = key, TaskKey(key.run_id, *row[:2])

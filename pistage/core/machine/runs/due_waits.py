@@ -40,7 +40,8 @@ def _advance(tx: Transaction, due: DueWait, now: int) -> bool:
     if due.runs is not None:
         # If a result has changed since the leader read it, the task stays due.
         waits.set_due(tx, key, until if version == due.version else 0)
-        _apply_runs(tx, key, due.runs, until, now)
+        if version == due.version:
+            _apply_runs(tx, key, due.runs, until, now)
     elif not (waits.load_wait(tx.db, key) or Wait()).every_s:
         _release(tx, key, due_at=None)
     elif state == State.RUNNING:  # it may finish, but its agent could still return it to the queue

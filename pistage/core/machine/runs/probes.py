@@ -13,7 +13,9 @@ from pistage.core.plans.plan import FailureClass
 from pistage.core.plans.waits import NOT_YET
 from pistage.core.reasons import ReasonCode
 
-_SLEEP: Final = "UPDATE task SET state = 'pending' WHERE run_id = ? AND position = ? RETURNING attempts, wait_until"
+_SLEEP: Final = """
+UPDATE task SET state = 'pending', failures = '{}' WHERE run_id = ? AND position = ? RETURNING attempts, wait_until
+"""
 _IS_OVERDUE: Final = """
 SELECT 1 FROM task WHERE run_id = ? AND position = ? AND wait_due_at IS NOT NULL AND wait_until <= ?
 """

@@ -113,6 +113,7 @@ class _TaskRow(NamedTuple):
     call_of: int | None
     call_kind: str | None
     fails_fast: int | None
+    wait_until: int | None
     fatal_volume_loss: str | None
 
     def needs_among(self, siblings: Container[str]) -> list[str]:
@@ -135,10 +136,12 @@ _UNAPPROVED = ReasonCode.COMMIT_NOT_APPROVED.of()
 def _settle_upward(tx: Transaction, run_id: str, position: int) -> bool:
     """Settle the calls around a changed task. Return whether one of them continues, which hides the change."""
     found = tx.db.execute(_ROW, (run_id, position)).fetchone()
-    if found is None or (row := _TaskRow(*found)).call_of is None:
+    if found is None:
         return False
-    if row.state == State.QUEUED:
+    if (row := _TaskRow(*found)).state == State.QUEUED and (row.call_of is not None or row.wait_until is not None):
         return True
+    if row.call_of is None:
+        return False
     while row.call_kind is None or _settle_call(tx, run_id, row, is_deep=row.position == position).is_terminal:
         if row.call_of is None:
             return False

@@ -6,6 +6,7 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.core import limits
+from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.history_queries import reads_details
 
@@ -69,10 +70,13 @@ async def source_of(snapshot: Snapshot, rule_id: str) -> str:
 
 @reads_details
 async def upstream(snapshot: Snapshot, run_id: str) -> tuple[Row | None, list[Row]]:
-    """Return a run and its tasks, for `.after`. The tasks are omitted if their outputs are too large to read."""
+    """Return a run and its tasks, for `.after`. Raise PistageError if their outputs are too large to read."""
     run = await snapshot.row(_UPSTREAM, (run_id,))
-    is_readable = run is not None and run["size"] <= limits.READ_OUTPUTS_CHARS_MAX
-    return run, await snapshot.rows(_UPSTREAM_TASKS, (run_id,)) if is_readable else []
+    if run is not None and run["size"] > limits.READ_OUTPUTS_CHARS_MAX:
+        raise PistageError(
+            Code.INVALID, "the upstream run's outputs are too large for .after", hint="pass files instead"
+        )
+    return run, await snapshot.rows(_UPSTREAM_TASKS, (run_id,))
 
 
 _UPSTREAM: Final = """

@@ -168,11 +168,16 @@ async def unplaced_task(snapshot: Snapshot, run_id: str, position: int) -> Row:
 
 async def runtime_values_of_jobs(snapshot: Snapshot, run_id: str, position: int) -> list[str]:
     """Return the distinct values of runtime expressions, as JSON, among the pending jobs of a matrix."""
-    return [late for (late,) in await snapshot.rows(_LATE_OF_JOBS, (run_id, position))]
+    return [late for (late,) in await snapshot.rows(f"SELECT DISTINCT late {_OF_JOBS}", (run_id, position))]
 
 
-_LATE_OF_JOBS: Final = """
-SELECT DISTINCT late FROM task JOIN task_values USING (run_id, position)
+async def plans_of_jobs(snapshot: Snapshot, run_id: str, position: int) -> list[Row]:
+    """Return the plan and those values for each pending job of a matrix with variants."""
+    return await snapshot.rows(f"SELECT spec, late {_OF_JOBS}", (run_id, position))
+
+
+_OF_JOBS: Final = """
+FROM task JOIN task_values USING (run_id, position)
 WHERE run_id = ? AND leg_of = ? AND state = 'pending' ORDER BY late
 """
 _HELD: Final = """

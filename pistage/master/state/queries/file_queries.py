@@ -88,12 +88,13 @@ async def files_at_start(snapshot: Snapshot, run_id: str, task: Task) -> tuple[S
     for one in task.files:
         sources = await sources_of(snapshot, run_id, one.task, one.artifact)
         absent |= {(source.task, source.artifact) for source in sources if not source.bundle}
-        sources = [source for source in sources if source.bundle]
         if one.keeps_paths:
             own = await matrix_values_of(snapshot, run_id, task.name) if len(sources) > 1 else {}
             found += _merged(sources, f"{one.task}.{one.artifact}", own)
         else:
-            found += (StoredFiles(directory=_directory(one.directory, it), bundle=it.bundle) for it in sources)
+            found += (
+                StoredFiles(directory=_directory(one.directory, it), bundle=it.bundle) for it in sources if it.bundle
+            )
     if absent and (gone := absent & await removed_artifacts(snapshot, run_id)):
         raise MissingArtifactError(*min(gone))
     for artifact in task.artifacts:
@@ -107,6 +108,7 @@ def _merged(rows: Sequence[ArtifactSource], source: str, own: Mapping[str, str])
     """Return the bundles of an artifact that keeps its paths, for a task with the matrix values `own`.
 
     Counterparts agree with `own` in every variable that both matrices have. They come last, so that their files win.
+    If they have stored nothing, the result is empty: the files of another job must not take their place.
     """
     found = []
     for row in rows:
@@ -114,7 +116,9 @@ def _merged(rows: Sequence[ArtifactSource], source: str, own: Mapping[str, str])
         is_equal = {values[name] == own[name] for name in values.keys() & own.keys()} == {True}
         job = row.task if len(rows) > 1 else ""
         found.append(StoredFiles(directory="", bundle=row.bundle, source=source, job=job, is_counterpart=is_equal))
-    return sorted(found, key=lambda one: one.is_counterpart)
+    if {one.bundle for one in found if one.is_counterpart} == {""}:
+        return []
+    return sorted((one for one in found if one.bundle), key=lambda one: one.is_counterpart)
 
 
 def _directory(directory: str, source: ArtifactSource) -> str:

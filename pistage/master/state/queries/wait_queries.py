@@ -7,9 +7,11 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.core.machine.runs.waits import WAIT
+from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.history_queries import reads_details
 
+_PATHS_MAX: Final = 200
 _WAITING: Final = "wait_due_at IS NOT NULL AND task.finished_at IS NULL"
 _DUE: Final = f"""
 SELECT run_id, position, wait_version, {WAIT} AS wait, project, is_untrusted,
@@ -70,7 +72,9 @@ async def schedules_of(snapshot: Snapshot, project: str, pipeline: str) -> list[
             rows, is_certain = await snapshot.rows(_OF_FILE, (project, name, *repository)), False
         elif not (rows := await snapshot.rows(_OF_PIPELINE, (project, name))):
             upstreams = await snapshot.rows(_UPSTREAMS, (project, name))
-            chain += [(one, f"/{after_id}{path}") for after_id, one in upstreams if one not in dict(chain)]
+            chain += [(one, f"/{after_id}{path}") for after_id, one in upstreams if after_id not in path.split("/")]
+        if len(chain) > _PATHS_MAX:
+            raise PistageError(Code.INVALID, f"too many chains of 'after' start {pipeline!r}; wait for their schedules")
         found += [(row, path) for row in rows]
     return None if is_certain and not found else found
 

@@ -15,6 +15,7 @@ from pistage.core.model import Result
 from pistage.core.retention import Drop
 from pistage.core.trigger_settings import After, AfterRule
 from pistage.master.planning.runtime_expressions import RuntimeExpressionResolver
+from pistage.master.state.queries.wait_queries import schedules_of
 from pistage.master.triggers.waits import WaitTimer
 from pistage.value import replace
 from tests.support.core.machine.cluster import DONE, FAILED
@@ -114,6 +115,21 @@ async def test_each_run_of_an_after_chain_counts_by_itself(name: str, state: str
     leader.apply(c.FireAfters(after_id="a", fence=put.index, fires=fires, plan=a_plan(name="Clean")))
     leader.run_to("main", DONE, "next")
     assert ((await leader.after(0))[0], leader.awaited) == ("succeeded", {name: run_id})
+
+
+async def test_both_ways_through_a_diamond_of_after_triggers_are_awaited() -> None:
+    leader = Leader()
+    for name, before in {"A": ["Orders"], "B": ["Orders"], "Merge": ["A", "B"]}.items():
+        rule = AfterRule(afters=tuple(After(pipeline=one) for one in before))
+        leader.apply(c.PutAfter(id=name, project="default", owner="cluster", definition=name, rule=rule, source=""))
+    assert [path for _, path in await schedules_of(leader.state, "default", "Merge")] == ["/A/Merge", "/B/Merge"]
+
+
+async def test_failures_do_not_add_up_across_probes() -> None:
+    await (leader := Leader()).begin(PROBE)
+    for result in (FAILED, NOT_YET) * 3:
+        leader.run_to("w", result)
+        assert (await leader.after(60_000))[0] == "queued"
 
 
 async def test_a_removed_run_still_counts() -> None:

@@ -109,7 +109,9 @@ def yaml_file(place: KeyPlacement, entries: dict[str, Any]) -> dict[str, Any]:
     at = {place: entries}.get
     step = present({"run": "make"} | at(KeyPlacement.STEP, {}))
     steps = [{"dep": "Two"}, step] if "from" in entries else [step]
-    task = present({"needs": "build", "steps": steps} | at(KeyPlacement.TASK, {}))
+    task = present(
+        {"needs": "build", "steps": steps, "retry": 0 if "from" in entries else ABSENT} | at(KeyPlacement.TASK, {})
+    )
     tasks = {"build": {"run": "make", "artifacts": {"site": "public/"}}, "test": task}
     root = {"name": "Example", "image": "alpine", "tasks": tasks}
     if "memory" in json.dumps(entries.get("retry"), default=str):

@@ -151,6 +151,26 @@ async def test_an_item_gets_the_files_of_the_item_with_equal_values(items) -> No
     assert [one.job for one in cluster.started["again:a/first"].files if one.is_counterpart] == ["each:a/first"]
 
 
+async def test_a_job_whose_counterpart_left_nothing_gets_no_files_of_another() -> None:
+    load = {"needs": "each", "matrix": {"n": ["a", "b"]}, "files": ["each.rows"], "run": "x"}
+    cluster = await listed(caller(LATE, {"load": load}, when=".matrix.n == 'b'"))
+    await cluster.run_all()
+    assert [len(cluster.started[name].files) for name in ("load:a", "load:b")] == [0, 1]
+
+
+async def test_a_matrix_runs_over_the_items_of_a_call() -> None:
+    load = {"needs": "each", "matrix": {"job": "{{ .needs.each.legs }}"}, "run": "x"}
+    assert await (await listed(caller(LATE, {"load": load}))).run_all() == "succeeded"
+
+
+async def test_an_approval_has_the_secrets_and_the_message_of_a_matrix_with_variants() -> None:
+    own = {"needs": "list", "matrix": {"n": ["a", "b"]}, "when": ".matrix.n != 'c'", "run": "x"}
+    own |= {"secrets": {"T": "token-{{ .matrix.n }}"}, "approve": {"message": "{{ .needs.list.state }}"}}
+    cluster = await listed(caller(LATE, {"each": own}))
+    ((message, terms),) = cluster.db.execute("SELECT message, terms FROM approval").fetchall()
+    assert (message, json.loads(terms)["secrets"]) == ("succeeded", ["token-a", "token-b"])
+
+
 async def test_labels_that_resemble_task_names_or_templates_stay_apart() -> None:
     cluster = await listed(caller(), items=(labels := ["a", "a/first", "*", "{{ .n }}"]))
     assert await cluster.run_all() == "succeeded"

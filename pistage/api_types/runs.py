@@ -253,6 +253,7 @@ class Run(RunHead, total=False):
     """A run with its tasks and notifications. Run lists omit `tasks`."""
 
     tasks: list[Task]
+    called_commits: NotRequired[dict[str, str]]  # the commit of each file that is called from another repository
     critical_path: list[str]  # once finished: the chain of tasks that determined the run's duration
     notices: list[NoticeOfRun]
     warnings: NotRequired[list[Finding]]  # warnings about the pipeline file; the response to a submission has more

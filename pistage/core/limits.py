@@ -62,6 +62,7 @@ READ_OUTPUTS_CHARS_MAX: Final = 16 * MIB
 SHOWN_OUTPUTS_CHARS_MAX: Final = 4 * MIB  # outputs of a run in one API response; above this, large outputs are omitted
 LATE_VALUES_BYTES_MAX: Final = 4 * MIB  # values of runtime expressions per task, which an agent receives in one message
 LEGS_MAX: Final = 1_000  # jobs per matrix; they are all created by one entry of the Raft log
+CALLED_REFS_MAX: Final = 10  # refs of other repositories in one run; the file is planned again for each
 PLANNED_ITEMS_MAX: Final = 100  # a call with more items is planned once, and copied during the run
 RUN_PLAN_BYTES_MAX: Final = 32 * MIB  # a plan together with those copies
 RUN_TASKS_MAX: Final = 5_000  # tasks per run, including matrix jobs; any change to a run may read all of them

@@ -72,6 +72,7 @@ from pistage.master.logs.store import OutputStore
 from pistage.master.logs.writer import OutputLimits
 from pistage.master.planning.planner import Planner
 from pistage.master.planning.runtime_expressions import RuntimeExpressionResolver
+from pistage.master.repositories.called_commits import CallResolver
 from pistage.master.repositories.comment_details import CommentSources, LoadExcerpt
 from pistage.master.repositories.deployer import Deployer
 from pistage.master.repositories.polling import PollContext
@@ -403,6 +404,7 @@ class Master:
             refuse_unless_space=refuse_full_disk,
         )
         planner.check_paths_with(partial(check_paths, looks))
+        planner.resolve_calls_with(partial(CallResolver, looks))
         watcher = Watcher(looks, StatusPoster(replica, remotes, self._url_of_run, CommentSources(looks, excerpt)))
         return {
             "cron_trigger": CronTrigger(

@@ -30,6 +30,7 @@ ADDED[7] |= {"repository.token_branches", "repository.token_tags", "repository.w
 ADDED[7] |= {"children[step].publish", "logins.is_from_env", "tasks.renews_layers"}
 ADDED[7] |= {"events[finished].missing_volume"}
 ADDED[7] |= {"tasks.call", "tasks.called_by", "tasks.is_template", "tasks.item"}
+ADDED[7] |= {"pins.commit", "pins.is_fixed", "plan.has_private_files", "plans.has_private_files"}
 ADDED[7] |= {"text.call", "text.reads_item"}
 ADDED[6] = {
     "tasks.refusal",

@@ -319,6 +319,9 @@ def _described(plan: Mapping[str, Any]) -> Iterator[str]:
         for item in plan.get(kind) or []:
             yield f"  {kind[:-1]} {terminal.one_line(item['name'])} ({item['driver']})"
     for pin in plan.get("pins") or []:
+        if pin.get("commit"):
+            yield f"  file {terminal.one_line(pin['name'])} (commit {pin['commit']})"
+            continue
         version = f"version {pin['version']}" if pin["version"] else "from --actions"
         kind = "predefined" if pin["is_predefined"] else version
         yield f"  action {terminal.one_line(pin['name'])} ({kind}, sha256 {pin['sha256'][:12]})"

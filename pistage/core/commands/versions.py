@@ -95,6 +95,8 @@ CLOSED_PULL_REQUESTS_SINCE: Final = 6
 STORED_CHECKOUTS_SINCE: Final = 7
 #: From this version on, the masters store built images and their layers.
 STORED_IMAGES_SINCE: Final = 7
+#: Plans can call the files of other repositories.
+CALLS_SINCE: Final = 7
 #: From this version on, a secret can have a value for each environment.
 SECRET_VALUES_SINCE: Final = 7
 #: From this version on, rights that depend on a Git provider need its positive answer.

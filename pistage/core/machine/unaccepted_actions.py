@@ -2,6 +2,8 @@
 
 An action influences the whole task that uses it and, transitively, every task that receives that task's artifacts or
 outputs. It can also declare any volume or network of the run, so it influences every task that uses one.
+
+A file that is called by a branch or tag of another repository counts as such an action, and cannot be accepted.
 """
 
 from __future__ import annotations
@@ -12,11 +14,14 @@ from typing import Any, Final
 
 from pistage.core.plans.calls import calls_around
 
+#: For a file of another repository, this prefix and the commit take the place of the SHA-256.
+AT_COMMIT: Final = "commit "
 # If several versions of an action have the same text, the latest one determines whether it is accepted. Reverting to an
 # earlier text therefore needs an admin.
 _PINS: Final = """
 FROM json_each(IIF(json_valid(run.plan), run.plan, '{}'), '$.pins') AS pin
-WHERE NOT json_extract(pin.value, '$.is_predefined') AND NOT COALESCE((
+WHERE NOT json_extract(pin.value, '$.is_predefined') AND json_extract(pin.value, '$.is_fixed') IS NOT 1
+AND NOT COALESCE((
   SELECT is_accepted FROM action WHERE action.project = run.project AND action.name = json_extract(pin.value, '$.name')
   AND action.sha256 = json_extract(pin.value, '$.sha256') ORDER BY action.version DESC LIMIT 1), 0)
 """
@@ -24,7 +29,8 @@ WHERE NOT json_extract(pin.value, '$.is_predefined') AND NOT COALESCE((
 #: are accepted. A run whose calls make items has too many tasks to list, so every action influences all of them.
 UNACCEPTED: Final = f"""
 IIF(EXISTS (SELECT 1 {_PINS}), json_array(
-  json((SELECT json_group_object(json_extract(pin.value, '$.name'), json_extract(pin.value, '$.sha256')) {_PINS})),
+  json((SELECT json_group_object(json_extract(pin.value, '$.name'), COALESCE(
+    '{AT_COMMIT}' || NULLIF(json_extract(pin.value, '$.commit'), ''), json_extract(pin.value, '$.sha256'))) {_PINS})),
   json((SELECT json_group_object(one.name, json(one.spec)) FROM task AS one
         WHERE one.run_id = IIF(json_array_length(run.plan, '$.tasks'), NULL, run.id) AND json_valid(one.spec)))), NULL)
 """
@@ -51,7 +57,7 @@ def influencing_actions(unaccepted: str | None, task: str, *, is_isolated: bool 
     near = set().union(*(actions[name] for name in sources))
     near |= {tasks[call]["call"]["pipeline"] for name in sources for call in calls_around(name, callers)}
     if near:  # an action that contains only `dep` has no steps of its own, so assume that it wraps these actions
-        near |= pins.keys() - set().union(*actions.values())
+        near |= {name for name in pins if not pins[name].startswith(AT_COMMIT)} - set().union(*actions.values())
     return {name: pins[name] for name in sorted(near & pins.keys())}
 
 

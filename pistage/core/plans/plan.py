@@ -572,12 +572,14 @@ class Volume(Frozen):
 
 
 class Pin(Frozen):
-    """The exact version of an action that a plan uses, identified by the SHA-256 of its source."""
+    """The exact version of an action that a plan uses, identified by its SHA-256, or of another repository's file."""
 
     name: str
     version: int  # 0 for a predefined action
     sha256: str
     is_predefined: bool = False
+    commit: Annotated[str, Since(7)] = ""  # for a file, which has no `version` or `sha256`
+    is_fixed: Annotated[bool, Since(7)] = False  # the caller names the commit itself, so no push can change the file
 
 
 class Overflow(StrEnum):
@@ -634,6 +636,7 @@ class Plan(Frozen):
     only: Annotated[tuple[str, ...], Since(5)] = ()  # the tasks and matrix jobs that were selected for a partial run
     warnings: Annotated[tuple[PlanWarning, ...], Since(6)] = ()
     parameters: Annotated[Mapping[str, str], Since(7, bool)] = field(default_factory=dict)  # for `.after.with`
+    has_private_files: Annotated[bool, Since(7)] = False  # it calls a private repository, which statuses must not quote
     must_run_steps: Annotated[bool, Since(6)] = False  # the run fails if no step runs and nothing is reused
 
     @property

@@ -28,6 +28,7 @@ GUARDED: Final = {
     Plan: {
         "queue": "`confined`",
         "notify": "`confined`",
+        "has_private_files": "the planner sets it, and it only hides text",
         "pins": "the planner finds only actions that are open",
         "priority": "an untrusted run starts with priority 0",
         "concurrency": "each external contributor has separate groups",

@@ -22,6 +22,7 @@ from pistage.core.wording import place_in
 from pistage.value import Frozen, replace
 
 _PREFIX: Final = "Pistage"
+_WITHHELD: Final = "members of the project can see why"
 
 
 class StatusState(StrEnum):
@@ -69,6 +70,7 @@ class RunStatusInputs(Frozen):
     # True for the retry of a run from release 0.3.0, in which `paths` could skip a task that had never passed.
     repeats_blind_skip: bool = False
     is_untrusted: bool = False
+    has_private_files: bool = False
     success: str = ""  # text to show for a success instead of its duration
     may_fail: bool = False  # `may_fail` of a deployment task
     failed_tests: int = 0
@@ -221,7 +223,7 @@ def state_and_description(run: RunStatusInputs) -> tuple[StatusState, str]:
     truncate descriptions.
     """
     state, description = _standing(run)
-    if run.contradictions and state is StatusState.SUCCESS and not run.is_untrusted:
+    if run.contradictions and state is StatusState.SUCCESS and not (run.is_untrusted or run.has_private_files):
         description += f": {run.contradictions[0]}"
     warnings = run.warnings + len(run.contradictions)
     if warnings:  # before the reason, because Git providers truncate descriptions
@@ -255,6 +257,7 @@ def _standing(run: RunStatusInputs) -> tuple[StatusState, str]:
         return StatusState.SUCCESS, f"#{run.number} {run.success or how}"
     sentence = sentence_of(run.reason)
     said = _for_strangers(sentence) if run.is_untrusted else " ".join(sentence.split())
+    said = _WITHHELD if run.has_private_files else said
     if run.state is State.CANCELLED:
         return StatusState.CANCELLED, f"#{run.number} was cancelled: {said}".removesuffix(": ")
     return StatusState.FAILURE, f"#{run.number} failed: {_failures(run)}{said}"
@@ -267,7 +270,7 @@ def _failures(run: RunStatusInputs) -> str:
     that an external contributor cannot publish text in the project's name.
     """
     text = failures_text(run.failed_tests, run.failed_test_names, run.failed_tasks, run.failed_task_names)
-    return f"{text}; " if text and not run.is_untrusted else ""
+    return f"{text}; " if text and not (run.is_untrusted or run.has_private_files) else ""
 
 
 def _for_strangers(reason: str) -> str:
@@ -277,4 +280,4 @@ def _for_strangers(reason: str) -> str:
     the contributor's own pipeline files.
     """
     place = place_in(reason)
-    return f"{place}: `pistage lint` checks this file" if place else "members of the project can see why"
+    return f"{place}: `pistage lint` checks this file" if place else _WITHHELD

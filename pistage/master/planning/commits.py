@@ -143,7 +143,8 @@ async def plan_of(planner: Planner, submission: Submission, project: str) -> Pla
         return made[0].plan
     git, found = submission.commit.git, made.details.get("findings")
     errors = [Finding(**one) for one in found if one["severity"] == "error"] if isinstance(found, list) else []
-    return await _refused(git, submission.text, _refusal_of(errors, git.file) if errors else f"{git.file}: {made}")
+    plan = await _refused(git, submission.text, _refusal_of(errors, git.file) if errors else f"{git.file}: {made}")
+    return replace(plan, has_private_files="has_private_files" in made.details)
 
 
 async def _refused(git: GitFacts, text: str, refusal: str) -> Plan:

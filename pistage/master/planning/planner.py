@@ -38,6 +38,7 @@ from pistage.core.definition import (
 )
 from pistage.core.definition.document.names import with_plain_spaces
 from pistage.core.definition.planner.local_runs import with_only
+from pistage.core.definition.repository.remote_files import CalledCommit
 from pistage.core.notices import without_events
 from pistage.core.plans.git import GitEvent, GitFacts, SimulatedEvent
 from pistage.core.plans.languages import DEFAULTS, Language
@@ -250,6 +251,8 @@ def _commit_of(tree: WorkingTreeBody, definition: str | None) -> Commit:
 
 #: Takes a project, a plan and its tasks' `paths`, and returns a plan in which tasks with stale patterns fail.
 CheckPaths = Callable[[str, Plan, Mapping[str, tuple[str, ...]]], Awaitable[Plan]]
+#: Takes a project and a submission, and returns the function that fetches a called ref; see `CallResolver`.
+ResolveCalls = Callable[[str, Submission], Callable[[str, str], Awaitable[CalledCommit | str]]]
 
 
 class Planner:
@@ -280,6 +283,11 @@ class Planner:
         self._running = 0
         self._trees: BoundedCache[YamlText] = BoundedCache(limits.RECENT_PLANS_BYTES_MAX)
         self._check_paths: CheckPaths | None = None
+        self._resolve_calls: ResolveCalls | None = None
+
+    def resolve_calls_with(self, resolve: ResolveCalls) -> None:
+        """Install the reader of the files of other repositories. Like `check_paths_with`, it needs the Git clones."""
+        self._resolve_calls = resolve
 
     def check_paths_with(self, check: CheckPaths) -> None:
         """Install the function that checks planned runs for stale path patterns, which used to match files but no
@@ -299,11 +307,36 @@ class Planner:
             message = "this cluster does not accept working_tree: it runs only commits that it has fetched itself"
             raise PistageError(Code.FORBIDDEN, message, hint="`pistage run` in the tree runs it on that machine")
 
-        make, is_stranger = (
-            partial(self._build_plan, submission, self._is_strict(project)),
-            submission.has_text_of_stranger,
-        )
-        return await self._with_actions(project, make, size=submission.size, is_for_stranger=is_stranger)
+        make = partial(self._build_plan, submission, self._is_strict(project))
+        return await self._with_calls(project, submission, make, size=submission.size)
+
+    async def _with_calls(self, project: str, submission: Submission, work: Callable[[Actions], T], *, size: int) -> T:
+        """Run `work`, and start it again after fetching each ref that it calls, so that no thread waits for Git.
+
+        An error that may quote a private file has the detail `has_private_files`.
+        """
+        fetch = self._resolve_calls(project, submission) if self._resolve_calls else None
+        known: dict[tuple[str, str], CalledCommit | str] = {}
+
+        def commit_of(repository: str, ref: str) -> CalledCommit | str:
+            if (repository, ref) not in known and len(known) < limits.CALLED_REFS_MAX:
+                raise _UnresolvedRefError(repository, ref)
+            return known.get((repository, ref), f"a run can call at most {limits.CALLED_REFS_MAX} different refs")
+
+        def with_commits(actions: Catalogue) -> T:
+            return work(replace(actions, commits=commit_of) if fetch else actions)
+
+        is_stranger = submission.has_text_of_stranger
+        while True:
+            try:
+                return await self._with_actions(project, with_commits, size=size, is_for_stranger=is_stranger)
+            except _UnresolvedRefError as wanted:
+                assert fetch is not None, "a ref was requested without a resolver"
+                known[wanted.args] = await fetch(*wanted.args)
+            except PistageError as refusal:
+                if any(isinstance(one, CalledCommit) and one.is_private for one in known.values()):
+                    refusal.details = {**refusal.details, "has_private_files": True}
+                raise
 
     def _build_plan(self, submission: Submission, is_strict: bool, actions: Actions) -> tuple[PlanningResult, str]:
         text = _text_of(submission, actions)
@@ -456,7 +489,7 @@ class Planner:
             )
             return plan_batch(text, batch.runs, lambda **given: self._with_warnings(plan(**given)))
 
-        made = await self._with_actions(project, work, size=limits.REQUEST_BODY_BYTES_MAX)
+        made = await self._with_calls(project, Submission(), work, size=limits.REQUEST_BODY_BYTES_MAX)
         await self._keep(made.secrets, project, owner)
         return replace(made, plans=tuple(map(self._for_masters, made.plans)))
 
@@ -502,7 +535,7 @@ class Planner:
         )
 
     async def _with_actions(
-        self, project: str, work: Callable[[Actions], T], *, size: int = 0, is_for_stranger: bool = False
+        self, project: str, work: Callable[[Catalogue], T], *, size: int = 0, is_for_stranger: bool = False
     ) -> T:
         answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._waiting.append(_Job(project, work, answer, size <= _SMALL_BYTES, is_for_stranger))
@@ -550,6 +583,10 @@ class Planner:
         self._begin()
 
 
+class _UnresolvedRefError(Exception):
+    """Interrupts planning. The arguments are the repository and the ref to fetch."""
+
+
 class _Result(Frozen, kw_only=False):
     value: Any
     error: Exception | None = None
@@ -557,7 +594,7 @@ class _Result(Frozen, kw_only=False):
 
 class _Job(Frozen, kw_only=False):
     project: str
-    work: Callable[[Actions], Any]
+    work: Callable[[Catalogue], Any]
     answer: asyncio.Future[Any]
     is_small: bool
     is_for_stranger: bool
@@ -580,7 +617,7 @@ class _Job(Frozen, kw_only=False):
             self.answer.set_result(result.value)
 
 
-def _catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Actions:
+def _catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Catalogue:
     def names() -> Iterator[str]:
         yield from predefined_actions()
         yield from action_queries.names(opened(), project, _NAMES_MAX)
@@ -588,7 +625,7 @@ def _catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Action
     return Catalogue(lambda name: action_queries.newest(opened(), project, name) or predefined_action(name), names)
 
 
-def _open_catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Actions:
+def _open_catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Catalogue:
     """Return the actions that an untrusted pipeline file may use: predefined ones, and those registered with
     `--untrusted`.
 

@@ -23,6 +23,7 @@ from pistage.value import Frozen
 from pistage.wire.git import GitRemote
 
 FETCH_S: Final = 900.0
+FOR_CALLS: Final = ".calls"  # ends the name of a repository's second mirror, from which called files are read
 _MEASURE_EVERY_S: Final = 0.2
 _UNUSED_KEPT_S: Final = 30 * 86_400
 _CHANGE_BYTES: Final = 250  # average size of one changed path with its modes and ids
@@ -191,6 +192,13 @@ class MasterMirror:
             return await self.is_ancestor(commit, of)
         return False
 
+    async def is_first_parent(self, commit: str, of: str) -> bool:
+        """Return whether `commit` is in the history of `of`, not counting the commits that merges brought in."""
+        listed = await self._read(
+            "rev-list", "--first-parent", of, "--", output_bytes_max=16 * limits.MIB, may_cut=True
+        )
+        return commit.encode() in listed
+
     async def committed_at(self, commit: str) -> int:
         """Return the committer date in milliseconds UTC, or 0 if it is malformed."""
         seconds = (await self._git("log", "--no-walk", "--format=%ct", commit, "--")).strip()[:20]
@@ -306,7 +314,10 @@ def remove_mirrors(directory: Path, names: Collection[str], needed: Collection[s
     """
     for name in names:
         with suppress(OSError):
-            if name not in needed or (directory / name).stat().st_mtime < time.time() - _UNUSED_KEPT_S:
+            if (
+                name.removesuffix(FOR_CALLS) not in needed
+                or (directory / name).stat().st_mtime < time.time() - _UNUSED_KEPT_S
+            ):
                 shutil.rmtree(directory / name)
 
 

@@ -12,7 +12,7 @@ import shlex
 from sqlite3 import Row
 
 from pistage.core.access import DEFAULT_PROJECT
-from pistage.core.machine.unaccepted_actions import influencing_actions
+from pistage.core.machine.unaccepted_actions import AT_COMMIT, influencing_actions
 from pistage.core.plans.plan import StepSecret
 from pistage.core.plans.secrets import SecretRule
 from pistage.errors import Code, PistageError
@@ -28,9 +28,13 @@ async def refuse_unless_guarded(snapshot: Snapshot, attempt: Row, use: StepSecre
     review. A task is denied the secret if a version that no admin has accepted can influence the task. Without this
     check, an editor alone could choose the code that runs with the secret.
 
-    Only secrets that are restricted to certain repositories, environments or actions are checked.
+    Only secrets that are restricted to certain repositories, environments or actions are checked. A secret that
+    only needs approval is denied to a ref of another repository, whose pusher might be the approver.
     """
     if not rule.needs_repository and not rule.actions:
+        for file, pin in (await _influences(snapshot, attempt) if rule.approved_by else {}).items():
+            if pin.startswith(AT_COMMIT):
+                raise await _refusal(snapshot, attempt["project"], f"the secret {use.name!r}", file, pin)
         return
     askers = await actions_requesting(snapshot, attempt, use) if rule.actions else {}
     name = use.action if use.action in rule.actions and askers.get(use.action) else ""
@@ -96,16 +100,23 @@ async def _unaccepted(
     `asker` names the action that requests a secret. That action may be the run's entire pipeline, so its newest version
     is checked too. If that version is not accepted, the result is `(asker, None)`.
     """
-    unaccepted = await action_queries.unaccepted_in(snapshot, attempt["run_id"])
-    task = unaccepted and json.loads(attempt["spec"])["name"]  # for a matrix job, the name of its matrix
-    if found := influencing_actions(unaccepted, task or "", is_isolated=is_isolated):
+    if found := await _influences(snapshot, attempt, is_isolated=is_isolated):
         return min(found.items())
     if asker and not await action_queries.is_accepted(snapshot, attempt["project"], asker):
         return asker, None
     return None
 
 
+async def _influences(snapshot: Snapshot, attempt: Row, *, is_isolated: bool = False) -> dict[str, str]:
+    unaccepted = await action_queries.unaccepted_in(snapshot, attempt["run_id"])
+    task = unaccepted and json.loads(attempt["spec"])["name"]  # for a matrix job, the name of its matrix
+    return influencing_actions(unaccepted, task or "", is_isolated=is_isolated)
+
+
 async def _refusal(snapshot: Snapshot, project: str, what: str, action: str, sha256: str | None) -> PistageError:
+    if sha256 and sha256.startswith(AT_COMMIT):
+        message = f"this task does not get {what}: it relies on {action}, which a push to that repository can change"
+        return PistageError(Code.FORBIDDEN, message, hint=f"review {sha256}, and write its ID in the call's 'ref'")
     message = f"this task does not get {what}: it relies on a version of the action {action!r} that no admin accepted"
     newest = await action_queries.newest_mark(snapshot, project, action)
     hint = f"an admin must review and accept it: {accept_command(project, action)}; then pistage retry"

@@ -302,6 +302,8 @@ def _described(run: Run, reports: Sequence[Any] = ()) -> Iterator[str]:
         yield f"  tests    {tested}"
     yield from _hit_lines(run)
     yield from (f"  {line}" for line in phases.critical_path_lines(run))
+    for file, commit in run.get("called_commits", {}).items():
+        yield f"  calls    {terminal.one_line(f'{file} (commit {commit})')}"
     for note in run.get("notes") or []:
         yield terminal.styled(f"  note     {with_project(terminal.one_line(note))}", fg="yellow", bold=True)
     yield from findings.warning_lines(run)

@@ -64,6 +64,7 @@ from pistage.core.definition.repository.changes import changed_schema
 from pistage.core.definition.repository.checkouts import checkout_schema
 from pistage.core.definition.repository.events import events_schema
 from pistage.core.definition.repository.filters import patterns_schema
+from pistage.core.definition.repository.remote_files import REMOTE_FILE
 from pistage.core.definition.repository.reuse import reuse_schema
 from pistage.core.definition.repository.splits import split_schema
 from pistage.core.plans.plan import Compat, OnPartition, Plan, Step, Task, Workspace
@@ -144,8 +145,8 @@ _OF_STRUCTURE: Final = (
     ),
     KeySpec(
         "call",
-        "Add the tasks of another pipeline to the run: an action, or a file such as `./lib/test.yaml`.",
-        text(),
+        "Add the tasks of another pipeline to the run: an action, `./lib/test.yaml`, or another repository's file.",
+        any_of(text(), mapping(REMOTE_FILE, "repository", "file", "ref")),
         KeyPlacement.TASK,
         more="`with` sets its parameters. See [calling a pipeline](../guides/calls.md).",
         example="./build.yaml",

@@ -60,7 +60,7 @@ class CallSite(Frozen):
     skip_reason: str | None = None
     conditions: tuple[RuntimeString, ...] = ()  # runtime conditions of the calling steps and of the action itself
     when: When | None = None
-    is_file: bool = False  # a file of the same commit, not an action
+    is_file: bool = False  # a file of a repository, not an action
     caller: tuple[DocumentReport, SourcePosition] | None = None  # the step in the root file that led to this call
     call: EnclosingCall = EnclosingCall()
 

@@ -18,6 +18,7 @@ from pistage.core.definition.planner.plan_size import PlanSizeCounter
 from pistage.core.definition.readers.conditions import ConditionResult, decide_when
 from pistage.core.definition.readers.matrix import LegValues, legs_of
 from pistage.core.definition.repository.filters import NameFilter
+from pistage.core.definition.repository.remote_files import is_commit_id
 from pistage.core.definition.source.parsing import Definition, TaskSource
 from pistage.core.definition.templates.runtime_expressions import MATRIX, RuntimeNames, RuntimeString
 from pistage.core.definition.templates.scope import Scope
@@ -128,7 +129,7 @@ class CallPlanner(Frozen, kw_only=False):
         report, name = use.definition.report, group.call.dep.text
         verdict = self._verdict(use, group)
         use = use.skipped(verdict.skip_reason)
-        definition = self.expander.library.pipeline_of(group.call.dep, report, use.chain)
+        definition = self.expander.library.pipeline_of(group.call.dep, report, use.chain, group.call.remote)
         self.sizes.add_call(definition, (*use.chain, name), report, group.node)
         own, members = ConditionResult(), []
         if scope := self._scope(use, group, definition, reads_item=inner.is_template and not use.call.is_template):
@@ -138,6 +139,7 @@ class CallPlanner(Frozen, kw_only=False):
             is_file, chain = self.expander.library.is_file(name), (*use.chain, name)
             site = CallSite(definition=definition, scope=scope, chain=chain, when=own.when, is_file=is_file, call=inner)
             members = self._members(site.skipped(use.skip_reason or own.skip_reason))
+        _check_deployments(use, group, members)
         direct = {one.name[len(inner.name) + 1 :]: one for one in members if one.called_by == inner.name}
         outputs = _exports({key: [one.name for one in task.outputs] for key, task in direct.items()})
         artifacts = _exports({key: _artifact_names(task) for key, task in direct.items()})
@@ -233,6 +235,14 @@ def _paths_of(use: CallSite, group: TaskSource, inner: EnclosingCall, leg: LegVa
     except PathPatternError as error:
         use.definition.report.error(group.node, "bad-path", f"a pattern of 'paths' {error}", error.hint)
         return None
+
+
+def _check_deployments(use: CallSite, group: TaskSource, members: Sequence[Task]) -> None:
+    """Keep those who can move a ref of another repository from deploying with the rights of the run's ref."""
+    remote = group.call.remote if group.call else None
+    if remote and not is_commit_id(remote.ref) and any(one.deploys and one.skip_reason is None for one in members):
+        message = f"'{remote.name}' has 'deploys' or 'retires', so it cannot be called by a branch or tag"
+        use.definition.report.error(group.node, "bad-value", message, "write the full commit ID in 'ref'")
 
 
 def _check_keys_of_runs(callee: Definition, use: CallSite, group: TaskSource) -> None:

@@ -416,7 +416,7 @@ class Expander(Mutable, kw_only=False):
             if step.node.get(key) is not None:
                 message = f"'{key}' has no effect on a step with 'dep'"
                 report.error(step.node.keys[key], "no-effect", message, hint)
-        definition = self.library.definition_of(step.dep, report, use.chain)
+        definition = self.library.definition_of(step.dep, report, use.chain, step.remote)
         inner = self._use_of(use, step, spot, definition, verdict)
         if definition is None or inner is None:
             return None, PreviousContainer(context=UNKNOWN)

@@ -9,8 +9,8 @@ from __future__ import annotations
 from pistage.core import limits
 from pistage.core.definition.document.findings import DocumentReport, StopError
 from pistage.core.definition.source.library import Library
-from pistage.core.definition.source.parsing import Definition
-from pistage.core.values.nodes import ScalarNode, SourcePosition
+from pistage.core.definition.source.parsing import Definition, StepSource
+from pistage.core.values.nodes import SourcePosition
 from pistage.value import Frozen, Mutable, field
 
 NODES_MAX = 500_000  # keys and values that expansion may visit in all files, counted once per call
@@ -50,7 +50,7 @@ class PlanSizeCounter(Mutable, kw_only=False):
     def check(self, definition: Definition, chain: tuple[str, ...] = ()) -> None:
         """Report an error and raise StopError if the plan would be too large with the steps of `definition`."""
         for step in (step for group in definition.groups for step in group.steps):
-            added = self._step(step.dep, definition, chain)
+            added = self._step(step, definition, chain)
             total = self._total = ExpansionSize(self._total.steps + added.steps, self._total.nodes + added.nodes)
             if total.steps > limits.PLAN_STEPS_MAX:
                 message = f"with this step the plan has more than {limits.PLAN_STEPS_MAX} steps"
@@ -61,15 +61,15 @@ class PlanSizeCounter(Mutable, kw_only=False):
             definition.report.error(step.node, "plan-too-large", message, "split the work into several runs")
             raise StopError
 
-    def _step(self, dep: ScalarNode | None, definition: Definition, chain: tuple[str, ...]) -> ExpansionSize:
-        if dep is None:
+    def _step(self, caller: StepSource, definition: Definition, chain: tuple[str, ...]) -> ExpansionSize:
+        if (dep := caller.dep) is None:
             return ExpansionSize(1, 0)
         if dep.text in self._counts and dep.text not in chain:
             return self._counts[dep.text]
-        used = self.library.definition_of(dep, definition.report, chain)
+        used = self.library.definition_of(dep, definition.report, chain, caller.remote)
         if used is None:
             return ExpansionSize(1, 1)
-        inner = [self._step(step.dep, used, (*chain, dep.text)) for group in used.groups for step in group.steps]
+        inner = [self._step(step, used, (*chain, dep.text)) for group in used.groups for step in group.steps]
         count = ExpansionSize(
             min(sum(each.steps for each in inner), limits.PLAN_STEPS_MAX + 1),
             min(sum(each.nodes for each in inner) + used.node_count, NODES_MAX + 1),

@@ -516,6 +516,7 @@ class _Planner:
             networks=parts.used_networks,
             volumes=parts.used_volumes,
             pins=tuple(pin for _, pin in sorted(self.library.pins.items())),
+            has_private_files=self.library.has_private_files,
             start_node=start,
             concurrency=parts.concurrency,
             **fields,

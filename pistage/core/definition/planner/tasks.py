@@ -239,7 +239,7 @@ def _with_action(group: TaskSource, library: Library, report: DocumentReport) ->
     flag is None if the action cannot be loaded.
     """
     dep = group.steps[0].dep if len(group.steps) == 1 and group.matrix is None else None
-    action = None if dep is None else library.definition_of(dep, report, ())
+    action = None if dep is None else library.definition_of(dep, report, (), group.steps[0].remote)
     if action is None:
         return group if dep is None else replace(group, has_matrix_of_action=None)
     return replace(group, has_matrix_of_action=len(action.groups) == 1 and action.groups[0].matrix is not None)

@@ -14,6 +14,7 @@ from pistage.core.definition.keys.levels import DEFINITION, HOMES, LEAF
 from pistage.core.definition.other_tools.documents import note_resource
 from pistage.core.definition.readers.builds import looks_like_build, names_tags
 from pistage.core.definition.repository.files import dep_for, name_by_file, names_a_file, path_of
+from pistage.core.definition.repository.remote_files import CalledCommit, CalledCommits, RemoteFile, is_commit_id
 from pistage.core.definition.source.loading import TreeReader, read_document
 from pistage.core.definition.source.parsing import Definition, parse_pistages, unparsed_json
 from pistage.core.plans.languages import DEFAULTS, Language
@@ -46,6 +47,7 @@ class Catalogue(Frozen, kw_only=False):
     names: Callable[[], Iterable[str]]
     advice: str = ""  # hint for an unknown name
     knows_acceptance: bool = True  # false if no result ever has `is_accepted`
+    commits: CalledCommits | None = None  # only a master can read other repositories
 
     def __call__(self, name: str) -> ActionText | None:
         return self.look_up(name)
@@ -137,8 +139,10 @@ class Library(Mutable, kw_only=False):
     commit: Commit | None = None
     root_text: str | bytes = ""
     pins: dict[str, Pin] = field(default_factory=dict)
+    has_private_files: bool = False
     missing: dict[str, None] = field(default_factory=dict)
     _definitions: dict[str, Definition | None] = field(default_factory=dict)
+    _remotes: dict[str, RemoteFile | None] = field(default_factory=dict)
     _is_root_accepted: bool | None = None
     parse: TreeReader = read_tree
 
@@ -155,19 +159,21 @@ class Library(Mutable, kw_only=False):
         return self._is_root_accepted
 
     def is_file(self, dep: str) -> bool:
-        """Return whether a step's `dep` key calls another file of the same commit, rather than a registered action.
+        """Return whether a step's `dep` key calls a file of a repository, rather than a registered action.
 
         The distinction matters for secrets. A registered action is pinned by its hash, and a file is not, so a file
         gets no secrets that are restricted to actions.
         """
-        return self.is_of_repository and names_a_file(dep)
+        return self._remotes.get(dep) is not None or (self.is_of_repository and names_a_file(dep))
 
-    def definition_of(self, dep: ScalarNode, report: DocumentReport, chain: tuple[str, ...]) -> Definition | None:
+    def definition_of(
+        self, dep: ScalarNode, report: DocumentReport, chain: tuple[str, ...], remote: RemoteFile | None = None
+    ) -> Definition | None:
         """Return the parsed action that `dep` names, or None after reporting a diagnostic.
 
         `chain` lists the calling actions, outermost first.
         """
-        found, name = self.pipeline_of(dep, report, chain), shortened(dep.text)
+        found, name = self.pipeline_of(dep, report, chain, remote), shortened(dep.text)
         if found is None or (found.groups and not any(group.call for group in found.groups)):
             return found
         problem = "has a task with 'call', so it cannot become steps"
@@ -176,10 +182,17 @@ class Library(Mutable, kw_only=False):
         report.error(dep, "dep-on-pipeline", f"'{name}' {problem}", f"write a task with call: {name}")
         return None
 
-    def pipeline_of(self, dep: ScalarNode, report: DocumentReport, chain: tuple[str, ...]) -> Definition | None:
+    def pipeline_of(
+        self, dep: ScalarNode, report: DocumentReport, chain: tuple[str, ...], remote: RemoteFile | None = None
+    ) -> Definition | None:
         """Return the pipeline that `call` names. Unlike `definition_of`, this accepts any pipeline."""
         name = dep.text
-        if self.is_file(name) and report.is_of_action:  # the file would run with the action's secrets
+        if self._remotes.setdefault(name, remote) != remote:
+            report.error(dep, "repeated-name", f"'{shortened(name)}' names an action and a file", "rename the action")
+            return None
+        if (
+            remote is None and self.is_file(name) and report.is_of_action
+        ):  # the file would run with the action's secrets
             message = f"a registered action cannot use the file '{shortened(name)}' of its caller"
             report.error(dep, "file-in-action", message, "register that file as an action too")
             return None
@@ -195,8 +208,10 @@ class Library(Mutable, kw_only=False):
             )
             return None
         if name not in self._definitions:
-            self._definitions[name] = self._load(dep, report, chain)
-        elif name in self.missing:
+            self._definitions[name] = (
+                self._load_remote(dep, report, remote) if remote else self._load(dep, report, chain)
+            )
+        elif name in self.missing and remote is None:
             self._note_missing(dep, report, chain)
         return self._definitions[name]
 
@@ -226,7 +241,28 @@ class Library(Mutable, kw_only=False):
         self.lint_report.files.add(path)
         return self._parse(path, self.commit.files[path], file=path)
 
-    def _parse(self, name: str, text: str | bytes, *, file: str = "") -> Definition | None:
+    def _load_remote(self, dep: ScalarNode, report: DocumentReport, remote: RemoteFile) -> Definition | None:
+        commits = self.actions.commits if isinstance(self.actions, Catalogue) else None
+        found, place = commits(remote.repository, remote.ref) if commits else None, f"{remote.repository}@{remote.ref}"
+        if isinstance(found, CalledCommit) and remote.path in found.files:
+            is_fixed = is_commit_id(remote.ref)
+            self.pins[dep.text] = Pin(name=dep.text, version=0, sha256="", commit=found.id, is_fixed=is_fixed)
+            self.has_private_files |= found.is_private
+            self.lint_report.files.add(name := f"{remote.path} of {place}")
+            return self._parse(name, found.files[remote.path], file=remote.path, remote=remote)
+        self.missing[dep.text] = None
+        if found is None:
+            message = f"'{remote.name}' is not read: only a server reads other repositories, when it plans a run"
+            hint = "to check that file, run pistage lint in its repository"
+            (report.error if self.is_strict else report.warn)(dep, "unknown-file", message, hint)
+        else:
+            reason = found if isinstance(found, str) else f"it has no pipeline file '{shortened(remote.path)}'"
+            report.error(dep, "unknown-file", f"{place} cannot be called: {reason}")
+        return None
+
+    def _parse(
+        self, name: str, text: str | bytes, *, file: str = "", remote: RemoteFile | None = None
+    ) -> Definition | None:
         document = read_document(text, self.lint_report, action=name, parse=self.parse)
         if document is None:
             return None
@@ -236,7 +272,7 @@ class Library(Mutable, kw_only=False):
             return unparsed_json(name, document.root, inside)
         if dialect != "pistages":
             return None
-        return parse_pistages(document.root, inside, default_name=name_by_file(file), file=file)
+        return parse_pistages(document.root, inside, default_name=name_by_file(file), file=file, remote=remote)
 
     def _note_missing_file(self, dep: ScalarNode, report: DocumentReport) -> None:
         path = path_of(dep.text)

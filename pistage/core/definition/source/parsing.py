@@ -44,9 +44,10 @@ from pistage.core.definition.readers.scripts import check_script
 from pistage.core.definition.readers.shells import ShellSetting, read_shell_setting
 from pistage.core.definition.repository.changes import ChangeCondition, changed_field
 from pistage.core.definition.repository.events import Events, events_field, parts_of_on
-from pistage.core.definition.repository.files import names_a_file, normalize_file_dep
+from pistage.core.definition.repository.files import names_a_file, normalize_file_dep, path_of
 from pistage.core.definition.repository.filter_warnings import check_events, check_paths
 from pistage.core.definition.repository.filters import NameFilter, task_paths_field
+from pistage.core.definition.repository.remote_files import RemoteFile, remote_file_field
 from pistage.core.definition.source.shell_warnings import check_shell_text
 from pistage.core.definition.source.task_caches import with_cache_of_task
 from pistage.core.plans.runtime_expressions import Output
@@ -85,6 +86,7 @@ class StepSource(Frozen):
     on: MapNode | None
     is_async: bool
     settings: MapNode
+    remote: RemoteFile | None = None  # set if `dep` is the name of a file of another repository
     may_fail: bool = False
     shell: ShellSetting = field(default_factory=ShellSetting)  # merged with the shell of its task and its file
 
@@ -152,11 +154,17 @@ class Definition(Frozen):
 
 
 def parse_pistages(
-    root: MapNode, report: DocumentReport, *, default_name: str | None = None, file: str = ""
+    root: MapNode,
+    report: DocumentReport,
+    *,
+    default_name: str | None = None,
+    file: str = "",
+    remote: RemoteFile | None = None,
 ) -> Definition | None:
     """Parse the root mapping of a pipeline file. Return None after an error that leaves nothing to plan.
 
-    `file` is the file's path in its repository. File paths in `dep` are relative to it.
+    `file` is the file's path in its repository. File paths in `dep` are relative to it. `remote` is set if that is
+    not the run's repository and commit.
     """
     name = default_name
     if root.get("name") is not None or name is None:
@@ -179,7 +187,7 @@ def parse_pistages(
         name=name,
         node=root,
         report=report,
-        groups=tuple(_with_files_spelt_once(group, file) for group in groups) if file else groups,
+        groups=tuple(_with_files_spelt_once(group, file, remote) for group in groups) if file else groups,
         inputs=inputs,
         with_=with_,
         is_async=is_async,
@@ -235,11 +243,13 @@ def _with_shell(steps: tuple[StepSource, ...], far: ShellSetting, report: Docume
     return made
 
 
-def _with_files_spelt_once(group: TaskSource, file: str) -> TaskSource:
+def _with_files_spelt_once(group: TaskSource, file: str, remote: RemoteFile | None) -> TaskSource:
     def normalized(step: StepSource) -> StepSource:
-        if step.dep is None or not names_a_file(step.dep.text):
+        if step.dep is None or step.remote or not names_a_file(step.dep.text):
             return step
-        return replace(step, dep=replace(step.dep, text=normalize_file_dep(step.dep.text, file)))
+        text = normalize_file_dep(step.dep.text, file)
+        sibling = remote and replace(remote, path=path_of(text))
+        return replace(step, dep=replace(step.dep, text=sibling.name if sibling else text), remote=sibling)
 
     return replace(group, steps=tuple(map(normalized, group.steps)), call=group.call and normalized(group.call))
 
@@ -309,11 +319,16 @@ def _calling_group(name: str, node: MapNode, report: DocumentReport) -> TaskSour
     for key in others:
         hint = "write it in the called pipeline, and pass values in 'with'; or in a task that this one needs"
         report.error(node.keys[key], "no-effect", f"'{key}' has no effect in a task with 'call'", hint)
-    if text_field(report, callee := node.entries["call"], "call") is None or not isinstance(callee, ScalarNode):
+    callee, remote = node.entries["call"], None
+    if isinstance(callee, MapNode):
+        if (remote := remote_file_field(report, callee)) is None:
+            return None
+        callee = replace(callee.keys["repository"], text=remote.name)
+    if text_field(report, callee, "call") is None or not isinstance(callee, ScalarNode):
         return None
     dep, with_ = normalised_reference(callee), map_field(report, node.get("with"), "with")
     call = StepSource(node=node, name=None, dep=dep, with_=with_, on=None, is_async=False, settings=_NO_SETTINGS)
-    return replace(_group_with(name, (), node, report, node.without(*others)), call=call)
+    return replace(_group_with(name, (), node, report, node.without(*others)), call=replace(call, remote=remote))
 
 
 def _described_group(name: str, node: MapNode, at: SourcePosition, report: DocumentReport) -> TaskSource | None:

@@ -145,9 +145,12 @@ class DeliveryRuns(Frozen, kw_only=False):
         submission = Submission(known.source, known.action, given, is_stored=True, from_payload=names)
         planned = await self.planner.plan_unattended(submission, known.project)
         if isinstance(planned, PistageError):
-            raise planned
+            hidden = PistageError(planned.code, "the pipeline is rejected; members can see why with pistage plan")
+            raise hidden if "has_private_files" in planned.details else planned
         plan, text = planned[0].plan, planned[1]
         is_of_stranger = is_untrusted(known.webhook, payload, accepted.event)
+        if is_of_stranger and plan.has_private_files:
+            raise PistageError(Code.INVALID, "an untrusted run cannot call a private repository")
         are_apart = is_of_stranger and self.replica.command_version >= versions.CONTRIBUTOR_ISOLATION_SINCE
         command = DeliverWebhook(
             webhook_id=known.id,

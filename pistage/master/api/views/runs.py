@@ -159,6 +159,8 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
     may_ask = task_name is not None or any(one["is_late"] for one in rows)  # a task with `approve` is a late task
     warnings = await warnings_of(snapshot, row) if may_ask else warnings_view(row)
     body = Run(tasks=tasks, notices=notices, warnings=warnings, applied_index=row["applied_index"])
+    if called := {pin["name"]: pin["commit"] for pin in json.loads(row["pins"]) if pin.get("commit")}:
+        body["called_commits"] = called
     body["critical_path"] = times.graph.critical_path()
     caption = run_queries.caption_view(row, _former_caption(rows) if row["caption"] is None else None)
     return {**run_head(row), **caption, "git": git_view(row["git"], with_message=True), **body}

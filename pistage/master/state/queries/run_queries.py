@@ -344,8 +344,10 @@ CASE WHEN repository IS NOT NULL AND json_valid(plan) THEN json_extract(plan, '$
 _APPLIED_INDEX = "(SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'applied_index') AS applied_index"
 #: SQL expression: the warnings of `run`, as a JSON list.
 WARNINGS: Final = "COALESCE(IIF(json_valid(plan), json_extract(plan, '$.warnings'), NULL), '[]')"
+HAS_PRIVATE_FILES: Final = "IIF(json_valid(plan), json_extract(plan, '$.has_private_files'), 0)"
+_PINS: Final = "COALESCE(IIF(json_valid(plan), json_extract(plan, '$.pins'), NULL), '[]') AS pins"
 #: Selects one run's summary, its warnings, and the state's applied index.
-RUN_HEAD: Final = f"SELECT {RUN_COLUMNS}, {WARNINGS} AS warnings, {_APPLIED_INDEX} FROM run WHERE id = ?"
+RUN_HEAD: Final = f"SELECT {RUN_COLUMNS}, {WARNINGS} AS warnings, {_PINS}, {_APPLIED_INDEX} FROM run WHERE id = ?"
 
 
 async def head(snapshot: Snapshot, run_id: str) -> Row:

@@ -28,8 +28,9 @@ _COMMENT: Final = """
 SELECT ref, commit_id, pull_request, files, skips, fence, at, problem FROM pull_comment
 WHERE repository_id = ? AND ref = ? AND is_final = 0
 """
-_RUN: Final = """
+_RUN: Final = f"""
 SELECT number, reason, git_ref, git_commit, is_untrusted, finished_at,
+  {run_queries.HAS_PRIVATE_FILES} AS has_private_files,
   EXISTS (SELECT 1 FROM approval WHERE run_id = run.id AND approval.state = 'waiting') AS is_asking,
   EXISTS (SELECT 1 FROM deployment WHERE run_id = run.id AND +environment NOT GLOB 'review/*'
           AND (is_protected OR +deployment.state != 'skipped')) AS is_deploying
@@ -166,6 +167,7 @@ async def _commented(
     is_of_branch = not about.is_fork and ref == BRANCHES + about.branch
     is_topic = is_of_branch and about.branch != repository.default_branch and not row["is_deploying"]
     is_own = not is_untrusted and row["git_commit"] == commit and (ref == about.ref or is_topic)
+    is_own = is_own and not row["has_private_files"]  # its readers may have no access to the called repository
     return CommentedRun(
         id=run.id,
         number=row["number"],

@@ -26,6 +26,7 @@ _OPEN: Final = f"""
 SELECT run_id, commit_id, context, ref, source_ref, rank, posted, problem, is_final, {IS_AT_HEAD} AS is_at_head,
   number, state, reason, started_at, finished_at, idle_ms, debugged, is_untrusted, failed_before,
   {HAS_DEPLOYMENTS} AS has_deployments, json_array_length({run_queries.WARNINGS}) AS warnings,
+  {run_queries.HAS_PRIVATE_FILES} AS has_private_files,
   retry_of IS NOT NULL AND COALESCE(json_array_length(plan, '$.fingerprints'), 0) = 0 AND EXISTS (
     SELECT 1 FROM task WHERE task.run_id = run.id AND task.state = 'skipped' AND {UNCHANGED_IN_TEXT}
   ) AS repeats_blind_skip,
@@ -160,5 +161,6 @@ def _standing_of(row: Row) -> RunStatusInputs:
         is_debugged=row["debugged"] is not None,
         repeats_blind_skip=bool(row["repeats_blind_skip"]),
         is_untrusted=bool(row["is_untrusted"]),
+        has_private_files=bool(row["has_private_files"]),
         warnings=row["warnings"],
     )

@@ -10,18 +10,21 @@ import pytest
 import yaml
 from jsonschema import Draft202012Validator
 
-from pistage.core.definition import build_plan, inputs_schema, lint_pipeline
+from pistage.core.definition import Catalogue, build_plan, inputs_schema, lint_pipeline
 from pistage.core.definition.document.declaration import KeyPlacement, KeySpec
 from pistage.core.definition.document.schemas import annotations_of
 from pistage.core.definition.keys.json_schema import definition_schema
 from pistage.core.definition.keys.table import IGNORED, JSON, KEYS, PISTAGES
+from pistage.core.definition.repository.remote_files import CalledCommit
 from scripts.reference.definition_keys import keys_of_definitions, nested_keys, type_of, yaml_of
 from tests.support.core.definition.commits import a_commit
 from tests.support.core.definition.documents import library
 
 VALIDATOR = Draft202012Validator(definition_schema())
-ACTIONS = library({"Two": "name: Two\nimage: alpine\ntasks: {main: {run: a}, compile: {image: gcc, run: b}}\n"})
+REGISTERED = library({"Two": "name: Two\nimage: alpine\ntasks: {main: {run: a}, compile: {image: gcc, run: b}}\n"})
 FILES = {"build.yaml": "name: Build\nimage: alpine\nrun: make\n"}
+CALLED = CalledCommit(id="c" * 40, files={".pistage/lib/test.yaml": FILES["build.yaml"].encode()}, is_private=False)
+ACTIONS = Catalogue(REGISTERED, tuple, commits=lambda *_: CALLED)
 ABSENT = object()
 SCRIPT = {"run": ABSENT, "script": "#!/usr/bin/env python3\nprint(1)\n"}
 MATRIX = {"python": ["3.12", "3.13"], "db": ["postgres", "mysql"]}

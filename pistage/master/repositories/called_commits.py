@@ -1,0 +1,125 @@
+"""Resolves the refs of other repositories that a run calls, and decides whether the run may read their files."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+from typing import Final
+
+from pistage.core.commands import versions
+from pistage.core.definition.repository.remote_files import CalledCommit, is_commit_id
+from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRepository
+from pistage.core.plans.git import BRANCHES, TAGS, GitEvent, GitFacts
+from pistage.core.repositories import merge_queue
+from pistage.core.repositories.advertisement import Advertisement, read_advertisement
+from pistage.core.repositories.untrusted import UntrustedRules
+from pistage.errors import TRANSIENT_CODES, Code, PistageError
+from pistage.master.planning.planner import Submission
+from pistage.master.repositories.listing import HeadLister
+from pistage.master.repositories.mirror import FETCH_S, FOR_CALLS
+from pistage.master.repositories.polling import PollContext
+from pistage.master.state.queries.access import project_queries
+from pistage.master.state.queries.repositories import repository_queries
+from pistage.value import replace
+from pistage.wire.git import GitRemote
+
+_WAIT_S: Final = 30.0  # while a client or other triggers wait
+# The same for a private repository and a missing one, because anybody may read it.
+_NOT_PUBLIC: Final = (
+    "the project has no public repository of this name; an untrusted run, a public project and a public repository "
+    "cannot call a private one, so register the file as an action"
+)
+
+
+class CallResolver:
+    """Fetches the called commits for one submission. It lists the refs of each repository once."""
+
+    def __init__(self, parts: PollContext, project: str, submission: Submission) -> None:
+        self._parts, self._project, self._submission = parts, project, submission
+        self._git = None if submission.commit is None else submission.commit.git
+        self._listed: dict[str, Advertisement] = {}
+
+    async def __call__(self, name: str, ref: str) -> CalledCommit | str:
+        """Return the commit of a ref of the repository `name`, or the reason for a refusal.
+
+        An outage raises PistageError `unavailable`, so that the poll or the client tries again. For other triggers it
+        is a refusal, because they share a loop, and would hold back the pipelines that call nothing.
+        """
+        if self._parts.replica.command_version < versions.CALLS_SINCE:
+            return "some masters do not support `call` yet; upgrade them first"
+        is_stored = self._submission.is_stored
+        is_of_poll = is_stored and self._git is not None and self._git.event is not GitEvent.SCHEDULE
+        try:
+            async with asyncio.timeout(FETCH_S if is_of_poll else _WAIT_S), aclosing(HeadLister()) as lister:
+                return await self._fetch(lister, name, ref)
+        except TimeoutError:
+            problem = PistageError(Code.UNAVAILABLE, "its server did not answer in time")
+        except PistageError as error:
+            problem = error
+        if problem.code in TRANSIENT_CODES and (is_of_poll or not is_stored):
+            raise PistageError(Code.UNAVAILABLE, f"the called repository {name} cannot be read: {problem.message}")
+        return problem.message
+
+    async def _fetch(self, lister: HeadLister, name: str, ref: str) -> CalledCommit | str:
+        parts, git = self._parts, self._git
+        async with parts.replica.reader.snapshot() as snapshot:
+            project = (await project_queries.settings_of(snapshot, [self._project]))[self._project]
+            called = await repository_queries.named(snapshot, self._project, name)
+            caller = None if git is None else await repository_queries.named(snapshot, self._project, git.repository)
+        is_private = called is None or not await self._is_public(lister, called)
+        is_exposed = project.is_public or self._submission.is_untrusted or self._submission.has_text_of_stranger
+        if is_private and (is_exposed or (caller is not None and await self._is_public(lister, caller))):
+            return _NOT_PUBLIC
+        if called is None:
+            return "the project has no such repository; connect it to a server with pistage repo add"
+        if called.standing is RepositoryStanding.REPLACED:
+            return "another repository has taken its address; see pistage repo show"
+        remote = await parts.remotes.remote_of(called)
+        if name not in self._listed:
+            self._listed[name] = await asyncio.to_thread(read_advertisement, await lister.fetch_listing(remote))
+        listed = self._listed[name]
+        source = await self._source_of(called, ref, UntrustedRules.of(called.settings, is_strict=project.is_strict))
+        tip = listed.commits[source]
+        commit = ref if is_commit_id(ref) else tip
+        # A poll holds the lock of its mirror while it plans, so two repositories that call each other would deadlock.
+        mirror = parts.mirror_of(replace(called, id=called.id + FOR_CALLS), remote)
+        async with parts.mirror_locks[called.id + FOR_CALLS]:
+            if not await mirror.has(tip):
+                await mirror.fetch(source)
+                await mirror.tidy(listed.commits)
+            if await mirror.text_of(tip) is None:
+                return "the tag names no commit"
+            if commit != tip and not await mirror.is_first_parent(commit, tip):
+                return "the commit is not on its default branch, and no trusted branch or tag points to it"
+            return CalledCommit(id=commit, files=await mirror.definitions_of(commit), is_private=is_private)
+
+    async def _is_public(self, lister: HeadLister, repository: StoredRepository) -> bool:
+        """Return whether the Git server shows a repository without a login. Raises PistageError in an outage."""
+        remote = await self._parts.remotes.remote_of(repository)
+        try:
+            await lister.fetch_listing(GitRemote(url=remote.url, authority=remote.authority))
+        except PistageError as problem:
+            if problem.code is not Code.CONFLICT:
+                raise
+            return False
+        return True
+
+    async def _source_of(self, called: StoredRepository, ref: str, distrust: UntrustedRules) -> str:
+        """Return the trusted branch or tag from which `ref` is fetched, or raise PistageError `invalid`."""
+        listed = self._listed[called.name]
+        names = [ref] if ref.startswith("refs/") else [BRANCHES + ref, TAGS + ref]
+        if is_commit_id(ref):
+            names = [*(name for name, tip in listed.commits.items() if tip == ref), BRANCHES + listed.default_branch]
+        if not (names := [name for name in names if name in listed.commits]):
+            raise PistageError(Code.INVALID, "it has no such branch or tag, and a commit ID needs all 40 digits")
+        if names[1:] and not is_commit_id(ref):
+            raise PistageError(Code.INVALID, f"a branch and a tag have this name; write {' or '.join(names)}")
+        for name in names:
+            async with self._parts.replica.reader.snapshot() as snapshot:
+                pusher = await repository_queries.pusher_of_head(snapshot, called.id, name, listed.commits[name])
+            git = GitFacts(repository=called.name, event=GitEvent.PUSH, commit="", sender=pusher or "")
+            if name.startswith(BRANCHES):
+                git = replace(git, branch=name.removeprefix(BRANCHES), default_branch=listed.default_branch)
+            if merge_queue.queued_in(name, {}) is None and not distrust.marked(git).is_untrusted:
+                return name
+        raise PistageError(Code.INVALID, "the ref is untrusted, or belongs to a merge queue; call it after the merge")

@@ -52,6 +52,7 @@ nav:
           - guides/images.md
           - guides/registries.md
           - guides/calls.md
+          - guides/data-pipelines.md
           - guides/actions.md
           - guides/scripts.md
           - guides/artifacts.md

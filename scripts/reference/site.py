@@ -29,6 +29,7 @@ _SHIPPED: Final = (
     "CONTRIBUTING.md",
     "SECURITY.md",
     "conf/*.yaml",
+    "conf/data-pipeline/*",
     "conf/deploy/**/*",
     "conf/examples/*",
     "pistage/console/icon.svg",

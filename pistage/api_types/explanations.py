@@ -137,7 +137,8 @@ class ExplainedTask(TypedDict, total=False):
     kept_from: str | None
     reuse: TaskReuse | None
     retry_limits: dict[str, int]
-    needs: list[NeededTask]
+    called_by: str | None  # the call, or the item of a call, that the task is directly within
+    needs: list[NeededTask]  # those in the task's own pipeline
     waiting: Waiting | None
     approval: Approval | None
     running: Running | None

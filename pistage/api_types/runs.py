@@ -197,7 +197,9 @@ class Task(TypedDict, total=False):
     outputs: dict[str, Any]  # values that the steps produced for later tasks, by name
     has_more_outputs: bool  # the outputs are too large to return with all other tasks; request this task alone
     leg_of: str | None  # for a matrix job, the task that defines the matrix
-    matrix: dict[str, Any]  # a matrix job's values, by name
+    called_by: str | None  # the call, or the item of a call, that the task is directly within
+    call: str | None  # for a call or an item, the called pipeline; its `needs` include its members
+    matrix: dict[str, Any]  # the values of a matrix job or of an item, by name
     may_fail: bool  # a failure of this task does not fail the run
     approval: Approval | None  # set once approval is requested; the task is pending until the decision
     tests: TestCounts | None  # test results from the last attempt's reports

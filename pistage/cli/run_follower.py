@@ -14,6 +14,7 @@ from pistage.cli.screen.holds import command_lines
 from pistage.cli.screen.log_lines import gap_marker
 from pistage.cli.screen.plain import PlainScreen, print_waiting
 from pistage.cli.screen.progress import RunProgress
+from pistage.cli.screen.task_tree import TaskTree
 from pistage.client import Chunk, Event, Gap, Selection
 from pistage.core.backoff import BackoffDelay
 from pistage.errors import Code, PistageError
@@ -102,7 +103,7 @@ async def show_until_finished(
 
 async def _print_last_words(client: Client, run: Run) -> None:
     """Print the last log lines of failed steps, because the live view has overwritten them."""
-    for task in [task for task in run.get("tasks") or [] if task["state"] in {"failed", "lost"}][:_TASKS_QUOTED_MAX]:
+    for task in _failed_tasks(run)[:_TASKS_QUOTED_MAX]:
         if step := failed_step_in(task):
             selection = Selection(task=task["name"], step=step["id"])
             lines = client.follow_lines(run["id"], selection, tail=_LINES_QUOTED, is_followed=False)
@@ -271,9 +272,8 @@ def failed_step_in(task: Task) -> Step | None:
 
 
 def _ran_nothing(run: Run) -> bool:
-    tasks = run.get("tasks") or []
-    matrices = {task.get("leg_of") for task in tasks}
-    return bool(tasks) and all(_is_skipped(task) for task in tasks if task["name"] not in matrices)
+    tasks = TaskTree(run.get("tasks") or []).leaves()
+    return bool(tasks) and all(map(_is_skipped, tasks))
 
 
 def _is_skipped(task: Task) -> bool:
@@ -281,14 +281,20 @@ def _is_skipped(task: Task) -> bool:
     return task["state"] == "skipped" or (task["state"] == "succeeded" and states == {"skipped"})
 
 
+def _failed_tasks(run: Run) -> list[Task]:
+    """Return the failed tasks, without the calls that have failed because of them."""
+    failed = [task for task in run.get("tasks") or [] if task["state"] in {"failed", "lost"}]
+    calls = {task.get("called_by") for task in failed}
+    return [task for task in failed if task["name"] not in calls]
+
+
 def _failures(run: Run) -> list[str]:
     lines = []
-    for task in run.get("tasks") or []:
-        if task["state"] in {"failed", "lost"}:
-            failed = failed_step_in(task)
-            step = f"/{failed['name']}" if failed else ""
-            reason = (failed.get("reason") if failed else "") or task.get("reason") or task["state"]
-            lines.append(f"{task['name']}{step}: {reason}")
+    for task in _failed_tasks(run):
+        failed = failed_step_in(task)
+        step = f"/{failed['name']}" if failed else ""
+        reason = (failed.get("reason") if failed else "") or task.get("reason") or task["state"]
+        lines.append(f"{task['name']}{step}: {reason}")
     return lines
 
 
@@ -323,7 +329,7 @@ async def _poll_waiting(client: Client, run_id: str, tell: SendResult, *, is_alo
                 said[task["name"]] = reason
                 tell(WaitingReason(task["name"], reason))
         is_stuck = any(not task.get("is_placeable", True) for task in waiting) and not any(
-            task["state"] == "running" for task in run["tasks"]
+            task["state"] == "running" for task in TaskTree(run["tasks"]).leaves()
         )
         if is_alone and is_stuck:  # an embedded agent registers before the run is submitted
             task = next(task for task in waiting if not task.get("is_placeable", True))

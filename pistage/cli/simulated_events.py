@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from pistage.cli.screen import terminal
+from pistage.cli.screen.task_tree import TaskTree
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
@@ -57,8 +58,10 @@ class EventChoice:
         from pistage.cli.run_follower import failed_step_in
 
         is_same_file = (run["git"] or {}).get("file") == self.file
-        for task in self.run["tasks"] if self.run and is_same_file else ():
-            if (step := failed_step_in(task)) is None or (only and {task["name"], task.get("leg_of")}.isdisjoint(only)):
+        tree = TaskTree(self.run["tasks"] if self.run and is_same_file else ())
+        chosen = {task["name"] for name in only for task in tree.leaves(name)}
+        for task in tree.leaves():
+            if (step := failed_step_in(task)) is None or (only and task["name"] not in chosen):
                 continue
             attempts = (one for again in run["tasks"] if again["name"] == task["name"] for one in again["attempts"])
             if not _has_started(step, [one for attempt in attempts for one in attempt["steps"]]):

@@ -17,6 +17,7 @@ from pistage.cli.arguments.wildcards import expand_wildcards
 from pistage.cli.local.home import LocalDataDir
 from pistage.cli.local.tree_paths import require_tree_root, tree_of
 from pistage.cli.screen import artifacts_and_caches, findings, stdio, terminal
+from pistage.cli.screen.task_tree import TaskTree
 from pistage.cli.simulated_events import EventChoice, choose_event, event_options
 from pistage.core.values.parameters import read_parameters
 from pistage.core.wording import displayed
@@ -325,11 +326,14 @@ def _described(plan: Mapping[str, Any]) -> Iterator[str]:
         version = f"version {pin['version']}" if pin["version"] else "from --actions"
         kind = "predefined" if pin["is_predefined"] else version
         yield f"  action {terminal.one_line(pin['name'])} ({kind}, sha256 {pin['sha256'][:12]})"
-    for task in plan["tasks"]:
-        needs = (f" after {', '.join(task['needs'])}" if task.get("needs") else "") + _terms(task)
+    tree = TaskTree(plan["tasks"])
+    for indent, task in (one for top in tree.uncalled for one in tree.walk(top["name"])):
+        needs = f" after {', '.join(names)}" if (names := tree.needs_of(task)) else ""
+        call = task.get("call")
+        needs += f" calls {call['pipeline']}{_terms({'when': task['when']})}" if call else _terms(task)
         skipped = f" — skipped: {task['skip_reason']}" if task.get("skip_reason") else ""
-        yield f"task {terminal.styled(terminal.one_line(task['name'] + needs + skipped), bold=True)}"
-        yield from _task_lines(task)
+        yield f"{indent}task {terminal.styled(terminal.one_line(task['name'] + needs + skipped), bold=True)}"
+        yield from (indent + line for line in _task_lines(task))
 
 
 def _task_lines(task: Mapping[str, Any]) -> Iterator[str]:

@@ -115,7 +115,7 @@ class LiveScreen:
         yield from (Text(line, style="bright_black", no_wrap=True, overflow="ellipsis") for line in tail)
 
     def _notes(self) -> list[Text]:
-        asked = [task.asked for task in self._progress.tasks.values() if task.asked][:_ASKING_SHOWN]
+        asked = [task.asked for task in self._progress.every_task.values() if task.asked][:_ASKING_SHOWN]
         held = [task for task in self._progress.every_task.values() if task.held][:_ASKING_SHOWN]
         asked += map(self._progress.hold_lines, held)
         lines = [*(f"note: {note}" for note in self._progress.notes), *(line for one in asked for line in one)]
@@ -123,12 +123,14 @@ class LiveScreen:
 
     def _summary(self, now: datetime) -> Text:
         run = self._progress.run
-        over = sum(task.state in {"succeeded", "skipped"} for task in self._progress.tasks.values())
+        tops = self._progress.tasks.values()
+        tasks = [one for top in tops for one in (top.legs.values() if top.is_call and top.legs else [top])]
+        over = sum(task.state in {"succeeded", "skipped"} for task in tasks)
         text = Text()
         text.append(f"{_glyph(run, now)} {self._progress.title} ", style=_style(run.state))
         text.append(format_state(run.state, run.elapsed(now), run.reason), style=_style(run.state))
-        text.append(f"   {over}/{len(self._progress.tasks)} tasks", style="bright_black")
-        return text.append(_reused(self._progress.tasks.values()), style="bright_black")
+        text.append(f"   {over}/{len(tasks)} tasks", style="bright_black")
+        return text.append(_reused(tasks), style="bright_black")
 
     def _graph(self, width: int, now: datetime, height: int) -> RenderableType:
         levels = self._progress.levels()
@@ -156,7 +158,7 @@ class LiveScreen:
         about = " · ".join(part for part in ("held" if task.held else "", again, task.elapsed(now)) if part)
         needs = f"after {', '.join(task.needs)}" if task.needs else None
         lines = (
-            [_leg_line(task), *_failed_legs(task)]
+            [_leg_line(task), *(self._leg(one, now) for one in _notable_legs(task))]
             if task.legs
             else [self._step(task, row, now) for row in _visible_rows(task)]
         )
@@ -172,6 +174,11 @@ class LiveScreen:
             border_style=_style(task.state),
             height=height,
         )
+
+    def _leg(self, leg: TaskProgress, now: datetime) -> Text:
+        reason = f"  {leg.reason}" if leg.reason and leg.state not in FINISHED_STATES else ""
+        line = f"{_glyph(leg, now)} {terminal.one_line(leg.name)}{reason}"
+        return Text(line, style=_style(leg.state), no_wrap=True, overflow="ellipsis")
 
     def _step(self, task: TaskProgress, row: Row, now: datetime) -> Text:
         indent = "  " * row.depth
@@ -245,10 +252,10 @@ def _visible_rows(task: TaskProgress) -> list[Row]:
 
 
 def _leg_line(task: TaskProgress) -> Text:
-    """Summarize a matrix task's jobs in one line, such as "487 of 500 jobs, 3 failed, 10 running"."""
+    """Summarize a matrix or a call in one line, such as "487 of 500 jobs, 3 failed, 10 running"."""
     counts = task.leg_counts
     over = sum(count for state, count in counts.items() if state in FINISHED_STATES)
-    text = Text(f"{over} of {len(task.legs)} jobs", no_wrap=True, overflow="ellipsis")
+    text = Text(f"{over} of {len(task.legs)} {'tasks' if task.is_call else 'jobs'}", no_wrap=True, overflow="ellipsis")
     for state in ("failed", "lost", "cancelled", "running", "queued"):
         if count := counts.get(state):
             text.append(f", {count} {state}", style=_style(state))
@@ -261,16 +268,17 @@ def _reused(tasks: Iterable[TaskProgress]) -> str:
     return f", {count} reused" if count else ""
 
 
-def _failed_legs(task: TaskProgress) -> list[Text]:
-    failed = [leg for leg in task.legs.values() if leg.state in {"failed", "lost"}][:_LEGS_SHOWN]
-    return [
-        Text(f"✗ {terminal.one_line(leg.name)}", style=_style(leg.state), no_wrap=True, overflow="ellipsis")
-        for leg in failed
-    ]
+def _notable_legs(task: TaskProgress) -> list[TaskProgress]:
+    """Return the first failed tasks of a group, and for a call also those that run or wait for a reason."""
+    legs = [one for one in task.legs.values() if one.state in {"failed", "lost"}]
+    if task.is_call:
+        legs += [one for one in task.legs.values() if one.state == "running"]
+        legs += [one for one in task.legs.values() if one.state in {"pending", "queued"} and one.reason]
+    return legs[:_LEGS_SHOWN]
 
 
 def _height(task: TaskProgress) -> int:
-    shown = 1 + len(_failed_legs(task)) if task.legs else len(_visible_rows(task))
+    shown = 1 + len(_notable_legs(task)) if task.legs else len(_visible_rows(task))
     return shown + bool(_has_reason_to_show(task))
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from pistage.cli.screen import terminal
 from pistage.cli.screen.progress import FINISHED_STATES
+from pistage.cli.screen.task_tree import TaskTree
 from pistage.client import Source
 
 if TYPE_CHECKING:
@@ -49,11 +50,11 @@ def notes_of_steps(run: Run, progress: RunProgress, selection: Selection) -> Ite
 
 
 def _steps(run: Run, selection: Selection) -> Iterator[tuple[Source, Step]]:
-    for task in run.get("tasks") or []:
+    for task in TaskTree(run.get("tasks") or []).leaves(selection.task):
         for attempt in task.get("attempts") or []:
             services = (attempt.get("services") or []) if selection.step else []
             for step in (*(attempt.get("steps") or []), *services):
-                if selection.task in {None, task["name"], task.get("leg_of")} and selection.step in {None, step["id"]}:
+                if selection.step in {None, step["id"]}:
                     place = Source(task=task["name"], attempt=attempt["number"], step=step["id"], stream="", at="")
                     yield place, step
 

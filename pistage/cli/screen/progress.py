@@ -12,6 +12,7 @@ from pistage.cli.arguments.suggested_commands import with_project
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.screen.approvals import request_lines
 from pistage.cli.screen.holds import command_lines
+from pistage.cli.screen.task_tree import TaskTree
 from pistage.core import limits
 from pistage.core.plans.service_steps import service_step
 from pistage.core.wording import displayed_in_cli
@@ -79,7 +80,9 @@ class TaskProgress(ProgressItem):
         self.is_waiting = False  # `reason` is what the agent waits for
         self.asked: list[str] = []  # the lines of the approval request, while it is pending
         self.held: dict[str, str] = {}  # the message for each paused step, by step id
-        self.legs: dict[str, TaskProgress] = {}  # the matrix jobs by name, once they have started
+        self.legs: dict[str, TaskProgress] = {}  # the known tasks within a matrix or call, at any depth
+        self.groups: tuple[TaskProgress, ...] = ()  # the matrix and the calls around the task, innermost first
+        self.is_call = False
 
     @property
     def leg_counts(self) -> dict[str, int]:
@@ -104,10 +107,14 @@ class RunProgress:
         self.title = f"{terminal.one_line(run['name'])}#{run['number']}"
         self.run = ProgressItem(self.title, state="queued", started_at=stdio.parse_time(run.get("created_at")))
         self.notes: list[str] = [with_project(terminal.one_line(note)) for note in run.get("notes") or []]
-        self.tasks = {task["name"]: _task(task) for task in plan["tasks"]}
-        self._matrices = {task["name"]: task for task in plan["tasks"] if task.get("matrix")}
+        self.every_task: dict[str, TaskProgress] = {}
+        self._planned = TaskTree(plan["tasks"])
+        self._matrices: dict[str, Mapping[str, Any]] = {}
+        self.tasks = {task["name"]: self._add(task, task["name"]) for task in self._planned.uncalled}
         for task in run.get("tasks") or []:
-            if task.get("leg_of"):
+            if (call := task.get("called_by") or "") in self._matrices:
+                self._add(self._planned.members[call][0], task["name"], self.every_task[call])
+            elif task.get("leg_of"):
                 self.task(task["name"])
             if task.get("kept_from") and (known := self.task(task["name"])) is not None:
                 _keep(known, task)
@@ -204,21 +211,37 @@ class RunProgress:
         return [*task.held.values(), *(f"  {line}" for line in commands)]
 
     def task(self, name: str) -> TaskProgress | None:
-        """Return the task or matrix job with this name, or None. A matrix job is created on first lookup."""
-        if name in self.tasks or not self._matrices:
-            return self.tasks.get(name)
-        above = max((one for one in self._matrices if name.startswith(f"{one}:")), key=len, default=None)
-        if above is None:
+        """Return the task with this name, or None. A matrix job or an item is created on first lookup."""
+        if name in self.every_task:
+            return self.every_task[name]
+        prefixes = (name[: colon.start()] for colon in re.finditer(":", name))
+        if (above := max((one for one in prefixes if one in self._matrices), key=len, default=None)) is None:
             return None
-        legs = self.tasks[above].legs
-        if name not in legs:
-            legs[name] = _task({**self._matrices[above], "name": name})
-        return legs[name]
+        if above not in self._planned.members:
+            return self._add({**self._matrices[above], "matrix": None}, name, self.every_task[above])
+        # Events have only names, and a label may contain slashes, so the item ends where a template's name follows.
+        template = self._planned.members[above][0]
+        endings = "|".join(
+            re.escape(one["name"].removeprefix(template["name"])) + (r"(:.*)?" if one.get("matrix") else "")
+            for _, one in self._planned.walk(template["name"])
+        )
+        label = re.sub(rf"(?s)({endings})\Z", "", name.removeprefix(above))
+        self._add(template, above + label, self.every_task[above])
+        return self.task(name)
 
-    @property
-    def every_task(self) -> dict[str, TaskProgress]:
-        """Return all tasks by name, with each matrix task followed by its jobs."""
-        return {name: one for top, task in self.tasks.items() for name, one in ((top, task), *task.legs.items())}
+    def _add(self, plan: Mapping[str, Any], name: str, group: TaskProgress | None = None) -> TaskProgress:
+        """Track a planned task and its members under `name`. In all counts, it takes the place of its `group`."""
+        task = self.every_task[name] = _task({**plan, "name": name, "needs": self._planned.needs_of(plan)})
+        task.groups, task.is_call = (group, *group.groups) if group else (), bool(plan.get("call"))
+        for outer in task.groups:
+            outer.legs.pop(task.groups[0].name, None)
+            outer.legs[name] = task
+        if plan.get("matrix"):
+            self._matrices[name] = plan
+        else:
+            for member in self._planned.members.get(plan["name"], ()):
+                self._add(member, name + member["name"].removeprefix(plan["name"]), task)
+        return task
 
     def label(self, chunk: Source) -> str:
         """Return the prefix for a step's log lines: `task/step`, plus the attempt number after the first attempt."""
@@ -233,10 +256,10 @@ class RunProgress:
     def is_single(self, task: str | None = None, step: str | None = None) -> bool:
         """Return whether all logs of the run, or of the given task or step, come from a single step.
 
-        This is never true for a matrix task, which has several jobs.
+        This is never true for a matrix or a call.
         """
         chosen = list(self.tasks.values()) if task is None else [self.every_task[task]]
-        if any(one.name in self._matrices for one in chosen):
+        if any(one.is_call or one.name in self._matrices for one in chosen):
             return False
         return step is not None or sum(len(one.steps) for one in chosen) == 1
 
@@ -255,8 +278,8 @@ class RunProgress:
         return [rows[level] for level in sorted(rows)]
 
     def _assign(self, task: TaskProgress, at: datetime) -> None:
-        for matrix in (one for one in self.tasks.values() if task.name in one.legs and one.started_at is None):
-            matrix.state, matrix.started_at = "running", at
+        for group in (one for one in task.groups if one.started_at is None):
+            group.state, group.started_at = "running", at
         task.attempts += 1
         task.state, task.reason, task.started_at, task.finished_at = "running", "", at, None
         for step in task.steps.values():

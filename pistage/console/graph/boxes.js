@@ -36,16 +36,19 @@ export function summary({ all, succeeded, failed, running, skipped, reused }) {
 }
 
 // The one state that stands for all: a failure wins, then what goes on.
-export function stateOf({ all, succeeded, failed, running, waiting }) {
+function stateOf({ all, succeeded, failed, running, waiting }) {
   if (failed) return 'failed'
   if (running || (waiting && succeeded)) return 'running'
   if (waiting) return 'pending'
   return succeeded === all ? 'succeeded' : 'skipped'
 }
 
+// A call has a state of its own, which allows for skipped tasks and those that may fail.
+export const stateOfBox = (box, tasks) => (box.kind === 'call' ? tasks[box.matrices[0]].state : stateOf(countsOf(box.tasks.map((at) => tasks[at]))))
+
 const rank = ({ state }) => (hasFailed(state) ? 0 : state === 'running' ? 1 : isOver(state) ? 3 : 2)
 
-// A matrix of a few legs shows them until it is closed.
+// A matrix or call of a few tasks shows them until it is closed.
 export const beginsOpen = (box) => box.matrices.length > 0 && box.tasks.length <= LONG
 
 export const hasTimes = (tasks) => tasks.length <= MANY
@@ -67,7 +70,7 @@ export function measure(box, tasks, { isOpen, wide, chosen }) {
     return { ...box, hasHead: false, isOpen: false, width: wide, height: cells.length * ROW, cells }
   }
   const shown = isOpen
-    ? box.kind === 'chain' ? box.tasks : box.tasks.toSorted((a, b) => rank(tasks[a]) - rank(tasks[b]) || a - b)
+    ? box.kind === 'chain' || (box.kind === 'call' && beginsOpen(box)) ? box.tasks : box.tasks.toSorted((a, b) => rank(tasks[a]) - rank(tasks[b]) || a - b)
     : noted(box, tasks, chosen)
   const columns = Math.max(1, Math.round(Math.sqrt((shown.length * ROW * SHAPE) / wide)))
   const rows = Math.ceil(shown.length / columns)

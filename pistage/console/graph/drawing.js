@@ -5,7 +5,7 @@ import { inText } from '../marks.js'
 import { isHit, stateOfTask } from '../run/reuse.js'
 import { hasFailed, stateIcon, wordOf } from '../states.js'
 import { taken } from '../time.js'
-import { countsOf, hasTimes, HEAD, ROW, stateOf, summary } from './boxes.js'
+import { countsOf, hasTimes, HEAD, ROW, stateOfBox, summary } from './boxes.js'
 
 const place = (x, y, width, height) => ({ left: `${x}px`, top: `${y}px`, width: `${width}px`, height: `${height}px` })
 const PARTS = ['failed', 'succeeded', 'running', 'waiting', 'skipped']
@@ -20,7 +20,7 @@ export function boxView(box, at, { tasks, chosen, focused, toggle, hold }) {
     key: `head ${box.id}`, class: 'head', style: place(box.x, box.y, box.width, HEAD), title: box.name,
     tabindex: at === focused.box && focused.task < 0 ? 0 : -1, 'aria-expanded': box.isOpen,
     'aria-current': box.matrices.includes(chosen) ? 'true' : null, on: { click: () => toggle(at), focus: () => hold(at, -1) },
-  }, h('span', { class: 'line' }, stateIcon(stateOf(counts)), h('bdi', {}, box.name)),
+  }, h('span', { class: 'line' }, stateIcon(stateOfBox(box, tasks)), h('bdi', {}, box.name)),
     h('span', { class: ['count', counts.failed && 'is-failed'] }, summary(counts)),
     h('span', { class: 'parts', 'aria-hidden': 'true' }, PARTS.filter((part) => counts[part]).map((part) =>
       h('span', { key: part, class: `is-${part}`, style: { flexGrow: counts[part] } }))))]
@@ -30,7 +30,7 @@ export function cellView(box, at, { task, x, y, width }, { tasks, chosen, focuse
   const { name, started_at: from, finished_at: to } = tasks[task]
   const state = stateOfTask(tasks[task])
   const time = isHit(tasks[task]) ? 'reused' : state !== 'skipped' && taken(from, to)
-  const isLeg = box.kind === 'group' && name.startsWith(`${box.name}:`)
+  const isLeg = box.kind === 'call' || (box.kind === 'group' && name.startsWith(`${box.name}:`))
   return h('button', {
     key: `task ${name}`, class: ['cell', hasFailed(state) && 'is-failed', state === 'skipped' && 'is-skipped', box.kind === 'task' && 'is-single'], style: place(box.x + x, box.y + y, width, ROW), title: inText`${name}: ${wordOf(state)}`,
     tabindex: at === focused.box && focused.task === task ? 0 : -1, 'aria-current': task === chosen ? 'true' : null,

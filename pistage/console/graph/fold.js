@@ -1,5 +1,6 @@
-// Which tasks share a box: legs of a matrix, tasks that are alike in name, steps and place, and chains without branches.
+// Which tasks share a box: those of a call or a matrix, tasks that are alike in name, steps and place, and chains without branches.
 
+import { groupsIn, parentOf } from '../run/groups.js'
 import { essential, layersOf, neighbours } from './layers.js'
 
 export const FEW = 12 // up to so many boxes nothing is folded: they are read at a glance
@@ -7,13 +8,14 @@ const ALIKE_MIN = 3
 const MANY = 60 // boxes, which no screen shows with their names
 
 // Fold tasks (`{name, needs, steps}`) into boxes. Gives `{boxes: [{id, kind, name, tasks, matrices}], edges}`: `tasks` are places in the
-// given list, `kind` is task, group or chain, and `edges` pairs of boxes, without those that a longer path replaces.
-// The legs of a matrix are always one box. Their task has no place of its own: it is among the `matrices` of that box.
+// given list, `kind` is task, call, group or chain, and `edges` pairs of boxes, without those that a longer path replaces.
+// A call or a matrix is always one box. Its own task has no place: it is among the `matrices` of that box.
 // States play no part: a graph keeps its shape while its tasks run.
 export function fold(tasks, { few = FEW } = {}) {
   const links = linksOf(tasks)
-  const split = new Set(tasks.map(({ leg_of: matrix }) => matrix))
-  let parts = grouped(tasks.keys(), (at) => tasks[at].leg_of ?? tasks[at].name)
+  const split = new Set(tasks.map(parentOf))
+  const around = groupsIn(tasks)
+  let parts = grouped(tasks.keys(), (at) => around(tasks[at]).at(-1) ?? tasks[at].name)
   if (parts.length > few) parts = mergeLegs(tasks, parts, links)
   if (parts.length > few) parts = mergeAlike(tasks, parts, between(parts, links, tasks.length))
   if (parts.length > MANY) parts = mergeLevels(tasks, parts, between(parts, links, tasks.length))
@@ -143,10 +145,12 @@ function chainsOf(parts, edges) {
   return chains
 }
 
-// `split` are the names of the tasks that have legs.
+// `split` are the names of the tasks that have legs or members.
 function boxOf(tasks, parts, split) {
   const { members = [], matrices = [] } = Object.groupBy(parts.flat(), (at) => (split.has(tasks[at].name) ? 'matrices' : 'members'))
   const names = members.map((at) => tasks[at].name)
+  const [top, ...others] = parts.flat().map((at) => tasks[at]).filter((task) => !parentOf(task))
+  if (!others.length && tasks[members[0]].called_by) return { id: `call ${top.name}`, kind: 'call', name: top.name, tasks: members, matrices }
   const kind = members.length === 1 ? 'task' : parts.length === 1 ? 'group' : 'chain'
   const name = kind === 'task' ? names[0] : kind === 'chain' ? `${names[0]} … ${names.at(-1)}` : groupName(names)
   return { id: `${kind} ${names[0]}`, kind, name, tasks: members, matrices }

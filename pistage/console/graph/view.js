@@ -1,7 +1,7 @@
 // The graph on the page: draws what is seen of it, zooms, and follows the keys.
 
 import { draw, h } from '../dom.js'
-import { countsOf, HEAD, ROW, stateOf } from './boxes.js'
+import { HEAD, ROW, stateOfBox } from './boxes.js'
 import { colourOf, hasFailed } from '../states.js'
 import { boxView, cellView, listView } from './drawing.js'
 import { fold } from './fold.js'
@@ -164,7 +164,7 @@ export function graphView({ choose }) {
     const add = (state, x, y, width, height) => patches.set(colourOf(state), `${patches.get(colourOf(state)) ?? ''}M${x} ${y}h${width}v${height}h${-width}z`)
     for (const box of scene.boxes) {
       if (!meets(box, part)) continue
-      if (box.hasHead) add(stateOf(countsOf(box.tasks.map((at) => tasks[at]))), box.x, box.y, box.width, HEAD)
+      if (box.hasHead) add(stateOfBox(box, tasks), box.x, box.y, box.width, HEAD)
       for (const { task, x, y, width } of box.cells) add(tasks[task].state, box.x + x, box.y + y + 1, width, ROW - 2)
     }
     return Array.from(patches, ([colour, d]) => h('path', { key: colour, class: `far is-${colour}`, d }))

@@ -4,6 +4,7 @@
 import { addressOf } from '../api.js'
 import { h } from '../dom.js'
 import { goWith } from '../router.js'
+import { parentOf } from '../run/groups.js'
 import { hasReusedLogs } from '../run/reuse.js'
 import { silenceOf } from '../run/words.js'
 import { settings } from '../settings.js'
@@ -50,7 +51,7 @@ export function outputPane(frame, { id, run, place, selection, isEnd, takesFocus
     const seen = last?.selection === selected && last.key !== key() && last.state.total ? last.state.seen : null
     const mine = openLog(element, {
       run: id, selection: shown, path, frame, range, isEnd: seen ? seen.hasEnd : hash === 'end' || isEnd(),
-      hasOrigins: () => !shown.task || Boolean(run()?.tasks.some(({ leg_of: matrix }) => matrix === shown.task)),
+      hasOrigins: () => !shown.task || Boolean(run()?.tasks.some((task) => parentOf(task) === shown.task)),
       soleStep: () => soleStepOf(run(), shown),
       silence: () => !shown.stream && silenceOf(partsOf(run(), shown)),
       onChange() { // scrolling alone does not require a redraw

@@ -2,7 +2,8 @@
 
 import { h } from '../dom.js'
 import { link } from '../router.js'
-import { listedOf } from '../run/choice.js'
+import { listedOf, withClosedCalls } from '../run/choice.js'
+import { groupsIn, parentOf } from '../run/groups.js'
 import { originOf, stateOfTask } from '../run/reuse.js'
 import { logsOf } from '../run/words.js'
 import { hasFailed, stateIcon, wordOf } from '../states.js'
@@ -38,19 +39,23 @@ export function stepList(frame, { hrefOf, hasEverything = false }) {
 
   return (run, shown, props) => {
     const chosen = partsOf(run, shown)
-    const tasks = listedOf(run.tasks, chosen.task, listed)
+    const open = run.tasks.length <= ROWS_MAX ? run.tasks : withClosedCalls(run.tasks, chosen.task)
+    const tasks = listedOf(open, chosen.task, listed)
+    const [around, groups] = [groupsIn(run.tasks), new Set(run.tasks.map(parentOf))]
+    const within = Map.groupBy(run.tasks.filter((task) => task.called_by && !groups.has(task.name)).flatMap(around), (name) => name)
     const isAllOpen = run.tasks.reduce((rows, { attempts }) => rows + 1 + (attempts.at(-1)?.steps.length ?? 0), 0) <= ROWS_MAX
     return h('nav', { 'aria-label': 'Tasks and steps', update: reveal(shown), ...props },
       h('ul', { class: 'log-steps' },
         hasEverything && h('li', { key: '' }, rowView(hrefOf({}), run, 'All tasks', !shown.task)),
-        tasks.map((task) => taskView(task, { shown, chosen, hrefOf, isOpen: isAllOpen || task === chosen.task }))),
-      run.tasks.length > tasks.length && h('p', { class: 'quiet' }, `${tasks.length} of ${run.tasks.length} tasks `,
+        tasks.map((task) => taskView(task, { shown, chosen, hrefOf, isOpen: isAllOpen || task === chosen.task, depth: around(task).length, size: within.get(task.name)?.length }))),
+      open.length > tasks.length && h('p', { class: 'quiet' }, `${tasks.length} of ${open.length} ${within.size ? 'rows' : 'tasks'} `,
         h('button', { on: { click: () => { listed += 5 * LISTED; frame.draw() } } }, 'Show more')))
   }
 }
 
-function taskView(task, { shown, chosen, hrefOf, isOpen }) {
-  const { name, attempts, leg_of: matrix } = task
+function taskView(task, { shown, chosen, hrefOf, isOpen, depth, size }) {
+  const { name, attempts, called_by: call } = task
+  const label = (call ? name.slice(call.length + 1) : name) + (size ? ` (${size} ${size === 1 ? 'task' : 'tasks'})` : '')
   const isChosen = task === chosen.task
   const isAttemptShown = isChosen && !chosen.step && Boolean(shown.attempt) && attempts.length > 1
   // The last attempt comes first; an earlier one shows its steps once it is chosen.
@@ -60,8 +65,8 @@ function taskView(task, { shown, chosen, hrefOf, isOpen }) {
     (attempt === attempts.at(-1) || attempt === chosen.attempt) && logsOf(attempt).map((step) => h('li', { key: `${attempt.number}/${step.id}`, class: 'step' },
       rowView(hrefOf({ task: name, step: step.id, attempt: attempt.number }), step, titleOf(step), attempt === chosen.attempt && step.id === chosen.step?.id))),
   ]
-  return h('li', { key: name, class: ['entry', matrix && 'is-leg', isChosen && 'is-chosen'] },
-    rowView(hrefOf({ task: name }), task, name, isChosen && !chosen.step && !isAttemptShown),
+  return h('li', { key: name, class: ['entry', depth > 0 && 'is-leg', isChosen && 'is-chosen'], style: depth > 1 ? { marginLeft: `${0.3 + 0.8 * depth}rem` } : {} },
+    rowView(hrefOf({ task: name }), task, label, isChosen && !chosen.step && !isAttemptShown),
     isOpen && attempts.length > 0 && h('ul', {}, attempts.toReversed().map(rowsOf)))
 }
 

@@ -2,13 +2,14 @@
 
 import { hasFailed } from '../states.js'
 import { moment } from '../time.js'
+import { groupsIn, parentOf } from './groups.js'
 import { hasPrinted, logsOf } from './words.js'
 
 // Failed tasks, the first to fail first: it is the cause more often than those after it. Those that may fail come last.
-// For a matrix its failed legs stand.
+// The failed tasks within a matrix or call stand for it.
 export function failures(tasks) {
   const failed = tasks.filter(({ state }) => hasFailed(state))
-  const split = new Set(failed.map(({ leg_of: matrix }) => matrix))
+  const split = new Set(failed.map(parentOf))
   return failed.filter(({ name }) => !split.has(name))
     .toSorted((a, b) => Boolean(a.may_fail) - Boolean(b.may_fail) || moment(a.finished_at) - moment(b.finished_at))
 }
@@ -47,24 +48,39 @@ export const selectionOf = ({ task, attempt, step }) => ({
   ...(task && { task: task.name }), ...(step && { step: step.id }), ...(attempt && { attempt: String(attempt.number) }),
 })
 
-// Tasks in the order of the run, each matrix followed by its legs, which the run made last. A matrix began with its first leg.
+// Tasks in the order of the run, each matrix or call followed by the tasks within it. It began with the first of them.
 export function inOrder(tasks) {
-  const legs = Map.groupBy(tasks, (task) => task.leg_of ?? null)
-  return (legs.get(null) ?? []).flatMap((task) => {
-    const own = legs.get(task.name)
+  const members = Map.groupBy(tasks, parentOf)
+  const withMembers = (task) => {
+    const own = members.get(task.name)?.flatMap(withMembers)
     if (!own) return task
     const [first = null] = own.map(({ started_at: at }) => at).filter(Boolean).sort()
     return [{ ...task, started_at: task.started_at ?? first }, ...own]
-  })
+  }
+  return (members.get(null) ?? []).flatMap(withMembers)
+}
+
+// The tasks that remain when calls are closed: those that need attention, and those in or beside the chosen one.
+export function withClosedCalls(tasks, chosen) {
+  const open = new Set([chosen?.name, chosen && parentOf(chosen)])
+  const isNotable = ({ state, attempts, approval }) =>
+    hasFailed(state) || state === 'held' || (state === 'running' && attempts.length > 0) || approval?.state === 'waiting'
+  return withGroups(tasks, tasks.filter((task) => !task.called_by || open.has(parentOf(task)) || isNotable(task)))
+}
+
+function withGroups(tasks, some) {
+  const around = groupsIn(tasks)
+  const names = new Set(some.flatMap((task) => [task.name, ...around(task)]))
+  return tasks.filter(({ name }) => names.has(name))
 }
 
 // Of a long list the tasks that are looked for first, in the order of the run: those that failed, run or wait.
 export function listedOf(tasks, chosen, count) {
   if (tasks.length <= count) return tasks
   const rank = ({ state }) => (hasFailed(state) || state === 'held' ? 0 : state === 'running' ? 1 : state === 'queued' ? 2 : 3)
-  const listed = new Set(tasks.toSorted((a, b) => rank(a) - rank(b)).slice(0, count))
-  const matrices = new Set([...listed, chosen].map((task) => task?.leg_of))
-  return tasks.filter((task) => listed.has(task) || task === chosen || matrices.has(task.name))
+  const distance = ({ called_by: call, state }) => (!call ? 0 : call === chosen?.name ? 1 : state === 'pending' ? 3 : 2)
+  const listed = tasks.toSorted((a, b) => rank(a) - rank(b) || distance(a) - distance(b)).slice(0, count)
+  return withGroups(tasks, chosen ? [...listed, chosen] : listed)
 }
 
 // The name `by` places after `name` in `list`, around its end.

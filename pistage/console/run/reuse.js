@@ -5,6 +5,7 @@ import { h } from '../dom.js'
 import { address, link } from '../router.js'
 import { isOver } from '../states.js'
 import { duration } from '../time.js'
+import { tasksWithin } from './groups.js'
 import { sentence } from './words.js'
 
 /** @typedef {import('./types.js').Task} Task */
@@ -33,7 +34,7 @@ export const savedBy = (hits) => duration(hits.reduce((sum, { reuse }) => sum + 
  * @param {import('./types.js').Run?} run @param {string} [task]
  */
 export function hasReusedLogs(run, task) {
-  const legs = run?.tasks.filter((one) => task && one.leg_of === task) ?? []
+  const legs = run && task ? tasksWithin(run.tasks, task) : []
   const shown = legs.length ? legs : run?.tasks.filter(({ name }) => !task || name === task) ?? []
   return shown.some(isHit) && shown.every(({ state }) => isOver(state))
 }

@@ -10,6 +10,7 @@ import { facts } from '../table.js'
 import { duration, taken, time } from '../time.js'
 import { decisionOf } from './approvals.js'
 import { selectionOf } from './choice.js'
+import { tasksWithin } from './groups.js'
 import { endedHold, HOLD_S, holdView } from './holds.js'
 import { originView, stateOfTask } from './reuse.js'
 import { explain, sentence } from './words.js'
@@ -18,7 +19,7 @@ const SHOWN = 50 // needs that are named
 
 // `why` is its item of `GET /runs/{id}/why`, once that has come. `approval` is its card, `output()` gives its log.
 export function panel({ run, task, attempt, step, why, frame, actions, hrefOf, approval, output }) {
-  const legs = run.tasks.filter(({ leg_of: matrix }) => matrix === task.name)
+  const legs = tasksWithin(run.tasks, task.name)
   const hasOutput = Boolean(attempt) || legs.some(({ attempts }) => attempts.length)
   const lines = approval || task.state === 'held' || task.kept_from ? [] : reasons(task, attempt, step, why)
   const decision = decisionOf(task.approval)
@@ -92,11 +93,14 @@ function relatedTo(run, task, legs, hrefOf) {
       link(hrefOf({ task: name }), [stateIcon(state), h('bdi', {}, name), h('span', { class: 'unseen' }, wordOf(state))], { key: name })),
     tasks.length > SHOWN && `and ${tasks.length - SHOWN} more`)
   const [needs, group] = [new Set(task.needs), task.leg_of ?? task.name]
+  const siblings = run.tasks.filter((other) => other.called_by === task.called_by)
   return [
+    ['Calls', task.call && h('bdi', {}, task.call)],
+    ['Called by', named(run.tasks.filter(({ name }) => name === task.called_by))],
     ['Matrix', values(task.matrix)],
-    ['Matrix jobs', named(legs)],
-    ['Needs', named(run.tasks.filter(({ name }) => needs.has(name)))],
-    ['Needed by', named(run.tasks.filter((other) => !other.leg_of && other.needs.includes(group)))],
+    [legs[0]?.leg_of === task.name ? 'Matrix jobs' : 'Tasks', named(legs)],
+    ['Needs', named(siblings.filter(({ name }) => needs.has(name)))],
+    ['Needed by', named(siblings.filter((other) => !other.leg_of && other.needs.includes(group)))],
     ['Outputs', task.has_more_outputs ? 'Too large to show here.' : values(task.outputs)],
   ].filter(([, value]) => value)
 }

@@ -7,6 +7,7 @@ import { plain } from '../said.js'
 import { colourOf, stateIcon, wordOf } from '../states.js'
 import { duration, moment } from '../time.js'
 import { listedOf } from './choice.js'
+import { parentOf } from './groups.js'
 import { criticalPathView, phaseSpansOf, phaseTableView } from './phases.js'
 import { isHit, savedBy, stateOfTask } from './reuse.js'
 import { endsOf, marksOf, spansOf } from './spans.js'
@@ -31,8 +32,8 @@ export function timelineOf(frame, hrefOf) {
     const begin = moment(run.created_at)
     const length = Math.max(MS_MIN, now - begin)
     const ends = endsOf(run.tasks)
-    const split = new Set(run.tasks.map(({ leg_of: matrix }) => matrix))
-    const tasks = run.tasks.filter(({ name }) => !split.has(name)) // its legs stand for a matrix
+    const split = new Set(run.tasks.map(parentOf))
+    const tasks = run.tasks.filter(({ name }) => !split.has(name)) // the tasks within a matrix or call stand for it
     const rows = listedOf(tasks, null, listed).map((task) => ({ task, spans: task.phases?.length ? phaseSpansOf(task) : spansOf(task, ends, begin, now) }))
     const critical = new Set(tasks.length > 1 ? run.critical_path : [])
     const path = [...critical].map((name) => tasks.find((task) => task.name === name)).filter(Boolean)

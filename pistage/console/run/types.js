@@ -15,7 +15,7 @@
  * @property {string?} by
  * @typedef {Timed & {number: number, assigned_at?: string?, steps: Step[], services?: Step[], holds?: Hold[]}} Attempt
  * @typedef {{is_hit: boolean, reason: string, saved_s: number?}} Reuse
- * @typedef {Timed & {name: string, leg_of?: string?, attempts: Attempt[], hold_s?: number, holds?: Hold[], kept_from?: string?,
+ * @typedef {Timed & {name: string, leg_of?: string?, called_by?: string?, attempts: Attempt[], hold_s?: number, holds?: Hold[], kept_from?: string?,
  *   reuse?: Reuse?, phases?: {name: string, duration_s: number, step?: string}[]}} Task
  * @typedef {{by: string[], run: string, task: string}} Debugged
  * @typedef {{message: string, hint: string?, line: number?, action: string?}} Warning

@@ -27,7 +27,7 @@ function stateLine({ state, reason, needs, running, waiting, approval }, now) {
   if (waiting) {
     const begun = now - moment(waiting.since)
     const until = waiting.until ? `; times out in ${duration(moment(waiting.until) - now)}` : ''
-    return begun < 0 ? `Retrying in ${duration(-begun)}${until}.` : `Waiting for an agent for ${duration(begun)}${until}.`
+    return begun < 0 ? `Retrying in ${duration(-begun)}${until}.` : `${waiting.holds.length ? 'Queued' : 'Waiting for an agent'} for ${duration(begun)}${until}.`
   }
   return reason ? sentence(reason) : ''
 }

@@ -11,10 +11,12 @@ const SHOWN = 200
 const OPEN = 12 // up to so many tasks, the list is open without asking
 const STEPS = 12
 
+const withoutCalls = (tasks) => tasks.filter(({ call }) => !call)
+
 // Tasks by how many come before them, on the longest way.
 function levelsOf(tasks) {
   const { layer } = layersOf(tasks.length, linksOf(tasks))
-  return Object.values(Object.groupBy(tasks, (_, at) => layer[at]))
+  return Object.values(Object.groupBy(tasks, (_, at) => layer[at])).map(withoutCalls)
 }
 
 // `view(checked, why)` shows the plan that `checking` found. While there is none, the last one stays, and `why` says so.
@@ -34,13 +36,15 @@ export function planOf(frame) {
 }
 
 function settingsOf(plan) {
-  const said = [`${plan.tasks.length} ${plan.tasks.length === 1 ? 'task' : 'tasks'}`, inText`queue ${plan.queue}`]
+  const count = withoutCalls(plan.tasks).length
+  const said = [`${count} ${count === 1 ? 'task' : 'tasks'}`, inText`queue ${plan.queue}`]
   if (plan.priority) said.push(`priority ${plan.priority}`)
   if (plan.concurrency) said.push(`concurrency limit ${plan.concurrency.limit}`)
   return h('p', { class: 'quiet' }, said.join(' · '))
 }
 
 function order({ tasks }, chosen) {
+  const more = withoutCalls(tasks).length - SHOWN
   let room = SHOWN
   const levels = levelsOf(tasks).map((level) => {
     const shown = level.slice(0, Math.max(0, room))
@@ -51,7 +55,7 @@ function order({ tasks }, chosen) {
     h('ol', { class: 'order' }, levels.filter((level) => level.length).map((level) => h('li', {},
       level.length > 1 && h('span', { class: 'quiet' }, 'in parallel'),
       h('ul', {}, level.map((task) => taskView(task, task.name === chosen)))))),
-    tasks.length > SHOWN && h('p', { class: 'quiet' }, `and ${tasks.length - SHOWN} more`),
+    more > 0 && h('p', { class: 'quiet' }, `and ${more} more`),
   ]
 }
 

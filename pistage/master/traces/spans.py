@@ -49,10 +49,10 @@ async def load_spans(reader: Reader, run_id: str, url_of_run: Callable[[str, str
         return
     url = URL(url_of_run(run["project"], run_id))
     yield (root := _run_span(run, url))
-    parents: dict[int | None, TraceSpan] = {None: root}  # keyed by `leg_of`
+    parents: dict[int | None, TraceSpan] = {None: root}  # by position
     names_from, step_names = None, {}
     for task, name in zip(tasks, _task_names(tasks, run["source"]), strict=True):
-        position, parent = task["position"], parents[task["leg_of"]]
+        position, parent = task["position"], parents[task["parent"]]
         planned_at = position if task["leg_of"] is None else task["leg_of"]
         async with reader.snapshot() as snapshot:
             attempts = await trace_queries.attempts(snapshot, run_id, position)
@@ -168,14 +168,18 @@ def _placement(attempt: Row) -> Attributes:
 def _task_names(tasks: Sequence[Row], source: str) -> Iterator[str]:
     """Yield the span name of each task.
 
-    A matrix job is named after its values. A value that is not in the pipeline file came from a parameter or an output
-    and must not be exported, so such a job is numbered instead.
+    A matrix job or an item is named after its values. A value that is not in the pipeline file may come from a
+    parameter or an output and must not be exported, so a number replaces it, also in the names of an item's tasks.
     """
-    names, counts = {task["position"]: task["name"] for task in tasks}, Counter[int | None]()
+    names: dict[int | None, tuple[str, str]] = {None: ("", "")}  # in the run, and exported
+    counts = Counter[int | None]()
     for task in tasks:
-        counts[matrix := task["leg_of"]] += 1
-        is_literal = matrix is None or all(text in source for text in texts_of(loads(task["matrix"] or "{}")).values())
-        yield task["name"] if is_literal else f"{names[matrix]}:#{counts[matrix]}"
+        counts[parent := task["parent"]] += 1
+        prefix, name = names[parent]
+        is_literal = parent is None or all(text in source for text in texts_of(loads(task["matrix"] or "{}")).values())
+        name += task["name"].removeprefix(prefix) if is_literal else f":#{counts[parent]}"
+        names[task["position"]] = task["name"], name
+        yield name
 
 
 def _step_names(task: Task | None) -> dict[str, str]:

@@ -226,3 +226,24 @@ def _leads(after: dict[int, set[int]], begin: int, end: int) -> bool:
             seen.add(then)
             todo.append(then)
     return end in seen
+
+
+async def test_a_call_is_one_group_that_opens(page: Page) -> None:
+    tasks = [made_task("list"), made_task("each", ["list"], "failed", attempts=[]), made_task("merge", ["each"])]
+    for at in range(30):
+        item, state = f"each:{at}", "failed" if at == 7 else "succeeded"
+        tasks += [
+            made_task(item, ["list", f"{item}/get", f"{item}/put"], state, called_by="each", attempts=[]),
+            made_task(f"{item}/get", ["list"], called_by=item),
+            made_task(f"{item}/put", [f"{item}/get"], state, called_by=item),
+        ]
+    await show_run(page, made_run(tasks, "failed"), "graph")
+    await expect(page.locator(".graph .count")).to_have_text(["59/60, 1 failed"])
+    await expect(page.locator(".graph .cell bdi")).to_have_text(["list", "7/put", "merge"])
+    await page.locator(".graph .head").click()
+    await expect(page.get_by_role("button", name="each:0/get, succeeded")).to_be_visible()
+    await page.goto("/runs/made")
+    rows = page.locator(".log-steps .entry > a bdi")
+    await expect(rows).to_have_text(["list", "each (60 tasks)", "7 (2 tasks)", "get", "put", "merge"])
+    await rows.nth(1).click()
+    await expect(rows.nth(2)).to_have_text("0 (2 tasks)")

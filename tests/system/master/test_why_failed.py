@@ -178,3 +178,18 @@ async def test_the_suggested_command_has_the_runs_event_and_fails_without_the_fa
             1,
             [b"not reproduced", b"incomplete"],
         )
+
+
+async def test_a_task_of_an_item_from_outputs_is_reproduced_with_its_item(tmp_path: Path) -> None:
+    text = """\
+name: CI
+on: {push: true}
+tasks:
+  list: {outputs: {all: {type: list}}, run: 'echo eu >"$PISTAGE_OUTPUTS/all"'}
+  each: {needs: list, matrix: {n: '{{ .needs.list.outputs.all }}'}, call: ./lib/check.yaml}
+  once: {call: ./lib/check.yaml}
+"""
+    async with a_site(tmp_path, text) as site:
+        run = await site.push({".pistage/lib/check.yaml": "name: Check\ntasks: {test: {retry: 0, run: exit 1}}"})
+        failures = [task["failure"] for task in (await run.get("why"))["tasks"] if "failure" in task]
+    assert [one["reproduce"][-1].partition(" --only ")[2] for one in failures] == ["once/test", "each:eu"]

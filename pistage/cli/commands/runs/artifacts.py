@@ -12,6 +12,7 @@ from pistage.cli import completion, references
 from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.connection import connected
 from pistage.cli.screen import stdio
+from pistage.cli.screen.task_tree import TaskTree
 from pistage.client import Client, all_items
 from pistage.core.plans.build_storage import IMAGE_ARTIFACT
 from pistage.core.plans.git import STORED_CHECKOUT
@@ -53,7 +54,8 @@ async def list_artifacts(client: Client, *, run: str, fmt: str) -> None:
     help="""Download one artifact, or all artifacts of a run.
 
     NAME alone selects the artifacts of that name, and TASK alone those of that task. A single artifact is written
-    directly into the directory, several to TASK/NAME below it. Existing files are overwritten.
+    directly into the directory, several to TASK/NAME below it. Existing files are overwritten. A call or a matrix
+    stands for all tasks within it.
     """,
 )
 @click.argument("run", shell_complete=completion.complete_run)
@@ -116,6 +118,10 @@ async def _artifacts(client: Client, run: str, wanted: str = "") -> list[dict[st
         if found := [one for one in known if key(one) == wanted]:
             return found
     if wanted:
+        tree, (group, _, name) = TaskTree((await client.fetch_run(run))["tasks"]), wanted.rpartition("/")
+        whole, named = ({task["name"] for task in tree.leaves(one)} for one in (wanted, group))
+        if found := [one for one in known if one["task"] in whole or (one["task"] in named and one["name"] == name)]:
+            return found
         raise PistageError(Code.NOT_FOUND, f"the run has no artifact {wanted!r}", hint=f"it has {_titles(known)}")
     return known
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import math
+import shlex
 import sys
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -28,6 +30,7 @@ from pistage.cli.screen.progress import (
     is_retried_by_default,
 )
 from pistage.cli.screen.summaries import summary_lines
+from pistage.cli.screen.task_tree import TaskTree
 from pistage.client import Client
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -38,6 +41,7 @@ if TYPE_CHECKING:
     from pistage.api_types.runs import NoticeOfRun, ShownUsage
     from pistage.client import Attempt, Run, Step, Task
 
+_CALLED_SHOWN = 12  # tasks of a call that was not asked for by name
 _OUTPUT_CHARS_MAX = 200
 _BESIDE_RUN = 46  # terminal columns for the state, the times and the start of the reason in a `ps` row
 _NAME_WIDTH_MIN = 12
@@ -106,15 +110,16 @@ def ps_verb(
     "show",
     help="""Show the tasks, attempts and steps of a run, where its time went, its failed tests, coverage and summaries.
 
-    RUN is NAME#NUMBER, an ID or a unique ID prefix. A pipeline name selects its newest run.
+    RUN is NAME#NUMBER, an ID or a unique ID prefix. A pipeline name selects its newest run. With TASK, only that task
+    is listed, with all tasks within it. Otherwise a large call lists only the tasks that need attention.
     """,
 )
-@click.argument("run", shell_complete=completion.complete_run)
+@click.argument("run", metavar="RUN[/TASK]", shell_complete=completion.complete_run)
 @stdio.format_option()
 @options.client_options
 def show_verb(run: str, fmt: str, config: Config[ClientConfig]) -> None:
     async def show(client: Client) -> None:
-        found = await references.with_run(client.fetch_run, run, is_reading=True)
+        found, opened = await references.find_task(client, run, is_reading=True)
         reports = []
         if fmt == "table":
             try:
@@ -122,8 +127,8 @@ def show_verb(run: str, fmt: str, config: Config[ClientConfig]) -> None:
             except PistageError as error:
                 if error.code is not Code.NOT_FOUND:  # the oldest masters have no test reports
                     raise
-        _print_run(found, fmt, reports)
-        if fmt == "table":
+        _print_run(found, fmt, reports, opened)
+        if fmt == "table" and not opened:
             await _print_annotations(client, found["id"])
             await _print_summaries(client, found["id"])
 
@@ -263,18 +268,19 @@ async def _print_summaries(client: Client, run_id: str) -> None:
             return
 
 
-def _print_run(run: Run, fmt: str, reports: Sequence[Any] = ()) -> None:
+def _print_run(run: Run, fmt: str, reports: Sequence[Any] = (), opened: str | None = None) -> None:
     match fmt:
         case "table":
-            for line in _described(run, reports):
+            for line in _described(run, reports, opened):
                 terminal.echo(line)
         case "name":
             terminal.echo(run["id"])
         case _:
-            stdio.print_value(run, fmt=fmt)
+            chosen = {"tasks": [task for _, task in TaskTree(run["tasks"]).walk(opened)]} if opened else {}
+            stdio.print_value({**run, **chosen}, fmt=fmt)
 
 
-def _described(run: Run, reports: Sequence[Any] = ()) -> Iterator[str]:
+def _described(run: Run, reports: Sequence[Any] = (), opened: str | None = None) -> Iterator[str]:
     yield _line(f"{run['name']}#{run['number']}", run["state"], stdio.elapsed_of(run), run.get("reason") or "")
     if run.get("is_cancelling"):
         yield terminal.styled(f"  cancel   being cancelled{format_cleanup(run)}", fg="yellow")
@@ -314,22 +320,49 @@ def _described(run: Run, reports: Sequence[Any] = ()) -> Iterator[str]:
         if attempt.get("exit_code") != 75  # a probe uses no retry
     ):
         yield f"  note     {RETRIES}"
-    yield from _tasks_with_reports(run, reports)
+    yield from _tasks_with_reports(run, reports, opened)
     for notice in run.get("notices") or []:
         yield _notice_line(notice)
 
 
-def _tasks_with_reports(run: Run, reports: Sequence[Any]) -> Iterator[str]:
+def _tasks_with_reports(run: Run, reports: Sequence[Any], opened: str | None) -> Iterator[str]:
     summaries = {one["task"]: one["summary"] for one in reports}  # test summaries of each task's last attempt
     of_jobs: dict[str | None, list[Any]] = {}
     for task in run.get("tasks") or []:
         of_jobs.setdefault(task.get("leg_of"), []).append(summaries.get(task["name"], {}))
-    for task in run.get("tasks") or []:
-        yield from _task_lines(task, references.title_of(run))
+    tree, title = TaskTree(run.get("tasks") or []), references.title_of(run)
+    for indent, task in tree.walk(opened) if opened else _overview(tree):
+        yield from (indent + line for line in _task_lines(task, tree.needs_of(task), title))
+        if task.get("call") and not indent:
+            yield from _call_lines(task, tree, title, is_open=bool(opened))
         own = summaries.get(task["name"], {})
         own = {"coverage": own.get("coverage")} if "split" in own else own  # its tests are shown with the whole task
         lines = (*lines_of_report(own), *lines_of_split(of_jobs.get(task["name"], ())))
-        yield from (f"    {terminal.one_line(line)}" for line in lines)
+        yield from (f"{indent}    {terminal.one_line(line)}" for line in lines)
+
+
+def _overview(tree: TaskTree) -> Iterator[tuple[str, Any]]:
+    """Yield tasks with their indentation. Of a large call, yield only the first that have failed or are in progress."""
+    for top in tree.uncalled:
+        called = tree.leaves(top["name"]) if top.get("call") else []
+        if 0 < len(called) <= _CALLED_SHOWN:
+            yield from tree.walk(top["name"])
+            continue
+        yield "", top
+        notable = [one for one in called if one["state"] in {"failed", "lost"}]
+        notable += [one for one in called if one["state"] == "running"]
+        notable += [one for one in called if one["state"] == "pending" and (one["reason"] or one.get("approval"))]
+        notable += [one for one in called if one["state"] == "queued"]
+        yield from (("  ", one) for one in notable[:_CALLED_SHOWN])
+
+
+def _call_lines(call: Task, tree: TaskTree, title: str, *, is_open: bool) -> Iterator[str]:
+    counts = Counter(one["state"] for one in tree.leaves(call["name"]) if one is not call)
+    states = ", ".join(f"{count} {state}" for state, count in counts.most_common())
+    yield f"    calls {terminal.one_line(str(call['call']))}{states and '; tasks: '}{states}"
+    if not is_open and counts.total() > _CALLED_SHOWN:
+        name = terminal.one_line(f"{title}/{call['name']}")
+        yield with_project(f"    to list them all: pistage show {shlex.quote(name)}")
 
 
 def _started(run: Run) -> str:
@@ -388,9 +421,9 @@ def _place_of(run: Any) -> str:
     return f"{run.get('queue') or '-'}{priority}"
 
 
-def _task_lines(task: Task, title: str) -> Iterator[str]:
+def _task_lines(task: Task, after: Sequence[str], title: str) -> Iterator[str]:
     attempts = task.get("attempts") or []
-    needs = f" (after {', '.join(task['needs'])})" if task.get("needs") else ""
+    needs = f" (after {', '.join(after)})" if after else ""
     waiting = format_waiting(task["waiting"]) if task["state"] == "queued" and task.get("waiting") else ""
     waiting = waiting or (format_background_wait(steps) if (steps := task.get("background_steps")) else "")
     state, waiting = ("held", "") if task.get("holds") else (task["state"], waiting)

@@ -15,6 +15,7 @@ from pistage.cli.connection import connect
 from pistage.cli.process import signals
 from pistage.cli.screen import stdio
 from pistage.cli.screen.holds import AGENT_RECONNECT_NOTE, absent_agent
+from pistage.cli.screen.task_tree import TaskTree
 from pistage.core.holds import hint_without_hold
 from pistage.errors import Code, PistageError
 
@@ -61,8 +62,7 @@ async def _debug(
 
     async with connect(config) as connection:
         run, named = await references.find_task(connection.client, what)
-        is_matrix = any(one.get("leg_of") == named for one in run["tasks"])
-        task = _only_task(run, named) if named is None or is_matrix else named
+        task = _only_task(run, named) if named is None or named in TaskTree(run["tasks"]).members else named
         title = f"{references.title_of(run)}/{task}"
         if connection.is_embedded and run["state"] == "running":  # the embedded cluster was started without an agent
             hint = f"continue the run in another terminal: pistage watch {shlex.quote(references.title_of(run))}"
@@ -97,15 +97,15 @@ async def _wait_for_agent(client: Client, run: Run, task: str) -> None:
             raise PistageError(Code.UNAVAILABLE, message, hint=again + hint_without_hold(title, told["state"]))
 
 
-def _only_task(run: Run, matrix: str | None = None) -> str:
+def _only_task(run: Run, group: str | None = None) -> str:
     title = references.title_of(run)
-    tasks: list[Any] = [task for task in run.get("tasks") or [] if task["state"] == "running" and task.get("attempts")]
-    tasks = [task for task in tasks if matrix in {None, task.get("leg_of")}]
+    within = TaskTree(run.get("tasks") or []).leaves(group)
+    tasks = [task for task in within if task["state"] == "running" and task.get("attempts")]
     names = [task["name"] for task in tasks if task.get("holds")] or [task["name"] for task in tasks]
     if not names:
         hint = hint_without_hold(title, run["state"])
         raise PistageError(
-            Code.CONFLICT, f"no task of {title}{f'/{matrix}' if matrix else ''} is paused or running", hint=hint
+            Code.CONFLICT, f"no task of {title}{f'/{group}' if group else ''} is paused or running", hint=hint
         )
     if len(names) > 1:
         message = f"several tasks of {title} are paused or running: {', '.join(names[:_NAMED_MAX])}"

@@ -12,6 +12,7 @@ from pistage.cli.connection import connect
 from pistage.cli.follow_options import add_follow_options, hold_option, require_detachable
 from pistage.cli.process import signals
 from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen.task_tree import TaskTree
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
 
 if TYPE_CHECKING:
@@ -85,8 +86,7 @@ async def _retry(
 
 
 def _kept(run: Run) -> str:
-    matrices = {task.get("leg_of") for task in run.get("tasks") or []}  # count the matrix jobs, not their parent task
-    tasks = [task for task in run.get("tasks") or [] if task["name"] not in matrices]
+    tasks = TaskTree(run.get("tasks") or []).leaves()
     count = sum(task.get("kept_from") is not None for task in tasks)
     return f": {count} of {len(tasks)} tasks are kept" if count else ""
 

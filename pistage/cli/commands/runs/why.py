@@ -19,6 +19,7 @@ from pistage.cli.screen.failures import failure_lines
 from pistage.cli.screen.holds import AGENT_RECONNECT_NOTE, absent_agent, command_lines, held_text
 from pistage.cli.screen.problems import problem_lines
 from pistage.cli.screen.progress import RETRIES, format_background_wait, format_state, is_retried_by_default, shortened
+from pistage.cli.screen.task_tree import TaskTree
 from pistage.client import Client, Gap, Selection
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -127,8 +128,9 @@ def _lines(told: Why, *, is_of_task: bool) -> Iterator[str]:
     yield _coloured(f"{title}  {state}{again}", told)
     yield from map(with_project, findings.warning_lines(told))
     yield from (f"  {line}" for line in problem_lines({"items": told.get("contradictions", [])}))
-    for task in told["tasks"]:
-        yield from _task_lines(task, title)
+    tree = TaskTree(told["tasks"])
+    for indent, task in (one for top in tree.uncalled for one in tree.walk(top["name"])):
+        yield from (indent + line for line in _task_lines(task, title))
     if any(
         attempt.get("retried_at") and is_retried_by_default(task.get("retry_limits"), attempt.get("failure"))
         for task in told["tasks"]

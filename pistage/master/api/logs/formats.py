@@ -67,7 +67,7 @@ class JsonFormat:
     def _origin(self, record: FrameRecord) -> str:
         origin = self._origins.get(record.key)
         if origin is None:
-            task, attempt, _ = self._selection.origin(record.attempt_id)
+            task, attempt, *_ = self._selection.origin(record.attempt_id)
             origin = (
                 f'"task": {quoted(task)}, "attempt": {attempt}, "attempt_id": {quoted(record.attempt_id)}, '
                 f'"step": {quoted(record.step)}, "stream": {quoted(STREAM_NAMES.get(record.stream, ""))}'

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from pistage.core.plans.calls import calls_around
 from pistage.errors import Code, PistageError
 from pistage.master.api.logs.request import OFFSET_MAX
 from pistage.master.api.logs.streaming import SlicedResponse
@@ -18,6 +19,7 @@ from pistage.master.logs.replication import OutputReplication
 from pistage.master.logs.run_index import FrameRecord, RecordKind
 from pistage.master.logs.store import OutputStore
 from pistage.master.state.queries import log_queries, run_queries
+from pistage.master.state.queries.call_queries import callers_in
 from pistage.master.state.timestamps import rfc3339
 from pistage.value import Frozen, replace
 
@@ -138,13 +140,15 @@ class LiveRunStatus(Frozen):
             if found is None:
                 return ()
             rows = await log_queries.kept_tasks(snapshot, selection.run_id, run_id)
+            callers = await callers_in(snapshot, selection.run_id)
             title = (await run_queries.run_titles(snapshot, [run_id]))(run_id)
         at, reason = found
         missing = gaps.dropped(title, str(rfc3339(at)), reason)
         return [
             (FrameRecord(row["attempt_id"], "", 0, 0, 0, at), missing)
             for row in rows
-            if row["attempt_id"] and selection.query.task in {None, row["name"], row["leg_of"]}
+            if row["attempt_id"]
+            and selection.query.task in {None, row["name"], row["leg_of"], *calls_around(row["name"], callers)}
         ]
 
     def is_read(self, selection: StreamSelection, source: int) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections import Counter
 from collections.abc import Mapping
 from sqlite3 import Row
 from typing import Any, Final
@@ -14,8 +15,11 @@ from pistage.api_types.approvals import Approval
 from pistage.api_types.explanations import Cancellation, ExplainedAttempt, ExplainedTask, Running, TaskReuse, Waiting
 from pistage.api_types.holds import Hold
 from pistage.api_types.runs import Why
+from pistage.core.machine.runs.calls import CallKind
 from pistage.core.model import State
+from pistage.core.plans.calls import calls_around
 from pistage.core.reason_sentences import cause_of, sentence_of
+from pistage.core.reasons import Reason, ReasonCode
 from pistage.core.scheduler import Explanation
 from pistage.master.agents.dispatch import Dispatcher
 from pistage.master.agents.sessions import Sessions
@@ -44,7 +48,8 @@ class WhyHandlers(ClientHandlers, kw_only=False):
 
     @Route("GET", "/api/v1/runs/{id}/why", Permission.VIEWER, By.LEADER_READ, query="task", answers={200: Why})
     @summary("""Explain the state of each task that has not succeeded or has `reuse`, or of ?task=; for waiting tasks,
-    agent by agent. The first five failed tasks have a `failure` with their step, problems and failed tests.""")
+    agent by agent. The first five failed tasks have a `failure` with their step, problems and failed tests.
+    A call comes before those of its tasks that explain its state.""")
     async def why(self, request: web.Request) -> web.Response:
         name = request.query.get("task")
         async with self.replica.reader.snapshot() as snapshot:
@@ -52,17 +57,16 @@ class WhyHandlers(ClientHandlers, kw_only=False):
             head = await run_queries.head(snapshot, run_id)
             facts = await _read_facts(snapshot, head)
             in_background = await background_steps(snapshot, run_id)
-            chosen = [task for task in facts.tasks if _is_chosen(task, name)]
-            chosen.sort(key=_relevance)
+            chosen, more = _chosen(facts, name)
             tasks = []
-            for task in chosen[:_TASKS_MAX]:
+            for task in chosen:
                 tasks.append(self._task(task, facts, in_background.get(task["position"], [])))
                 await asyncio.sleep(0)  # each task checks every agent, so yield to other requests
             await _name_runs(snapshot, tasks, head["project"])
             await add_failures(snapshot, head, tasks)
             warnings = await runs.warnings_of(snapshot, head)
             contradicted = await contradictions(snapshot, run_id, name)
-        shown = Why(tasks=tasks, more=len(chosen) - len(tasks), applied_index=head["applied_index"])
+        shown = Why(tasks=tasks, more=more, applied_index=head["applied_index"])
         return http.answer({**runs.run_head(head), **shown, "warnings": warnings, "contradictions": contradicted})
 
     def _task(self, row: Row, facts: _RunFacts, in_background: list[str]) -> ExplainedTask:
@@ -71,15 +75,18 @@ class WhyHandlers(ClientHandlers, kw_only=False):
         state = facts.states[row["name"]]
         is_assigned = row["state"] == State.RUNNING and attempts
         explanation = self.dispatcher.explain((row["run_id"], row["position"])) if state == "queued" else None
+        call = facts.callers[row["name"]]
+        needs = [need for need in json.loads(row["needs"]) if facts.callers.get(need, "") == call]
         return {
             "name": row["name"],
+            "called_by": call,
             "state": state,
-            "reason": with_shortage(sentence_of(row["reason"]) or _reason_of_leg(row, facts), approval),
+            "reason": with_shortage(sentence_of(row["reason"]) or _pending_reason(row, facts), approval),
             "cause": cause_of(row["reason"]),
             "kept_from": row["kept_from"],
             "reuse": facts.reuses.get(row["position"]),
             "retry_limits": json.loads(row["retry_limits"] or "{}"),
-            "needs": [{"task": need, "state": facts.states[need]} for need in json.loads(row["needs"])],
+            "needs": [{"task": need, "state": facts.states[need]} for need in needs],
             "waiting": None if explanation is None else _waiting(row, explanation),
             "approval": approval,
             "running": self._running(attempts[-1], in_background) if is_assigned else None,
@@ -100,8 +107,8 @@ class WhyHandlers(ClientHandlers, kw_only=False):
         }
 
 
-def _reason_of_leg(row: Row, facts: _RunFacts) -> str:
-    """Explain why a pending task has not started, if the cause is result reuse or a matrix. Return "" otherwise.
+def _pending_reason(row: Row, facts: _RunFacts) -> str:
+    """Explain why a pending task has not started, if the cause is reuse, a matrix or a call. Return "" otherwise.
 
     For example, the leader may still be checking for an earlier result to reuse, a matrix job may be waiting for its
     matrix's approval, or a matrix may be waiting for its jobs.
@@ -110,18 +117,63 @@ def _reason_of_leg(row: Row, facts: _RunFacts) -> str:
         return ""
     if row["reuse_state"] == "due":
         return "waits for its concurrency group" if row["is_held"] else "the leader is checking for an earlier result"
+    if _is_open_call(row):
+        count, most = facts.unfinished[row["position"]], row["legs_max"]
+        limit = f"; at most {most} run at one time" if row["call_kind"] == CallKind.ITEMS and count > most else ""
+        return f"{count} of its {row['call_kind']} {'has' if count == 1 else 'have'} not finished{limit}"
+    return _wait_in_matrix(row, facts) or _wait_in_call(row, facts)
+
+
+def _wait_in_matrix(row: Row, facts: _RunFacts) -> str:
     if runs.is_waiting(facts.approvals.get(row["leg_of"])):
         return "waits for the approval of its matrix"
-    if reason := next((task["reason"] for task in facts.tasks if task["position"] == row["leg_of"]), ""):
-        return f"its matrix {sentence_of(reason)}"  # the matrix waits for its environment
-    if row["legs_at_once"] is not None:
-        return f"waits for other matrix jobs: at most {row['legs_at_once']} run at one time"
+    if matrix := facts.tasks.get(row["leg_of"]):
+        if matrix["reason"]:
+            return f"its matrix {sentence_of(matrix['reason'])}"  # the matrix waits for its environment
+        return f"waits for other matrix jobs: at most {matrix['legs_max']} run at one time"
     return f"{row['legs_open']} of its matrix jobs have not finished" if row["legs_open"] else ""
 
 
-def _is_chosen(task: Row, name: str | None) -> bool:
-    is_open = task["state"] != State.SUCCEEDED or task["reuse_state"] in {"hit", "miss"}
-    return bool(is_open if name is None else task["name"] == name)
+def _is_open_call(row: Row) -> bool:
+    return bool(row["call_kind"] and row["state"] == State.PENDING and row["late_state"] == "known")
+
+
+def _wait_in_call(row: Row, facts: _RunFacts) -> str:
+    """Explain how a call holds back a pending task or item. Return "" if it does not."""
+    if row["state"] != State.PENDING or (call := facts.tasks.get(row["call_of"])) is None:
+        return ""
+    if not _is_open_call(call):
+        return _wait_in_call(call, facts) or f"waits for the call {call['name']!r} to start"
+    if call["call_kind"] == CallKind.ITEMS and row["late_state"] == "waiting":
+        return f"waits for other items of {call['name']!r}: at most {call['legs_max']} run at one time"
+    return ""
+
+
+def _chosen(facts: _RunFacts, name: str | None) -> tuple[list[Row], int]:
+    """Return the tasks to explain, each after the calls around it, and the number of omitted tasks."""
+    rows = {row["name"]: row for row in facts.tasks.values()}
+    paths = {}
+    for own, row in rows.items():
+        path = [own, *calls_around(own, facts.callers)]
+        if own == name or (name in {None, *path} and _needs_explanation(row, facts)):
+            paths[own] = path if name is None else path[: path.index(name) + 1]
+    calls = {call for path in paths.values() for call in path[1:]}
+    tasks = [rows[one] for one in paths if one not in calls]
+    tasks.sort(key=lambda task: (_relevance(task), rows[paths[task["name"]][-1]]["position"]))
+    shown = {one: rows[one] for task in tasks[:_TASKS_MAX] for one in reversed(paths[task["name"]])}
+    return list(shown.values()), len(tasks[_TASKS_MAX:])
+
+
+def _needs_explanation(row: Row, facts: _RunFacts) -> bool:
+    """Return whether a task has not simply succeeded, and its call does not already explain its state."""
+    if row["state"] == State.SUCCEEDED:
+        return row["reuse_state"] in {"hit", "miss"}
+    if (call := facts.tasks.get(row["call_of"])) is None:
+        return True
+    if row["state"] == call["state"] == State.CANCELLED and row["reason"] == call["reason"]:
+        return row["position"] in facts.attempts or row["position"] in facts.approvals
+    has_ended_with_call = call["state"] == State.SKIPPED or Reason.load(row["reason"]).code is ReasonCode.CALL_ENDED
+    return not has_ended_with_call and not _wait_in_call(row, facts)
 
 
 def _relevance(task: Row) -> tuple[bool, ...]:
@@ -160,7 +212,9 @@ class _RunFacts(Frozen):
     This includes the tasks and their attempts, approvals, retries and cancellations.
     """
 
-    tasks: list[Row]
+    tasks: dict[int, Row]
+    callers: dict[str, str | None]
+    unfinished: Counter[int]  # the members of each call
     states: dict[str, State]
     attempts: dict[int, list[Row]]
     approvals: dict[int, Approval]
@@ -189,8 +243,13 @@ async def _read_facts(snapshot: Snapshot, head: Row) -> _RunFacts:
                 cancelled_tasks.setdefault(fields["task"], by | {"of": "task"})
             case "run_cancelling":
                 cancelled_run = cancelled_run or by | {"of": "run"}  # a second cancellation only ends the cleanup
+    rows = {task["position"]: task for task in tasks}
     return _RunFacts(
-        tasks=tasks,
+        tasks=rows,
+        callers={one["name"]: None if one["call_of"] is None else rows[one["call_of"]]["name"] for one in tasks},
+        unfinished=Counter(
+            one["call_of"] for one in tasks if one["leg_of"] is None and not State(one["state"]).is_terminal
+        ),
         states={task["name"]: _state_of(task) for task in tasks},
         attempts=attempts,
         approvals=approvals,
@@ -205,12 +264,12 @@ async def _read_facts(snapshot: Snapshot, head: Row) -> _RunFacts:
 def _state_of(row: Row) -> State:
     """Return the state to display for a task.
 
-    A pending matrix task is shown as `running` if it has unfinished jobs and nothing blocks it.
+    A pending matrix task is shown as `running` if it has unfinished jobs and nothing blocks it, and so is an open call.
     """
     if row["unplaced_at"] is not None:
         return State.QUEUED
     is_split = row["legs_open"] and row["state"] == State.PENDING and not row["reason"]
-    return State.RUNNING if is_split else State(row["state"])
+    return State.RUNNING if is_split or _is_open_call(row) else State(row["state"])
 
 
 def _cancelled_with_run(row: Row, facts: _RunFacts) -> Cancellation | None:

@@ -15,6 +15,7 @@ from pistage.core.definition.planner.graph import all_upstream_of
 from pistage.core.definition.readers.captions import supplied_parameters
 from pistage.core.failed_steps import failed_step_of
 from pistage.core.model import State
+from pistage.core.plans.calls import calls_around
 from pistage.core.plans.plan import Plan, Task
 from pistage.core.plans.shared_parameters import plan_for_display
 from pistage.core.reports.comparison import counterparts, is_conclusive
@@ -23,6 +24,7 @@ from pistage.master.api.views.statistics import flaky_runs
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries, statistics_queries, task_queries
 from pistage.master.state.queries.artifact_queries import test_reports
+from pistage.master.state.queries.call_queries import callers_in
 from pistage.master.state.queries.problem_queries import run_problems
 from pistage.value import Frozen
 
@@ -47,6 +49,7 @@ async def add_failures(snapshot: Snapshot, head: Row, tasks: Sequence[ExplainedT
     summaries = _latest(await test_reports(snapshot, head["id"]))
     has_tests = any(summaries.get(task["name"], {}).get("failures") for task in failed)
     baseline = await _load_baseline(snapshot, head) if has_tests else None
+    callers, matrices = await callers_in(snapshot, head["id"]), {one.name for one in plan.tasks if one.matrix}
     for task in failed:
         [row] = await task_queries.tasks_to_show(snapshot, head["id"], task["name"])
         spec: Task = codec.from_json(Task, row["spec"])
@@ -55,6 +58,9 @@ async def add_failures(snapshot: Snapshot, head: Row, tasks: Sequence[ExplainedT
         problems, omitted = await _problems(snapshot, head["id"], task["name"], summaries, baseline)
         declared = row["leg_of"] or task["name"]
         only = declared if spec.split else task["name"]  # without the cluster's timings, a job would get other files
+        for item in calls_around(declared, callers):
+            if callers.get(item) in matrices:  # an item that is made during the run can only be selected as a whole
+                declared, only = callers[item], item
         # A local run would not repeat a failure that came before the first step, such as that of the checkout.
         has_run = bool(step) or any(one["started_at"] is not None for one in steps.get(attempt["id"], {}).values())
         task["failure"] = TaskFailure(

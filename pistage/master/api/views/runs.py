@@ -290,7 +290,9 @@ def _task(
         "outputs": json.loads(row["outputs"] or "{}"),
         "has_more_outputs": bool(row["has_more_outputs"]),
         "leg_of": row["leg_of"],
-        "matrix": json.loads(row["matrix"] or "{}"),
+        "called_by": row["called_by"],
+        "call": spec.call.pipeline if spec.call else None,
+        "matrix": json.loads(row["matrix"] or (spec.call.values if spec.call else "") or "{}"),
         "may_fail": bool(row["may_fail"]),
     }
 

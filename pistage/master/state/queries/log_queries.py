@@ -10,7 +10,9 @@ from sqlite3 import Row
 from typing import Final, NamedTuple
 
 from pistage.core.machine.runs.matrix import MATRIX_NAME, ORIGINAL_TASK
+from pistage.core.plans.calls import calls_around
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.call_queries import WITH_MEMBERS, callers_in
 from pistage.master.state.queries.history_queries import reads_details
 
 
@@ -34,26 +36,28 @@ _SOURCES: Final = """
 SELECT kept_from, MIN(task_key.decided) AS decided FROM task LEFT JOIN task_key USING (run_id, position)
 WHERE run_id = ? AND kept_from IS NOT NULL GROUP BY kept_from ORDER BY decided, kept_from
 """
-_ENDED: Final = """
+_IF_FINISHED: Final = "SELECT position FROM task WHERE run_id = ?1 AND name = ?2 AND finished_at IS NOT NULL"
+_ENDED: Final = f"""
 SELECT 1 FROM run WHERE id = ?1 AND (finished_at IS NOT NULL OR EXISTS (
-  SELECT 1 FROM task JOIN task AS hit ON hit.run_id = ?1 AND task.position IN (hit.position, hit.leg_of)
-  WHERE task.run_id = ?1 AND task.name = ?2 AND task.finished_at IS NOT NULL AND hit.reuse_state = 'hit'))
+  SELECT 1 FROM task WHERE run_id = ?1 AND reuse_state = 'hit'
+  AND (position IN {WITH_MEMBERS.format(_IF_FINISHED)} OR leg_of IN ({_IF_FINISHED}))))
 """
 
 
 class AttemptOrigin(NamedTuple):
-    """Identifies an attempt by its task and attempt number, and by its matrix if the task is a matrix job."""
+    """Identifies an attempt by its task and attempt number, and by the matrix and the calls around the task."""
 
     task: str
     number: int
     matrix: str | None = None
+    calls: tuple[str, ...] = ()
 
     def is_of(self, task: str | None) -> bool:
         """Return whether this attempt belongs to the task named `task`, for filtering logs by task.
 
-        The name of a matrix matches the attempts of all its jobs, and None matches every attempt.
+        The name of a matrix or call matches the attempts of all tasks within it, and None matches every attempt.
         """
-        return task is None or task in {self.task, self.matrix}
+        return task is None or task in {self.task, self.matrix, *self.calls}
 
 
 @reads_details
@@ -63,11 +67,16 @@ async def attempts_with_output(snapshot: Snapshot, run_id: str) -> dict[str, Att
     If the run is a retry that took some task results from an earlier run, the earlier attempts of those tasks are
     included.
     """
-    return {row[0]: AttemptOrigin(*row[1:]) for row in await snapshot.rows(_ATTEMPTS_WITH_OUTPUT, (run_id,))}
+    rows = await snapshot.rows(_ATTEMPTS_WITH_OUTPUT, (run_id,))
+    callers = await callers_in(snapshot, run_id) if any(row["call_of"] is not None for row in rows) else {}
+    return {
+        attempt_id: AttemptOrigin(task, number, matrix, tuple(calls_around(task, callers)))
+        for attempt_id, task, number, matrix, _ in rows
+    }
 
 
 _ATTEMPTS_WITH_OUTPUT = f"""
-SELECT attempt.id, task.name, attempt.number, {MATRIX_NAME}
+SELECT attempt.id, task.name, attempt.number, {MATRIX_NAME}, task.call_of
 FROM task JOIN attempt ON (attempt.run_id, attempt.position) = {ORIGINAL_TASK}
 WHERE task.run_id = ?
 """

@@ -21,6 +21,7 @@ from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import actor_queries, approval_queries, problem_queries
+from pistage.master.state.queries.call_queries import HAS_OWN_STATE
 from pistage.master.state.queries.history_queries import reads_details
 from pistage.master.state.queries.run_queries import CAPTION_COLUMNS, caption_view, debugged_view
 from pistage.master.state.timestamps import local_rfc3339, rfc3339
@@ -138,8 +139,8 @@ SELECT id, project, name, number, owner, started_by, state, reason, retry_of, cr
   repository, debugged, IIF(json_valid(plan), json_extract(plan, '$.git'), NULL) AS git, {CAPTION_COLUMNS}
 FROM run WHERE id = ?
 """
-_TASKS: Final = """
-SELECT name, state, reason, started_at, finished_at FROM task WHERE run_id = ?
+_TASKS: Final = f"""
+SELECT name, state, reason, started_at, finished_at FROM task WHERE run_id = ? AND {HAS_OWN_STATE}
 ORDER BY state IN ('succeeded', 'skipped'), position LIMIT ?
 """
 
@@ -151,7 +152,7 @@ async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent
         raise PistageError(Code.INTERNAL, "its run does not exist")
     trigger: Trigger = codec.from_json(Trigger, run["started_by"])
     rows = await snapshot.rows(_TASKS, (run_id, limits.NOTICE_TASKS_MAX))
-    count = int(await snapshot.value("SELECT COUNT(*) FROM task WHERE run_id = ?", (run_id,)))
+    count = int(await snapshot.value(f"SELECT COUNT(*) FROM task WHERE run_id = ? AND {HAS_OWN_STATE}", (run_id,)))
     head: dict[str, Any] = {key: run[key] for key in ("id", "project", "name", "number", "owner", "state", "retry_of")}
     mark = mark_in(run["debugged"])  # also put into the reason, for body templates that do not show `debugged`
     reason = "; ".join(filter(None, (displayed(mark.text) if mark else "", sentence_of(run["reason"]))))

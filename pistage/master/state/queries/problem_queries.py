@@ -21,6 +21,7 @@ from pistage.core.repositories.file_links import file_url
 from pistage.core.repositories.settings import ForgeKind
 from pistage.core.values.text import truncate_end
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.call_queries import HAS_OWN_STATE
 from pistage.master.state.queries.history_queries import reads_details
 from pistage.value import Frozen
 
@@ -64,7 +65,7 @@ WHERE {_CHOSEN} ORDER BY task.position, item.key LIMIT {limits.RUN_PROBLEMS_MAX}
 """
 # The failed jobs of a matrix stand for the matrix.
 _FAILED_TASKS: Final = f"""
-SELECT name, position, reason, may_fail FROM task WHERE {_CHOSEN} AND +state IN ('failed', 'lost')
+SELECT name, position, reason, may_fail FROM task WHERE {_CHOSEN} AND +state IN ('failed', 'lost') AND {HAS_OWN_STATE}
 AND position NOT IN (SELECT leg_of FROM task WHERE run_id = ?1 AND leg_of IS NOT NULL AND +state IN ('failed', 'lost'))
 ORDER BY may_fail IS NOT NULL, position
 """

@@ -87,10 +87,11 @@ async def plan_of(snapshot: Snapshot, run_id: str) -> Plan:
     """Return a run's complete plan, assembled from the `run` and `task` tables."""
     head: Plan = codec.from_json(Plan, await snapshot.value("SELECT plan FROM run WHERE id = ?", (run_id,)))
     specs = await snapshot.rows(
-        "SELECT spec FROM task WHERE run_id = ? AND leg_of IS NULL ORDER BY position", (run_id,)
+        "SELECT spec FROM task WHERE run_id = ? AND leg_of IS NULL"
+        " AND (call_of IS NULL OR COALESCE(json_extract(spec, '$.item'), 0) = 0) ORDER BY position",
+        (run_id,),
     )
-    tasks = (codec.from_json(Task, spec) for (spec,) in specs)
-    return replace(head, tasks=(*(task for task in tasks if not task.item), *head.tasks))
+    return replace(head, tasks=(*(codec.from_json(Task, spec) for (spec,) in specs), *head.tasks))
 
 
 @reads_details

@@ -173,7 +173,7 @@ async def latest_runs(snapshot: Snapshot, schedule_id: str, count: int, *, befor
 
 
 async def task_states(snapshot: Snapshot, run_id: str, count: int) -> list[Row]:
-    """Return the name and state of a run's first `count` tasks, without the jobs of matrices."""
+    """Return the name and state of a run's first `count` tasks, without those within matrices and calls."""
     return await (await snapshot.of_runs([run_id])).rows(_TASK_STATES, (run_id, count))
 
 
@@ -267,4 +267,6 @@ SELECT result.nominal, result.run_id, run.name, run.number, run.state
 FROM time_result AS result LEFT JOIN run ON run.id = result.run_id
 WHERE result.schedule_id = ? AND result.nominal < ? ORDER BY result.nominal DESC LIMIT ?
 """
-_TASK_STATES: Final = "SELECT name, state FROM task WHERE run_id = ? AND leg_of IS NULL ORDER BY position LIMIT ?"
+_TASK_STATES: Final = """
+SELECT name, state FROM task WHERE run_id = ? AND COALESCE(leg_of, call_of) IS NULL ORDER BY position LIMIT ?
+"""

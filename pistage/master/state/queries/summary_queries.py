@@ -9,16 +9,19 @@ from pistage.api_types.summaries import StepSummary
 from pistage.core import limits
 from pistage.core.machine.runs.matrix import ORIGINAL_TASK
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.call_queries import WITH_MEMBERS
 from pistage.master.state.queries.history_queries import reads_details
 
+_NEEDED: Final = """
+SELECT needed.position FROM task AS asking CROSS JOIN json_each(asking.needs) AS need
+CROSS JOIN task AS needed ON (needed.run_id, needed.name) = (?1, need.value)
+WHERE (asking.run_id, asking.name) = (?1, ?3)
+"""
 _SUMMARIES: Final = f"""
 FROM task CROSS JOIN task_summary AS summary ON (summary.run_id, summary.position) = {ORIGINAL_TASK}
 CROSS JOIN task AS original ON (original.run_id, original.position) = (summary.run_id, summary.position)
 WHERE task.run_id = ?1 AND task.position > ?2 AND original.attempt_id = summary.attempt_id
-AND (?3 IS NULL OR COALESCE(task.leg_of, task.position) IN (
-  SELECT needed.position FROM task AS asking CROSS JOIN json_each(asking.needs) AS need
-  CROSS JOIN task AS needed ON (needed.run_id, needed.name) = (?1, need.value)
-  WHERE (asking.run_id, asking.name) = (?1, ?3)))
+AND (?3 IS NULL OR COALESCE(task.leg_of, task.position) IN {WITH_MEMBERS.format(_NEEDED)})
 ORDER BY task.position LIMIT ?4
 """
 _SIZES: Final = f"SELECT task.position, summary.size {_SUMMARIES}"

@@ -8,7 +8,7 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.core import codec, limits
-from pistage.core.machine.runs.calls import POSITION_OF
+from pistage.core.machine.runs.calls import CALL_NAME, POSITION_OF
 from pistage.core.machine.runs.matrix import MATRIX_NAME, ORIGINAL_TASK, SPEC
 from pistage.core.model import State
 from pistage.core.plans.plan import Task
@@ -37,7 +37,7 @@ SELECT task.run_id, task.position, name, state, reason, needs, queue_timeout_ms,
   CASE WHEN LENGTH(task_values.outputs) <= ?3 THEN task_values.outputs END AS outputs,
   LENGTH(task_values.outputs) > ?3 AS has_more_outputs, task_values.matrix, may_fail,
   legs_max IS NOT NULL AND late_state IS 'known' AND task.reason = '' AS is_split, late_state IS NOT NULL AS is_late,
-  {MATRIX_NAME} AS leg_of
+  {MATRIX_NAME} AS leg_of, {CALL_NAME} AS called_by
 FROM task LEFT JOIN task_values ON task_values.run_id = task.run_id AND task_values.position = task.position
 WHERE task.run_id = ?1 AND name = COALESCE(?2, name) ORDER BY task.position
 """
@@ -53,8 +53,7 @@ _TO_EXPLAIN = f"""
 SELECT run_id, position, name, state, reason, needs, queue_timeout_ms, kept_from, reuse_state, ready_at, leg_of,
   unplaced_at, reuse_state IS 'due' AND (SELECT {IS_HELD} FROM run WHERE id = task.run_id) AS is_held,
   CASE WHEN json_valid({SPEC}) THEN json_extract({SPEC}, '$.retry.limits') END AS retry_limits,
-  (SELECT matrix.legs_max FROM task AS matrix WHERE matrix.run_id = task.run_id AND matrix.position = task.leg_of)
-  AS legs_at_once,
+  legs_max, call_of, call_kind, late_state,
   (SELECT COUNT(*) FROM task AS leg WHERE leg.run_id = task.run_id AND leg.leg_of = task.position
    AND leg.state IN ('pending', 'queued', 'running')) AS legs_open
 FROM task WHERE run_id = ? ORDER BY position

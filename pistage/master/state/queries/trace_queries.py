@@ -9,6 +9,7 @@ from pistage.core import codec
 from pistage.core.machine import meta
 from pistage.core.plans.plan import Task
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.call_queries import WITH_MEMBERS
 from pistage.master.state.queries.task_queries import AGENT_NAME
 
 _RUN: Final = """
@@ -16,10 +17,14 @@ SELECT id, project, name, number, state, queue, retry_of, created_at, finished_a
   pull_request, source
 FROM run WHERE id = ?
 """
-_TASKS: Final = """
-SELECT task.position, name, task.state, leg_of, kept_from, task.finished_at, attempt.failure, task_values.matrix,
+_TASKS: Final = f"""
+SELECT task.position, name, task.state, leg_of, COALESCE(leg_of, call_of) AS parent, kept_from, task.finished_at,
+  attempt.failure, IIF(call_kind IS NULL, task_values.matrix, json_extract(spec, '$.call.values')) AS matrix,
   COALESCE(task.started_at, (
     SELECT MIN(started_at) FROM task AS leg INDEXED BY task_leg WHERE leg.run_id = ?1 AND leg.leg_of = task.position
+  ), (
+    SELECT MIN(started_at) FROM task AS called
+    WHERE called.run_id = ?1 AND called.position IN {WITH_MEMBERS.format("SELECT task.position")}
   )) AS started_at
 FROM task LEFT JOIN attempt ON attempt.id = task.attempt_id AND attempt.is_returned IS NULL
 LEFT JOIN task_values ON task_values.run_id = task.run_id AND task_values.position = task.position
@@ -65,7 +70,7 @@ async def run_with_tasks(snapshot: Snapshot, run_id: str) -> tuple[Row | None, l
 
     Return the run's row, which is None if it was deleted, and the task rows.
 
-    A matrix task comes before its jobs, and its start time is that of its first job.
+    A matrix or call comes before the tasks within it, and starts with the first of them.
     """
     return await snapshot.row(_RUN, (run_id,)), await snapshot.rows(_TASKS, (run_id,))
 

@@ -1,0 +1,35 @@
+"""Arranges the tasks of a run, a plan or an explanation by the calls and matrices that contain them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+
+class TaskTree:
+    """The tasks of an API response. `members` has those directly within each call or matrix."""
+
+    def __init__(self, tasks: Sequence[Any]) -> None:
+        self._tasks = {task["name"]: task for task in tasks}
+        self.members: dict[str, list[Any]] = {}
+        for task in tasks:
+            if parent := task.get("leg_of") or task.get("called_by"):
+                self.members.setdefault(parent, []).append(task)
+        self.uncalled = [task for task in tasks if task.get("called_by") not in self._tasks]
+
+    def walk(self, name: str, indent: str = "") -> Iterator[tuple[str, Any]]:
+        """Yield a task and all the tasks within it, each with its indentation. An unknown name yields nothing."""
+        if name in self._tasks:
+            yield indent, self._tasks[name]
+        for member in self.members.get(name, ()):
+            yield from self.walk(member["name"], f"{indent}  ")
+
+    def leaves(self, name: str | None = None) -> list[Any]:
+        """Return the tasks that `name`, or the whole run, consists of, without the calls and matrices around them."""
+        tasks = self._tasks.values() if name is None else (task for _, task in self.walk(name))
+        return [task for task in tasks if task["name"] not in self.members]
+
+    def needs_of(self, task: Any) -> list[str]:
+        """Return the dependencies of a task in its own pipeline, without the edges that join a call to its members."""
+        call = task.get("called_by")
+        return [name for name in task.get("needs") or () if self._tasks.get(name, {}).get("called_by") == call]

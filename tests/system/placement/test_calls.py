@@ -34,10 +34,13 @@ async def a_cluster(directory: Path, *runtimes: str) -> AsyncIterator[PlacementC
 
 
 def part_of(result: dict[str, Any], call: str) -> dict[str, Any]:
-    """Return the tasks and files of one call, with the names that they have alone."""
-    named = {key.replace("%2F", "/"): value for key, value in result.items()}
-    prefixes = (f"task {call}", f"file {call}")
-    return {key.replace(call, "", 1): value for key, value in named.items() if key.startswith(prefixes)}
+    """Return the tasks of one call, with the names that they have alone."""
+    return {key.replace(call, "", 1): value for key, value in result.items() if key.startswith(f"task {call}")}
+
+
+def files_of(result: dict[str, Any]) -> list[tuple[str, bytes]]:
+    """Return the names and contents of all files. Their directories depend on how many artifacts a run has."""
+    return sorted((Path(key[5:]).name, value) for key, value in result.items() if key.startswith("file "))
 
 
 async def check_calls(cluster: PlacementCluster, document: dict[str, Any]) -> None:
@@ -50,6 +53,7 @@ async def check_calls(cluster: PlacementCluster, document: dict[str, Any]) -> No
     twice = {"each:1": once, "each:2": once} if is_static else {"list": LIST, "each": EACH}
     for tasks, calls in (({"once": once}, ["once/"]), (twice, ["each:1/", "each:2/"])):
         result = await cluster.result_of(await cluster.run({"name": "Caller", "tasks": tasks}))
+        assert files_of(result) == sorted(files_of(alone) * len(calls)), document.get("name")
         assert result["state"] == alone["state"], document.get("name")
         assert [part_of(result, call) for call in calls] == [part_of(alone, "")] * len(calls), document.get("name")
 

@@ -11,7 +11,6 @@ import hashlib
 import hmac
 import json
 import os
-import socket
 import subprocess
 import sys
 import tarfile
@@ -27,6 +26,7 @@ if __name__ == "__main__":  # run by its path, from any directory
     sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from tests.released.forge import REPOSITORY, WEBSITE, RecordedForge
+from tests.support.ports import free_port
 
 TOKEN = "token-of-released-data"
 SECRET = "secret-of-released-data"
@@ -252,9 +252,7 @@ class Cluster:
     """One master and one agent, as processes of the version that `pistage` starts."""
 
     def __init__(self, pistage: Sequence[str], directory: Path) -> None:
-        with socket.socket() as listener:
-            listener.bind(("127.0.0.1", 0))
-            port = listener.getsockname()[1]
+        port = free_port()
         self.pistage, self.directory, self.url = pistage, directory, f"http://127.0.0.1:{port}"
         self.environ = {
             "PATH": os.environ["PATH"],

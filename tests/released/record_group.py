@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import socket
 import subprocess
 import sys
 import tempfile
@@ -13,6 +12,7 @@ if __name__ == "__main__":  # run by its path, from any directory
     sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from tests.released.record import Cluster, answers, do_some_of_everything, until, write_archive
+from tests.support.ports import free_port
 
 MASTERS = ("m1", "m2", "m3")
 
@@ -21,10 +21,7 @@ class Group(Cluster):
     """A cluster of three masters, which get new addresses at each start."""
 
     def start(self) -> None:
-        listeners = [socket.create_server(("127.0.0.1", 0)) for _ in MASTERS]
-        places = [f"127.0.0.1:{listener.getsockname()[1]}" for listener in listeners]
-        for listener in listeners:
-            listener.close()
+        places = [f"127.0.0.1:{free_port()}" for _ in MASTERS]
         for name, place in zip(MASTERS, places, strict=True):
             command = [*self.pistage, "serve", "--role", "master", "--data-dir", str(self.directory / name)]
             command += [

@@ -208,7 +208,7 @@ RELEASES_KEPT: Final = 5
 # --- waits -----------------------------------------------------------------------------------------------
 WAIT_MAX_S: Final = 90 * 86_400
 WAIT_PIPELINES_MAX: Final = 20
-WAIT_PROBES_MAX: Final = 10_000  # the log of each probe stays on disk as long as those of its run
+WAIT_PROBES_MAX: Final = 20_000  # the log of each probe stays on disk as long as those of its run
 PROBES_KEPT: Final = 5
 OVERDUE_PROBE_CHECK_MS: Final = 60_000
 AWAITED_RUNS_MAX: Final = 2_000  # of one schedule: more than a day of minutes, or a month of hours

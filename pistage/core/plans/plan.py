@@ -676,7 +676,7 @@ class Plan(Frozen):
     def refused(self, refusal: str) -> Plan:
         """Return a replacement plan without tasks, whose run fails with the reason `refusal`."""
         bare = Plan(name=self.name, dialect=self.dialect, tasks=(), notify=self.notify, refusal=refusal, git=self.git)
-        return replace(bare, caption=self.caption)
+        return replace(bare, caption=self.caption, has_private_files=self.has_private_files)
 
     def for_time(self, time: ScheduledTime | None) -> Plan:
         """Return a copy of the plan for the scheduled time (logical date) `time`.

@@ -49,6 +49,7 @@ class CallResolver:
             return "some masters do not support `call` yet; upgrade them first"
         is_stored = self._submission.is_stored
         is_of_poll = is_stored and self._git is not None and self._git.event is not GitEvent.SCHEDULE
+        is_of_poll = is_of_poll and not (self._git and self._git.is_untrusted)  # a fork must not block the poll
         try:
             async with asyncio.timeout(FETCH_S if is_of_poll else _WAIT_S), aclosing(HeadLister()) as lister:
                 return await self._fetch(lister, name, ref)
@@ -68,7 +69,7 @@ class CallResolver:
             caller = None if git is None else await repository_queries.named(snapshot, self._project, git.repository)
         is_private = called is None or not await self._is_public(lister, called)
         is_exposed = project.is_public or self._submission.is_untrusted or self._submission.has_text_of_stranger
-        if is_private and (is_exposed or (caller is not None and await self._is_public(lister, caller))):
+        if is_private and (is_exposed or (caller is not None and await self._is_public(lister, caller, in_doubt=True))):
             return _NOT_PUBLIC
         if called is None:
             return "the project has no such repository; connect it to a server with pistage repo add"
@@ -93,15 +94,18 @@ class CallResolver:
                 return "the commit is not on its default branch, and no trusted branch or tag points to it"
             return CalledCommit(id=commit, files=await mirror.definitions_of(commit), is_private=is_private)
 
-    async def _is_public(self, lister: HeadLister, repository: StoredRepository) -> bool:
-        """Return whether the Git server shows a repository without a login. Raises PistageError in an outage."""
+    async def _is_public(self, lister: HeadLister, repository: StoredRepository, *, in_doubt: bool = False) -> bool:
+        """Return whether the Git server shows a repository without a login. Raises PistageError in an outage.
+
+        `in_doubt` is the result for an answer that does not tell, such as a redirect or a rate limit.
+        """
         remote = await self._parts.remotes.remote_of(repository)
         try:
             await lister.fetch_listing(GitRemote(url=remote.url, authority=remote.authority))
         except PistageError as problem:
             if problem.code is not Code.CONFLICT:
                 raise
-            return False
+            return in_doubt and not problem.details.get("needs_login")
         return True
 
     async def _source_of(self, called: StoredRepository, ref: str, distrust: UntrustedRules) -> str:

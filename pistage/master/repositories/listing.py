@@ -77,11 +77,15 @@ async def _read(answer: aiohttp.ClientResponse) -> bytes:
 
 
 def _refusal(status: int) -> PistageError:
+    details = {"needs_login": status in {401, 404}}
     if status in {401, 403}:
-        return PistageError(Code.CONFLICT, f"its server denied access ({status})", hint=_LOGIN_HINT)
+        return PistageError(Code.CONFLICT, f"its server denied access ({status})", hint=_LOGIN_HINT, details=details)
     if status == 404:
         return PistageError(
-            Code.CONFLICT, "it was not found on its server (404)", hint=f"if it is private, {_LOGIN_HINT}"
+            Code.CONFLICT,
+            "it was not found on its server (404)",
+            hint=f"if it is private, {_LOGIN_HINT}",
+            details=details,
         )
     if 300 <= status < 400:
         hint = "repeat pistage repo add with its current address, which may end in .git, and with --name NAME"

@@ -87,17 +87,17 @@ async def _check_runs(snapshot: Snapshot, row: Row) -> AwaitedRuns | None:
             return None
         if row["is_untrusted"]:
             return AwaitedRuns(failure="an untrusted run cannot wait for other runs, whose outputs it could read")
-        return await _find_runs(snapshot, row["project"], names, codec.from_json(ScheduledTime, row["scheduled"] or ""))
+        return await _find_runs(snapshot, row, names, codec.from_json(ScheduledTime, row["scheduled"] or ""))
     except (CronError, PistageError) as error:  # one task must not block the others
         if isinstance(error, PistageError) and error.code is not Code.INVALID:
             raise
         return AwaitedRuns(failure=str(error))
 
 
-async def _find_runs(snapshot: Snapshot, project: str, names: tuple[str, ...], time: ScheduledTime) -> AwaitedRuns:
+async def _find_runs(snapshot: Snapshot, run: Row, names: tuple[str, ...], time: ScheduledTime) -> AwaitedRuns:
     missing, watched, latest = [], [], {}
     for name in names:
-        upstreams = await _upstreams_of(snapshot, project, name, time)
+        upstreams = await _upstreams_of(snapshot, run, name, time)
         needed = await _needed(snapshot, upstreams) or [_Occurrence(0, time.date)]
         if gap := next((one for one in needed if one.state != TimeState.SUCCEEDED), None):
             missing.append((name, gap.label, str(gap.state)))
@@ -112,8 +112,11 @@ async def _find_runs(snapshot: Snapshot, project: str, names: tuple[str, ...], t
     return AwaitedRuns(values="{" + ",".join(values) + "}")
 
 
-async def _upstreams_of(snapshot: Snapshot, project: str, name: str, time: ScheduledTime) -> list[_Upstream]:
-    if (rows := await wait_queries.schedules_of(snapshot, project, name)) is None:
+async def _upstreams_of(snapshot: Snapshot, run: Row, name: str, time: ScheduledTime) -> list[_Upstream]:
+    rows = await wait_queries.schedules_of(snapshot, run["project"], name)
+    if rows is None and run["repository"]:
+        rows = await wait_queries.schedules_of(snapshot, run["project"], f"{run['repository']}/{name}")
+    if rows is None:
         hint = "see `pistage schedule ls`, or start after this task with --from"
         raise PistageError(Code.INVALID, f"it waits for {name!r}, which no schedule of this project starts; {hint}")
     found = []

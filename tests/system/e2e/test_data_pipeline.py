@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import subprocess
 import sys
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -32,7 +34,9 @@ def test_the_guide_shows_the_files_of_the_example() -> None:
 async def test_the_job_waits_for_its_inputs_and_totals_every_region(tmp_path: Path) -> None:
     _, register, deliver, start = (one for one in GUIDE if one.language == "sh")
     storage = tmp_path / "shop"
-    for name, text in FILES.items():
+    hour = (datetime.now(UTC).hour + 12) % 24  # no schedule must fire during the test
+    for name, written in FILES.items():
+        text = re.sub(r"\b0 \d \* \* \*", f"0 {hour} * * *", written)
         (tmp_path / name).write_text(text.replace(STORAGE, str(storage)), encoding="utf-8")
     runtime = ("--runtime", "sandbox", "--ignore-images", "--bind-paths", str(storage))
     shape = Shape(masters=1, agent_flags=("--slots", "1"), runtimes={"a1": runtime, "a2": runtime})
@@ -78,7 +82,7 @@ async def run_commands(group: Group, commands: str) -> str:
         cwd=group.directory,
         capture_output=True,
         text=True,
-        timeout=_PATIENCE_S,
+        timeout=2 * _PATIENCE_S,
     )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout

@@ -364,7 +364,7 @@ _BY_VALUE: Final[Mapping[str, Mapping[str, _Advice]]] = {
     r"[A-Za-z][\w/-]*|\{name( url)?": _rows(("deploys", "environment", "in the task, write deploys: production")),
     r"\{changes": _rows(("paths", "only", BY_PATHS)),
     r"\{.*|\d.*": _rows(
-        ("", "wait_for", "use the task key 'wait', or wait in a step: run: until test -e FILE; do sleep 5; done")
+        ("", "wait_for", "use a task's 'needs' or 'wait', or a step: run: until test -e FILE; do sleep 5; done")
     ),
     r"\{exit_codes|\[": _rows(
         ("", "allow_failure soft_fail", "'may_fail' allows every exit code; to allow one: run: make || test $? = 3"),

@@ -256,9 +256,7 @@ class Expander(Mutable, kw_only=False):
         build, publish, settings = self._build(step, scope, use, settings)
         own_image = self._image(step.node.get("image"), scope, use)
         image = ENGINE_IMAGE if build else spot.images.replacement or own_image or spot.images.fallback
-        program = None
-        if step.node.get("script") is not None:
-            program = program_of(step.node, report, self.library.languages)
+        program = None if step.node.get("script") is None else program_of(step.node, report, self.library.languages)
         context = self._context(use, step, spot, image, settings, program=program)
         if step.with_ is not None:
             check_names(scope, report, step.with_)

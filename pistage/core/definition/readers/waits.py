@@ -18,6 +18,7 @@ from pistage.core.values.durations import seconds_of
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode
 
 _KINDS: Final = ("runs", "until", "every")
+_DURATION: Final = schemas.duration() | {"maximum": limits.WAIT_MAX_S}
 WAIT: Final = level_of(
     "a wait",
     KeySpec(
@@ -27,15 +28,13 @@ WAIT: Final = level_of(
         example=["Orders", "Customers"],
     ),
     KeySpec("until", "A time of day, or a date with a time.", schemas.text(), example="06:00"),
-    KeySpec("every", "Run the task again after this delay if it exits with code 75.", schemas.lasting(), example="5m"),
-    KeySpec(
-        "timeout", "When the task fails, up to 90d. Required with `runs` and `every`.", schemas.lasting(), example="4h"
-    ),
+    KeySpec("every", "Run the task again after this delay if it exits with code 75.", _DURATION, example="5m"),
+    KeySpec("timeout", "When the task fails, up to 90d. Required with `runs` and `every`.", _DURATION, example="4h"),
 )
 
 
 def wait_schema() -> Schema:
-    return schemas.any_of(schemas.lasting(), schemas.mapping(WAIT))
+    return schemas.any_of(_DURATION, schemas.mapping(WAIT))
 
 
 def has_key(node: Node | None, key: str) -> bool:

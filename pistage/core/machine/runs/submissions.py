@@ -239,10 +239,17 @@ def admit(
     if runs and origin.is_untrusted:  # untrusted runs are never batched
         stranger = untrusted.contributor_key(tx, is_untrusted=True, known=origin.stranger, run_id=runs[0][0])
         origin = replace(origin, stranger=stranger)
+        runs = [(run_id, _without_private_files(tx, draft)) for run_id, draft in runs]
     if origin.has_text_of_stranger:
         runs = [(run_id, _confined(tx, origin, draft)) for run_id, draft in runs]
     groups.refuse_if_full(tx, origin.group_space, [draft.concurrency for _, draft in runs])
     return origin, runs
+
+
+def _without_private_files(tx: Transaction, draft: Draft) -> Draft:
+    if not draft.plan.has_private_files:
+        return draft
+    return draft_of(tx, draft.plan.refused("an untrusted run cannot call a private repository"))
 
 
 def _confined(tx: Transaction, origin: Origin, draft: Draft) -> Draft:

@@ -161,7 +161,7 @@ def _deploys(plan: Plan, name: str) -> bool:
 
 def _commands(plan: Plan, only: str, head: Row) -> list[str]:
     """Return the shell commands that run the task `only` in a clone of the run's repository."""
-    if (git := plan.git) is None or not git.file:
+    if (git := plan.git) is None or not git.file or any(pin.commit for pin in plan.pins):
         return []
     words = ["pistage", "run", f"{git.directory}/{git.file}" if git.directory else git.file, "--like", head["id"]]
     words += ["--project", head["project"]] if head["project"] != DEFAULT_PROJECT else []

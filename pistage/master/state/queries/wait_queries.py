@@ -14,7 +14,7 @@ from pistage.master.state.queries.history_queries import reads_details
 _PATHS_MAX: Final = 200
 _WAITING: Final = "wait_due_at IS NOT NULL AND task.finished_at IS NULL"
 _DUE: Final = f"""
-SELECT run_id, position, wait_version, {WAIT} AS wait, project, is_untrusted,
+SELECT run_id, position, wait_version, {WAIT} AS wait, project, is_untrusted, repository,
   IIF(json_valid(plan), json_extract(plan, '$.scheduled'), NULL) AS scheduled
 FROM task CROSS JOIN run ON run.id = run_id WHERE {_WAITING} AND wait_due_at <= ? ORDER BY wait_due_at LIMIT ?
 """

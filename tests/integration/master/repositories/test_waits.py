@@ -11,12 +11,12 @@ HEAD = "image: alpine\nschedule: {cron: '30 0 * * *', timezone: Europe/Berlin, e
 ORDERS = HEAD + "name: Orders\ntasks: {load: {outputs: [rows], run: load}}"
 REPORT = """
 tasks:
-  inputs: {wait: {runs: shop/prices/Orders, timeout: 1h}}
+  inputs: {wait: {runs: [shop/prices/Orders, Orders], timeout: 1h}}
   report:
     needs: inputs
     wait: {every: 1m, timeout: 1h}
     env:
-      RUN: "{{ .needs.inputs.runs['shop/prices/Orders'].run }}"
+      RUN: "{{ .needs.inputs.runs.Orders.run }}"
       ROWS: "{{ .needs.inputs.runs['shop/prices/Orders'].tasks.load.outputs.rows }}"
     run: report
 """

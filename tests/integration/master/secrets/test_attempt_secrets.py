@@ -173,7 +173,7 @@ async def test_denial_explains_that_the_action_shares_its_container(tmp_path: Pa
     async with a_master(tmp_path / "m", **settings) as api, an_agent(api, **FEATURES) as (agent, _):
         await api.call("PUT", "/api/v1/actions/Release", data=RELEASE.encode())
         await api.call("PUT", "/api/v1/secrets/token", json={"value": "hunter2", "actions": ["Release"]})
-        run = await api.submit("name: a\nuses: {main: [{dep: Release}, {run: cat .netrc}]}\n")
+        run = await api.submit("name: a\nretry: 0\nuses: {main: [{dep: Release}, {run: cat .netrc}]}\n")
         assert [one["code"] for one in run["warnings"]] == ["not-isolated"]
         assert "Release shares its container with a step" in await refusal(api, await agent.receive(wire.Assign))
 

@@ -101,7 +101,7 @@ def test_run_settings_of_an_action_do_not_apply_to_its_callers() -> None:
     plan = result.plan
     assert (plan.concurrency, plan.priority, plan.queue) == (None, 0, "default")
     assert (plan.tasks[0].on_partition, plan.tasks[0].queue_timeout_s) == (OnPartition.KILL, None)
-    assert result.findings == ()
+    assert [one.code for one in result.findings] == ["changed-meaning"] * 5
 
 
 # --- on_partition and queue_timeout ----------------------------------------------------------------------------

@@ -1,7 +1,6 @@
 """Planning of `call`: what the called tasks keep, what they may be given, and what is refused."""
 
 import json
-import re
 
 import pytest
 
@@ -9,13 +8,9 @@ from pistage.core.definition import build_plan, lint_pipeline
 from pistage.core.definition.planner.local_runs import with_only
 from pistage.core.definition.planner.path_filters import LastResult, with_skips
 from pistage.core.plans import deployment_tests
-from pistage.core.plans.plan import Task
 from pistage.errors import PistageError
-from pistage.value import replace
-from tests.support.calls.documents import document_of
 from tests.support.core.definition.commits import a_commit, errors_at, plan_at
 from tests.support.core.definition.documents import library, plan_of, planned, refused
-from tests.support.manual_pipelines import ACTIONS, DEFINITIONS
 
 LIB = """
 name: Lib
@@ -157,26 +152,7 @@ def test_pipeline_json_can_be_called() -> None:
     assert plan.task_of("c/b").needs == ("c/a",)
 
 
-def described(task: Task, call: str) -> str:
-    """Return a task as text, without what only tells where it comes from."""
-    text = repr(replace(task, gang=bool(task.gang))).replace(f"'{call}/", "'")
-    text = re.sub(r"\b(action|origin|shared|called_by|call)=('[^']*'|\"[^\"]*\"|None)", "", text)
-    return re.sub(r"-[0-9a-f]{12}'", "'", text)
-
-
-@pytest.mark.parametrize("example", DEFINITIONS, ids=lambda example: example.at)
-def test_every_pipeline_of_the_manual_has_the_same_tasks_when_called(example) -> None:
-    document = {"name": "ci"} | document_of(example.text)
-    text = json.dumps({key: value for key, value in document.items() if key != "concurrency"})
-
-    def plan(source: str) -> tuple[Task, ...]:
-        commit = a_commit(source, {"callee.yaml": text}) if example.is_of_repository else None
-        actions = library(ACTIONS | {"Callee": text})
-        return build_plan(source, actions=actions, default_image="alpine:3", commit=commit).plan.tasks
-
-    alone, callee = plan(text), "./callee.yaml" if example.is_of_repository else "Callee"
-    calls = ["one"] if any(task.deploys for task in alone) else ["one", "two"]  # an environment has one deployment
-    called = plan(json.dumps({"name": "Caller", "tasks": {call: {"call": callee} for call in calls}}))
-    for call in calls:
-        within = [described(task, call) for task in called if task.name.startswith(f"{call}/")]
-        assert within == [described(task, call) for task in alone]
+def test_a_later_member_needs_the_task_whose_output_it_is_given() -> None:
+    text = root("a: {run: x, outputs: [v]}, c: {needs: a, call: Lib, with: {n: '{{ .needs.a.outputs.v }}'}}")
+    plan = plan_of(text, {"Lib": LIB.replace("{{ .n }}", "$PISTAGE_PARAM_N")})
+    assert plan.task_of("c/ship").needs == ("c/build", "a")

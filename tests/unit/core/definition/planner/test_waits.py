@@ -52,7 +52,7 @@ def test_each_form_is_planned(task: str, wait: Wait) -> None:
         (pipeline("wait: {until: '25:00'}"), "a time of day"),
         (pipeline("wait: {until: '06:00', timeout: 1h}"), "no effect"),
         (pipeline("wait: {every: 1m, timeout: 1h}"), "needs a step"),
-        (pipeline("wait: {every: 1s, timeout: 9h}, run: x"), "10000 times"),
+        (pipeline("wait: {every: 1s, timeout: 9h}, run: x"), "20000 times"),
         (pipeline("wait: 1m, outputs: [x]"), "without steps"),
         (pipeline("wait: 1m, run: x, deploys: prod"), "cannot deploy"),
         (pipeline("wait: 1m, run: x, reuse: true"), "it has 'wait'"),

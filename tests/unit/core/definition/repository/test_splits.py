@@ -50,4 +50,7 @@ def test_retry_is_accepted_without_an_effect() -> None:
 
 def test_split_in_a_called_file_is_an_error() -> None:
     called = {"lib/t.yaml": f"tasks:\n  t: {{{SPLIT}, run: x}}\n"}
-    assert errors_at(a_commit(text_of("dep: ./lib/t.yaml"), called))[0].hint == "move 'split' to the calling task"
+    assert (
+        errors_at(a_commit(text_of("dep: ./lib/t.yaml"), called))[0].hint
+        == "move 'split' to the calling task, or use 'call' instead of 'dep', in a task of its own"
+    )

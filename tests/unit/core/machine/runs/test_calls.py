@@ -8,6 +8,7 @@ from pistage.agent.runtimes.common.volumes import volume_names
 from pistage.core import commands as c
 from pistage.core.access import Role
 from pistage.master.state.queries import run_queries
+from pistage.value import replace
 from tests.support.calls.cluster import CallCluster
 from tests.support.core.definition.documents import plan_of
 from tests.support.core.machine.cluster import FAILED
@@ -196,3 +197,12 @@ async def test_the_database_work_for_an_item_does_not_grow_with_their_number() -
         return len(steps)
 
     assert await work_with(300) <= 1.2 * await work_with(30)
+
+
+def test_a_run_that_turns_out_to_be_untrusted_gets_no_private_files() -> None:
+    cluster = CallCluster(CHAIN, {})
+    cluster.submit(replace(plan_of(CHAIN), has_private_files=True), "r2", is_untrusted=True)
+    assert (cluster.run("r2"), cluster.states("r2")) == (
+        ("failed", "an untrusted run cannot call a private repository"),
+        {},
+    )

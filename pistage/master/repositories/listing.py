@@ -77,7 +77,7 @@ async def _read(answer: aiohttp.ClientResponse) -> bytes:
 
 
 def _refusal(status: int) -> PistageError:
-    details = {"needs_login": status in {401, 404}}
+    details: dict[str, object] = {"needs_login": status in {401, 404}}
     if status in {401, 403}:
         return PistageError(Code.CONFLICT, f"its server denied access ({status})", hint=_LOGIN_HINT, details=details)
     if status == 404:

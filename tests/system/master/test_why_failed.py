@@ -192,4 +192,4 @@ tasks:
     async with a_site(tmp_path, text) as site:
         run = await site.push({".pistage/lib/check.yaml": "name: Check\ntasks: {test: {retry: 0, run: exit 1}}"})
         failures = [task["failure"] for task in (await run.get("why"))["tasks"] if "failure" in task]
-    assert [one["reproduce"][-1].partition(" --only ")[2] for one in failures] == ["once/test", "each:eu"]
+    assert [one["reproduce"][-1].partition(" --only ")[2] for one in failures] == ["each:eu", "once/test"]

@@ -387,6 +387,10 @@ CREATE INDEX task_matrix ON task (run_id, state) WHERE legs_max IS NOT NULL;
 CREATE INDEX task_member ON task (run_id, call_of, state, late_state, position) WHERE call_of IS NOT NULL;
 CREATE INDEX task_called ON task (run_id, name, position) WHERE call_of IS NOT NULL;
 CREATE INDEX task_due ON task (run_id, position) WHERE late_state = 'due' AND state = 'pending';
+CREATE INDEX task_split_due ON task (run_id, position) WHERE late_state = 'due' AND state = 'pending'
+  AND IIF(json_valid(spec), json_type(spec, '$.split') IS 'object', 0);
+CREATE INDEX task_unchanged_due ON task (run_id, position) WHERE late_state = 'due' AND state = 'pending'
+  AND COALESCE(IIF(json_valid(spec), json_extract(spec, '$.unchanged_since'), NULL), '') != '';
 CREATE INDEX task_key_due ON task (run_id, position) WHERE reuse_state = 'due' AND state = 'pending';
 
 -- Copies of some columns of the tasks that were carried over or reused. They remain when the run is compacted.

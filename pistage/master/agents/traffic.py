@@ -165,7 +165,8 @@ class SessionTraffic:
     async def _record(self) -> None:
         while True:
             report = await self._reports.get()
-            foreign = [e.attempt_id for e in report.events if not await self._is_own(e.attempt_id)]
+            attempt_ids = dict.fromkeys(event.attempt_id for event in report.events)
+            foreign = [one for one in attempt_ids if not await self._is_own(one)]
             own = tuple([await self._checked_return(one) for one in report.events if one.attempt_id not in foreign])
             if self._replica.command_version < versions.PHASES_SINCE:
                 own = tuple(replace(one, phases=()) if isinstance(one, StepStarted | Finished) else one for one in own)

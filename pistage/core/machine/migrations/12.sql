@@ -19,6 +19,10 @@ CREATE INDEX task_waiting ON task (wait_due_at, wait_schedules) WHERE wait_due_a
 ALTER TABLE task ADD COLUMN call_of INTEGER;
 ALTER TABLE task ADD COLUMN call_kind TEXT;
 CREATE INDEX task_member ON task (run_id, call_of, state, late_state, position) WHERE call_of IS NOT NULL;
+CREATE INDEX task_split_due ON task (run_id, position) WHERE late_state = 'due' AND state = 'pending'
+  AND IIF(json_valid(spec), json_type(spec, '$.split') IS 'object', 0);
+CREATE INDEX task_unchanged_due ON task (run_id, position) WHERE late_state = 'due' AND state = 'pending'
+  AND COALESCE(IIF(json_valid(spec), json_extract(spec, '$.unchanged_since'), NULL), '') != '';
 CREATE INDEX task_called ON task (run_id, name, position) WHERE call_of IS NOT NULL;
 ALTER TABLE agent ADD COLUMN drain_phase TEXT;
 ALTER TABLE delivery ADD COLUMN pause TEXT;

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Container, Sequence
+from itertools import compress
 from typing import NamedTuple
 
 from pistage.core import commands as c
@@ -85,12 +86,12 @@ def settle(tx: Transaction, run_id: str, changed: Sequence[int] = ()) -> None:
 
 
 def _states_in(tx: Transaction, run_id: str) -> set[State]:
-    return {State(state) for (state,) in tx.db.execute(_STATES_IN, {"run_id": run_id}).fetchall()}
+    return set(compress(State, tx.db.execute(_STATES_IN, {"run_id": run_id}).fetchone()))
 
 
 # Tasks that failed with `may_fail` are left out: they count as successes, which do not change the run's state.
-_STATES_IN = " UNION ALL ".join(
-    f"SELECT '{state}' WHERE EXISTS (SELECT 1 FROM task WHERE state = '{state}' AND run_id = :run_id"
+_STATES_IN = "SELECT " + ", ".join(
+    f"EXISTS (SELECT 1 FROM task WHERE state = '{state}' AND run_id = :run_id"
     f"{' AND may_fail IS NULL' if state in {State.FAILED, State.LOST} else ''})"
     for state in State
 )

@@ -156,12 +156,15 @@ async def needed_by(snapshot: Snapshot, due: Row, read: Sequence[str]) -> tuple[
 
 _SINCE: Final = "COALESCE(IIF(json_valid(spec), json_extract(spec, '$.unchanged_since'), NULL), '')"
 _HAS_SPLIT: Final = "IIF(json_valid(spec), json_type(spec, '$.split') IS 'object', 0)"
-_ALL_DUE: Final = f"FROM task INDEXED BY task_due WHERE late_state = 'due' AND state = 'pending' AND {_SINCE} = ''"
-_DUE: Final = f"SELECT run_id, position, spec, needs {_ALL_DUE} AND NOT {_HAS_SPLIT} ORDER BY run_id, position LIMIT ?"
-_DUE_SPLITS: Final = f"{_ALL_DUE} AND {_HAS_SPLIT}"
+_IS_DUE: Final = "late_state = 'due' AND state = 'pending'"
+_DUE: Final = f"""
+SELECT run_id, position, spec, needs FROM task INDEXED BY task_due
+WHERE {_IS_DUE} AND {_SINCE} = '' AND NOT {_HAS_SPLIT} ORDER BY run_id, position LIMIT ?
+"""
+_DUE_SPLITS: Final = f"FROM task INDEXED BY task_split_due WHERE {_IS_DUE} AND {_SINCE} = '' AND {_HAS_SPLIT}"
 _DUE_UNCHANGED: Final = f"""
 SELECT run_id, position, name, {_SINCE} AS since, json_extract(spec, '$.refusal') AS refusal
-FROM task INDEXED BY task_due WHERE late_state = 'due' AND state = 'pending' AND since != '' ORDER BY run_id, position
+FROM task INDEXED BY task_unchanged_due WHERE {_IS_DUE} AND {_SINCE} != '' ORDER BY run_id, position
 """
 # The dependencies in ?2. Those in ?3 are read, and come with their matrix jobs or the tasks that they call.
 _WITH_NAMED: Final = f"""

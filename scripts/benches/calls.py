@@ -12,6 +12,7 @@ from benches.groups import TOKEN, Pistage, free_ports, running
 from benches.load import ask, request
 from benches.rounds import show
 
+_COMPACTED_S = 12.0  # logs are compacted ten seconds after an attempt, which belongs to the cost of its own run
 _STAGES = ("fetch", "clean", "load")
 _WORK = {"run": 'work "$FILE"'}
 _LIST = "{{ .needs.list.outputs.files }}"
@@ -54,6 +55,7 @@ async def _cpu_s(master: Pistage, agents: asyncio.subprocess.Process, tasks: dic
     async with asyncio.timeout(600):
         while left and agents.stdout:
             left -= int(await agents.stdout.readline())
+    await asyncio.sleep(_COMPACTED_S)
     used = master.cpu_s() - before
     run = json.loads(await ask(master.urls[0], request("GET", "/api/v1/runs", token=TOKEN), 60))["items"][0]
     if run["state"] != "succeeded":

@@ -14,11 +14,13 @@ from typing import Any
 import aiohttp
 import msgpack
 
+from pistage.background import wait_at_most
 from pistage.core import ids
 from pistage.core.model import Feature
 from pistage.wire import PROTOCOL
 
 _HEARTBEAT_S = 2.0
+_GATHER_MAX_S = 0.1  # like a real agent, hold new events this long while a report is unacknowledged
 
 
 def _event(kind: str, assign: dict[str, Any], **fields: Any) -> dict[str, Any]:
@@ -49,6 +51,7 @@ class Agent:
         self._count = 0
         self._events: list[dict[str, Any]] = []
         self._news = asyncio.Event()
+        self._answered = asyncio.Event()
 
     async def run(self, http: aiohttp.ClientSession, url: str) -> None:
         async with http.ws_connect(url + "/agent/v1/session", max_msg_size=8 << 20) as socket:
@@ -77,6 +80,7 @@ class Agent:
         elif kind == "reported":
             if fields["refused"]:
                 raise AssertionError(f"refused: {fields}")
+            self._answered.set()
             self._acknowledged(self._reports.pop(fields["number"]))
 
     def _acknowledged(self, count: int) -> None:
@@ -89,6 +93,9 @@ class Agent:
     async def _report(self, socket: aiohttp.ClientWebSocketResponse) -> None:
         while True:
             await self._news.wait()
+            if self._reports:
+                self._answered.clear()
+                await wait_at_most(self._answered, _GATHER_MAX_S)
             self._news.clear()
             while self._events:
                 batch, self._events = self._events[:256], self._events[256:]

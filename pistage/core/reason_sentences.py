@@ -25,6 +25,7 @@ SENTENCES: Final[Wordings] = {
     ReasonCode.QUEUE_TIMEOUT: lambda r: (
         f"it waited for an agent for longer than its queue_timeout of {r.timeout_s:g} s"
     ),
+    ReasonCode.RUN_DEADLINE: lambda r: f"the run exceeded its run_timeout of {r.timeout_s:g} s",
     ReasonCode.VOLUMES_LOST: lambda r: f"its shared volumes were lost with their agent: {r.cause}",
     ReasonCode.VOLUME_REMOVED: lambda r: f"the volume {r.volume!r} was removed, with the files of earlier tasks",
     ReasonCode.DRAIN_DEADLINE: lambda r: f"agent {r.agent} was drained, and the deadline has passed",

@@ -28,6 +28,7 @@ class ReasonCode(StrEnum):
     MATRIX_FAILED = auto()
     CALL_ENDED = auto()
     QUEUE_TIMEOUT = auto()
+    RUN_DEADLINE = auto()
     VOLUMES_LOST = auto()
     VOLUME_REMOVED = auto()
     DRAIN_DEADLINE = auto()

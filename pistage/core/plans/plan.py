@@ -637,6 +637,7 @@ class Plan(Frozen):
     warnings: Annotated[tuple[PlanWarning, ...], Since(6)] = ()
     parameters: Annotated[Mapping[str, str], Since(7, bool)] = field(default_factory=dict)  # for `.after.with`
     has_private_files: Annotated[bool, Since(7)] = False  # it calls a private repository, which statuses must not quote
+    run_timeout_s: Annotated[float | None, Since(7)] = None
     must_run_steps: Annotated[bool, Since(6)] = False  # the run fails if no step runs and nothing is reused
 
     @property

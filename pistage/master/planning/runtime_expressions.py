@@ -57,6 +57,7 @@ class _Needed(NamedTuple):
     matrix: str | None
     awaited: str | None = None
     call_of: int | None = None  # set if the row is loaded as a member of a dependency
+    exit_code: int | None = None
 
 
 class DueTask(Frozen, kw_only=False):
@@ -246,5 +247,11 @@ def _needed(one: _Needed, parts: Mapping[int | None, Sequence[_Needed]]) -> Need
         )
     state, outputs = State(one.state), one.outputs or "{}"
     return NeededTask(
-        name=one.name, state=state, declared=task.outputs, outputs=outputs, legs=legs, awaited=one.awaited
+        name=one.name,
+        state=state,
+        declared=task.outputs,
+        outputs=outputs,
+        legs=legs,
+        awaited=one.awaited,
+        exit_code=one.exit_code,
     )

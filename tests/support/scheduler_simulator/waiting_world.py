@@ -6,6 +6,7 @@ The model learns dates, deadlines and results from the commands, and reads none 
     late     under a stable leader, a wait ends soon after its condition holds or its first deadline passes
     probes   probes keep their distance, use no retries, stop at the deadline, and leave few attempts
     slots    a run that only waits has no slot of its queue, and continues only when one is free
+    overdue  `run_timeout` fails no run early, and a check of waits leaves no overdue run going
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ _HOURS = {"Orders": 1, "Report": 3, "Customers": 5}
 _UPSTREAMS = ("Orders", "Customers")
 _DURATIONS_MS = {"inputs": 150_000, "probe": 60_000, "delay": 30_000}
 _EVERY_MS, _PATIENCE_MS, _QUEUE_LIMIT = 3_000, 30_000, 2
+_RUN_TIMEOUT_MS = 25_000
 _UPSTREAM = "tasks: {load: {outputs: [x], run: load}}"
 _INPUTS = "wait: {runs: [Orders, Customers], timeout: 150s}"
 _PROBE = "wait: {every: 3s, timeout: 60s}, run: probe"
@@ -87,9 +89,9 @@ def _plan_of(name: str, text: str, day: int, is_backfill: bool) -> Plan:
     nominal = int(datetime(2023, 3, day, _HOURS[name], tzinfo=UTC).timestamp() * 1000)
     time = days.time_of(_schedule(name), name * (name in _UPSTREAMS), nominal, is_backfill=is_backfill)
     group = "concurrency: 3" * (name == "Report" and not is_backfill)
-    return build_plan(f"name: {name}\nimage: busybox\n{group}\n{text}", actions={}.get, scheduled=time).plan.for_time(
-        time
-    )
+    limit = f"run_timeout: {_RUN_TIMEOUT_MS // 1000}s" * (name == "Report" and day == 3)
+    text = f"name: {name}\nimage: busybox\n{group}\n{limit}\n{text}"
+    return build_plan(text, actions={}.get, scheduled=time).plan.for_time(time)
 
 
 class _Analysts(People):
@@ -125,6 +127,7 @@ class WaitChecker(Checker):
         self._latest: dict[tuple[str, str], str] = {}
         self._waits: dict[tuple[str, int], _Wait] = {}
         self._holders: set[str] = set()
+        self._run_deadlines: dict[str, int] = {}
         self._term = 0
         world.at(1.0, self._check_progress)
 
@@ -138,9 +141,24 @@ class WaitChecker(Checker):
         for one in command.assignments if isinstance(command, c.AssignTasks) else ():
             if one.attempt_id not in outcome.value["refused"]:
                 self._take_slot(one.run_id)
+                if self._plans[one.run_id].run_timeout_s:
+                    self._run_deadlines.setdefault(one.run_id, command.at + _RUN_TIMEOUT_MS)
+        self._check_run_deadlines(command)
         resolved = {one.run_id for one in command.resolutions} if isinstance(command, c.ResolveTasks) else ()
         for run_id in sorted({*outcome.runs, *resolved}):
             self._follow(run_id, command)
+
+    def _check_run_deadlines(self, command: c.Command) -> None:
+        for run_id, deadline in list(self._run_deadlines.items()):
+            state, reason = self._db.execute("SELECT state, cancel_reason FROM run WHERE id = ?", (run_id,)).fetchone()
+            has_expired = Reason.load(reason or "").code is ReasonCode.RUN_DEADLINE
+            if has_expired and (command.at < deadline or state not in {"running", "failed"}):
+                raise Violation("overdue", f"{run_id} is {state} at {command.at}, with the deadline {deadline}")
+            if state != "running":
+                del self._run_deadlines[run_id]
+                self.world.count("run timed out", has_expired)
+            elif reason is None and isinstance(command, c.AdvanceWaits) and deadline <= command.read_at:
+                raise Violation("overdue", f"{run_id} continues after its deadline")
 
     def _compare(self, column: str, name: str, limit: int) -> None:
         if column != "queue":  # see `_take_slot`

@@ -7,7 +7,7 @@ from tests.support.scheduler_simulator import runs
 REACHED = {
     *("inputs succeeded", "inputs timed out", "inputs cancelled", "delay succeeded", "backfill awaited"),
     *("probe succeeded", "probe timed out", "probe cancelled", "probe forgotten", "probe lost with its agent"),
-    *("wait kept by a retry", "wait across a leader change"),
+    *("wait kept by a retry", "wait across a leader change", "run timed out"),
 }
 
 

@@ -47,6 +47,7 @@ class NeededTask(Frozen):
     legs: tuple[EndedLeg, ...] | None = None  # the matrix jobs, in matrix order
     call: Call | None = None
     members: tuple[NeededTask, ...] = ()
+    exit_code: int | None = None  # of its last attempt
 
 
 class EndedLeg(Frozen):
@@ -90,7 +91,8 @@ class ResolutionError(Exception):
 
 def resolve_task(task: Task, needed: Sequence[NeededTask]) -> ResolvedTask:
     """Evaluate the runtime expressions of `task`. Raise ResolutionError if one of them fails."""
-    evaluation = RuntimeEvaluator({"needs": {one.name: values_of_task(one) for one in needed}})
+    needs = {one.name: {**values_of_task(one), "exit_code": one.exit_code} for one in needed}
+    evaluation = RuntimeEvaluator({"needs": needs})
     if task.matrix is not None:
         return _with_legs(task, task.matrix, evaluation, needed)
     return _resolved(task, evaluation, needed, {})

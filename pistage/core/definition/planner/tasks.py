@@ -334,6 +334,7 @@ def _in_group(use: CallSite, group: TaskSource, needed: Sequence[TaskSource]) ->
         may_have_legs=(one.name for one in needed if one.has_matrix_of_action is None),
     )
     names = replace(names, with_runs=frozenset(one.name for one in needed if has_key(one.wait, "runs")))
+    names = replace(names, calls=frozenset(one.name for one in needed if one.call is not None))
     names = replace(names, unknown_calls=frozenset(name for name, one in _artifacts_of(needed).items() if one is None))
     if use.scope.has_given_text:
         outputs = ((one.name, output) for one in needed for output in one.outputs)

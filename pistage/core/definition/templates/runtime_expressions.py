@@ -28,6 +28,7 @@ WHERE: Final = (
     "runtime expressions work in 'env', 'when', 'image', 'with', 'agent', 'cache', 'settings', 'build', 'publish' and"
     " file paths"
 )
+_RESULTS: Final = (("state",), ("exit_code",))
 
 
 class RuntimeString(str):
@@ -55,6 +56,7 @@ class RuntimeNames(Frozen):
     needs: Mapping[str, frozenset[str]] | None = None
     with_legs: frozenset[str] = frozenset()
     with_runs: frozenset[str] = frozenset()  # dependencies with `wait.runs`
+    calls: frozenset[str] = frozenset()  # dependencies with `call`
     may_have_legs: frozenset[str] = frozenset()  # dependencies that call an action that is not yet known
     unknown_calls: frozenset[str] = frozenset()  # dependencies that call a pipeline that is not yet known
     matrix: frozenset[str] = frozenset()
@@ -144,7 +146,9 @@ def _problems_of_need(path: tuple[str, ...], names: RuntimeNames) -> Iterator[tu
     spelled = shortened("." + ".".join(path), 60)
     if names.needs is None:
         yield f"'{spelled}' has a value only in a task", "move it into a task that lists the other task in 'needs'"
-    elif path[2:] == ("state",) and path[1] in names.needs:
+    elif path[2:] == ("exit_code",) and path[1] in names.with_legs | names.calls:
+        yield "a matrix or a call has no exit code", f"read .needs.{shortened(path[1], 40)}.state"
+    elif path[2:] in _RESULTS and path[1] in names.needs:
         return
     elif len(path) > 1 and path[1] in names.with_legs:
         if len(path) < 3 or path[2] != "legs":
@@ -158,7 +162,7 @@ def _problems_of_need(path: tuple[str, ...], names: RuntimeNames) -> Iterator[tu
             yield f"there is no '{spelled}'", "an awaited pipeline has 'run' and 'tasks.TASK.outputs.NAME'"
     elif len(path) > 2 and path[2] == "legs" and path[1] in names.may_have_legs:
         return
-    elif path[2:] != ("state",) and (len(path) < 4 or path[2] != "outputs"):
+    elif path[2:] not in _RESULTS and (len(path) < 4 or path[2] != "outputs"):
         yield f"'{spelled}' does not name an output", "write .needs.TASK.outputs.NAME"
     elif path[1] not in names.needs:
         known = ", ".join(shortened(name, 40) for name in list(names.needs)[:20]) or "nothing"

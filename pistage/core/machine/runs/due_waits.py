@@ -18,6 +18,7 @@ _DUE: Final = """
 SELECT name, state, attempts, wait_until, wait_version FROM task
 WHERE run_id = ? AND position = ? AND wait_due_at <= ? AND finished_at IS NULL
 """
+_OVERDUE_RUNS: Final = f"{waits.RUN_DEADLINES} AND deadline <= ? ORDER BY deadline, id LIMIT ?"
 _WATCH: Final = "UPDATE task SET wait_schedules = ? WHERE run_id = ? AND position = ?"
 _KEEP_RUNS: Final = "UPDATE task_values SET awaited = ? WHERE run_id = ? AND position = ?"
 _CLEAR_REASON: Final = f"""
@@ -26,7 +27,10 @@ UPDATE task SET reason = '' WHERE run_id = ? AND position = ? RETURNING json_arr
 
 
 def advance(tx: Transaction, command: c.AdvanceWaits) -> dict[str, object]:
-    """Advance the listed tasks, except those that have finished or are not due any more."""
+    """Advance the listed tasks, except those that have finished or are not due any more. Cancel overdue runs."""
+    overdue = tx.db.execute(_OVERDUE_RUNS, (command.read_at, limits.WAITS_AT_ONCE)).fetchall()
+    for run_id, started_at, deadline in overdue:
+        cancellation.cancel_now(tx, run_id, ReasonCode.RUN_DEADLINE.of(timeout_s=(deadline - started_at) / 1000))
     for run_id in dict.fromkeys([one.run_id for one in command.waits if _advance(tx, one, command.read_at)]):
         states.settle(tx, run_id, [one.position for one in command.waits if one.run_id == run_id])
     return {}

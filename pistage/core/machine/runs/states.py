@@ -299,9 +299,10 @@ def start(tx: Transaction, run_id: str) -> None:
 
     This affects no other task, so the caller need not update the run's tasks with `settle`.
     """
-    row = tx.db.execute("SELECT state, is_parked FROM run WHERE id = ?", (run_id,)).fetchone()
+    row = tx.db.execute(f"SELECT state, is_parked, {waits.HAS_DEADLINE} FROM run WHERE id = ?", (run_id,)).fetchone()
     if row[0] == State.QUEUED:
         move_run(tx, run_id, State.QUEUED, State.RUNNING)
+        tx.has_due_waits |= bool(row[2])
     elif row[1]:
         waits.unpark(tx, run_id)
 
@@ -322,7 +323,9 @@ def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None
     new = run_state(old, states)
     if new is old:
         return
-    if new is State.SUCCEEDED and must_run_steps and (reason := empty_runs.find_reason(tx.db, run_id)):
+    if (new is State.SUCCEEDED and must_run_steps and (reason := empty_runs.find_reason(tx.db, run_id))) or (
+        cancel_reason and (reason := loaded_reason(tx.db, cancel_reason)).code is ReasonCode.RUN_DEADLINE
+    ):
         move_run(tx, run_id, old, State.FAILED, reason=reason)
     else:
         move_run(tx, run_id, old, new, reason=_run_reason(tx, run_id, new, cancel_reason))

@@ -182,7 +182,10 @@ WHERE run_id = ?1 AND is_read
 """
 _NEEDED: Final = f"""
 {_WITH_NAMED} SELECT task.name, task.state, task.spec, IIF(is_read, COALESCE(task_values.outputs, ''), ''),
-  task.position, task.legs_max IS NOT NULL, task.leg_of, task_values.matrix, IIF(is_read, awaited, NULL), needed.call_of
+  task.position, task.legs_max IS NOT NULL, task.leg_of, task_values.matrix, IIF(is_read, awaited, NULL),
+  needed.call_of, CASE task.state WHEN 'succeeded' THEN 0 WHEN 'failed' THEN (
+    SELECT IIF(failure = 'failure', NULLIF(exit_code, 0), NULL) FROM attempt
+    WHERE (attempt.run_id, attempt.position) = {ORIGINAL_TASK} ORDER BY number DESC LIMIT 1) END
 FROM needed CROSS JOIN task ON task.run_id = ?1 AND task.position = needed.position
 LEFT JOIN task_values ON task_values.run_id = task.run_id AND task_values.position = task.position
 WHERE is_read OR task.state NOT IN ('pending', 'succeeded') ORDER BY task.position

@@ -6,13 +6,17 @@ import json
 from sqlite3 import Row
 from typing import Final
 
-from pistage.core.machine.runs.waits import WAIT
+from pistage.core.machine.runs.waits import RUN_DEADLINES, WAIT
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.history_queries import reads_details
 
 _PATHS_MAX: Final = 200
 _WAITING: Final = "wait_due_at IS NOT NULL AND task.finished_at IS NULL"
+_NEXT_DUE_AT: Final = f"""
+SELECT MIN(at) FROM (SELECT MIN(wait_due_at) AS at FROM task WHERE {_WAITING}
+  UNION ALL SELECT deadline FROM ({RUN_DEADLINES} ORDER BY deadline LIMIT 1))
+"""
 _DUE: Final = f"""
 SELECT run_id, position, wait_version, {WAIT} AS wait, project, is_untrusted, repository,
   IIF(json_valid(plan), json_extract(plan, '$.scheduled'), NULL) AS scheduled
@@ -52,8 +56,8 @@ WHERE total <= ?
 
 
 async def next_due_at(snapshot: Snapshot) -> int | None:
-    """Return the time at which the next wait is due, or None if no task waits."""
-    at: int | None = await snapshot.value(f"SELECT MIN(wait_due_at) FROM task WHERE {_WAITING}")
+    """Return the time at which the next wait or `run_timeout` is due, or None if there is none."""
+    at: int | None = await snapshot.value(_NEXT_DUE_AT)
     return at
 
 

@@ -25,6 +25,7 @@ _REASONS = {
     "It depends on the timing or repetition of processes, which the simulated agent does not have.": """
         async cleanup_timeout step.on step.retry on_partition timeout""",
     "It only affects placement, which the fleet simulator covers.": "agent priority queue queue_timeout resources",
+    "It depends on the duration of tasks, which the fleet simulator of waits covers.": "run_timeout",
     "It grants access, which the simulator of guards covers.": "id_tokens provider_token secrets",
     "It skips without a proof, which the oracle forbids; test_pushed_changes.py has its random histories.": "changed",
     "It does not affect verdicts, outputs or artifacts.": "notify",

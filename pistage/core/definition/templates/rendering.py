@@ -587,14 +587,16 @@ class Renderer(Mutable, kw_only=False, dict=True):
         that the template can be evaluated later. After an error, return a placeholder node that is marked as unknown.
         """
         unknown = _unknown(node)
+        problems = list(problems_of(template, scope.late)) if scope.late is not None and late & LATE_NAMES else []
         if template.names - late - scope.entries.keys():
+            for message, hint in problems:  # they may be the cause, as when `.needs.a-b` subtracts the parameter `b`
+                report.warn(node, "late-value", message, hint)
             return self._without_parameters(node, unknown, template.names - late, scope, report)
         if scope.secret_names_in(template.names | template.optional):
             if not self.matrix.defer(late, scope):
                 message = "a template cannot combine a secret parameter with a runtime expression"
                 report.error(node, "secret-value", message, "build the string in a step")
             return unknown
-        problems = list(problems_of(template, scope.late)) if scope.late is not None and late & LATE_NAMES else []
         for message, hint in problems:
             report.error(node, "late-value", message, hint)
         used = [name for name in sorted(template.names | template.optional) if name in scope.entries]

@@ -105,7 +105,8 @@ def runtime_structure(value: Value) -> RuntimeString | None:
 def problems_of(template: Template, names: RuntimeNames) -> Iterator[tuple[str, str]]:
     """Yield a message and a hint for each invalid reference to `.needs` or `.matrix` in a template."""
     for path in paths_in(template.segments):
-        yield from _problems_of_need(path, names) if path[0] == NEEDS else _problems_of_matrix(path, names)
+        for message, hint in (_problems_of_need if path[0] == NEEDS else _problems_of_matrix)(path, names):
+            yield message, _hyphen_hint(path, names) or hint
 
 
 def how_scripts_read(template: Template) -> str:
@@ -133,6 +134,16 @@ def paths_read_by(late: LateText) -> Iterator[tuple[str, ...]]:
             yield path
     for inner in late.late.values():
         yield from paths_read_by(inner)
+
+
+def _hyphen_hint(path: tuple[str, ...], names: RuntimeNames) -> str | None:
+    """Return how to write a task, output or matrix variable if `path` ends at a hyphen in its name."""
+    needs, parent = names.needs or {}, path[:-1]
+    known = names.matrix if path[0] == MATRIX else needs.get(path[1], ()) if parent[1:] else needs
+    name = min((one for one in known if one.startswith(f"{path[-1]}-")), default=None)
+    if name is None or path[-1] in known:
+        return None
+    return f"'-' subtracts in a template: write .{shortened('.'.join(parent), 60)}['{shortened(name, 40)}']"
 
 
 def _problems_of_matrix(path: tuple[str, ...], names: RuntimeNames) -> Iterator[tuple[str, str]]:

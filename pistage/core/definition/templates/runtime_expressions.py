@@ -105,8 +105,7 @@ def runtime_structure(value: Value) -> RuntimeString | None:
 def problems_of(template: Template, names: RuntimeNames) -> Iterator[tuple[str, str]]:
     """Yield a message and a hint for each invalid reference to `.needs` or `.matrix` in a template."""
     for path in paths_in(template.segments):
-        for message, hint in (_problems_of_need if path[0] == NEEDS else _problems_of_matrix)(path, names):
-            yield message, _hyphen_hint(path, names) or hint
+        yield from _problems_of_need(path, names) if path[0] == NEEDS else _problems_of_matrix(path, names)
 
 
 def how_scripts_read(template: Template) -> str:
@@ -136,16 +135,6 @@ def paths_read_by(late: LateText) -> Iterator[tuple[str, ...]]:
         yield from paths_read_by(inner)
 
 
-def _hyphen_hint(path: tuple[str, ...], names: RuntimeNames) -> str | None:
-    """Return how to write a task, output or matrix variable if `path` ends at a hyphen in its name."""
-    needs, parent = names.needs or {}, path[:-1]
-    known = names.matrix if path[0] == MATRIX else needs.get(path[1], ()) if parent[1:] else needs
-    name = min((one for one in known if one.startswith(f"{path[-1]}-")), default=None)
-    if name is None or path[-1] in known:
-        return None
-    return f"'-' subtracts in a template: write .{shortened('.'.join(parent), 60)}['{shortened(name, 40)}']"
-
-
 def _problems_of_matrix(path: tuple[str, ...], names: RuntimeNames) -> Iterator[tuple[str, str]]:
     if len(path) < 2 or path[1] not in names.matrix:
         spelled = shortened("." + ".".join(path), 60)
@@ -157,6 +146,8 @@ def _problems_of_need(path: tuple[str, ...], names: RuntimeNames) -> Iterator[tu
     spelled = shortened("." + ".".join(path), 60)
     if names.needs is None:
         yield f"'{spelled}' has a value only in a task", "move it into a task that lists the other task in 'needs'"
+    elif len(path) == 2 and (meant := [one for one in names.needs if one.startswith(f"{path[1]}-")]):
+        yield f"'{spelled}' does not name an output", f"'-' subtracts: write .needs['{shortened(meant[0], 40)}']"
     elif path[2:] == ("exit_code",) and path[1] in names.with_legs | names.calls:
         yield "a matrix or a call has no exit code", f"read .needs.{shortened(path[1], 40)}.state"
     elif path[2:] in _RESULTS and path[1] in names.needs:

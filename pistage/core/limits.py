@@ -213,6 +213,7 @@ PROBES_KEPT: Final = 5
 OVERDUE_PROBE_CHECK_MS: Final = 60_000
 AWAITED_RUNS_MAX: Final = 2_000  # of one schedule: more than a day of minutes, or a month of hours
 AWAITED_OUTPUTS_CHARS_MAX: Final = 128 * KIB  # per waiting task, divided equally among its pipelines
+COMPARED_FILES_MAX: Final = 200_000  # of matrix jobs, which the leader compares for one task of an older agent
 WAITS_AT_ONCE: Final = 10  # per Raft command; each may carry outputs, or skip thousands of tasks
 
 # --- approvals -------------------------------------------------------------------------------------------

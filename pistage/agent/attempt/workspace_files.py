@@ -16,7 +16,6 @@ from pistage.agent.attempt import results
 from pistage.agent.attempt.cancellation import StopController, StoppedError
 from pistage.agent.attempt.changing_files import store_when_stable
 from pistage.agent.attempt.foreign_mounts import StepMounts
-from pistage.agent.attempt.job_files import refuse_conflicts
 from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
 from pistage.agent.files.transfers import FileTransfers
 from pistage.agent.journal.entries import JournalEntry
@@ -35,6 +34,7 @@ from pistage.core.plans.plan import FailureClass
 from pistage.value import replace
 from pistage.wire import now_ms
 from pistage.wire.bundles import BundleEntry, FileKind
+from pistage.wire.job_files import find_conflict
 from pistage.wire.stored_files import UploadRequest
 
 _STORED: Final = "artifact:"  # journal key prefix: an artifact that was stored after the last step
@@ -98,7 +98,10 @@ class WorkspaceFiles:
                 self._remarks.add(f"{where}: {wanted.task} left no artifact {wanted.artifact}")
         if not self._assign.files:
             return
-        await refuse_conflicts(self._assign.files, self._transfers)
+        if conflict := await find_conflict(
+            self._assign.files, self._transfers.read_index, self._transfers.requests.get
+        ):
+            raise ExecutionError(FailureClass.REFUSED, conflict)
         tree, now_ns = await self._executor.workspace(), time.time_ns()
         for files in self._assign.files:
             try:

@@ -59,7 +59,7 @@ class AgentFileAccess:
     """Decides which blocks an agent that used a join token may read, upload and reference in its reports."""
 
     def __init__(self, replica: Replica, blocks: BlockStore, token: str | None) -> None:
-        self._replica, self._blocks = replica, blocks
+        self._replica, self.blocks = replica, blocks
         self._key = (token or "").encode("utf-8", "surrogateescape")
         self._readable: OrderedDict[str, _Readable] = OrderedDict()  # by attempt id, most recently used last
 
@@ -167,7 +167,7 @@ class AgentFileAccess:
         Raises the same errors as `BlockStore.put`.
         """
         receipt = self._receipt(agent, digest)
-        await self._blocks.put(block_of(receipt).digest, receipt)
+        await self.blocks.put(block_of(receipt).digest, receipt)
 
     async def missing(self, agent: InvitedAgent, digests: Sequence[bytes]) -> list[bytes]:
         """Return the digests of those artifact or cache data blocks that the agent still has to upload.
@@ -175,8 +175,8 @@ class AgentFileAccess:
         A block that only other agents have uploaded is reported as missing too. The result therefore does not reveal
         what others have stored.
         """
-        receipts = await self._blocks.run(self._receipts, agent, digests)
-        unsent = set(await self._blocks.missing(receipts.values()))
+        receipts = await self.blocks.run(self._receipts, agent, digests)
+        unsent = set(await self.blocks.missing(receipts.values()))
         sent = {digest for digest, receipt in receipts.items() if receipt not in unsent}
         for attempt in await self._running(agent):  # a build stores the layers that it was given without a transfer
             given = {digest for digest in digests if digest not in sent and self._is_readable(attempt["id"], digest)}
@@ -184,7 +184,7 @@ class AgentFileAccess:
                 for digest in given:
                     await self.note_sent(agent, digest)
                 sent |= given
-        sent.difference_update(await self._blocks.missing(sent))
+        sent.difference_update(await self.blocks.missing(sent))
         return [digest for digest in receipts if digest not in sent]
 
     def _receipt(self, agent: InvitedAgent, digest: bytes) -> bytes:
@@ -258,12 +258,12 @@ class AgentFileAccess:
         return is_image or any(artifact.name == event.name for artifact in task.artifacts)
 
     async def _has_sent(self, agent: InvitedAgent, digests: Sequence[bytes]) -> bool:
-        receipts = await self._blocks.run(self._receipts, agent, digests)
+        receipts = await self.blocks.run(self._receipts, agent, digests)
         try:
             # A receipt also counts as missing if it has too few copies, as when a master is down. One readable copy is
             # enough.
-            for receipt in await self._blocks.missing(receipts.values()):
-                await self._blocks.get(receipt)
+            for receipt in await self.blocks.missing(receipts.values()):
+                await self.blocks.get(receipt)
         except PistageError as refusal:
             if refusal.code is not Code.NOT_FOUND:
                 raise
@@ -292,7 +292,7 @@ class AgentFileAccess:
         """
         try:
             digest = bytes.fromhex(bundle)
-            root = await asyncio.to_thread(unpack_root, await self._blocks.get(digest))
+            root = await asyncio.to_thread(unpack_root, await self.blocks.get(digest))
         except ValueError:
             return []
         except PistageError as error:

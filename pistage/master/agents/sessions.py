@@ -13,7 +13,7 @@ from aiohttp import web
 from pistage import wire
 from pistage.core import limits
 from pistage.core.commands import Finished, RecordEvents, RegisterAgent, versions
-from pistage.core.model import AgentInfo, Result, State
+from pistage.core.model import AgentInfo, Feature, Result, State
 from pistage.core.plans.plan import FailureClass
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
@@ -21,6 +21,7 @@ from pistage.master.agents.credentials import AgentCredentials, TakenIdError, in
 from pistage.master.agents.file_access import AgentFileAccess
 from pistage.master.agents.grants import denied_labels_note
 from pistage.master.agents.heartbeats import Heartbeats
+from pistage.master.agents.job_files import JobFileCheck
 from pistage.master.agents.traffic import AgentSession, SessionTraffic
 from pistage.master.audit.requests import row_of_agent
 from pistage.master.consensus.replica import Replica
@@ -57,6 +58,7 @@ class Sessions:
         self._replica = replica
         self._credentials = credentials or AgentCredentials(replica, None)
         self._own_files = own_files
+        self._file_check = None if own_files is None else JobFileCheck(own_files.blocks)
         self._replication = replication
         self._heartbeat_s = heartbeat_s
         self._lease_s = lease_s
@@ -265,6 +267,7 @@ class Sessions:
         epoch = int(str(outcome.value["epoch"]))
         session = AgentSession(info.id, info.name, epoch, info.incarnation, socket, asyncio.Queue(_OUTGOING_MAX))
         session.is_leaving, session.refusal = message.is_leaving, shortened(message.refusal, _REFUSAL_CHARS)
+        session.file_check = None if Feature.JOB_FILES in message.info.features else self._file_check
         session.is_ephemeral = info.is_ephemeral
         session.is_understated, session.invited = is_understated, invited_in(request)
         session.lease_s, session.is_early = max(self._lease_s, info.lease_s), is_early

@@ -18,6 +18,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.agents.credentials import InvitedAgent
 from pistage.master.agents.file_access import AgentFileAccess
 from pistage.master.agents.heartbeats import Heartbeats
+from pistage.master.agents.job_files import JobFileCheck
 from pistage.master.consensus.replica import Replica
 from pistage.master.logs.replication import OutputReplication
 from pistage.master.logs.run_index import StreamKey
@@ -53,6 +54,7 @@ class AgentSession(Mutable, kw_only=False):
     clock_offset_ms: int | None = None  # offset of the machine's clock, as reported by the agent
     invited: InvitedAgent | None = None  # None if the agent uses the cluster token
     answers: dict[str, asyncio.Future[wire.ImageIds]] = field(default_factory=dict)  # pending responses, by request id
+    file_check: JobFileCheck | None = None  # set if the agent does not compare the files of matrix jobs itself
     pongs: int = 0
     pong_or_end: asyncio.Event = field(default_factory=asyncio.Event)  # set when a pong arrives or the session closes
 
@@ -98,12 +100,17 @@ class SessionTraffic:
         self._heartbeats = heartbeats
         self._on_leaving = on_leaving
         self._own_files = own_files
+        self._deferred: asyncio.Queue[wire.ToAgent] = asyncio.Queue(
+            session.outgoing.maxsize
+        )  # if full, answers wait too
+        self._unsent = 0  # deferred messages, including the one that is being checked
         self._reports: asyncio.Queue[wire.EventReport] = asyncio.Queue(_INCOMING_MAX)
         self._appends: asyncio.Queue[tuple[StreamKey, asyncio.Future[AppendResult]]] = asyncio.Queue(_INCOMING_MAX)
 
     async def run(self) -> None:
         """Serve the session until the socket closes, an error occurs, or another session of the agent replaces it."""
         owned = [self._read(), self._write(), self._record(), self._acknowledge(), self._session.is_closing.wait()]
+        owned += [self._write_deferred()] if self._session.file_check else []
         try:
             async with asyncio.TaskGroup() as group:
                 tasks = [group.create_task(coroutine) for coroutine in owned]
@@ -159,8 +166,33 @@ class SessionTraffic:
         )
 
     async def _write(self) -> None:
+        """Send the messages. While an assignment is checked, only answers overtake it, so that the lease is renewed."""
         while True:
-            await self._socket.send_bytes(wire.pack_message(await self._session.outgoing.get()))
+            message = await self._session.outgoing.get()
+            is_answer = isinstance(message, wire.HeartbeatAck | wire.Reported | wire.OutputAck | wire.OutputRefused)
+            has_jobs = isinstance(message, wire.Assign) and any(one.job for one in message.files)
+            if (has_jobs and self._session.file_check) or (self._unsent and not is_answer):
+                self._unsent += 1
+                await self._deferred.put(message)
+            else:
+                await self._socket.send_bytes(wire.pack_message(message))
+
+    async def _write_deferred(self) -> None:
+        while True:
+            if (message := await self._with_files_checked(await self._deferred.get())) is not None:
+                await self._socket.send_bytes(wire.pack_message(message))
+            self._unsent -= 1
+
+    async def _with_files_checked(self, message: wire.ToAgent) -> wire.ToAgent | None:
+        """Return the message for an older agent. If an assignment's files conflict, end its attempt instead."""
+        if not isinstance(message, wire.Assign) or self._session.file_check is None:
+            return message
+        if (result := await self._session.file_check.refusal_of(message.files)) is None:
+            return replace(message, files=tuple(replace(one, job="", is_counterpart=False) for one in message.files))
+        end = Finished(at=wire.now_ms(), attempt_id=message.attempt_id, fence=message.fence, result=result)
+        await self._replica.propose(RecordEvents(events=(end,)))
+        self._session.run_of.pop(message.attempt_id, None)
+        return None
 
     async def _record(self) -> None:
         while True:

@@ -87,10 +87,7 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
         if assign.task.has_build:
             assign = await _with_build_storage(snapshot, assign, row)
         run_url = url_of_run(row["project"], assign.run_id) if url_of_run and _has(row["info"], Feature.FACTS) else ""
-        files = await files_at_start(snapshot, assign.run_id, assign.task)
-        if files and not _has(row["info"], Feature.JOB_FILES):
-            files = tuple(replace(one, job="", is_counterpart=False) for one in files)
-        return replace(assign, run_url=run_url, files=files)
+        return replace(assign, run_url=run_url, files=await files_at_start(snapshot, assign.run_id, assign.task))
     except (MissingArtifactError, ReservedNameError) as refusal:
         return Result(state=State.FAILED, failure=FailureClass.REFUSED, reason=str(refusal))
     except PistageError as error:  # one unreadable row must not block the other assignments

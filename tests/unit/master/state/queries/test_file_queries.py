@@ -113,10 +113,7 @@ async def test_matrix_artifacts_get_one_directory_per_job(cluster: Cluster) -> N
     )
 
 
-@pytest.mark.parametrize("is_old_agent", [False, True])
-async def test_files_of_the_job_with_equal_values_come_last(cluster: Cluster, is_old_agent: bool) -> None:
-    if is_old_agent:
-        cluster.db.execute("UPDATE agent SET info = replace(info, '\"job_files\",', '')")
+async def test_files_of_the_job_with_equal_values_come_last(cluster: Cluster) -> None:
     matrix, files = Matrix(lists=()), (FilesFrom(directory="", task="a", artifact="rows", keeps_paths=True),)
     cluster.submit(
         a_plan(replace(a_task("a"), matrix=matrix), replace(a_task("b", needs=("a",)), matrix=matrix, files=files))
@@ -133,9 +130,7 @@ async def test_files_of_the_job_with_equal_values_come_last(cluster: Cluster, is
         end(cluster, (await begin(cluster, f"a:{label}"))[0], ("rows", label))
     expand(1, eu='{"r": "eu", "db": "x"}', other='{"db": "eu"}')
     given = [(one.bundle, one.job, one.is_counterpart) for one in (await begin(cluster, "b:eu"))[1]]
-    assert given == (
-        [("us", "", False), ("eu", "", False)] if is_old_agent else [("us", "a:us", False), ("eu", "a:eu", True)]
-    )
+    assert given == [("us", "a:us", False), ("eu", "a:eu", True)]
     assert not any(one.is_counterpart for one in (await begin(cluster, "b:other"))[1])
 
 

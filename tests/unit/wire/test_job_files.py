@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
+import re
 from itertools import product
 
-import pytest
-
-from pistage.agent.attempt.job_files import refuse_conflicts
-from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.wire import StoredFiles
 from pistage.wire.bundles import BundleEntry, BundleRoot, block_of
+from pistage.wire.job_files import find_conflict
 
 
 class Bundles:
     """Stored bundles whose blocks have three bytes, so that files share and span blocks."""
 
     def __init__(self) -> None:
-        self.requests, self._blocks, self._indexes = self, {}, {}
+        self._blocks, self._indexes = {}, {}
 
     def store(self, files: dict[str, bytes], *, top="", source="a.rows", is_counterpart=False) -> StoredFiles:
         name, content = f"a:{len(self._indexes)}", b"".join(files.values())
@@ -28,6 +26,9 @@ class Bundles:
 
     async def read_index(self, bundle):
         return self._indexes[bundle]
+
+    async def conflict_in(self, received) -> str | None:
+        return await find_conflict(received, self.read_index, self.get)
 
     async def get(self, name):
         return self._blocks[name]
@@ -41,15 +42,15 @@ async def test_contents_must_agree_among_the_counterparts_or_else_among_all_jobs
             for at, (rows, is_own) in enumerate(jobs)
         ]
         if len({rows for rows, is_own in jobs if is_own} - {None} or {rows for rows, _ in jobs} - {None}) > 1:
-            with pytest.raises(ExecutionError, match=r"a:\d and a:\d have different contents at rows: write files"):
-                await refuse_conflicts(received, bundles)
+            assert re.match(
+                r"a:\d and a:\d have different contents at rows: write", await bundles.conflict_in(received)
+            )
         else:
-            await refuse_conflicts(received, bundles)
+            assert await bundles.conflict_in(received) is None
 
 
 async def test_only_the_same_workspace_path_of_the_same_artifact_conflicts() -> None:
     bundles = Bundles()
     apart = [bundles.store({"f": b"1"}, top="eu"), bundles.store({"f": b"2"}, top="us")]
-    await refuse_conflicts([*apart, bundles.store({"eu/f": b"3"}, source="b.rows")], bundles)
-    with pytest.raises(ExecutionError, match="at eu/f"):
-        await refuse_conflicts([*apart, bundles.store({"eu/f": b"3"})], bundles)
+    assert await bundles.conflict_in([*apart, bundles.store({"eu/f": b"3"}, source="b.rows")]) is None
+    assert "at eu/f" in await bundles.conflict_in([*apart, bundles.store({"eu/f": b"3"})])

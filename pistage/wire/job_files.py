@@ -4,46 +4,51 @@ from __future__ import annotations
 
 import hashlib
 import posixpath
-from collections.abc import Container, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 
-from pistage.agent.files.transfers import FileTransfers
-from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.common.file_trees import display_path
-from pistage.core.plans.plan import FailureClass
-from pistage.wire import StoredFiles
-from pistage.wire.bundles import BundleEntry
+from pistage.wire.bundles import BundleEntry, BundleRoot
+from pistage.wire.session import StoredFiles
+
+#: Both take a digest in hex, of a bundle or of a block.
+ReadIndex = Callable[[str], Awaitable[tuple[BundleRoot, list[BundleEntry]]]]
+ReadBlock = Callable[[str], Awaitable[bytes]]
 
 
-async def refuse_conflicts(received: Sequence[StoredFiles], transfers: FileTransfers) -> None:
-    """Raise ExecutionError if jobs of one matrix have different contents at a path, and no counterpart decides."""
+async def find_conflict(received: Sequence[StoredFiles], read_index: ReadIndex, read_block: ReadBlock) -> str | None:
+    """Return an error message if jobs of one matrix have different contents at a path, and no counterpart decides."""
     for source in dict.fromkeys(one.source for one in received if one.job):
-        await _compare([one for one in received if one.source == source], transfers)
+        if found := await _compare([one for one in received if one.source == source], read_index, read_block):
+            return found
+    return None
 
 
-async def _compare(jobs: Sequence[StoredFiles], transfers: FileTransfers) -> None:
+async def _compare(jobs: Sequence[StoredFiles], read_index: ReadIndex, read_block: ReadBlock) -> str | None:
     first: dict[str, tuple[StoredFiles, BundleEntry]] = {}
     undecided: dict[StoredFiles, set[str]] = {}  # the paths at which only the contents can differ
     for job in sorted(jobs, key=lambda one: not one.is_counterpart):
-        root, entries = await transfers.read_index(job.bundle)
+        root, entries = await read_index(job.bundle)
         for entry in entries:
             path = posixpath.join(root.top, entry.path)
             other, known = first.setdefault(path, (job, entry))
             if other.bundle == job.bundle or other.is_counterpart != job.is_counterpart:
                 continue
             if (entry.kind, entry.size, entry.target) != (known.kind, known.size, known.target):
-                raise _conflict(path, other, job)
+                return _conflict(path, other, job)
             for one in (other, job) if entry.size else ():
                 undecided.setdefault(one, set()).add(path)
     seen: dict[str, tuple[StoredFiles, bytes]] = {}
     for job, paths in undecided.items():
-        for path, digest in (await _fetch_digests(job.bundle, paths, transfers)).items():
+        for path, digest in (await _fetch_digests(job.bundle, paths, read_index, read_block)).items():
             if seen.setdefault(path, (job, digest))[1] != digest:
-                raise _conflict(path, seen[path][0], job)
+                return _conflict(path, seen[path][0], job)
+    return None
 
 
-async def _fetch_digests(bundle: str, paths: Container[str], transfers: FileTransfers) -> dict[str, bytes]:
+async def _fetch_digests(
+    bundle: str, paths: Container[str], read_index: ReadIndex, read_block: ReadBlock
+) -> dict[str, bytes]:
     """Hash some files of a bundle, downloading only the blocks that hold them."""
-    root, entries = await transfers.read_index(bundle)
+    root, entries = await read_index(bundle)
     digests, blocks = {}, list(reversed(root.contents))
     offset, content = 0, None  # within the current block, which is the last of `blocks`
     for entry in entries:
@@ -51,7 +56,7 @@ async def _fetch_digests(bundle: str, paths: Container[str], transfers: FileTran
         while left and blocks:
             length = min(left, blocks[-1].length - offset)
             if path in paths:
-                content = content or await transfers.requests.get(blocks[-1].name)
+                content = content or await read_block(blocks[-1].name)
                 digest.update(content[offset : offset + length])
             left, offset = left - length, offset + length
             if offset == blocks[-1].length:
@@ -62,7 +67,7 @@ async def _fetch_digests(bundle: str, paths: Container[str], transfers: FileTran
     return digests
 
 
-def _conflict(path: str, one: StoredFiles, other: StoredFiles) -> ExecutionError:
-    problem = f"{one.job} and {other.job} have different contents at {display_path(path)}"
+def _conflict(path: str, one: StoredFiles, other: StoredFiles) -> str:
+    problem = f"{one.job} and {other.job} have different contents at {path if path.isprintable() else repr(path)}"
     hint = f"write files: {{in/: {one.source}}} for a directory per job, or give this task the same matrix"
-    return ExecutionError(FailureClass.REFUSED, f"{problem}: {hint}")
+    return f"{problem}: {hint}"

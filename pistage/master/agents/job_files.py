@@ -1,0 +1,47 @@
+"""Compares the files of matrix jobs on the leader, for agents up to 0.5.0, which would let the last job win."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from pistage.core import limits
+from pistage.core.model import Result, State
+from pistage.core.plans.plan import FailureClass
+from pistage.errors import TRANSIENT_CODES, Code, PistageError
+from pistage.master.files.bundle_reader import BundleReader
+from pistage.master.files.store import BlockStore
+from pistage.wire import StoredFiles
+from pistage.wire.bundles import BundleEntry, BundleRoot
+from pistage.wire.job_files import find_conflict
+
+
+class JobFileCheck:
+    """Checks one assignment at a time, to bound the leader's memory."""
+
+    def __init__(self, blocks: BlockStore) -> None:
+        self._blocks, self._reader, self._turn = blocks, BundleReader(blocks), asyncio.Lock()
+
+    async def refusal_of(self, files: Sequence[StoredFiles]) -> Result | None:
+        """Return the result of an attempt that must not start with these files, or None."""
+        counts: dict[str, int] = {}
+
+        async def read_index(bundle: str) -> tuple[BundleRoot, list[BundleEntry]]:
+            root, entries = await self._reader.root(bundle), list[BundleEntry]()
+            for number in range(len(root.entries)):
+                entries += await self._reader.entries(root, number)
+                counts[bundle] = len(entries)
+                if sum(counts.values()) > limits.COMPARED_FILES_MAX:
+                    raise PistageError(Code.INVALID, f"there are over {limits.COMPARED_FILES_MAX}; upgrade the agent")
+            return root, entries
+
+        try:
+            async with self._turn:
+                reason = await find_conflict(files, read_index, lambda name: self._blocks.get(bytes.fromhex(name)))
+        except (PistageError, ValueError) as error:  # an agent has reported the names of the bundles
+            reason = f"the files of the matrix jobs cannot be compared: {error}"
+            if isinstance(error, PistageError) and error.code in TRANSIENT_CODES:
+                return Result(state=State.LOST, failure=FailureClass.LOST, reason=reason)
+        if reason is None:
+            return None
+        return Result(state=State.FAILED, failure=FailureClass.REFUSED, reason=reason[: limits.REASON_CHARS_MAX])

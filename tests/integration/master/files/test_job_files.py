@@ -1,0 +1,88 @@
+"""The leader compares the files of matrix jobs for agents that cannot."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from pistage import wire
+from pistage.core import commands as c
+from pistage.core import limits
+from pistage.core.model import Feature
+from pistage.master.files.bundle_reader import BundleReader
+from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
+from tests.support.master.files.bundles import store_bundle
+
+PIPELINE = """
+name: Rows
+image: busybox
+tasks:
+  extract: {matrix: {region: [eu, us]}, artifacts: {rows: '*'}, run: x}
+  load: {needs: extract, files: [extract.rows], run: x, %s}
+"""
+Cluster = tuple[Api, FakeAgent]
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+    features = tuple(one for one in Feature if one is not Feature.JOB_FILES)
+    async with a_master(tmp_path) as api, an_agent(api, features=features) as (agent, _):
+        yield api, agent
+
+
+async def extract(cluster: Cluster, of_us: dict[str, bytes], keys: str = "") -> tuple[str, dict[str, str]]:
+    """Finish both jobs, and return the id of the run and the region of each bundle."""
+    (api, agent), regions = cluster, {}
+    run = await api.submit(PIPELINE % keys)
+    for assign in [await agent.receive(wire.Assign) for _ in range(2)]:
+        bundle, root = await store_bundle(api, of_us if assign.matrix["region"] == "us" else {"rows": b"eu"})
+        regions[bundle] = assign.matrix["region"]
+        await agent.accept(assign)
+        about = {"at": 1, "attempt_id": assign.attempt_id, "fence": assign.fence}
+        await agent.report(c.ArtifactStored(**about, name="rows", bundle=bundle, files=root.files, size=root.size))
+        await agent.finish(assign)
+    return run["id"], regions
+
+
+async def test_a_conflict_fails_the_task(cluster: Cluster) -> None:
+    run_id, _ = await extract(cluster, {"rows": b"us"})
+    assert "extract:eu and extract:us have different contents at rows" in (await cluster[0].ended(run_id))["reason"]
+
+
+@pytest.mark.parametrize(
+    ("of_us", "keys", "order"),
+    [
+        ({"other": b"us"}, "", ["eu", "us"]),
+        ({"other": b"us", "rows": b"eu"}, "", ["eu", "us"]),
+        ({"rows": b"us"}, "matrix: {region: [eu]}", ["us", "eu"]),
+    ],
+)
+async def test_files_without_a_conflict_arrive_in_the_released_form(cluster: Cluster, of_us, keys, order) -> None:
+    _, regions = await extract(cluster, of_us, keys)
+    files = (await cluster[1].receive(wire.Assign)).files
+    assert [(regions[one.bundle], one.job, one.is_counterpart) for one in files] == [(one, "", False) for one in order]
+
+
+async def test_too_many_files_need_an_upgraded_agent(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "COMPARED_FILES_MAX", 1)
+    run_id, _ = await extract(cluster, {"other": b"us"})
+    assert "upgrade the agent" in (await cluster[0].ended(run_id))["reason"]
+
+
+async def test_only_answers_overtake_a_comparison(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    (api, agent), has_begun, may_end, root = cluster, asyncio.Event(), asyncio.Event(), BundleReader.root
+
+    async def slowly(reader: BundleReader, bundle: str) -> object:
+        has_begun.set()
+        await may_end.wait()
+        return await root(reader, bundle)
+
+    monkeypatch.setattr(BundleReader, "root", slowly)
+    run_id, _ = await extract(cluster, {"other": b"us"})
+    await asyncio.wait_for(has_begun.wait(), 30)
+    await api.call("POST", f"/api/v1/runs/{run_id}/cancel", json={})
+    await agent.send(wire.AgentHeartbeat(number=1))
+    await agent.receive(wire.HeartbeatAck)
+    may_end.set()
+    assert [type(await agent.receive(wire.Assign | wire.Cancel)) for _ in range(2)] == [wire.Assign, wire.Cancel]

@@ -74,6 +74,7 @@ class AttemptHead(TypedDict, total=False):
     agent_id: str
     agent_name: str | None
     is_returned: bool  # the agent returned the task before any step started, so no retry was used
+    is_not_yet: bool  # the task has `wait.every`, and this probe exited with 75
     state: str
     failure: str | None
     exit_code: int | None

@@ -213,7 +213,8 @@ PROBES_KEPT: Final = 5
 OVERDUE_PROBE_CHECK_MS: Final = 60_000
 AWAITED_RUNS_MAX: Final = 2_000  # of one schedule: more than a day of minutes, or a month of hours
 AWAITED_OUTPUTS_CHARS_MAX: Final = 128 * KIB  # per waiting task, divided equally among its pipelines
-COMPARED_FILES_MAX: Final = 200_000  # of matrix jobs, which the leader compares for one task of an older agent
+#: The exit code with which a probe reports that its condition is not met yet: EX_TEMPFAIL of sysexits.h.
+NOT_YET: Final = 75
 WAITS_AT_ONCE: Final = 10  # per Raft command; each may carry outputs, or skip thousands of tasks
 
 # --- approvals -------------------------------------------------------------------------------------------
@@ -277,6 +278,7 @@ LOG_TAILS_BYTES_MAX: Final = 32 * MIB
 BLOCK_BYTES_MAX: Final = 4 * MIB  # each block is one request, so an interrupted transfer repeats at most this much
 BLOCKS_AT_ONCE: Final = 16  # blocks that a master holds in memory for agents, plus as many for other masters
 BLOCK_READERS_MAX: Final = 32  # blocks held in memory for users' downloads
+COMPARED_FILES_MAX: Final = 200_000  # of matrix jobs, which the leader compares for one task of an older agent
 BLOCK_RATE_MIN_BYTES_S: Final = 16 * KIB  # slower transfers are dropped to free their slots
 BUNDLE_FILES_MAX: Final = 1_000_000  # per artifact or cache; the file names alone then take 100 MB
 ARTIFACTS_MAX: Final = 100  # per task

@@ -21,6 +21,10 @@ SENTENCES: Final[Wordings] = {
         f"{len(r.jobs) + r.more} of {r.total} matrix jobs failed: {', '.join(r.jobs)}"
         + f" and {r.more} more" * bool(r.more)
     ),
+    ReasonCode.ITEMS_FAILED: lambda r: (
+        f"{len(r.names) + r.more} of {r.total} items failed: {', '.join(r.names)}"
+        + f" and {r.more} more" * bool(r.more)
+    ),
     ReasonCode.CALL_ENDED: lambda r: f"is part of the call {r.task!r}, which ended {r.state}",
     ReasonCode.QUEUE_TIMEOUT: lambda r: (
         f"it waited for an agent for longer than its queue_timeout of {r.timeout_s:g} s"

@@ -26,6 +26,7 @@ class ReasonCode(StrEnum):
     REFUSED = auto()
     ATTEMPT_ENDED = auto()
     MATRIX_FAILED = auto()
+    ITEMS_FAILED = auto()
     CALL_ENDED = auto()
     QUEUE_TIMEOUT = auto()
     RUN_DEADLINE = auto()

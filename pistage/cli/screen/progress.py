@@ -14,6 +14,7 @@ from pistage.cli.screen.approvals import request_lines
 from pistage.cli.screen.holds import command_lines
 from pistage.cli.screen.task_tree import TaskTree
 from pistage.core import limits
+from pistage.core.limits import NOT_YET
 from pistage.core.plans.service_steps import service_step
 from pistage.core.wording import displayed_in_cli
 
@@ -82,7 +83,7 @@ class TaskProgress(ProgressItem):
         self.held: dict[str, str] = {}  # the message for each paused step, by step id
         self.legs: dict[str, TaskProgress] = {}  # the known tasks within a matrix or call, at any depth
         self.groups: tuple[TaskProgress, ...] = ()  # the matrix and the calls around the task, innermost first
-        self.is_call = False
+        self.is_call = self.is_probe = False
 
     @property
     def leg_counts(self) -> dict[str, int]:
@@ -113,7 +114,7 @@ class RunProgress:
         self.tasks = {task["name"]: self._add(task, task["name"]) for task in self._planned.uncalled}
         for task in run.get("tasks") or []:
             if (call := task.get("called_by") or "") in self._matrices:
-                self._add(self._planned.members[call][0], task["name"], self.every_task[call])
+                self._add_item(task["name"], call)
             elif task.get("leg_of"):
                 self.task(task["name"])
             if task.get("kept_from") and (known := self.task(task["name"])) is not None:
@@ -148,6 +149,8 @@ class RunProgress:
                 has_time = self._cleanup_s and not fields.get("is_final")
                 time = f"; steps that run `always` may clean up for up to {self._cleanup_s / 60:g} minutes"
                 self.run.reason = f"being cancelled{time if has_time else ''}"
+            case "item_made":
+                self._add_item(fields["task"], fields["called_by"])
             case "step_held" | "hold_ended" if task is not None:
                 _apply_hold(event, task)
             case _ if task is not None:
@@ -197,6 +200,8 @@ class RunProgress:
                     str(fields["step"]), ProgressItem(str(fields.get("step_name") or fields["step"]))
                 )
                 self._end(step, fields, at)
+                is_not_yet = task.is_probe and (step.state, step.exit_code) == ("failed", NOT_YET)
+                step.state = "not yet" if is_not_yet else step.state
             case "task_retried":
                 task.state, task.reason = "queued", str(fields.get("reason") or "")
                 if is_retried_by_default(task.retry_limits, fields.get("failure")):
@@ -211,23 +216,19 @@ class RunProgress:
         return [*task.held.values(), *(f"  {line}" for line in commands)]
 
     def task(self, name: str) -> TaskProgress | None:
-        """Return the task with this name, or None. A matrix job or an item is created on first lookup."""
+        """Return the task with this name, or None. A matrix job is created on first lookup."""
         if name in self.every_task:
             return self.every_task[name]
         prefixes = (name[: colon.start()] for colon in re.finditer(":", name))
         if (above := max((one for one in prefixes if one in self._matrices), key=len, default=None)) is None:
             return None
-        if above not in self._planned.members:
-            return self._add({**self._matrices[above], "matrix": None}, name, self.every_task[above])
-        # Events have only names, and a label may contain slashes, so the item ends where a template's name follows.
-        template = self._planned.members[above][0]
-        endings = "|".join(
-            re.escape(one["name"].removeprefix(template["name"])) + (r"(:.*)?" if one.get("matrix") else "")
-            for _, one in self._planned.walk(template["name"])
-        )
-        label = re.sub(rf"(?s)({endings})\Z", "", name.removeprefix(above))
-        self._add(template, above + label, self.every_task[above])
-        return self.task(name)
+        if self.every_task[above].is_call:
+            return None
+        return self._add({**self._matrices[above], "matrix": None}, name, self.every_task[above])
+
+    def _add_item(self, name: str, call: str) -> None:
+        if name not in self.every_task:
+            self._add(self._planned.members[call][0], name, self.every_task[call])
 
     def _add(self, plan: Mapping[str, Any], name: str, group: TaskProgress | None = None) -> TaskProgress:
         """Track a planned task and its members under `name`. In all counts, it takes the place of its `group`."""
@@ -307,6 +308,11 @@ def format_state(state: str, elapsed: str, reason: str) -> str:
     return f"{state}{after}{': ' + with_project(displayed_in_cli(reason)) if reason else ''}"
 
 
+def state_of_attempt(attempt: Mapping[str, Any]) -> str:
+    """Return the state to display. Neither a returned attempt nor a probe's "not yet" is a failure."""
+    return "moved" if attempt.get("is_returned") else "not yet" if attempt.get("is_not_yet") else str(attempt["state"])
+
+
 def is_retried_by_default(retry_limits: Mapping[str, int] | None, failure: Any) -> bool:
     """Return whether a task uses the default number of retries for this kind of `failure`.
 
@@ -375,6 +381,7 @@ def _task(plan: Mapping[str, Any]) -> TaskProgress:
     retries = (plan.get("retry") or {}).get("limits") or {}
     needs = tuple(plan.get("needs") or ())
     task = TaskProgress(name=str(plan["name"]), needs=needs, rows=rows, steps=steps, retry_limits=retries)
+    task.is_probe = bool((plan.get("wait") or {}).get("every_s"))
     task.services = {service_step(at): one["name"] for at, one in enumerate(plan.get("services") or ())}
     return task
 

@@ -2,12 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from pistage.value import Frozen
-
-#: The exit code with which a probe reports that its condition is not met yet: EX_TEMPFAIL of sysexits.h.
-NOT_YET: Final = 75
 
 
 class Wait(Frozen):

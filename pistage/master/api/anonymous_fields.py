@@ -71,7 +71,7 @@ _TASK: Final = _only(
     holds=_HOLD,
     attempts=_only(
         f"""id number agent_id agent_name is_returned runtime state failure failed_step exit_code fence assigned_at
-        {_TIMES}""",
+        is_not_yet {_TIMES}""",
         _REASON | {"images": []},
         steps=_steps,
         holds=_HOLD,
@@ -97,7 +97,7 @@ RUN: Final = _only(
 )
 RUN_EVENT: Final = _only(
     """id kind at task attempt step name number state failure exit_code owner by agent runtime retry_of old priority
-    is_final ready_at memory_bytes count files size hold_s outcome command run""",
+    is_final ready_at memory_bytes count files size hold_s outcome command run called_by""",
     _REASON | {"notes": [], "message": "", "comment": ""},
 )
 _FIGURES: Final = "name success_rate usual_s change"

@@ -28,6 +28,7 @@ from pistage.cli.screen.progress import (
     format_state,
     format_waiting,
     is_retried_by_default,
+    state_of_attempt,
 )
 from pistage.cli.screen.summaries import summary_lines
 from pistage.cli.screen.task_tree import TaskTree
@@ -317,7 +318,7 @@ def _described(run: Run, reports: Sequence[Any] = (), opened: str | None = None)
         is_retried_by_default(task.get("retry_limits"), attempt.get("failure"))
         for task in run.get("tasks") or []
         for attempt in (task.get("attempts") or [])[: None if task["state"] == "queued" else -1]
-        if attempt.get("exit_code") != 75  # a probe uses no retry
+        if not attempt.get("is_not_yet")  # a probe uses no retry
     ):
         yield f"  note     {RETRIES}"
     yield from _tasks_with_reports(run, reports, opened)
@@ -437,7 +438,7 @@ def _task_lines(task: Task, after: Sequence[str], title: str) -> Iterator[str]:
     for attempt in attempts:
         if len(attempts) > 1:
             where = f"    attempt {attempt['number']} on {attempt.get('agent_name') or attempt.get('agent_id')}"
-            state = "moved" if attempt.get("is_returned") else attempt["state"]
+            state = state_of_attempt(attempt)
             yield _line(where, state, stdio.elapsed_of(attempt), attempt.get("reason") or "")
         if not attempt.get("is_returned"):
             yield from _step_lines(attempt, "      " if len(attempts) > 1 else "    ")
@@ -480,7 +481,8 @@ def _step_lines(attempt: Attempt, indent: str) -> Iterator[str]:
         notes += [f"{stdio.size(missing)} of it not stored"] if missing else []
         notes += [_used(usage)] if (usage := step.get("usage")) else []
         about = ", ".join(note for note in notes if note)
-        yield _line(f"{indent}{step['name']}{image}", step["state"], stdio.elapsed_of(step), about)
+        state = "not yet" if attempt.get("is_not_yet") and step["id"] == attempt["failed_step"] else step["state"]
+        yield _line(f"{indent}{step['name']}{image}", state, stdio.elapsed_of(step), about)
         if usage and usage["hint"]:
             yield terminal.styled(f"{indent}  hint: {terminal.one_line(usage['hint'])}", fg="yellow")
 

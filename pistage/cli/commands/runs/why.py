@@ -18,7 +18,14 @@ from pistage.cli.screen.approvals import approval_lines
 from pistage.cli.screen.failures import failure_lines
 from pistage.cli.screen.holds import AGENT_RECONNECT_NOTE, absent_agent, command_lines, held_text
 from pistage.cli.screen.problems import problem_lines
-from pistage.cli.screen.progress import RETRIES, format_background_wait, format_state, is_retried_by_default, shortened
+from pistage.cli.screen.progress import (
+    RETRIES,
+    format_background_wait,
+    format_state,
+    is_retried_by_default,
+    shortened,
+    state_of_attempt,
+)
 from pistage.cli.screen.task_tree import TaskTree
 from pistage.client import Client, Gap, Selection
 from pistage.config.client import ClientConfig
@@ -227,7 +234,7 @@ def _history(task: Any) -> Iterator[str]:
         if attempt.get("finished_at"):
             where = attempt.get("agent_name") or attempt["agent_id"]
             elapsed = stdio.elapsed_of(attempt).replace("-", "")
-            state = "moved" if attempt.get("is_returned") else attempt["state"]
+            state = state_of_attempt(attempt)
             about = format_state(state, elapsed, attempt.get("reason") or "")
             memory = attempt.get("memory_bytes_then")
             more = f"; retried with {stdio.size(memory)} of memory" if memory else ""

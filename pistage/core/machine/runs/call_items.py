@@ -56,7 +56,8 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
     submissions.add_tasks(tx, key.run_id, first, made)
     calls.set_needs(tx, key, [*json.loads(needs), *(item[0].name for item in items)])
     deployment_tests.extend(tx, key, range(first, first + len(made)))
-    tx.record(key.run_id, "legs_made", task=key.name, count=len(legs))
+    for item in items:
+        tx.record(key.run_id, "item_made", task=item[0].name, called_by=key.name)
     return None
 
 

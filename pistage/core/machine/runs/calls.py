@@ -28,6 +28,8 @@ class CallKind(StrEnum):
 
 #: SQL expression for queries on `task`: the name of the call that the task is a member of, or NULL.
 CALL_NAME: Final = "(SELECT name FROM task AS call WHERE call.run_id = task.run_id AND call.position = task.call_of)"
+#: Selects the name of each called task of a run, and the name of its call.
+CALLERS: Final = f"SELECT name, {CALL_NAME} FROM task INDEXED BY task_called WHERE run_id = ? AND call_of IS NOT NULL"
 #: SQL expression: the position of the task of run ?1 with the name `{0}`. Only called tasks have an index on names.
 POSITION_OF: Final = """COALESCE(
   (SELECT position FROM task INDEXED BY task_called WHERE run_id = ?1 AND name = {0} AND call_of IS NOT NULL),
@@ -68,8 +70,7 @@ def link(tx: Transaction, run_id: str, tasks: Iterable[tuple[int, Task]]) -> Non
 
 def callers_in(tx: Transaction, run_id: str) -> dict[str, str]:
     """Map the name of each called task of a run to the name of its call."""
-    sql = f"SELECT name, {CALL_NAME} FROM task INDEXED BY task_called WHERE run_id = ? AND call_of IS NOT NULL"
-    return dict(tx.db.execute(sql, (run_id,)).fetchall())
+    return dict(tx.db.execute(CALLERS, (run_id,)).fetchall())
 
 
 def positions_within(tx: Transaction, call: TaskKey) -> set[int]:
@@ -107,7 +108,7 @@ def end_of(tx: Transaction, call: TaskKey, kind: str) -> tuple[State, Reason | s
     rows = tx.db.execute(_ENDS, call.id).fetchall()
     if failed := [(name, reason) for name, state, reason, _ in rows if state in {State.FAILED, State.LOST}]:
         names, more = [name for name, _ in failed[:_NAMED_MAX]], len(failed[_NAMED_MAX:])
-        of_items = ReasonCode.MATRIX_FAILED.of(jobs=names, more=more, total=len(rows))
+        of_items = ReasonCode.ITEMS_FAILED.of(names=names, more=more, total=len(rows))
         return State.FAILED, of_items if kind == CallKind.ITEMS else task_ended(tx.db, *failed[0])
     if cancelled := [reason for _, state, reason, _ in rows if state == State.CANCELLED]:
         return State.CANCELLED, loaded_reason(tx.db, cancelled[0])

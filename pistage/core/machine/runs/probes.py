@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Final
 
 from pistage.core import limits
+from pistage.core.limits import NOT_YET
 from pistage.core.machine.outcome import TaskKey, Transaction, first_event_id
 from pistage.core.machine.runs import waits
 from pistage.core.machine.runs.logs import STEP_LOG_BYTES
 from pistage.core.model import Result, State, check_transition
 from pistage.core.plans.plan import FailureClass
-from pistage.core.plans.waits import NOT_YET
 from pistage.core.reasons import ReasonCode
 
 _SLEEP: Final = """

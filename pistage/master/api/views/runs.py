@@ -363,6 +363,7 @@ def attempt_head(row: Row) -> AttemptHead:
         "agent_id": row["agent_id"],
         "agent_name": row["agent_name"],
         "is_returned": bool(row["is_returned"]),
+        "is_not_yet": bool(row["is_not_yet"]),
         "state": row["state"],
         "failure": row["failure"],
         "exit_code": row["exit_code"],

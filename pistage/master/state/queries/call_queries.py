@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from pistage.core.machine.runs.calls import CALL_NAME
+from pistage.core.machine.runs.calls import CALLERS
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.history_queries import reads_details
 
@@ -16,10 +16,9 @@ HAS_OWN_STATE: Final = """(task.call_kind IS NULL OR NOT EXISTS (
 WITH_MEMBERS: Final = """(WITH RECURSIVE inside (position) AS ({} UNION
   SELECT member.position FROM inside CROSS JOIN task AS member INDEXED BY task_member
   WHERE member.run_id = ?1 AND member.call_of = inside.position) SELECT position FROM inside)"""
-_CALLERS: Final = f"SELECT name, {CALL_NAME} FROM task INDEXED BY task_called WHERE run_id = ? AND call_of IS NOT NULL"
 
 
 @reads_details
 async def callers_in(snapshot: Snapshot, run_id: str) -> dict[str, str]:
     """Map the name of each called task of a run to the name of its call."""
-    return {row[0]: row[1] for row in await snapshot.rows(_CALLERS, (run_id,))}
+    return {row[0]: row[1] for row in await snapshot.rows(CALLERS, (run_id,))}

@@ -8,8 +8,10 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.core import codec, limits
+from pistage.core.limits import NOT_YET
 from pistage.core.machine.runs.calls import CALL_NAME, POSITION_OF
 from pistage.core.machine.runs.matrix import MATRIX_NAME, ORIGINAL_TASK, SPEC
+from pistage.core.machine.runs.waits import WAIT
 from pistage.core.model import State
 from pistage.core.plans.plan import Task
 from pistage.master.state.database import Snapshot
@@ -87,6 +89,8 @@ AGENT_NAME: Final = "COALESCE(agent.name, (SELECT MAX(name) FROM agent_credentia
 ATTEMPTS: Final = f"""
 SELECT attempt.id, task.position, attempt.number, attempt.agent_id, attempt.fence,
   {AGENT_NAME} AS agent_name, attempt.is_returned,
+  IIF(attempt.exit_code = {NOT_YET} AND attempt.failure = 'failure', json_extract({WAIT}, '$.every_s'), 0)
+    AS is_not_yet,
   attempt.state, attempt.failure, attempt.exit_code, attempt.reason, attempt.runtime, attempt.assigned_at,
   attempt.started_at, attempt.finished_at, attempt.images
 FROM {_THEIR_ATTEMPTS} LEFT JOIN agent ON agent.id = attempt.agent_id

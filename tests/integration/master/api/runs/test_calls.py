@@ -99,10 +99,35 @@ async def test_the_live_view_has_one_panel_for_a_call(api: Api) -> None:
     submitted = await api.submit(FROM_OUTPUTS)
     _, shown = await api.call("GET", f"/api/v1/runs/{submitted['id']}/plan")
     progress = RunProgress(submitted, shown["plan"])
-    for name, state in (("each:a/b/get", "succeeded"), ("each:c:d/check:1", "failed"), ("each:c:d", "failed")):
+    for item in ("each:a/get", "each:c:d", "each:a/get"):  # a label may end like the name of a task
+        progress.apply(Event("1", "item_made", {"task": item, "called_by": "each"}))
+    for name, state in (("each:a/get/get", "succeeded"), ("each:c:d/check:1", "failed"), ("each:c:d", "failed")):
         progress.apply(Event("1", "task_finished", {"task": name, "state": state}))
-    assert list(progress.tasks["each"].legs) == ["each:a/b/get", "each:a/b/check", "each:c:d/get", "each:c:d/check:1"]
+    assert list(progress.tasks["each"].legs) == [
+        "each:a/get/get",
+        "each:a/get/check",
+        "each:c:d/get",
+        "each:c:d/check:1",
+    ]
     console = Console(file=(screen := io.StringIO()), width=100, height=40)
     console.print(LiveScreen(progress, console))
     text = screen.getvalue()
     assert "2 of 4 tasks, 1 failed" in text and "✗ each:c:d/check:1" in text and "1/7 tasks" in text and "*" not in text
+
+
+@pytest.mark.real_clock("the agent runs steps as real processes")
+async def test_a_followed_run_shows_its_items_and_tells_probes_from_failures(api: Api, tmp_path: Path) -> None:
+    await api.call("PUT", "/api/v1/actions/Chain", data=CHAIN)
+    text = FROM_OUTPUTS.replace("1 2", "1 get")
+    for name, keys in {"probe": "wait: {every: 1s, timeout: 1h}", "plain": "retry: 1"}.items():
+        text += f"  {name}: {{{keys}, steps: [{{name: look, run: '[ $PISTAGE_ATTEMPT = 2 ] || exit 75'}}]}}\n"
+    (file := tmp_path / "root.yaml").write_text(text)
+    async with a_real_agent([api.url], tmp_path):
+        env = os.environ | {"PISTAGE_SERVER": api.url, "PISTAGE_TOKEN": TOKEN}
+        followed = (await program.call(["run", str(file)], env))[2]
+    for line in ("step each:in/get/get/fetch: succeeded", "step probe/look: not yet", "step plain/look: failed"):
+        assert line in str(followed)
+    for verb in ("show", "why"):
+        probe, plain = ["\n".join(await printed(api, verb, f"Root#1/{name}")) for name in ("probe", "plain")]
+        assert "not yet after" in probe and "failed after" not in probe
+        assert "failed after" in plain and "retried once" in plain

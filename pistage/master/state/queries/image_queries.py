@@ -35,13 +35,26 @@ WHERE (project, pipeline, is_untrusted, stranger, action, repository_id, key) = 
   AND instr(files_hash, ?8) = 1 AND (git_ref = ?7 OR NOT instr(files_hash, '{OWN_REF}'))
 ORDER BY files = 0, instr(files_hash, ?9) = 1 DESC, git_ref = ?7 DESC, at DESC, files_hash
 """
-_DEPENDENTS: Final = """
-WITH RECURSIVE own (run_id, name, parent) AS (
-  SELECT run_id, name, COALESCE(leg_of, call_of) FROM attempt JOIN task USING (run_id, position) WHERE attempt.id = ?
-  UNION ALL SELECT run_id, task.name, call_of FROM own JOIN task USING (run_id) WHERE position = parent)
-SELECT own.name, other.spec FROM own
-CROSS JOIN task AS other ON other.run_id = own.run_id AND other.leg_of IS NULL AND other.is_skip_planned IS NOT 1
-WHERE own.name IN (SELECT value FROM json_each(other.needs))
+# Only planned tasks and those of its own item can need a task. Matrix jobs and items follow all planned tasks.
+_IS_OF_ITEM: Final = "IIF(call_of IS NOT NULL AND leg_of IS NULL, json_extract(spec, '$.item') > 0, 0)"
+_DEPENDENTS: Final = f"""
+WITH RECURSIVE own (run_id, position, name, parent, is_of_item) AS (
+  SELECT run_id, position, name, COALESCE(leg_of, call_of), {_IS_OF_ITEM}
+  FROM attempt JOIN task USING (run_id, position) WHERE attempt.id = ?
+  UNION ALL SELECT run_id, task.position, task.name, call_of, {_IS_OF_ITEM}
+  FROM own JOIN task USING (run_id) WHERE task.position = parent),
+planned (run_id, position) AS (
+  SELECT run_id, 0 FROM own WHERE parent IS NULL
+  UNION ALL SELECT run_id, task.position FROM planned CROSS JOIN task USING (run_id)
+  WHERE task.position = planned.position + 1 AND leg_of IS NULL AND {_IS_OF_ITEM} IS NOT 1),
+item (run_id, position) AS (
+  SELECT run_id, position FROM own WHERE is_of_item
+  UNION SELECT run_id, task.position FROM item CROSS JOIN task INDEXED BY task_member USING (run_id)
+  WHERE call_of = item.position AND leg_of IS NULL)
+SELECT own.name, spec FROM (SELECT run_id, position FROM planned UNION ALL SELECT run_id, position FROM item)
+CROSS JOIN task USING (run_id, position) CROSS JOIN own
+WHERE is_skip_planned IS NOT 1
+  AND own.name IN (SELECT value FROM json_each(IIF(call_kind = 'items', json_extract(spec, '$.needs'), needs)))
 """
 
 

@@ -1,13 +1,16 @@
 """Calls during a run: their items, storage, approvals, cancellation and retries."""
 
 import json
+from functools import partial
 
 import pytest
 
 from pistage.agent.runtimes.common.volumes import volume_names
+from pistage.core import codec
 from pistage.core import commands as c
 from pistage.core.access import Role
-from pistage.master.state.queries import run_queries
+from pistage.core.plans.plan import Task
+from pistage.master.state.queries import image_queries, run_queries
 from pistage.value import replace
 from tests.support.calls.cluster import CallCluster
 from tests.support.core.definition.documents import plan_of
@@ -206,3 +209,26 @@ def test_a_run_that_turns_out_to_be_untrusted_gets_no_private_files() -> None:
         ("failed", "an untrusted run cannot call a private repository"),
         {},
     )
+
+
+@both_kinds
+async def test_a_failed_call_counts_items(items) -> None:
+    cluster = await listed(caller(items), items=["a", "b"])
+    await cluster.run_all("each:b/first")
+    (reason,) = cluster.db.execute("SELECT sentence(reason) FROM task WHERE name = 'each'").fetchone()
+    assert reason == "1 of 2 items failed: each:b"
+
+
+async def test_finding_the_users_of_an_image_does_not_read_other_items() -> None:
+    last = {"needs": "each", "call": "Chain", "with": {"n": "{{ .needs.each.legs }}"}}
+    costs = []
+    for count in (3, 30):
+        cluster, steps = await listed(caller(more={"last": last}), items=[*map(str, range(count))]), []
+        assign = await cluster.start("each:1/first")
+        cluster.db.set_progress_handler(partial(steps.append, 1), 1)
+        rows = await image_queries.dependents(cluster.state, assign.attempt_id)
+        costs.append(len(steps))
+        tasks = [(name, codec.from_json(Task, spec)) for name, spec in rows]
+        users = {task.name for name, task in tasks if image_queries.may_name_images(task, name)}
+        assert users == {"each:1/second", "last/first", "last/second", "last/tidy"}
+    assert costs[0] == costs[1]

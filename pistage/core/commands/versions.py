@@ -97,6 +97,8 @@ STORED_CHECKOUTS_SINCE: Final = 7
 STORED_IMAGES_SINCE: Final = 7
 #: Plans can call the files of other repositories.
 CALLS_SINCE: Final = 7
+#: Plans have the parameters that downstream runs read.
+PLAN_PARAMETERS_SINCE: Final = 7
 #: From this version on, a secret can have a value for each environment.
 SECRET_VALUES_SINCE: Final = 7
 #: From this version on, rights that depend on a Git provider need its positive answer.

@@ -272,9 +272,11 @@ class Planner:
         takes_working_trees: bool = False,  # only in a single user's local cluster
         knows_warnings: Callable[[], bool] = lambda: True,  # False while a master is too old for warnings
         stores_layers: Callable[[], bool] = lambda: True,
+        knows_parameters: Callable[[], bool] = lambda: True,  # False while a master is too old for `Plan.parameters`
         is_strict: Callable[[str], bool] = lambda _: False,  # whether a project is strict
     ) -> None:
         self._is_strict, self._knows_warnings, self._stores_layers = is_strict, knows_warnings, stores_layers
+        self._knows_parameters = knows_parameters
         self._takes_working_trees, self._knows_captions = takes_working_trees, knows_captions
         self._given, self._knows_approvals, self._knows_fingerprints = given, knows_approvals, knows_fingerprints
         self._languages, self._default_image, self._may_share = languages, default_image, may_share
@@ -364,7 +366,7 @@ class Planner:
             keeps_parameters=submission.keeps_parameters,
             scheduled=submission.scheduled,
             upstream=submission.upstream,
-            has_parameters=self._stores_layers(),  # introduced in the same version
+            has_parameters=self._knows_parameters(),
             now_ms=now_ms(),
             rejects_unknown_keys=is_strict,
             check_import=check_import,
@@ -478,7 +480,7 @@ class Planner:
                 check_import=check_import,
                 parse=self._tree_of,
                 may_share=self._may_share(),
-                has_parameters=self._stores_layers(),
+                has_parameters=self._knows_parameters(),
                 has_caption=self._knows_captions(),
                 now_ms=now_ms(),
                 names_secrets=not is_of_runner,

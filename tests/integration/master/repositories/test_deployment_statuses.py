@@ -12,6 +12,7 @@ from pistage import wire
 from pistage.core import limits
 from pistage.core.repositories.settings import ForgeKind
 from pistage.core.repositories.statuses import StatusState
+from pistage.master.secrets.cluster_key import make_key_file
 from tests.support.chaos.cluster import until
 from tests.support.git.commit_statuses import Checked, a_checked
 from tests.support.master.approvals import waiting
@@ -283,3 +284,45 @@ async def test_rollback_does_not_hide_another_failed_deployment(tmp_path: Path) 
         assert (await ci.watched.api.call("POST", "/api/v1/environments/production/rollback"))[0] == 201
         assert "other" not in await ci.work()
         assert await ci.status("HEAD~") == "failure #1 failed: task 'other':"
+
+
+async def test_a_called_deployment_has_its_status_its_lock_and_its_retry(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, "on: push\ntasks: {c: {call: Ship}}\n") as ci:
+        await ci.watched.api.call("PUT", "/api/v1/actions/Ship", data=SHIP.replace("on: push", "name: Ship"))
+
+        async def reasons() -> str:
+            return str([one["reason"] for one in (await ci.on_run("GET", 2))["tasks"]])
+
+        await push(ci, 1, "c/test")
+        await becomes(ci, "pending #1 is waiting for approval", DEPLOY)
+        assert await ci.status() == GREEN.format(1)
+        await ci.on_run("POST", 1, "/approve", task="c/ship")
+        await run_next(ci, "c/ship")
+        await ci.agent.accept(smoke := await ci.agent.receive(wire.Assign))
+        await push(ci, 2, "c/test")
+        await ci.on_run("POST", 2, "/approve", task="c/ship")
+        await until(reasons, 30, is_there=lambda said: "waits for the environment 'production'" in said)
+        await ci.agent.finish(smoke)
+        await run_next(ci, "c/ship", exit_code=1)
+        await becomes(ci, "failure #2", DEPLOY)
+        await ci.on_run("POST", 2, "/retry", failed=True)
+        await asked(ci, 3)
+        await ci.on_run("POST", 3, "/approve", task="c/ship")
+        assert await ci.work() == ["c/ship", "c/smoke"]
+        await becomes(ci, "success #3 was deployed", DEPLOY)
+        await becomes(ci, "success #3")
+
+
+@pytest.mark.parametrize("stored", [["eu"], ["us"], ["eu", "us"]])
+async def test_no_matrix_job_deploys_unless_each_gets_its_own_secret(tmp_path: Path, stored: list[str]) -> None:
+    make_key_file(key := tmp_path / "key")
+    keys = "matrix: {r: [eu, us, off]}, when: .matrix.r != 'off', secrets: {KEY: 'key-{{ .matrix.r }}'}"
+    async with a_checked(tmp_path, SHIP.replace("approve: true", keys), cluster_key_file=key) as ci:
+        for region in stored:
+            await ci.watched.api.call("PUT", f"/api/v1/secrets/key-{region}", json={"value": "a value"})
+        ci.watched.tree.commit()
+        await ci.watched.look()
+        missing = {"eu", "us"} - {*stored}
+        assert await ci.work() == (["test"] if missing else ["ship:eu", "ship:us", "smoke", "test"])
+        for region in missing:
+            assert f"key-{region}" in (await ci.on_run("GET", 1))["reason"]

@@ -12,6 +12,7 @@ class Wait(Frozen):
     """
 
     runs: tuple[str, ...] = ()
+    siblings: tuple[str, ...] = ()  # those of `runs` that a file of the same commit schedules
     every_s: float = 0.0
     until: int | None = None
     duration_s: float = 0.0

@@ -139,8 +139,6 @@ class AfterRunsTrigger:
         """Load the value of `.after`."""
         async with self._replica.reader.snapshot() as snapshot:
             run, tasks = await after_queries.upstream(snapshot, run_id)
-        if run is None:
-            raise PistageError(Code.NOT_FOUND, "the upstream run was removed")
         return {
             "run": run_id,
             "pipeline": run["name"],

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable
+import asyncio
+from collections.abc import Awaitable, Callable
 from itertools import islice
 from sqlite3 import Row
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from pistage.core import codec, limits
 from pistage.core.commands.waits import AdvanceWaits, AwaitedRuns, DueWait
@@ -16,13 +16,18 @@ from pistage.core.cron.backfills import TimeState
 from pistage.core.cron.expressions import CronError
 from pistage.core.cron.schedules import Schedule
 from pistage.core.cron.timeline import Recurrence
+from pistage.core.definition.planner.awaited_runs import tasks_within_limit
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.plans.waits import Wait
-from pistage.errors import Code, PistageError
+from pistage.core.values.json_writer import dumps
+from pistage.errors import TRANSIENT_CODES, Code, PistageError
 from pistage.master.consensus.due_work import DueWork
 from pistage.master.consensus.replica import Replica
+from pistage.master.planning.runtime_expressions import values_of_tasks
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries import schedule_queries, wait_queries
+from pistage.master.state.queries import after_queries, schedule_queries, wait_queries
+
+_OnThread = Callable[..., Awaitable[Any]]
 
 
 class WaitTimer:
@@ -31,8 +36,10 @@ class WaitTimer:
     `earliest_ms` returns a lower bound on the current time (ms UTC), so that a wrong clock ends no wait early.
     """
 
-    def __init__(self, replica: Replica, earliest_ms: Callable[[], int]) -> None:
-        self._replica, self._earliest_ms = replica, earliest_ms
+    def __init__(
+        self, replica: Replica, earliest_ms: Callable[[], int], *, on_thread: _OnThread = asyncio.to_thread
+    ) -> None:
+        self._replica, self._earliest_ms, self._on_thread = replica, earliest_ms, on_thread
         self._work = DueWork(replica, self.advance, is_new=lambda one: one.has_due_waits, waiting="waits are delayed")
 
     async def serve(self) -> None:
@@ -49,7 +56,7 @@ class WaitTimer:
         waits = []
         async with self._replica.reader.snapshot() as snapshot:
             for row in await wait_queries.due_waits(snapshot, now, limits.WAITS_AT_ONCE):
-                runs = await _check_runs(snapshot, row)
+                runs = await _check_runs(snapshot, row, self._on_thread)
                 waits.append(
                     DueWait(run_id=row["run_id"], position=row["position"], version=row["wait_version"], runs=runs)
                 )
@@ -81,23 +88,25 @@ class _Upstream(NamedTuple):
         return Recurrence(self.schedule.cron, self.schedule.timezone)
 
 
-async def _check_runs(snapshot: Snapshot, row: Row) -> AwaitedRuns | None:
+async def _check_runs(snapshot: Snapshot, row: Row, on_thread: _OnThread) -> AwaitedRuns | None:
     try:
-        if not (names := codec.from_json(Wait, row["wait"] or "").runs):
+        if not (wait := codec.from_json(Wait, row["wait"] or "")).runs:
             return None
         if row["is_untrusted"]:
             return AwaitedRuns(failure="an untrusted run cannot wait for other runs, whose outputs it could read")
-        return await _find_runs(snapshot, row, names, codec.from_json(ScheduledTime, row["scheduled"] or ""))
+        return await _find_runs(snapshot, row, wait, codec.from_json(ScheduledTime, row["scheduled"] or ""), on_thread)
     except (CronError, PistageError) as error:  # one task must not block the others
         if isinstance(error, PistageError) and error.code is not Code.INVALID:
             raise
         return AwaitedRuns(failure=str(error))
 
 
-async def _find_runs(snapshot: Snapshot, run: Row, names: tuple[str, ...], time: ScheduledTime) -> AwaitedRuns:
+async def _find_runs(
+    snapshot: Snapshot, run: Row, wait: Wait, time: ScheduledTime, on_thread: _OnThread
+) -> AwaitedRuns:
     missing, watched, latest = [], [], {}
-    for name in names:
-        upstreams = await _upstreams_of(snapshot, run, name, time)
+    for name in wait.runs:
+        upstreams = await _upstreams_of(snapshot, run, name, time, is_sibling=name in wait.siblings)
         needed = await _needed(snapshot, upstreams) or [_Occurrence(0, time.date)]
         if gap := next((one for one in needed if one.state != TimeState.SUCCEEDED), None):
             missing.append((name, gap.label, str(gap.state)))
@@ -105,17 +114,34 @@ async def _find_runs(snapshot: Snapshot, run: Row, names: tuple[str, ...], time:
         latest[name] = needed[-1].run_id
     if missing:
         return AwaitedRuns(missing=tuple(missing), schedules=tuple(watched) if all(watched) else ())
-    values = []
-    for name, run_id in latest.items():
-        outputs = await wait_queries.outputs_json(snapshot, run_id, limits.AWAITED_OUTPUTS_CHARS_MAX // len(names))
-        values.append(f'{json.dumps(name)}:{{"run":{json.dumps(run_id)},"tasks":{outputs}}}')
-    return AwaitedRuns(values="{" + ",".join(values) + "}")
+    share = limits.AWAITED_OUTPUTS_CHARS_MAX // len(latest)
+    values = {
+        name: {"run": one, "tasks": await _load_tasks(snapshot, one, share, on_thread)} for name, one in latest.items()
+    }
+    return AwaitedRuns(values=dumps(values))
 
 
-async def _upstreams_of(snapshot: Snapshot, run: Row, name: str, time: ScheduledTime) -> list[_Upstream]:
+async def _load_tasks(snapshot: Snapshot, run_id: str, chars_max: int, on_thread: _OnThread) -> Any:
+    """Load the tasks of an awaited run, or the reason why they are unavailable. That fails only their readers."""
+    try:
+        _, rows = await after_queries.upstream(snapshot, run_id)
+        return await on_thread(lambda: tasks_within_limit(values_of_tasks(rows), chars_max))
+    except PistageError as error:
+        if error.code in TRANSIENT_CODES:
+            raise
+        return str(error)
+
+
+async def _upstreams_of(
+    snapshot: Snapshot, run: Row, name: str, time: ScheduledTime, *, is_sibling: bool
+) -> list[_Upstream]:
     rows = await wait_queries.schedules_of(snapshot, run["project"], name)
-    if rows is None and run["repository"]:
-        rows = await wait_queries.schedules_of(snapshot, run["project"], f"{run['repository']}/{name}")
+    if run["repository"]:
+        own = await wait_queries.schedules_of(snapshot, run["project"], full_name := f"{run['repository']}/{name}")
+        if rows is not None and (own or is_sibling):
+            problem = f"both the project and this repository schedule a pipeline {name!r}"
+            raise PistageError(Code.INVALID, f"{problem}; write {full_name!r}, or rename one of them")
+        rows = own if rows is None else rows
     if rows is None:
         hint = "see `pistage schedule ls`, or start after this task with --from"
         raise PistageError(Code.INVALID, f"it waits for {name!r}, which no schedule of this project starts; {hint}")

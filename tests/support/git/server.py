@@ -58,6 +58,7 @@ class GitServer:
     url: str = ""
     login: tuple[str, str] | None = None  # credentials that every request must have
     requests: list[str] = field(default_factory=list)
+    denial: int = 401  # the status for a request without the login
 
     def repository(self, name: str) -> WorkingTree:
         return WorkingTree(self.root / name)
@@ -67,7 +68,7 @@ class GitServer:
         self.requests.append(request.path_qs)
         expected = self.login and f"Basic {b64encode(':'.join(self.login).encode()).decode()}"
         if expected and request.headers.get("Authorization") != expected:
-            return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="git"'})
+            return web.Response(status=self.denial, headers={"WWW-Authenticate": 'Basic realm="git"'})
         body = await request.read()
         variables = {
             "GIT_PROJECT_ROOT": str(self.root),

@@ -170,7 +170,7 @@ class Master:
         self.losses = FailureDetector(self, self.sessions, lease_s=world.lease_s)  # type: ignore[arg-type]
         self.sessions.on_change(self.dispatch.wake)
         self.resolver = RuntimeExpressionResolver(self, on_thread=_at_once)  # type: ignore[arg-type]
-        self.waits = WaitTimer(self, self.now_ms)  # type: ignore[arg-type]
+        self.waits = WaitTimer(self, self.now_ms, on_thread=_at_once)  # type: ignore[arg-type]
         self._services: list[asyncio.Task[None]] = []
 
     def lead(self) -> None:

@@ -200,7 +200,8 @@ class WaitChecker(Checker):
                 self._plans[run_id].scheduled.date,
             ):
                 raise Violation("early", f"{run_id} took {other}, which is for another date")
-            if awaited[name]["tasks"] != {"load": {"outputs": {"x": self.results[other, 0]}}}:
+            tasks = {task: (one["state"], one["outputs"]) for task, one in awaited[name]["tasks"].items()}
+            if tasks != {"load": ("succeeded", {"x": self.results[other, 0]})}:
                 raise Violation("values", f"{run_id} got {awaited}")
             self.world.count("backfill awaited", self._plans[other].is_backfill)
 

@@ -65,6 +65,8 @@ def explain_unknown_key(
         severity: Literal["error", "slip", "warning"] = "warning" if home.is_minor else "error"
         if key == "docker":  # releases that did not know the key have accepted and stored such files
             severity = "slip" if level.has_work else "warning"
+        if key == "wait":
+            severity = _severity_near(key, value)
         return UnknownKey("misplaced-key", message, way or "move it there", severity)
     if key.lower() in level.keys:
         return _misspelt_key(key, level, value, homes)
@@ -111,14 +113,19 @@ def _misspelt_key(key: str, level: Level, value: str, homes: Mapping[str, KeyHom
     if level.has_work and (note := _NOTES.get(_plain(key))) is not None:
         return UnknownKey("unknown-key", f"{unrecognized} and is ignored", note, "warning")
     if (near := closest_match(key, sorted(level.keys))) is not None:
-        severity: Literal["slip", "warning"] = "warning" if near in _NEAR_NOTES else "slip"
-        return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'?", severity)
+        return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'?", _severity_near(near, value))
     if (near := closest_match(key, (name for name, home in homes.items() if home.only))) is not None:
         hint = f"did you mean '{near}'? it belongs to {homes[near].only}"
-        return UnknownKey("unknown-key", unrecognized, hint, "warning" if near in _NEAR_NOTES else "slip")
+        return UnknownKey("unknown-key", unrecognized, hint, _severity_near(near, value))
     if level.has_work and (near := closest_match(key, _LONG)) and (advice := _advice_for(near, level, value)):
         return _key_of_another_tool(key, advice, level, homes)
     return _key_of_another_level(key, level, value, homes)
+
+
+def _severity_near(known: str, value: str) -> Literal["slip", "warning"]:
+    """Return the severity for a key that resembles the key `known`. A wait for `runs` is never a note."""
+    is_guard = known == "wait" and value.startswith("{") and "runs" in value[1:].split()
+    return "warning" if known in _NEAR_NOTES and not is_guard else "slip"
 
 
 def _key_of_another_level(key: str, level: Level, value: str, homes: Mapping[str, KeyHome]) -> UnknownKey:
@@ -173,9 +180,9 @@ WORK: Final = frozenset(
 #: Keys that decide whether and when a task or step runs.
 GUARDS: Final = frozenset({"when", "needs", "approve", "deploys", "retires", "paths", "changed"})
 #: Known keys that are probably notes when they appear at another level.
-_ALSO_NOTES: Final = frozenset({"name", "description", "todo", "language", "file", "from"})
+_ALSO_NOTES: Final = frozenset({"name", "description", "todo", "language", "file", "from", "call"})
 #: Known keys that resemble common notes, such as `TODO` and `built`.
-_NEAR_NOTES: Final = frozenset({"todo", "build", "publish", "docker"})
+_NEAR_NOTES: Final = frozenset({"todo", "build", "publish", "docker", "wait", "call"})
 
 #: Matches a key that YAML joined to its value, as in `{when:false}` and `{needs build}`. The form with a space is
 #: limited to `when` and `needs`, since other words may start a free-text note.

@@ -8,6 +8,7 @@ from typing import Final
 
 from pistage.core import limits
 from pistage.core.definition.document.findings import StopError
+from pistage.core.definition.keys.levels import OF_WHOLE_RUNS
 from pistage.core.definition.planner.call_sites import CallSite, EnclosingCall
 from pistage.core.definition.planner.expansion import Expander, matrix_of
 from pistage.core.definition.planner.graph import upstream_of
@@ -35,8 +36,6 @@ from pistage.core.values.nodes import MapNode, shortened
 from pistage.core.values.parameters import loads
 from pistage.value import Frozen, replace
 
-#: Keys of a called pipeline that only a whole run can follow. Its triggers and its title are simply not used.
-_OF_RUNS: Final = ("notify", "priority", "queue")
 _PER_ITEM_HINT: Final = f"write at most {limits.PLANNED_ITEMS_MAX} items in the file, or pass them as a parameter"
 
 
@@ -195,7 +194,14 @@ class CallPlanner(Frozen, kw_only=False):
     def _plan_json(self, site: CallSite) -> list[Task]:
         definition = site.definition
         given = replace(site.scope, late=None)
-        parts = plan_pipeline(definition.node, definition.report, given, self.expander.renderer, self.expander.budget)
+        parts = plan_pipeline(
+            definition.node,
+            definition.report,
+            given,
+            self.expander.renderer,
+            self.expander.budget,
+            gets_files=bool(site.call.files),
+        )
         if parts is None:
             raise StopError
         start = parts.start_node.text if parts.start_node else ""
@@ -247,10 +253,12 @@ def _check_deployments(use: CallSite, group: TaskSource, members: Sequence[Task]
 
 def _check_keys_of_runs(callee: Definition, use: CallSite, group: TaskSource) -> None:
     report, name = use.definition.report, shortened(callee.name, 40)
-    if callee.node.get("concurrency") is not None:
-        message = f"'{name}' limits its runs with 'concurrency', but a call starts no run"
-        report.error(group.node, "no-effect", message, "move 'concurrency' to its tasks, or to the calling pipeline")
-    for key in _OF_RUNS:
-        if callee.node.get(key) is not None and use.definition.node.get(key) is None:
+    for key in (key for key in OF_WHOLE_RUNS if callee.node.get(key) is not None):
+        if key == "concurrency":
+            message = f"'{name}' limits its runs with 'concurrency', but a call starts no run"
+            report.error(
+                group.node, "no-effect", message, "move 'concurrency' to its tasks, or to the calling pipeline"
+            )
+        elif use.definition.node.get(key) is None:
             message = f"the '{key}' of '{name}' applies only to its own runs"
             report.warn(group.node, "no-effect", message, f"write '{key}' in the calling pipeline too")

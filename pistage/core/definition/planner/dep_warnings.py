@@ -7,6 +7,7 @@ from itertools import pairwise
 from typing import Final
 
 from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.keys.levels import OF_WHOLE_RUNS
 from pistage.core.definition.keys.settings import SharedSettings
 from pistage.core.definition.keys.table import KEYS
 from pistage.core.definition.planner.call_sites import CallSite
@@ -20,7 +21,6 @@ from pistage.value import Mutable, field
 
 USE_CALL: Final = "use 'call' instead of 'dep', in a task of its own"
 _OF_TASKS: Final = {key.sets: key.name for key in KEYS if key.sets and key.sets[0] is Task and key.name != "docker"}
-_OF_RUNS: Final = ("concurrency", "notify", "priority", "queue")
 
 
 def check_meaning(use: CallSite, group: TaskSource, own: SharedSettings, task: TaskBuilder) -> None:
@@ -61,11 +61,11 @@ def _ignored_keys(
         for key, value in own.fields.items()
         if key in _OF_TASKS and task.settings.fields.get(key) != value
     ]
-    written: dict[str, object] = {key: definition.node.get(key) for key in _OF_RUNS}
+    written: dict[str, object] = {key: definition.node.get(key) for key in OF_WHOLE_RUNS}
     written |= {"may_fail": group.may_fail, "paths": group.paths}
     written["checkout"] = task.checkout and (group.checkout or definition.node.get("checkout"))
     for key in (*keys, *(key for key, value in written.items() if value and key not in task.written_keys)):
-        yield f"its '{key}' is ignored", f"write '{key}' in this {'pipeline' if key in _OF_RUNS else 'task'}"
+        yield f"its '{key}' is ignored", f"write '{key}' in this {'pipeline' if key in OF_WHOLE_RUNS else 'task'}"
 
 
 def _merged_tasks(

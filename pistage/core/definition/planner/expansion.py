@@ -22,7 +22,7 @@ from pistage.core.definition.planner.isolation import ActionUse, Storage
 from pistage.core.definition.planner.nesting import check_nested_group
 from pistage.core.definition.planner.task_builder import PlanBudget, TaskBuilder
 from pistage.core.definition.readers.approvals import approval_field
-from pistage.core.definition.readers.artifacts_and_caches import FilesReader, workspace_with_files
+from pistage.core.definition.readers.artifacts_and_caches import FilesReader, workspace_in_call, workspace_with_files
 from pistage.core.definition.readers.builds import BuildReader
 from pistage.core.definition.readers.conditions import (
     ConditionResult,
@@ -162,7 +162,8 @@ class Expander(Mutable, kw_only=False):
         rendered = self.renderer.settings(group.settings, use.scope, report)
         own = use.asking(read_settings(rendered, report, SETTINGS_AT[KeyPlacement.TASK])).over(use.own)
         if use.is_root:
-            asked = Workspace.SHARED if use.call.files else own.workspace
+            gets_files = use.call.files and any(step.publish is None for step in group.steps)
+            asked = workspace_in_call(own.workspace, group.node, report) if gets_files else own.workspace
             own = replace(own, workspace=_workspace_of(group, asked, task, report), checkout=task.checkout)
             task.settings = own
         self.storage_users.add(use, own, task)

@@ -69,7 +69,6 @@ def _member(site: CallSite, task: Task, volumes: Sequence[Volume], networks: Seq
         variants=tuple(_member(site, one, volumes, networks) for one in task.variants),
         needs=call.needs_of_member(task.needs),
         files=(*files, *task.files),
-        shares_workspace=task.shares_workspace or bool(files),
         skip_reason=site.skip_reason or task.skip_reason,
         called_by=call.name,
         is_template=call.is_template,

@@ -6,8 +6,8 @@ from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.keys.settings import SharedSettings
 from pistage.core.definition.planner.dep_warnings import USE_CALL
 from pistage.core.definition.planner.task_builder import TaskBuilder
-from pistage.core.definition.planner.waits import is_note
 from pistage.core.definition.readers.artifacts_and_caches import names_of_artifacts
+from pistage.core.definition.readers.waits import has_key
 from pistage.core.definition.source.parsing import TaskSource
 from pistage.core.plans.plan import Workspace
 from pistage.core.values.nodes import SourcePosition, shortened
@@ -55,9 +55,10 @@ def check_nested_group(
     if group.files is not None:
         message = f"the action '{name}' passes 'files' between its tasks, so it cannot be called from a task"
         report.error(at, "nested-files", message, USE_CALL)
-    if group.wait is not None and not is_note(group):
-        message = f"the action '{name}' has 'wait', so it cannot run as a step of this task"
-        report.error(at, "nested-wait", message, "use 'call' instead of 'dep'")
+    if group.wait is not None:
+        message = f"the action '{name}' has 'wait', which has no effect on a step"
+        is_delay = group.steps and not (has_key(group.wait, "runs") or has_key(group.wait, "every"))
+        (report.warn if is_delay else report.error)(at, "nested-wait", message, "use 'call' instead of 'dep'")
     if group.split is not None:
         message = f"the action '{name}' has 'split', which has no effect when it is called from a task"
         report.slip(at, "no-effect", message, f"move 'split' to the calling task, or {USE_CALL}")

@@ -33,7 +33,12 @@ from pistage.core.definition.planner.plan_parts import PlanParts
 from pistage.core.definition.planner.reservation import reservation_of
 from pistage.core.definition.planner.task_builder import PlanBudget, TaskBuilder
 from pistage.core.definition.readers.approvals import approval_field
-from pistage.core.definition.readers.artifacts_and_caches import FilesReader, names_of_artifacts, workspace_with_files
+from pistage.core.definition.readers.artifacts_and_caches import (
+    FilesReader,
+    names_of_artifacts,
+    workspace_in_call,
+    workspace_with_files,
+)
 from pistage.core.definition.readers.captions import caption_field
 from pistage.core.definition.readers.concurrency import concurrency_field
 from pistage.core.definition.readers.deployments import deploys_field
@@ -69,11 +74,17 @@ _TASK_SETTINGS: Final = (
 
 
 def plan_pipeline(
-    root: MapNode, report: DocumentReport, given: Scope, renderer: Renderer, of_caller: PlanBudget | None = None
+    root: MapNode,
+    report: DocumentReport,
+    given: Scope,
+    renderer: Renderer,
+    of_caller: PlanBudget | None = None,
+    *,
+    gets_files: bool = False,
 ) -> PlanParts | None:
     """Plan a pipeline JSON file. It has no templates: steps get inputs and parameters only as variables.
 
-    A caller passes its budget, and has validated the parameters.
+    A caller passes its budget, and has validated the parameters. With `gets_files`, its call has `files`.
     """
     root = with_canonical_keys(report, root, PIPELINE_SPELLINGS)
     pipeline_name = _name(root, report)
@@ -88,7 +99,7 @@ def plan_pipeline(
     asked = {name: _dependencies(node, report) for name, node in nodes.items()}
     needs = checked_needs(asked, report, "task")
     budget = of_caller or PlanBudget(may_share=renderer.may_share)
-    planner = _Pipeline(report, given, renderer, budget)
+    planner = _Pipeline(report, given, renderer, budget, gets_files)
     outputs = {name: outputs_field(report, node.get("outputs")) for name, node in nodes.items()}
     tasks = []
     artifacts = {name: names_of_artifacts(node.get("artifacts")) for name, node in nodes.items()}
@@ -171,6 +182,7 @@ class _Pipeline(Frozen, kw_only=False):
     given: Scope
     renderer: Renderer
     budget: PlanBudget
+    gets_files: bool = False
 
     def task(
         self, name: str, node: MapNode, needs: tuple[str, ...], far: SharedSettings, late: RuntimeNames | None
@@ -183,6 +195,7 @@ class _Pipeline(Frozen, kw_only=False):
         matrix, lists = self._matrix(node, late)
         node = self._with_late_texts(node, ("agent",), late)
         own = read_settings(node, report, _TASK_SETTINGS).over(far)
+        own = replace(own, workspace=workspace_in_call(own.workspace, node, report)) if self.gets_files else own
         has_plugin = any(isinstance(step, MapNode) and step.get("settings") is not None for step in _items(node))
         own = own if own.workspace or not has_plugin else replace(own, workspace=Workspace.SHARED)
         own = replace(own, workspace=workspace_with_files(own.workspace, _files_of(node), report))

@@ -9,6 +9,7 @@ from typing import Any
 from pistage.core import limits
 from pistage.core.definition.document.names import problem_of_name
 from pistage.core.definition.document.units import constraint_of, constraints_in, is_label_value
+from pistage.core.definition.planner.awaited_runs import awaited_runs_in
 from pistage.core.definition.readers.artifacts_and_caches import cache_key_problem
 from pistage.core.definition.readers.images import can_be_image
 from pistage.core.definition.readers.matrix import JobRecord, is_valid_matrix_list, legs_of, problem_of_labels
@@ -112,7 +113,7 @@ def values_of_task(needed: NeededTask) -> dict[str, Any]:
     if needed.call is not None:
         return {"state": needed.state, "outputs": dict(_exported(needed, needed.call))}
     if needed.legs is None:
-        runs = {"runs": loads(needed.awaited)} if needed.awaited else {}
+        runs = {"runs": awaited_runs_in(needed.awaited)} if needed.awaited else {}
         return {"state": needed.state, "outputs": with_defaults(needed.declared, needed.outputs), **runs}
     return {
         "state": needed.state,

@@ -46,7 +46,6 @@ from pistage.core.definition.readers.retries import WITHOUT_FAILURES, check_grow
 from pistage.core.definition.readers.waits import has_key
 from pistage.core.definition.repository.changes import UNKNOWN_CHANGES, PushMatcher
 from pistage.core.definition.repository.checkouts import checkout_field
-from pistage.core.definition.repository.files import run_name
 from pistage.core.definition.repository.filters import ChangedFiles, NameFilter
 from pistage.core.definition.repository.job_paths import check_job_paths
 from pistage.core.definition.repository.reuse import parameter_names, with_reuse
@@ -313,11 +312,7 @@ def _concurrency(definition: Definition, scope: Scope, renderer: Renderer, libra
     """Render and read `concurrency`. The group's name may be a template, such as `deploy-{{ .env }}`."""
     node = definition.node.get("concurrency")
     rendered = None if node is None else renderer.node(node, scope, definition.report, SpecialValues.TEXT)
-    return concurrency_field(definition.report, rendered, _full_name(definition, library))
-
-
-def _full_name(definition: Definition, library: Library) -> str:
-    return definition.name if library.commit is None else run_name(library.commit.git, definition.name)
+    return concurrency_field(definition.report, rendered, library.full_name(definition.name))
 
 
 def _in_group(use: CallSite, group: TaskSource, needed: Sequence[TaskSource]) -> CallSite:
@@ -395,11 +390,11 @@ def _one_task(
         names_mask_or_summary=names_mask_or_summary(body.steps()),
         **builder.task_fields(expanded.settings, body),
     )
-    own = f"{_full_name(use.definition, expander.library)}/{group.name}"
+    own = f"{expander.library.full_name(use.definition.name, use.chain)}/{group.name}"
     task = with_concurrency(
         task, group.concurrency, scope, use.definition.report, renderer=expander.renderer, default_group=own
     )
-    task = with_wait(task, group, scope, expander.renderer, use.definition.report)
+    task = with_wait(task, group, scope, expander, use.definition.report)
     task = without_containers(task, use.definition.report, group.node, has_split=group.split is not None)
     task = with_engine(task, expanded.settings.workspace, use.definition.report, group.node)
     _check_containers(task, group, expanded.image, expander.renderer, use.definition.report)

@@ -178,6 +178,14 @@ def workspace_with_files(
     return Workspace.SHARED if present else asked
 
 
+def workspace_in_call(asked: Workspace | None, at: SourcePosition, report: DocumentReport) -> Workspace:
+    """Return the workspace mode of a task that receives the `files` of its call."""
+    if asked is Workspace.OWN:
+        message = "the 'files' of its call need one workspace for all containers of the task, not 'workspace: own'"
+        report.error(at, "own-workspace", message, "remove 'workspace: own', or the 'files' of the call")
+    return Workspace.SHARED
+
+
 def retention_field(report: DocumentReport, node: Node | None, label: str) -> float | None:
     """Read a duration with no maximum, or `forever`, and return it in seconds."""
 

@@ -60,7 +60,9 @@ def evaluate_when(  # noqa: PLR0911  # one return for each form of `when`
     match node:
         case None:
             return ConditionResult()
-        case ScalarNode(kind=ScalarKind.BOOLEAN):
+        case ScalarNode() if node.kind is ScalarKind.BOOLEAN or (
+            node.text.lower() in {"true", "false"} and node.text not in scope.entries
+        ):
             return _result_of(is_true(node), node)
         case ScalarNode() if node.text in _WORDS:
             return ConditionResult(when=When(node.text))

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from hashlib import sha256
 
 from pistage.core import limits
-from pistage.core.definition.document.findings import DocumentReport, LintReport
+from pistage.core.definition.document.findings import DocumentReport, LintReport, StopError
 from pistage.core.definition.document.foreign_hints import hint_for_action
 from pistage.core.definition.document.tasks_key import tasks_key_of
 from pistage.core.definition.document.unknown_keys import UNSUPPORTED_KEYS, explain_unknown_key
 from pistage.core.definition.keys.levels import DEFINITION, HOMES, LEAF
 from pistage.core.definition.other_tools.documents import note_resource
 from pistage.core.definition.readers.builds import looks_like_build, names_tags
-from pistage.core.definition.repository.files import dep_for, name_by_file, names_a_file, path_of
+from pistage.core.definition.repository.files import dep_for, name_by_file, names_a_file, path_of, run_name
 from pistage.core.definition.repository.remote_files import CalledCommit, CalledCommits, RemoteFile, is_commit_id
 from pistage.core.definition.source.loading import TreeReader, read_document
 from pistage.core.definition.source.parsing import Definition, parse_pistages, unparsed_json
@@ -142,6 +143,7 @@ class Library(Mutable, kw_only=False):
     has_private_files: bool = False
     missing: dict[str, None] = field(default_factory=dict)
     _definitions: dict[str, Definition | None] = field(default_factory=dict)
+    _scheduled_names: set[str] | None = None
     _remotes: dict[str, RemoteFile | None] = field(default_factory=dict)
     _is_root_accepted: bool | None = None
     parse: TreeReader = read_tree
@@ -214,6 +216,31 @@ class Library(Mutable, kw_only=False):
         elif name in self.missing and remote is None:
             self._note_missing(dep, report, chain)
         return self._definitions[name]
+
+    def full_name(self, name: str, chain: tuple[str, ...] = ()) -> str:
+        """Return the name of the pipeline at the end of `chain`, prefixed with its own repository if it has one."""
+        if chain and (remote := self._remotes.get(chain[-1])):
+            return f"{remote.repository}/{name}"[: limits.NAME_CHARS_MAX].rstrip()
+        return (
+            name if self.commit is None or (chain and not self.is_file(chain[-1])) else run_name(self.commit.git, name)
+        )
+
+    def is_scheduled(self, name: str) -> bool:
+        """Return whether a pipeline file of the commit has this `name` and a schedule."""
+        if self.commit is None:
+            return False
+        if self._scheduled_names is None:
+            self._scheduled_names = set()
+            for path in self.commit.pipelines:
+                with suppress(StopError):
+                    document = read_document(self.commit.files[path], LintReport(), parse=self.parse)
+                    if (
+                        document
+                        and document.root.get("schedule")
+                        and isinstance(own := document.root.get("name"), ScalarNode)
+                    ):
+                        self._scheduled_names.add(own.text)
+        return name in self._scheduled_names
 
     def _load(self, dep: ScalarNode, report: DocumentReport, chain: tuple[str, ...]) -> Definition | None:
         name = dep.text

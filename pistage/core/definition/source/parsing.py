@@ -50,6 +50,7 @@ from pistage.core.definition.repository.filters import NameFilter, task_paths_fi
 from pistage.core.definition.repository.remote_files import RemoteFile, remote_file_field
 from pistage.core.definition.source.shell_warnings import check_shell_text
 from pistage.core.definition.source.task_caches import with_cache_of_task
+from pistage.core.definition.source.waits import wait_before_steps
 from pistage.core.plans.runtime_expressions import Output
 from pistage.core.values.nodes import (
     ListNode,
@@ -297,7 +298,8 @@ def _group(name: str, uses: MapNode, report: DocumentReport) -> TaskSource | Non
         case MapNode():
             if node.get("call") is not None:
                 message, hint = "'call' has no effect in a task with steps", "give the call a task of its own"
-                report.slip(node.keys["call"], "misplaced-key", message, hint)
+                tell = report.slip if find_work(report, node.keys["call"], node.entries["call"]) else report.warn
+                tell(node.keys["call"], "misplaced-key", message, hint)  # earlier releases ignored the key
             return _described_group(name, node, uses.keys[name], report)
         case _:
             report.error(
@@ -385,7 +387,7 @@ def _group_with(
         files=keys.get("files"),
         reports=keys.get("reports"),
         approve=keys.get("approve"),
-        wait=keys.get("wait"),
+        wait=wait_before_steps(keys, report) if steps else keys.get("wait"),
         deploys=keys.get("deploys"),
         retires=keys.get("retires"),
         reuse=keys.get("reuse"),

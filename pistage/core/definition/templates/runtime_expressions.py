@@ -161,7 +161,7 @@ def _problems_of_need(path: tuple[str, ...], names: RuntimeNames) -> Iterator[tu
             )
     elif path[2:3] == ("runs",) and path[1] in names.with_runs:
         if path[4:5] not in {(), ("run",), ("tasks",)}:
-            yield f"there is no '{spelled}'", "an awaited pipeline has 'run' and 'tasks.TASK.outputs.NAME'"
+            yield f"there is no '{spelled}'", "an awaited pipeline has 'run' and 'tasks'"
     elif len(path) > 2 and path[2] == "legs" and path[1] in names.may_have_legs:
         return
     elif path[2:] not in _RESULTS and (len(path) < 4 or path[2] != "outputs"):

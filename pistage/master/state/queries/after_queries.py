@@ -69,13 +69,12 @@ async def source_of(snapshot: Snapshot, rule_id: str) -> str:
 
 
 @reads_details
-async def upstream(snapshot: Snapshot, run_id: str) -> tuple[Row | None, list[Row]]:
-    """Return a run and its tasks, for `.after`. Raise PistageError if their outputs are too large to read."""
-    run = await snapshot.row(_UPSTREAM, (run_id,))
-    if run is not None and run["size"] > limits.READ_OUTPUTS_CHARS_MAX:
-        raise PistageError(
-            Code.INVALID, "the upstream run's outputs are too large for .after", hint="pass files instead"
-        )
+async def upstream(snapshot: Snapshot, run_id: str) -> tuple[Row, list[Row]]:
+    """Return a run and its tasks, for `.after` or `wait`. Raise PistageError if they are removed or too large."""
+    if (run := await snapshot.row(_UPSTREAM, (run_id,))) is None:
+        raise PistageError(Code.NOT_FOUND, "the upstream run was removed")
+    if run["size"] > limits.READ_OUTPUTS_CHARS_MAX:
+        raise PistageError(Code.INVALID, "the upstream run's outputs are too large", hint="pass files instead")
     return run, await snapshot.rows(_UPSTREAM_TASKS, (run_id,))
 
 

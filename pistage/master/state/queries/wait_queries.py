@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from sqlite3 import Row
 from typing import Final
 
 from pistage.core.machine.runs.waits import RUN_DEADLINES, WAIT
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries.history_queries import reads_details
 
 _PATHS_MAX: Final = 200
 _WAITING: Final = "wait_due_at IS NOT NULL AND task.finished_at IS NULL"
@@ -47,12 +45,6 @@ LEFT JOIN time_follower AS own ON (own.schedule_id, own.nominal, own.path) = (?1
 WHERE result.schedule_id = ?1 AND result.nominal BETWEEN ?3 AND ?4 AND (?2 = '' OR own.path IS NOT NULL)
 AND NOT EXISTS (SELECT 1 FROM run WHERE id = COALESCE(own.run_id, result.run_id) AND is_untrusted)
 """
-_OUTPUTS: Final = """
-SELECT name, outputs FROM (
-  SELECT name, outputs, SUM(LENGTH(outputs)) OVER (ORDER BY LENGTH(outputs), position) AS total
-  FROM task JOIN task_values USING (run_id, position) WHERE run_id = ? AND leg_of IS NULL AND outputs != '')
-WHERE total <= ?
-"""
 
 
 async def next_due_at(snapshot: Snapshot) -> int | None:
@@ -88,10 +80,3 @@ async def own_results(
 ) -> dict[int, tuple[str, str]]:
     """Map a schedule's times from `first` to `last` to the state and the id of the trusted run at `path`."""
     return {row[0]: (row[1], row[2]) for row in await snapshot.rows(_RESULTS, (schedule_id, path, first, last))}
-
-
-@reads_details
-async def outputs_json(snapshot: Snapshot, run_id: str, chars_max: int) -> str:
-    """Return a run's outputs by task, as JSON with numbers as written. The largest are left out if they do not fit."""
-    rows = await snapshot.rows(_OUTPUTS, (run_id, chars_max))
-    return "{" + ",".join(f'{json.dumps(name)}:{{"outputs":{outputs}}}' for name, outputs in rows) + "}"

@@ -276,3 +276,40 @@ def test_without_a_server_lint_warns_and_planning_is_refused() -> None:
     ]
     with pytest.raises(PistageError, match="only a server reads"):
         build_plan(text, actions=lambda _: None)
+
+
+async def test_a_called_task_has_the_concurrency_group_of_its_own_pipeline(shop: Shop) -> None:
+    limited = a_caller("{run: x, concurrency: 1}").replace("CI", "Job")
+    await shop.caller.api.call("PUT", "/api/v1/actions/Job", data=limited)
+    shop.a.commit({LIB: limited})
+    shop.caller.tree.commit({FILE: ON + a_caller("{call: Job}", call(), "{call: ./lib/test.yaml}"), LIB: limited})
+    await shop.caller.look()
+    ((run_id,),) = await shop.caller.rows("SELECT id FROM run")
+    async with shop.caller.api.master.context.replica.reader.snapshot() as snapshot:
+        groups = [one.concurrency.group for one in (await run_queries.plan_of(snapshot, run_id)).tasks if not one.call]
+    assert groups == ["Job/t0", "org/a/Job/t0", "shop/prices/Job/t0"]
+
+
+@pytest.mark.parametrize("status", [302, 403, 404, 429, 500])
+async def test_an_unclear_answer_about_visibility_reveals_no_file(shop: Shop, status: int) -> None:
+    caller, text = shop.caller, a_caller(call())
+    shop.server.login = caller.server.login = LOGIN
+    shop.server.denial = status
+    assert (await shop.post("runs", definition=text, untrusted=True))[0] == (503 if status >= 429 else 422)
+    shop.server.denial, caller.server.denial = 401, status
+    caller.tree.commit({FILE: ON + text})
+    if status >= 429:
+        with pytest.raises(PistageError, match="cannot be read"):
+            await caller.look()
+    else:  # only 404 shows that the caller is private too
+        assert ["no public repository" in plan.refusal for plan in await caller.look()] == [status != 404]
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+async def test_a_fork_calls_a_public_file_untrusted_and_does_not_block_the_poll(shop: Shop, is_down: bool) -> None:
+    caller, shop.is_down = shop.caller, is_down
+    caller.tree.git("update-ref", "refs/pull/1/head", commit := caller.tree.commit({FILE: ON + a_caller(call())}))
+    caller.tree.git("reset", "--hard", "HEAD~")
+    caller.forge.open(1, "topic", commit, is_fork=True)
+    assert ["cannot be called" in plan.refusal for plan in await caller.look()] == [is_down]
+    assert [tuple(row) for row in await caller.rows("SELECT is_untrusted FROM run")] == [(1,)]

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from pistage import wire
 from pistage.core.model import Feature
 from tests.support.git.watched import a_watched
@@ -36,3 +38,15 @@ async def test_a_backfill_waits_for_the_first_run_of_another_file_and_reads_its_
         report = await agent.receive(wire.Assign)
         assert report.task.first_step().env == {"RUN": load.run_id, "ROWS": "{{ 6 * 7 }}"}
         assert report.task.wait is None  # released agents reject the field
+
+
+@pytest.mark.parametrize("has_run", [False, True])
+async def test_a_name_of_both_the_project_and_the_repository_is_refused(tmp_path: Path, has_run: bool) -> None:
+    async with a_watched(tmp_path, ORDERS) as watched:
+        watched.tree.commit({".pistage/report.yaml": HEAD + REPORT})
+        await watched.look()
+        assert (await watched.api.call("POST", "/api/v1/runs", json={"definition": ORDERS}))[0] == 201
+        for name in ["ci"] * has_run + ["report"]:
+            _, run = await watched.api.call("POST", f"/api/v1/schedules/shop%2Fprices%2F{name}/run", json={})
+        ended = await watched.api.ended(run["id"])
+        assert ended["state"] == "failed" and "write 'shop/prices/Orders'" in ended["reason"]

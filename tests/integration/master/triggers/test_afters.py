@@ -10,9 +10,12 @@ from typing import Any
 
 import pytest
 
+from pistage import wire
+from pistage.core import limits
 from pistage.core.model import Feature
 from pistage.errors import Code, PistageError
 from pistage.master.triggers.afters import AfterRunsTrigger
+from tests.support.chaos.cluster import until
 from tests.support.master.fake_receiver import a_receiver
 from tests.support.master.fakes import Api, a_master, an_agent
 from tests.support.master.three_masters import three_masters
@@ -170,3 +173,22 @@ async def test_each_downstream_run_reads_its_own_upstream_run(tmp_path: Path) ->
             upstream = await put(api, load, **{"with": {"day": day}})
             await see_through(agent)
             assert (await api.ended(await see_through(agent)))["title"] == f"{upstream['id']} {day} succeeded none"
+
+
+async def test_a_default_does_not_hide_oversized_upstream_outputs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "READ_OUTPUTS_CHARS_MAX", 10)
+    seen = "{{ .after.tasks.main.outputs.rows | default(0) }}"
+    async with a_master(tmp_path) as api, an_agent(api, features=tuple(Feature)) as (agent, _):
+        await put(api, f"name: Report\nimage: busybox\nafter: Load\nenv: {{ROWS: '{seen}'}}\nrun: env\n")
+        await put(api, "name: Load\nimage: busybox\ntasks: {main: {run: x, outputs: [rows]}}\n")
+        await agent.accept(assign := await agent.receive(wire.Assign))
+        await agent.finish(assign, outputs='{"rows": "more than ten"}')
+
+        async def failed_runs() -> Any:
+            return (await api.call("GET", "/api/v1/runs?state=failed"))[1]["items"]
+
+        await until(failed_runs, 30)
+        (report,) = await failed_runs()
+        assert report["name"] == "Report" and "too large" in report["reason"]

@@ -3,6 +3,7 @@
 import pytest
 
 from pistage.core.definition import build_plan, lint_pipeline
+from tests.support.core.definition.documents import plan_of
 
 CACHE = "paths: [~/.npm], key: npm"
 
@@ -76,3 +77,9 @@ def test_invalid_cache_of_a_task_does_not_break_a_stored_file(cache: str) -> Non
 def test_ambiguous_spellings_stay_errors(keys: dict[str, str], said: str) -> None:
     [error] = lint_pipeline(text_of(**keys), actions=None).errors
     assert said in error.message
+
+
+@pytest.mark.parametrize("word", ["false", "False", "true"])
+def test_a_quoted_boolean_is_a_condition(word: str) -> None:
+    text = "name: P\nimage: alpine\ntasks: {a: {run: x, when: WORD}, b: [{run: x, when: WORD}]}"
+    assert plan_of(text.replace("WORD", f"'{word}'")) == plan_of(text.replace("WORD", word))

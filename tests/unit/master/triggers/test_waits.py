@@ -6,6 +6,7 @@ from datetime import datetime
 import pytest
 
 from pistage.core import commands as c
+from pistage.core import limits
 from pistage.core.access import Role
 from pistage.core.changes import QueueSettings
 from pistage.core.cron import Schedule, days
@@ -15,9 +16,11 @@ from pistage.core.model import Result
 from pistage.core.retention import Drop
 from pistage.core.trigger_settings import After, AfterRule
 from pistage.master.planning.runtime_expressions import RuntimeExpressionResolver
+from pistage.master.state.queries.assignment_queries import assignments
 from pistage.master.state.queries.wait_queries import schedules_of
 from pistage.master.triggers.waits import WaitTimer
 from pistage.value import replace
+from tests.support.core.definition.documents import plan_of
 from tests.support.core.machine.cluster import DONE, FAILED
 from tests.support.core.machine.local_replica import LocalReplica
 from tests.support.core.plans import a_plan
@@ -222,3 +225,69 @@ async def test_a_run_that_succeeds_during_a_check_is_not_overlooked(monkeypatch:
 
     monkeypatch.setattr(leader, "propose", propose_late)
     assert await leader.after(0) == ("succeeded", "")
+
+
+async def after_reading(task: str, *, is_removed: bool = False) -> Leader:
+    """Return a leader whose task `w` has the keys `task`, in which RUN stands for an awaited run with outputs."""
+    leader, one = Leader(), "run: x, outputs: [n]"
+    tasks = f"small: {{{one}}}, jobs: {{{one}, matrix: {{v: [a, b]}}}}, called: {{call: Lib}}"
+    tasks += f", large: {{{one}, matrix: {{v: [a, b, c]}}}}, unset: {{run: x, outputs: {{m: {{default: 7}}}}}}"
+    plan = plan_of(
+        f"name: Orders\nimage: i\ntasks: {{{tasks}}}", {"Lib": f"{{name: Lib, image: i, tasks: {{main: {{{one}}}}}}}"}
+    )
+    leader.submit(plan.for_time(days.time_of(leader.schedule, "orders", instant("09T05:00"))), "up")
+    while await RuntimeExpressionResolver(leader)._resolve_due():
+        pass
+    for name in [name for name, state in leader.states("up").items() if state == "queued"]:
+        outputs = json.dumps({"n": "x" * 60_000 if name.startswith("large") else name})
+        fence = leader.assign(name, name, "up").index
+        leader.report(c.Finished(at=leader.now, attempt_id=name, fence=fence, result=DONE, outputs=outputs))
+    if is_removed:
+        leader.apply(c.RemoveRuns(owner="o", removals=(Drop(run_id="up", reason="old"),)))
+    task = task.replace("RUN", ".needs.a.runs.Orders")
+    await leader.begin(f"{ORDERS.replace('w:', 'a:')}, w: {{needs: a, run: x, {task}}}")
+    return leader
+
+
+@pytest.mark.parametrize(
+    ("path", "value"),
+    [
+        ("small.outputs.n", "small"),
+        ("small.state", "succeeded"),
+        ("jobs.legs[1].outputs.n", "jobs:b"),
+        ("called.outputs.n", "called/main"),
+        ("unset.outputs.m", "7"),
+        ("absent.outputs.n", "0"),
+    ],
+)
+async def test_awaited_tasks_have_the_form_of_needs(path: str, value: str) -> None:
+    leader = await after_reading(f"env: {{V: '{{{{ RUN.tasks.{path} | default(0) }}}}'}}")
+    leader.assign("w")
+    (assign,), _ = await assignments(leader.state, ["t1"])
+    assert assign.task.first_step().env == {"V": value}
+
+
+async def test_a_matrix_can_follow_the_jobs_of_an_awaited_run() -> None:
+    assert list((await after_reading("matrix: {job: '{{ RUN.tasks.jobs.legs }}'}")).states())[2:] == ["w:a", "w:b"]
+
+
+@pytest.mark.parametrize(("is_removed", "why"), [(False, "too large"), (True, "was removed")])
+@pytest.mark.parametrize(
+    "read", ["RUN.tasks.large.legs[0].outputs.n | default(0)", "RUN.tasks.large.legs is defined", "RUN.tasks", "RUN"]
+)
+async def test_no_template_hides_unavailable_outputs(read: str, is_removed: bool, why: str) -> None:
+    state, reason = await (await after_reading(f"env: {{V: '{{{{ {read} }}}}'}}", is_removed=is_removed)).after(0)
+    assert state == "failed" and why in reason and "'Orders'" in reason
+
+
+async def test_the_id_of_a_removed_run_stays_readable() -> None:
+    assert (await after_reading("when: RUN.run == 'up'", is_removed=True)).states()["w"] == "queued"
+
+
+@pytest.mark.parametrize("limit", ["AWAITED_OUTPUTS_CHARS_MAX", "READ_OUTPUTS_CHARS_MAX"])
+async def test_a_run_that_is_too_large_as_a_whole_fails_its_readers(
+    limit: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, limit, 20)
+    leader = await after_reading("when: RUN.tasks.small is defined")
+    assert leader.states() == {"a": "succeeded", "w": "failed"} and "too large" in leader.run()[1]

@@ -50,7 +50,7 @@ LISTED = "l: {run: x, outputs: {all: {type: list}}}, c: {needs: l, call: Lib, ma
     ("tasks", "callee", "message"),
     [
         ("c: {call: Lib, retry: 2}", LIB, "'retry' has no effect in a task with 'call'"),
-        ("c: {call: Lib, run: x}", LIB, "'call' has no effect in a task with steps"),
+        ("c: {call: {run: y}, run: x}", LIB, "'call' has no effect in a task with steps"),
         ("c: {call: [Lib]}", LIB, "call must be"),
         ("c: {call: Lib, max_parallel: 2}", LIB, "require a 'matrix'"),
         ("c: {call: Lib, may_fail: true}", LIB + "  gate: {run: x, approve: true}", "would bypass"),
@@ -156,3 +156,19 @@ def test_a_later_member_needs_the_task_whose_output_it_is_given() -> None:
     text = root("a: {run: x, outputs: [v]}, c: {needs: a, call: Lib, with: {n: '{{ .needs.a.outputs.v }}'}}")
     plan = plan_of(text, {"Lib": LIB.replace("{{ .n }}", "$PISTAGE_PARAM_N")})
     assert plan.task_of("c/ship").needs == ("c/build", "a")
+
+
+@pytest.mark.parametrize(
+    "callee",
+    [
+        "{name: Lib, image: i, workspace: own, run: x}",
+        "{name: Lib, image: i, tasks: {a: {workspace: own, run: x}}}",
+        '{"name": "Lib", "pipelineTasks": [{"name": "a", "workspace": "own", "steps": [{"name": "s", "image": "i"}]}]}',
+    ],
+)
+def test_files_of_a_call_do_not_override_separate_workspaces(callee: str) -> None:
+    text = root("a: {run: x, artifacts: {d: d}}, c: {needs: a, call: Lib, files: [a.d]}")
+    assert not plan_of(text.replace(", files: [a.d]", ""), {"Lib": callee}).tasks[-1].shares_workspace
+    assert plan_of(text, {"Lib": callee.replace("own", "shared")}).tasks[-1].files
+    with pytest.raises(PistageError, match="the 'files' of its call"):
+        plan_of(text, {"Lib": callee})

@@ -8,6 +8,7 @@ from pistage.core.definition.planner.planning import build_plan, lint_pipeline
 from pistage.core.definition.source.library import ActionText
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.plans.waits import Wait
+from pistage.errors import PistageError
 
 EVENING = ScheduledTime(at="2026-03-28T22:00:00+01:00", timezone="Europe/Berlin")
 RUNS = "wait: {runs: Orders, timeout: 1h}"
@@ -69,6 +70,65 @@ def test_mistakes_are_errors(text: str, message: str) -> None:
     assert any(message in one for one in errors), errors
 
 
-def test_a_stored_file_that_used_the_key_as_a_note_still_runs() -> None:
-    planned = build_plan(pipeline("wait: for the database, run: x"), actions={}.get, is_stored=True)
-    assert (planned.plan.tasks[0].wait, [one.code for one in planned.findings]) == (None, ["bad-wait"])
+@pytest.mark.parametrize(
+    "note",
+    [
+        "wait: {until: healthy}",
+        "wait: true",
+        "wait: [db]",
+        "wait: {url: '{{ .u }}'}",
+        "waits: 1",
+        "call: me",
+        "calls: 2",
+    ],
+)
+@pytest.mark.parametrize(
+    "shape",
+    [
+        "tasks: {a: {run: x, %s}}",
+        "tasks: {a: {steps: [{run: x}], deploys: prod, %s}}",
+        "tasks: {a: [{run: x, %s}]}",
+        "tasks: {a: {run: x}}\n%s",
+        "run: x\n%s",
+    ],
+)
+def test_notes_that_earlier_releases_ignored_stay_warnings(shape: str, note: str) -> None:
+    text = f"name: P\nimage: busybox\n{shape}"
+    planned = build_plan(text % note, actions={}.get)
+    assert (planned.plan, len(planned.findings)) == (build_plan(text % "", actions={}.get).plan, 1)
+    assert lint_pipeline(text % note, actions={}.get, rejects_unknown_keys=True).errors
+
+
+@pytest.mark.parametrize(
+    "task",
+    [
+        "run: x, wait: {runs: A}",
+        "run: x, wait: {until: '25:00'}",
+        "run: x, wait: {until: healthy, every: 5s}",
+        "run: x, wait: 91d",
+        "run: x, wait: 1m, deploys: prod",
+        "run: x, wait: 1m, reuse: true",
+        "run: x, wait: {run: y}",
+        f"steps: [{{run: x, {RUNS}}}]",
+        f"run: x, {RUNS.replace('wait', 'waits')}",
+    ],
+)
+def test_a_faulty_wait_is_ignored_only_in_a_stored_file(task: str) -> None:
+    assert lint_pipeline(pipeline(task), actions={}.get).errors
+    planned = build_plan(pipeline(task), actions={}.get, is_stored=True)
+    assert planned.plan.tasks[0].wait is None and planned.findings
+
+
+def test_a_stored_file_keeps_its_wait_and_checks_its_parameters() -> None:
+    for value in ("2m", "'{{ .v }}'"):
+        text = pipeline(f"wait: {value}, run: x, reuse: false")
+        assert build_plan(text, actions={}.get, is_stored=True).plan.tasks[0].wait == Wait(duration_s=120)
+    with pytest.raises(PistageError, match="a duration"):
+        build_plan(text, actions={}.get, is_stored=True, parameters={"v": "soon"})
+
+
+@pytest.mark.parametrize(("wait", "severity"), [("wait: 1m", "warning"), (RUNS, "error")])
+def test_dep_drops_only_a_delay_and_warns(wait: str, severity: str) -> None:
+    actions = {"Other": ActionText(name="Other", version=1, text=pipeline(f"{wait}, run: x"))}
+    findings = lint_pipeline(pipeline("dep: Other"), actions=actions.get).findings
+    assert [one.severity for one in findings if one.code == "nested-wait"] == [severity]

@@ -9,6 +9,7 @@ from pistage.core.definition import build_plan, lint_pipeline
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.errors import PistageError
+from tests.support.core.definition.commits import a_commit
 from tests.support.core.definition.documents import library
 
 HEAD = "name: Report\nafter: Load\nimage: alpine\n"
@@ -78,3 +79,16 @@ def test_date_is_the_latest_until_the_next_scheduled_time(now: str, script: str)
     now_ms = int(datetime.fromisoformat(now).timestamp()) * 1000
     plan = plan_with("run: '{{ .schedule.weekday }} {{ .schedule.is_latest }}'", scheduled=time, now_ms=now_ms)
     assert plan.tasks[0].first_step().script == script
+
+
+@pytest.mark.parametrize("source", [".after.with.day", ".payload", ".git.message"])
+def test_an_output_is_trusted_like_its_step_whatever_text_the_step_reads(source: str) -> None:
+    text = f"""{{name: P, image: alpine, tasks: {{
+      a: {{env: {{TEXT: '{{{{ {source} }}}}'}}, outputs: [image], run: choose}},
+      b: {{needs: a, image: '{{{{ .needs.a.outputs.image }}}}', secrets: {{KEY: key}}, run: x}}}}}}"""
+    options = {
+        ".after.with.day": {"upstream": UPSTREAM},
+        ".payload": {"parameters": {"payload": "other/image"}, "foreign": ["payload"]},
+        ".git.message": {"commit": a_commit(text, message="other/image")},
+    }[source]
+    assert build_plan(text, actions=ACTIONS, **options).plan.tasks[1].late

@@ -1,0 +1,57 @@
+"""The template value `.needs.TASK.runs`, and the JSON in which a waiting task stores it.
+
+Outputs that could not be stored are marked, so that reading them is an error which `default` does not hide.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from pistage.core.definition.readers.matrix import JobRecord
+from pistage.core.definition.templates.values import TemplateError, Value
+from pistage.core.values.json_writer import dumps
+from pistage.core.values.parameters import loads
+
+_TOO_LARGE: Final = "the outputs are too large for 'wait'; pass files instead"
+
+
+def tasks_within_limit(tasks: Mapping[str, Value], chars_max: int) -> Value:
+    """Replace the largest tasks with None until the JSON fits. If it never does, return the reason instead."""
+    kept, excess = dict(tasks), len(dumps(tasks)) - chars_max
+    sizes = sorted((len(dumps(task)), name) for name, task in tasks.items())
+    while excess > 0 and sizes:
+        size, name = sizes.pop()
+        kept[name], excess = None, excess - size + len("null")
+    return _TOO_LARGE if excess > 0 else kept
+
+
+def awaited_runs_in(stored: str) -> Value:
+    """Decode the runs by pipeline. Each has `run` and `tasks`, which is a string if it only gives a reason."""
+    runs = loads(stored)
+    for pipeline, run in runs.items():
+        if isinstance(tasks := run["tasks"], str):
+            run["tasks"] = _UnavailableOutputs(f"the tasks of {pipeline!r} cannot be read: {tasks}")
+            continue
+        for name, task in tasks.items():
+            if task is None:
+                tasks[name] = _UnavailableOutputs(f"the task {name!r} of {pipeline!r} cannot be read: {_TOO_LARGE}")
+            elif "legs" in task:
+                task["legs"] = [JobRecord(leg) for leg in task["legs"]]
+    return dict(runs)
+
+
+class _UnavailableOutputs(Mapping[str, Value]):
+    """A mapping that raises TemplateError for every access."""
+
+    def __init__(self, reason: str) -> None:
+        self._reason = reason
+
+    def __getitem__(self, key: str) -> Value:
+        raise TemplateError(self._reason)
+
+    def __iter__(self) -> Iterator[str]:
+        raise TemplateError(self._reason)
+
+    def __len__(self) -> int:
+        raise TemplateError(self._reason)

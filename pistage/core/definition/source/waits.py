@@ -1,0 +1,39 @@
+"""Tells a task's `wait` from a note with that key, which releases up to 0.5.0 ignored with a warning."""
+
+from __future__ import annotations
+
+from pistage.core.definition.document.findings import DocumentReport, LintReport
+from pistage.core.definition.document.misplaced_work import find_work
+from pistage.core.definition.readers.waits import has_key, wait_field
+from pistage.core.definition.templates.schedule_values import SAMPLE_TIME
+from pistage.core.definition.templates.template import has_template
+from pistage.core.values.nodes import MapNode, Node, ScalarNode, is_true
+
+
+def wait_before_steps(task: MapNode, report: DocumentReport) -> Node | None:
+    """Return the `wait` of a task that has steps. If it must be ignored, report that and return None."""
+    if (node := task.get("wait")) is None:
+        return None
+    at, hint = task.keys["wait"], "for a delay, write wait: 10m; to keep it as a note, start its name with 'x-'"
+    time = node.get("until") if isinstance(node, MapNode) else node
+    has_time = isinstance(time, ScalarNode) and (time.text[:1].isdigit() or has_template(time))
+    is_invalid = wait_field(trial := LintReport().for_document(), node, SAMPLE_TIME) is None
+    if is_invalid and not (has_time or has_key(node, "runs") or has_key(node, "every")):
+        problem = "'wait' has no duration, time, 'runs' or 'every'"
+        if find_work(report, at, node):
+            report.slip(at, "bad-wait", problem, hint)
+        else:
+            report.warn(at, "unknown-key", f"{problem} and is ignored", hint)
+        return None
+    is_faulty = _excludes_wait(task) or (trial.lint_report.errors and not has_template(node))
+    if report.forgives_slips and is_faulty:  # only a release that ignored the key can have stored the file
+        report.slip(at, "bad-wait", "'wait' is invalid, or cannot be in this task", "pistage lint gives the reason")
+        return None
+    return node
+
+
+def _excludes_wait(task: MapNode) -> bool:
+    reuse = task.get("reuse")
+    return bool(
+        task.get("deploys") or task.get("retires") or (is_true(reuse) if isinstance(reuse, ScalarNode) else reuse)
+    )

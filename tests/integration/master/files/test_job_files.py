@@ -13,6 +13,7 @@ from pistage.core.model import Feature
 from pistage.master.files.bundle_reader import BundleReader
 from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
 from tests.support.master.files.bundles import store_bundle
+from tests.support.master.reuse import a_real_agent
 
 PIPELINE = """
 name: Rows
@@ -86,3 +87,10 @@ async def test_only_answers_overtake_a_comparison(cluster: Cluster, monkeypatch:
     await agent.receive(wire.HeartbeatAck)
     may_end.set()
     assert [type(await agent.receive(wire.Assign | wire.Cancel)) for _ in range(2)] == [wire.Assign, wire.Cancel]
+
+
+@pytest.mark.real_clock("the agent runs steps as real processes")
+async def test_a_current_agent_gives_the_same_reason(tmp_path: Path) -> None:
+    async with a_master(tmp_path / "master") as api, a_real_agent([api.url], tmp_path):
+        run = await api.submit(PIPELINE.replace("run: x", "run: 'echo $PISTAGE_MATRIX_REGION >rows'") % "")
+        assert "extract:eu and extract:us have different contents at rows" in (await api.ended(run["id"]))["reason"]

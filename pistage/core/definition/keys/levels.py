@@ -80,7 +80,7 @@ WITH_CALL: Final = frozenset(
     | {"matrix", "max_parallel", "fail_fast"}
 )
 #: Keys of a called pipeline that only a whole run can follow. Its triggers and its title are simply not used.
-OF_WHOLE_RUNS: Final = ("concurrency", "notify", "priority", "queue")
+OF_WHOLE_RUNS: Final = ("concurrency", "notify", "priority", "queue", "run_timeout")
 #: Keys that define what a step runs. `settings` and `build` count only if no key before them is present.
 COMMANDS: Final = ("dep", "run", "script", "command", "entrypoint", "settings", "build", "publish")
 

@@ -5,6 +5,7 @@ import pytest
 from pistage.core import commands as c
 from pistage.core.definition.planner.planning import build_plan
 from pistage.master.triggers.waits import WaitTimer
+from tests.support.core.definition.documents import planned
 from tests.support.core.machine.cluster import DONE, FAILED
 from tests.support.core.machine.local_replica import LocalReplica
 
@@ -57,3 +58,10 @@ async def test_an_expired_run_fails_whatever_its_last_task_reports(result):
     assert await is_due_after(leader, 60_000)
     leader.run_to("clean", result)
     assert leader.run() == EXPIRED
+
+
+@pytest.mark.parametrize("key", ["call", "dep"])
+def test_the_timeout_of_a_called_pipeline_is_ignored_with_a_warning(key):
+    made = planned(f"name: P\ntasks: {{a: {{{key}: Lib}}}}", {"Lib": "name: Lib\nimage: i\nrun_timeout: 1m\nrun: x"})
+    assert made.plan.run_timeout_s is None
+    assert ["'run_timeout'" in one.message for one in made.warnings] == [True]

@@ -64,4 +64,4 @@ async def test_an_expired_run_fails_whatever_its_last_task_reports(result):
 def test_the_timeout_of_a_called_pipeline_is_ignored_with_a_warning(key):
     made = planned(f"name: P\ntasks: {{a: {{{key}: Lib}}}}", {"Lib": "name: Lib\nimage: i\nrun_timeout: 1m\nrun: x"})
     assert made.plan.run_timeout_s is None
-    assert ["'run_timeout'" in one.message for one in made.warnings] == [True]
+    assert ["'run_timeout'" in one.message for one in made.findings] == [True]

@@ -4,6 +4,9 @@ The contents of all files are concatenated in entry order and split into blocks.
 block starts a new one, so an unchanged large file produces the same blocks again. The entries are also packed into
 blocks. The root lists both kinds of blocks, and its digest identifies the bundle. No block exceeds `BLOCK_BYTES_MAX`
 bytes.
+
+Links that point outside an artifact are in the root itself. Versions before 0.6.0 create every listed link without a
+check, but ignore that part of the root.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ import msgspec
 from pistage.core import limits
 from pistage.core.paths.containment import is_clean
 from pistage.errors import Code, PistageError
-from pistage.value import Frozen
+from pistage.value import Frozen, replace
 from pistage.wire.packing import pack_value, unpack_value
 
 BLOCK_BYTES_MAX: Final = limits.BLOCK_BYTES_MAX
@@ -59,6 +62,7 @@ class BundleEntry(Frozen, not_compared="inode", gc=False):
     size: int = 0
     target: str = ""  # the target of a symlink
     is_growing: bool = False  # the file may still grow, so read only its first `size` bytes; this flag is not stored
+    is_outer: bool = False  # a link that points outside its artifact
     inode: Inode | None = None  # set for files found in a file tree; not stored
 
 
@@ -103,11 +107,13 @@ class BundleRoot(Frozen):
     files: int
     size: int
     top: str = ""
+    outer_links: bytes = b""  # packed like a block of entries
 
     def pack(self) -> bytes:
         """Serialize this top-level index of an artifact or cache, so that it can be stored as a single block."""
         lists = [[[one.digest, one.length] for one in blocks] for blocks in (self.contents, self.entries)]
-        packed = pack_value([_VERSION, *lists, self.files, self.size, *([_bytes(self.top)] if self.top else [])])
+        rest = [_bytes(self.top), self.outer_links] if self.outer_links else [_bytes(self.top)] if self.top else []
+        packed = pack_value([_VERSION, *lists, self.files, self.size, *rest])
         if len(packed) > BLOCK_BYTES_MAX:
             raise PistageError(Code.INVALID, f"an artifact or cache of {self.size} bytes is too large")
         return packed
@@ -130,7 +136,10 @@ def unpack_root(packed: bytes) -> BundleRoot:
             top = _text(rest[0]) if rest and isinstance(rest[0], bytes) else ""
             if top and not is_clean(top):
                 raise _damaged()
-            return BundleRoot(contents=_blocks(contents), entries=_blocks(entries), files=files, size=size, top=top)
+            links = rest[1] if rest[1:] and isinstance(rest[1], bytes) else b""
+            return BundleRoot(
+                contents=_blocks(contents), entries=_blocks(entries), files=files, size=size, top=top, outer_links=links
+            )
         case _:
             raise _damaged()
 
@@ -173,6 +182,24 @@ def unpack_entries(blocks: Iterable[bytes]) -> list[BundleEntry]:
     if not leaves.isdisjoint(parents):
         raise _damaged()
     return entries
+
+
+def pack_outer_links(links: Sequence[BundleEntry]) -> bytes:
+    """Serialize links for `BundleRoot.outer_links`."""
+    return pack_value([_row(link) for link in links]) if links else b""
+
+
+def fit_in_root(links: Sequence[BundleEntry]) -> bool:
+    """Return whether these outer links leave half of a root for its lists of blocks."""
+    return len(pack_outer_links(links)) <= BLOCK_BYTES_MAX // 2
+
+
+def unpack_outer_links(root: BundleRoot) -> list[BundleEntry]:
+    """Deserialize the links that point outside an artifact. Raise `PistageError` (`invalid`) if they are malformed."""
+    links = unpack_entries([root.outer_links]) if root.outer_links else []
+    if any(link.kind is not FileKind.LINK for link in links):
+        raise _damaged()
+    return [replace(link, is_outer=True) for link in links]
 
 
 def _row(entry: BundleEntry) -> list[Any]:

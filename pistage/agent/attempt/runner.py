@@ -615,7 +615,7 @@ class Runner:
             with self._phases.timed(Phase.CHECKOUT, applies=self._assign.task.checkout):
                 await self._checkout.put()
             with self._phases.timed(Phase.DOWNLOADS, applies=self._assign.files):
-                await self._files.put_at_start()
+                await self._files.put_at_start(is_on_host=self._runtime.name == "host")
             await self._share.put()
         with self._phases.timed(Phase.SERVICES, applies=self._assign.task.services):
             await self._services.start(is_new=is_new)

@@ -17,6 +17,7 @@ from pistage.agent.attempt.cancellation import StopController, StoppedError
 from pistage.agent.attempt.changing_files import store_when_stable
 from pistage.agent.attempt.foreign_mounts import StepMounts
 from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
+from pistage.agent.files.outer_links import inner_target, outer_target, restore_links
 from pistage.agent.files.transfers import FileTransfers
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.containers import WORKSPACE
@@ -27,13 +28,12 @@ from pistage.agent.runtimes.common.step_users import kinds_of_steps
 from pistage.background import running
 from pistage.core.attempt_events import ArtifactStored, AttemptEvent, StepStarted
 from pistage.core.model import Result, State
-from pistage.core.paths.containment import stays_inside
 from pistage.core.paths.selection import Selection, root_of
 from pistage.core.plans.artifacts_and_caches import Artifact, KeepWhen
 from pistage.core.plans.plan import FailureClass
 from pistage.value import replace
 from pistage.wire import now_ms
-from pistage.wire.bundles import BundleEntry, FileKind
+from pistage.wire.bundles import BundleEntry, FileKind, fit_in_root
 from pistage.wire.job_files import find_conflict
 from pistage.wire.stored_files import UploadRequest
 
@@ -82,7 +82,7 @@ class WorkspaceFiles:
         if self._last_chance is not None and not self._last_chance.expired():
             self._last_chance.reschedule(0)
 
-    async def put_at_start(self) -> None:
+    async def put_at_start(self, *, is_on_host: bool = True) -> None:
         """Restore the artifacts of other tasks and the task's own checkpoints into the workspace.
 
         Call this before the first step. Raises ExecutionError on failure.
@@ -103,18 +103,25 @@ class WorkspaceFiles:
         ):
             raise ExecutionError(FailureClass.REFUSED, conflict)
         tree, now_ns = await self._executor.workspace(), time.time_ns()
+        links: dict[str, BundleEntry] = {}
         for files in self._assign.files:
             try:
                 below = _clean(files.directory) if files.directory else None
                 # Restored artifacts get the current time as their mtime, like a checkout. Otherwise an artifact of a
                 # reused task could seem older than a cached build that was made from other contents. Only the task's
                 # own checkpoint keeps its original times.
-                mtime_ns = now_ns if files.directory or files.source else None
-                await self._transfers.put(files.bundle, tree, directory=below, mtime_ns=mtime_ns)
+                is_checkpoint = not (files.directory or files.source)
+                mtime_ns = None if is_checkpoint else now_ns
+                await self._transfers.put(
+                    files.bundle, tree, directory=below, is_kept=not is_checkpoint, mtime_ns=mtime_ns, outer_links=links
+                )
             except ExecutionError as error:
                 what = f"the files of {files.source or 'an earlier attempt'}"
                 what = f"the files for {files.directory}" if files.directory else what
                 raise ExecutionError(error.failure, f"{what} could not be restored: {error.reason}") from None
+        for reason, paths in (await restore_links(tree, links.values(), is_on_host=is_on_host)).items():
+            names = abbreviate_names([display_path(path) for path in paths])
+            self._remarks.add(f"links that {reason} were not restored: {names}")
         for artifact in self._assign.task.artifacts:
             if artifact.is_resumed and artifact.every_s is not None:
                 found = await tree.find(Selection(artifact.paths, artifact.exclude))
@@ -212,7 +219,7 @@ class WorkspaceFiles:
             return entries
 
         async def store(entries: Sequence[BundleEntry]) -> None:
-            if any(entry.kind is not FileKind.DIRECTORY for entry in entries):
+            if any(entry.kind is not FileKind.DIRECTORY and not entry.is_outer for entry in entries):
                 if entries != self._seen.get(artifact.name):
                     await self._send(artifact, tree, entries, top)
             elif is_last and not artifact.may_be_missing:
@@ -252,12 +259,12 @@ class WorkspaceFiles:
     async def _found(self, artifact: Artifact, tree: LinkedTree) -> tuple[list[BundleEntry], str]:
         """Find the files that match an artifact's paths, and return them with the artifact's root directory.
 
-        Special files, such as sockets, and links that point outside the artifact are omitted with a warning.
+        Special files, such as sockets, and relative links that leave the workspace are omitted with a warning.
         """
         found = await tree.find(Selection(artifact.paths, artifact.exclude))
         top = artifact_root(artifact.paths, found.entries)
         found = replace(found, entries=await self._without_mounts(artifact, tree, found.entries))
-        kept, lost = [], []
+        kept, outer, lost = [], [], []
         # Use only the plan to decide whether the checkout may have been made writable for other users. Whether that
         # really happened depends on which images the agent had.
         may_be_open = self._assign.task.checkout is not None and len(kinds_of_steps(self._assign.task)) > 1
@@ -265,12 +272,19 @@ class WorkspaceFiles:
             if entry.path == top:
                 continue
             target = inner_target(entry, top, tree.names) if entry.kind is FileKind.LINK else ""
-            if target is None:
-                lost.append(display_path(entry.path))
-            else:
+            if target is not None:
                 kept.append(replace(entry, target=target) if target != entry.target else entry)
+            elif (target := outer_target(entry, tree.names)) is not None:
+                outer.append(replace(entry, target=target, is_outer=True))
+            else:
+                lost.append(display_path(entry.path))
+        if fit_in_root(outer):
+            kept += outer
+        else:
+            self._remarks.add(f"artifact {artifact.name} omits {len(outer):,} links that point outside it: too many")
         if lost:
-            self._remarks.add(f"artifact {artifact.name} omits links that point outside it: {abbreviate_names(lost)}")
+            names = abbreviate_names(lost)
+            self._remarks.add(f"artifact {artifact.name} omits links that point outside the workspace: {names}")
         if found.others:
             others = abbreviate_names([display_path(path) for path in found.others])
             self._remarks.add(f"artifact {artifact.name} omits special files, such as sockets and pipes: {others}")
@@ -322,22 +336,6 @@ def artifact_root(patterns: Sequence[str], entries: Sequence[BundleEntry]) -> st
         root = root_of(pattern)
         tops.append(root if root != pattern or root in directories else posixpath.dirname(root))
     return posixpath.commonpath(tops)
-
-
-def inner_target(link: BundleEntry, top: str, names: Sequence[str]) -> str | None:
-    """Return a symbolic link's target as a relative path, for storing the link in an artifact.
-
-    A relative link still works when the artifact is extracted elsewhere. Return None if the target is outside `top`,
-    the artifact's root directory. `names` lists the absolute paths at which the workspace is visible, for resolving an
-    absolute target.
-    """
-    path = link.path[len(top) :].strip("/")
-    if not link.target.startswith("/"):
-        return link.target if stays_inside(path, link.target) else None
-    for name in (posixpath.join(name, top).rstrip("/") for name in names):
-        if f"{link.target}/".startswith(f"{name}/") and ".." not in link.target.split("/"):
-            return posixpath.relpath(f"/{link.target[len(name) :].strip('/')}", f"/{posixpath.dirname(path)}")
-    return None
 
 
 def _closed(entry: BundleEntry) -> BundleEntry:

@@ -30,7 +30,9 @@ from pistage.wire.bundles import (
     FileKind,
     block_of,
     pack_entries,
+    pack_outer_links,
     unpack_entries,
+    unpack_outer_links,
     unpack_root,
 )
 from pistage.wire.stored_files import CacheRequest, FoundCache, UploadRequest
@@ -116,14 +118,24 @@ class FileTransfers:
         lengths, packed_entries = await run_in_thread(_cut, entries, named, is_cut_by_path)
         files = [entry for entry in entries if entry.kind is FileKind.FILE]
         contents = await self.send_blocks(partial(tree.read, files), lengths, is_kept)
-        return await self.send_index(contents, packed_entries, files=_count(entries), top=top, is_kept=is_kept)
+        links = pack_outer_links(_renamed([entry for entry in entries if entry.is_outer], named))
+        return await self.send_index(
+            contents, packed_entries, files=_count(entries), top=top, is_kept=is_kept, outer_links=links
+        )
 
     async def send_index(
-        self, contents: tuple[FileBlock, ...], entries: list[bytes], *, files: int, top: str = "", is_kept: bool = False
+        self,
+        contents: tuple[FileBlock, ...],
+        entries: list[bytes],
+        *,
+        files: int,
+        top: str = "",
+        is_kept: bool = False,
+        outer_links: bytes = b"",
     ) -> StoredBundle:
         """Complete a bundle whose `contents` are stored, by uploading its packed `entries` and its root."""
         index, size = await self._send_all(entries, is_kept), sum(block.length for block in contents)
-        root = BundleRoot(contents=contents, entries=index, files=files, size=size, top=top)
+        root = BundleRoot(contents=contents, entries=index, files=files, size=size, top=top, outer_links=outer_links)
         try:
             packed = root.pack()
         except PistageError as error:
@@ -215,7 +227,7 @@ class FileTransfers:
                 packed = [data async for data in self._each_kept(root.entries)]
             else:
                 packed = [await self.requests.get(block.name) for block in root.entries]
-            return root, await run_in_thread(unpack_entries, packed)
+            return root, await run_in_thread(lambda: unpack_entries(packed) + unpack_outer_links(root))
         except PistageError as error:
             raise ExecutionError(FailureClass.FAILURE, error.message) from None
 
@@ -228,12 +240,16 @@ class FileTransfers:
         placed: PathMapper | None = None,
         is_kept: bool = False,
         mtime_ns: int | None = None,
+        outer_links: dict[str, BundleEntry] | None = None,
     ) -> StoredBundle:
         """Download an artifact or a cache from the masters, and write its files into `tree`.
 
         `bundle` is the digest of the artifact or cache. By default the files go to their original paths. Pass
         `directory` to put them under that directory, or the function `placed` to map each path to a new path.
         `mtime_ns` replaces the stored modification times.
+
+        Links that point outside the artifact are not created, but added to `outer_links` by path. Links of earlier
+        artifacts are removed from there if this one replaces them.
         """
         root, entries = await self.read_index(bundle, is_kept)
         if sum(block.length for block in root.contents) != sum(entry.size for entry in entries):
@@ -242,13 +258,16 @@ class FileTransfers:
         entries = await run_in_thread(_renamed, entries, (lambda path: f"{above}/{path}") if above else placed)
         if mtime_ns is not None:
             entries = await run_in_thread(list, (replace(entry, mtime_ns=mtime_ns) for entry in entries))
+        if root.outer_links or outer_links:
+            entries = await run_in_thread(_defer_outer_links, entries, {} if outer_links is None else outer_links)
         with self._kept.pinned(block.name for block in root.contents):
             await self._write(root, entries, tree, is_kept)
         return StoredBundle(name=bundle, files=root.files, size=root.size)
 
     async def _write(self, root: BundleRoot, entries: Sequence[BundleEntry], tree: FileTree, is_kept: bool) -> None:
+        is_kept = is_kept and self._kept.could_hold(root.size)  # otherwise it would only evict everything else
         # A partial cache is worse than none, and a master may fail at any time, so download everything before writing.
-        if is_kept and self._kept.could_hold(root.size) and await self._has_fetched(root.contents):
+        if is_kept and await self._has_fetched(root.contents):
             await tree.write(entries, self._each_kept(root.contents))
             return
         async with self._download(root.contents, is_kept) as pieces:
@@ -324,9 +343,19 @@ def _renamed(entries: Sequence[BundleEntry], name: PathMapper | None) -> list[Bu
     return [entry if (path := name(entry.path)) == entry.path else replace(entry, path=path) for entry in entries]
 
 
+def _defer_outer_links(entries: Sequence[BundleEntry], links: dict[str, BundleEntry]) -> list[BundleEntry]:
+    """Update `links` with the outer links among `entries`, and return the other entries."""
+    for entry in entries:
+        if entry.is_outer:
+            links[entry.path] = entry
+        else:
+            links.pop(entry.path, None)
+    return [entry for entry in entries if not entry.is_outer]
+
+
 def _cut(entries: Sequence[BundleEntry], name: PathMapper | None, is_by_path: bool) -> tuple[list[int], list[bytes]]:
     """Return the lengths of the blocks with the contents of `entries`, and the blocks that list them."""
-    entries = _renamed(entries, name)
+    entries = _renamed([entry for entry in entries if not entry.is_outer], name)
     if is_by_path:
         return lengths_by_path(entries), list(index_by_path(entries))
     return list(block_lengths(entry.size for entry in entries)), list(pack_entries(entries))

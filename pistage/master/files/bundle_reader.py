@@ -17,7 +17,7 @@ from pistage.core import limits
 from pistage.core.bounded_cache import BoundedCache
 from pistage.master.files.store import BlockStore
 from pistage.value import Frozen
-from pistage.wire.bundles import BundleEntry, BundleRoot, unpack_entries, unpack_root
+from pistage.wire.bundles import BundleEntry, BundleRoot, unpack_entries, unpack_outer_links, unpack_root
 
 #: How many file offsets are cached in memory. A user who browses an HTML report requests many files of the same
 #: artifact.
@@ -56,6 +56,10 @@ class BundleReader:
         """Load one page of the file list of an artifact or cache. `number` is the page's index in `root.entries`."""
         packed = await self._blocks.get(root.entries[number].digest)
         return await self._blocks.run(unpack_entries, (packed,))
+
+    async def outer_links(self, root: BundleRoot) -> list[BundleEntry]:
+        """Return the links that point outside an artifact, which no page of `entries` has."""
+        return await self._blocks.run(unpack_outer_links, root) if root.outer_links else []
 
     async def find(self, bundle: str, root: BundleRoot, path: str) -> PlacedEntry | None:
         """Find a file by its path in a bundle (the files of one artifact or cache).

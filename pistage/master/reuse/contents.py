@@ -134,6 +134,8 @@ class ContentDigests:
             digest = hashlib.sha256(b"".join(block.digest for block in root.contents))
             for number in range(len(root.entries)):
                 digest.update(await asyncio.to_thread(_without_times, await self._bundles.entries(root, number)))
+            if root.outer_links:
+                digest.update(await asyncio.to_thread(_without_times, await self._bundles.outer_links(root)))
             self._recent.keep(bundle, known := digest.hexdigest(), 0)
         return known
 

@@ -37,6 +37,17 @@ def seen(directory: Path) -> dict[str, bytes | str | None]:
     return found
 
 
+@pytest.mark.parametrize("files", [{}, {"a": b"1"}])
+async def test_download_reports_outer_links_instead_of_creating_them(tmp_path: Path, files: dict[str, bytes]) -> None:
+    async with a_master(tmp_path / "m") as api:
+        bundle = await store_bundle(api, files, outer_links={"python": "/usr/bin/python3", "ui": "../ui"})
+        run = await a_run_with(api, {"tree": bundle})
+        async with through_a_breaking_line(api) as (client, _):
+            saved = await client.save_artifact(run, "main", "tree", tmp_path / "out")
+    assert saved.left_out == ("python -> /usr/bin/python3", "ui -> ../ui")
+    assert seen(tmp_path / "out") == files
+
+
 async def test_download_survives_repeated_connection_failures(tmp_path: Path) -> None:
     async with a_master(tmp_path / "m") as api:
         run = await a_run_with(api, {"report": await store_bundle(api, FILES, block_bytes=30_000)})

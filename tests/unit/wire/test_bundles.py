@@ -58,15 +58,36 @@ def test_entry_below_a_link_or_a_file_is_rejected(above: FileKind) -> None:
             bundles.unpack_entries(bundles.pack_entries(order))
 
 
+def with_outer_links(*links: BundleEntry) -> BundleRoot:
+    return BundleRoot(contents=(), entries=(), files=0, size=0, outer_links=bundles.pack_outer_links(links))
+
+
+def test_outer_links_round_trip_and_leave_other_roots_unchanged() -> None:
+    link = BundleEntry(path="bin/python", kind=FileKind.LINK, target="/usr/bin/python3", is_outer=True)
+    assert bundles.unpack_outer_links(bundles.unpack_root(with_outer_links(link).pack())) == [link]
+    assert with_outer_links().pack() == pack_value([1, [], [], 0, 0])
+    assert bundles.fit_in_root([link] * 1_000) and not bundles.fit_in_root([link] * 100_000)
+
+
+@pytest.mark.parametrize("entry", [ENTRIES[1], BundleEntry(path="../a", kind=FileKind.LINK, target="b")])
+def test_outer_link_must_be_a_link_at_a_path_in_the_artifact(entry: BundleEntry) -> None:
+    with pytest.raises(PistageError, match="not a valid index"):
+        bundles.unpack_outer_links(with_outer_links(entry))
+
+
 def test_corrupt_index_is_read_or_cleanly_rejected() -> None:
     chance = random.Random(5)
     whole = [next(bundles.pack_entries(ENTRIES)), BundleRoot(contents=(), entries=(), files=0, size=0).pack()]
+    whole.append(with_outer_links(ENTRIES[2]).pack())
     for _ in range(2_000):
         data = bytearray(chance.choice(whole))
         for _ in range(chance.randint(0, 3)):
             data[chance.randrange(len(data))] = chance.randrange(256)
         del data[chance.randint(len(data) // 2, len(data)) :]
-        for read in (bundles.unpack_root, lambda data: bundles.unpack_entries([data])):
+        for read in (
+            lambda data: bundles.unpack_outer_links(bundles.unpack_root(data)),
+            lambda data: bundles.unpack_entries([data]),
+        ):
             try:
                 read(bytes(data))
             except PistageError as error:

@@ -87,6 +87,8 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
         number, first = _place_in(request)
         root = await self.files.reader.root(artifact.bundle)
         entries = await self.files.reader.entries(root, number) if number < len(root.entries) else []
+        if number == max(len(root.entries) - 1, 0):
+            entries += await self.files.reader.outer_links(root)
         part = entries[first : first + ENTRIES_MAX]
         cursor = f"{number}.{first + ENTRIES_MAX}" if first + ENTRIES_MAX < len(entries) else f"{number + 1}.0"
         is_last = cursor.endswith(".0") and number + 1 >= len(root.entries)

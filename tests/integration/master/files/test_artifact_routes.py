@@ -70,9 +70,9 @@ async def test_file_can_be_downloaded_whole_or_by_range(tmp_path: Path) -> None:
         assert (await get(api, f"{base}/pages"))[0] == 404
 
 
-async def test_tar_download_contains_all_files(tmp_path: Path) -> None:
+async def test_tar_download_contains_all_files_but_no_outer_links(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
-        run = await a_run_with(api, {"report": await store_bundle(api, FILES, block_bytes=700)})
+        run = await a_run_with(api, {"report": await store_bundle(api, FILES, 700, {"python": "/usr/bin/python3"})})
         status, data, headers = await get(api, f"/api/v1/runs/{run}/artifacts/main/report?as=tar")
         assert (status, headers["Content-Type"]) == (200, "application/x-tar")
         with tarfile.open(fileobj=io.BytesIO(data)) as archive:

@@ -9,7 +9,15 @@ from typing import Any
 
 from pistage import wire
 from pistage.core import commands as c
-from pistage.wire.bundles import BLOCK_BYTES_MAX, BundleEntry, BundleRoot, FileKind, block_of, pack_entries
+from pistage.wire.bundles import (
+    BLOCK_BYTES_MAX,
+    BundleEntry,
+    BundleRoot,
+    FileKind,
+    block_of,
+    pack_entries,
+    pack_outer_links,
+)
 from tests.support.master.fakes import Api, an_agent
 
 
@@ -39,13 +47,17 @@ async def put(api: Api, data: bytes) -> None:
 
 
 async def store_bundle(
-    api: Api, files: Mapping[str, bytes | str | None], block_bytes: int = BLOCK_BYTES_MAX
+    api: Api,
+    files: Mapping[str, bytes | str | None],
+    block_bytes: int = BLOCK_BYTES_MAX,
+    outer_links: Mapping[str, str] | None = None,
 ) -> tuple[str, BundleRoot]:
     """Store the files, and return the name and root of their bundle."""
     contents, entries = list(contents_of(files, block_bytes)), list(pack_entries(entries_of(files)))
     root = BundleRoot(
         contents=tuple(map(block_of, contents)),
         entries=tuple(map(block_of, entries)),
+        outer_links=pack_outer_links(entries_of(outer_links or {})),
         files=len(files),
         size=sum(map(len, contents)),
     )

@@ -70,7 +70,7 @@ def keeping(text: str, *artifacts: Artifact, **fields: object) -> Task:
 MAKE = r"""
 mkdir -p dist/bin 'dist/ü ñ'; printf app >dist/bin/app; chmod 750 dist/bin/app; ln -s bin/app dist/now
 printf 1 >'dist/ü ñ/日本'; printf 2 >"$(printf 'dist/\377\n"')"; ln -s "$PWD/dist/bin" dist/inside
-ln -s /etc dist/outside; ln -s ../../x dist/up; mkfifo dist/pipe; printf no >dist/left-out
+ln -s ../../x dist/up; mkfifo dist/pipe; printf no >dist/left-out
 """
 
 
@@ -79,7 +79,7 @@ async def test_artifact_passes_files_to_the_next_task(master: FakeMaster) -> Non
     end = await master.run(keeping(MAKE, site))
     assert end.result.state is State.SUCCEEDED, end.result.reason
     assert end.notes == (
-        "a task: artifact site omits links that point outside it: dist/outside, dist/up",
+        "a task: artifact site omits links that point outside the workspace: dist/up",
         "a task: artifact site omits special files, such as sockets and pipes: dist/pipe",
     )
     stored = master.artifacts_of(end.attempt_id)["site"]
@@ -92,6 +92,69 @@ async def test_artifact_passes_files_to_the_next_task(master: FakeMaster) -> Non
     assert end.result.state is State.SUCCEEDED, master.stderr(end.attempt_id)
     assert master.stdout(end.attempt_id) == b"appapp12-rwxr-x---\n"
     assert end.notes == ("a task: there is no directory x: b left no artifact y",)
+
+
+async def artifact_of(master: FakeMaster, path: str, text: str, directory: str = "") -> StoredFiles:
+    end = await master.run(keeping(f"mkdir -p {path}; cd {path}; : >.x; {text}", Artifact(name="a", paths=(path,))))
+    assert (end.result.state, end.notes) == (State.SUCCEEDED, ()), end.result.reason
+    return StoredFiles(directory=directory, bundle=master.artifacts_of(end.attempt_id)["a"].bundle, source="t.a")
+
+
+async def output_with(master: FakeMaster, text: str, *files: StoredFiles) -> tuple[list[str], list[str]]:
+    end = await master.run(keeping(text), files=files)
+    assert end.result.state is State.SUCCEEDED, (end.result.reason, master.stderr(end.attempt_id))
+    return master.stdout(end.attempt_id).decode().split(), [note.removeprefix("a task: ") for note in end.notes]
+
+
+async def test_artifact_keeps_links_into_the_workspace(master: FakeMaster) -> None:
+    modules = await artifact_of(master, "modules", 'ln -s ../ui relative; ln -s "$(dirname "$PWD")/ui" absolute')
+    text = "mkdir ui; echo 1 >ui/a; cat modules/relative/a modules/absolute/a"
+    assert await output_with(master, text, modules) == (["1", "1"], [])
+    assert [one.path for one in master.files.read(modules.bundle)[1]] == [".x"], "older agents check no links"
+    moved = StoredFiles(directory=".", bundle=modules.bundle)
+    notes = ["links that point outside the workspace were not restored: relative"]
+    assert await output_with(master, "ls", moved) == (["absolute"], notes)
+
+
+async def test_absolute_link_is_restored_except_on_the_host(master: FakeMaster, request: pytest.FixtureRequest) -> None:
+    venv = await artifact_of(master, "venv", "ln -s /bin/sh python3; ln -s python3 sh")
+    found = await output_with(master, "readlink venv/python3 && venv/sh -c 'echo ran'; true", venv)
+    if request.node.callspec.params["agent"] == "host":
+        assert found == ([], ["links that point outside the workspace were not restored: venv/python3"])
+    else:
+        assert found == (["/bin/sh", "ran"], [])
+
+
+async def test_no_artifact_is_unpacked_through_an_outer_link(master: FakeMaster) -> None:
+    victim = await artifact_of(master, "victim", "touch own")
+    links = await artifact_of(master, "out", "for one in a b; do ln -s ../victim $one; done; ln -s . in")
+    file = await artifact_of(master, "out/a", "touch file")
+    text = "for one in b in; do mkdir -p out/$one; ln -s ../../victim out/$one/link; done; touch out/.x"
+    end = await master.run(keeping(text, Artifact(name="a", paths=("out/.x", "out/*/link"))))
+    below = StoredFiles(directory="out", bundle=master.artifacts_of(end.attempt_id)["a"].bundle)
+    assert await output_with(master, "find out victim ! -type d ! -name .x | sort", victim, links, file, below) == (
+        ["out/a/file", "out/b", "out/in", "victim/own"],
+        [
+            "links that would replace a directory were not restored: out/a",
+            "links that are below a link, a file or a read-only directory were not restored: out/b/link, out/in/link",
+        ],
+    )
+
+
+@pytest.mark.by_day("host")
+async def test_later_artifact_wins_between_a_file_and_an_outer_link(master: FakeMaster) -> None:
+    link, file = [await artifact_of(master, "out", text) for text in ("ln -s ../there a", "echo file >a")]
+    assert await output_with(master, "echo link >there; cat out/a", link, file) == (["file"], [])
+    assert await output_with(master, "echo link >there; cat out/a", file, link) == (["link"], [])
+
+
+@pytest.mark.by_day("host")
+async def test_agent_downloads_an_artifact_once(master: FakeMaster) -> None:
+    files = [await artifact_of(master, name, f"echo {name} >file") for name in "ab"]
+    assert await output_with(master, "cat a/file b/file; echo changed >a/file", *files) == (["a", "b"], [])
+    downloads = master.files.calls["get"]
+    assert await output_with(master, "cat a/file b/file", *files) == (["a", "b"], [])
+    assert master.files.calls["get"] == downloads
 
 
 @pytest.mark.by_day("host")

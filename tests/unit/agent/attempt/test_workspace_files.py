@@ -5,7 +5,8 @@ A checkpoint is an artifact that is saved while the task is still writing.
 
 import pytest
 
-from pistage.agent.attempt.workspace_files import artifact_root, in_checkpoint, inner_target
+from pistage.agent.attempt.workspace_files import artifact_root, in_checkpoint
+from pistage.agent.files.outer_links import inner_target
 from pistage.wire.bundles import BundleEntry, FileKind
 
 FOUND = [

@@ -1,0 +1,71 @@
+"""Symbolic links that point outside their artifact, such as those of an npm workspace or a virtual environment.
+
+They are created after all artifacts of a task are unpacked, so that no file is written through them.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import AsyncIterator, Collection, Sequence
+from stat import S_IWUSR
+
+from pistage.agent.runtimes.common.containers import WORKSPACE
+from pistage.agent.runtimes.common.file_trees import FileTree
+from pistage.agent.runtimes.common.linked_paths import way_to
+from pistage.core.paths.containment import stays_inside
+from pistage.value import replace
+from pistage.wire.bundles import BundleEntry, FileKind
+
+
+def inner_target(link: BundleEntry, top: str, names: Sequence[str]) -> str | None:
+    """Return a symbolic link's target as a relative path, or None if it is outside the workspace directory `top`.
+
+    A relative link still works when `top` is extracted elsewhere. `names` lists the absolute paths at which the
+    workspace is visible, for resolving an absolute target.
+    """
+    path = link.path[len(top) :].strip("/")
+    if not link.target.startswith("/"):
+        return link.target if stays_inside(path, link.target) else None
+    for name in (posixpath.join(name, top).rstrip("/") for name in names):
+        if f"{link.target}/".startswith(f"{name}/") and ".." not in link.target.split("/"):
+            return posixpath.relpath(f"/{link.target[len(name) :].strip('/')}", f"/{posixpath.dirname(path)}")
+    return None
+
+
+def outer_target(link: BundleEntry, names: Sequence[str]) -> str | None:
+    """Return a link's target as a container needs it, or None if it is relative and leaves the workspace."""
+    if not link.target.startswith("/"):
+        return inner_target(link, "", names)
+    name = max((name for name in names if f"{link.target}/".startswith(f"{name}/")), key=len, default=None)
+    return link.target if name is None else WORKSPACE + link.target.removeprefix(name)
+
+
+async def restore_links(tree: FileTree, links: Collection[BundleEntry], *, is_on_host: bool) -> dict[str, list[str]]:
+    """Create links in the workspace `tree`. Return the paths of the omitted ones, by a clause that gives the reason."""
+    paths = {link.path for link in links if link.path.isprintable()}  # Docker's API cannot query non-UTF-8 paths
+    found = {one.path: one for one in await tree.look_at(sorted({part for path in paths for part in way_to(path)}))}
+    directories = {path: one.mode for path, one in found.items() if one.kind is FileKind.DIRECTORY}
+    leaves = (paths | found.keys()) - directories.keys()
+    kept, omitted = [], dict[str, list[str]]()
+    for link in links:
+        parent = posixpath.dirname(link.path)
+        target = inner_target(link, "", (WORKSPACE,)) if is_on_host else outer_target(link, ())
+        if target is None:
+            reason = "point outside the workspace"
+        elif link.path not in paths:
+            reason = "have unprintable names"
+        elif link.path in directories:
+            reason = "would replace a directory"
+        elif not leaves.isdisjoint(way_to(parent)) or not directories.get(parent, S_IWUSR) & S_IWUSR:
+            reason = "are below a link, a file or a read-only directory"
+        else:
+            kept.append(replace(link, target=target))
+            continue
+        omitted.setdefault(reason, []).append(link.path)
+    if kept:
+        await tree.write(kept, _no_contents())
+    return omitted
+
+
+async def _no_contents() -> AsyncIterator[bytes]:
+    yield b""

@@ -3,8 +3,8 @@
 Tasks are grouped into bands (see `Band`), which take turns. The most urgent band goes first (`Band.level`: the priority
 of queue and run, plus one point per minute without a placement, so that no band starves). Ties go to the band whose
 user has reserved the smallest share of the cluster (fair share), then to the one that was served longest ago. Within a
-band, the oldest run goes first. If projects are isolated, each project offers its first band, and these take turns
-regardless of run priorities.
+band, the oldest run goes first, and within a run the task with the longest path (see `hints`). If projects are
+isolated, each project offers its first band, and these take turns regardless of run priorities.
 
 A task for which no agent has capacity is passed over, so that small tasks fill the gaps that large ones leave. After
 `KEEP_AFTER_MS`, an agent is reserved for such a task until enough of it is free. The same applies within a project's
@@ -21,7 +21,7 @@ from typing import Final
 from pistage.core.changes import TaskId, TaskQueued
 from pistage.core.scheduler.agents import AgentLoad
 from pistage.core.scheduler.projects import amounts_of
-from pistage.core.scheduler.queue_order import Place
+from pistage.core.scheduler.queue_order import Place, task_at
 from pistage.core.scheduler.shapes import Shape
 from pistage.core.scheduler.task_queues import Band, WaitingLine
 from pistage.core.scheduler.view import QueuedTask, View
@@ -82,7 +82,7 @@ def decide(view: View, now: int, *, most: int = PLACED_AT_ONCE_MAX) -> Decision:
     turns = _Turns(view, now)
     ranked_max = view.fleet.ranked + _RANKED_AT_ONCE_MAX
     while len(placements) < most and view.fleet.ranked < ranked_max and (line := turns.next()) is not None:
-        entry = view.entry(line.first[1:])
+        entry = view.entry(task_at(line.first))
         assert entry is not None, "a task in a waiting line is queued"
         agent = line.shape.best(view.fleet, line.band.queue.placing, entry.task.tried_on)
         # An agent that handed the task back is worse than one where it failed.
@@ -91,12 +91,21 @@ def decide(view: View, now: int, *, most: int = PLACED_AT_ONCE_MAX) -> Decision:
         if agent is None:
             line.shape.block()
         else:
-            placements.append(_placed(view, entry, agent, now))
+            placements.append(_placed(view, entry, _preferred(view, entry, line, agent), now))
     is_more = turns.next() is not None
     if not is_more:
         view.due.clear()
     is_more |= not view.shapes.is_swept(view.fleet)
     return Decision(placements=tuple(placements), expired=tuple(expired), wake_at=view.next_at, is_more=is_more)
+
+
+def _preferred(view: View, entry: QueuedTask, line: WaitingLine, best: AgentLoad) -> AgentLoad:
+    """Return the agent on which the task last passed if it is as good as `best`, since it has the task's data."""
+    last = view.fleet.agents.get(entry.hint.agent_id)
+    if last is None or last.info.id in entry.task.tried_on or not line.shape.fits(last):
+        return best
+    want, placing = line.shape.demand.resources, line.band.queue.placing
+    return last if last.score(want, placing)[:-1] == best.score(want, placing)[:-1] else best
 
 
 def _placed(view: View, entry: QueuedTask, agent: AgentLoad, now: int) -> Placement:
@@ -251,7 +260,7 @@ def _forget_refusals(view: View, now: int) -> None:
     """
     for shape in [one for one in view.shapes if one.refused_by and one.lines]:
         if not any(agent.is_up and shape.suits(agent) for agent in view.fleet.agents.values()):
-            while shape.lines and (entry := view.entry(next(iter(shape.lines)).first[1:])) is not None:
+            while shape.lines and (entry := view.entry(task_at(next(iter(shape.lines)).first))) is not None:
                 view.take(TaskQueued(replace(entry.task, refused_by=frozenset())), now)
 
 
@@ -281,7 +290,7 @@ def _keep_agents_for_starving_tasks(view: View, now: int) -> None:
     At most a quarter of the agents, but at least one, can be reserved. Backfill tasks get no reservation.
     """
     left = max(1, len(view.fleet.agents) // 4) - len(view.fleet.kept)
-    firsts = (view.entry(line.first[1:]) for shape in view.shapes if shape.is_blocked for line in shape.lines)
+    firsts = (view.entry(task_at(line.first)) for shape in view.shapes if shape.is_blocked for line in shape.lines)
     starving = [entry for entry in firsts if entry is not None and now - entry.task.ready_at >= KEEP_AFTER_MS]
     for entry in sorted(starving, key=lambda entry: (entry.task.ready_at, entry.task.id)):
         if left <= 0:
@@ -313,7 +322,7 @@ def _keep_quota_for_starving_tasks(view: View, now: int) -> None:
         lines.sort(key=lambda line: (-line.band.level(now), view.fleet.share_of(line.band.owner), line.first))
         in_turn = islice(dict.fromkeys(line.shape for line in lines), _RANKED_AT_ONCE_MAX)
         chosen = next((shape for shape in in_turn if _could_run(view, shape)), None)
-        entry = next((view.entry(line.first[1:]) for line in lines if line.shape is chosen), None)
+        entry = next((view.entry(task_at(line.first)) for line in lines if line.shape is chosen), None)
         is_starving = entry is not None and not entry.task.is_backfill and now - entry.task.ready_at >= KEEP_AFTER_MS
         view.held.keep(project, chosen if is_starving else None)
 

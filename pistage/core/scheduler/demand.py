@@ -11,6 +11,7 @@ from pistage.core.demand import Demand
 from pistage.core.limits import LEGS_MAX
 from pistage.core.quotas import Quota
 from pistage.core.scheduler.projects import ProjectLoad, amounts_of
+from pistage.core.scheduler.queue_order import task_at
 from pistage.core.scheduler.shapes import Shape
 from pistage.core.scheduler.task_queues import ConcurrencyGate, RunLimits, WaitingLine
 from pistage.core.scheduler.view import View
@@ -60,7 +61,7 @@ def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shorta
             if (group := line.gate.task_group) is not None:
                 fitting.append(view.gates.slots.count_free(group, line.gate.task_limit))
             counts[line] = count = _let_through(view.gates, line, min([len(line), *fitting]), begun)
-            for _, run_id, position in islice(line, 0 if group is None else count):
+            for run_id, position in map(task_at, islice(line, 0 if group is None else count)):
                 if entry := view.entry((run_id, position)):
                     view.gates.slots.take(entry.task.id, entry.task.slot)
                     holders.append(entry.task.id)
@@ -83,13 +84,13 @@ def _shortage(view: View, line: WaitingLine, count: int, gangs: set[tuple[str, s
     agent.
     """
     followers = begun = 0
-    for _, run_id, position in islice(line, min(count, examined)):
+    for run_id, position in map(task_at, islice(line, min(count, examined))):
         begun += run_id in view.gates.begun
         if (entry := view.entry((run_id, position))) and (gang := entry.task.gang) is not None:
             followers += (run_id, gang) in gangs
             gangs.add((run_id, gang))
     shape = line.shape
-    first = (view.entry(place[1:]) for place in islice(line, min(count, _AGED_MAX)))
+    first = (view.entry(task_at(place)) for place in islice(line, min(count, _AGED_MAX)))
     oldest = min((entry.task for entry in first if entry), key=lambda task: task.ready_at)
     is_limited = oldest.group is not None or line.band.queue.limit is not None or shape.project.quota != Quota()
     return Shortage(

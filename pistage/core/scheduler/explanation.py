@@ -15,7 +15,6 @@ from pistage.core.changes import TaskId, WaitingTask
 from pistage.core.plans.plan import Resources
 from pistage.core.scheduler.agents import AgentLoad
 from pistage.core.scheduler.projects import ProjectLoad, amounts_of
-from pistage.core.scheduler.queue_order import sort_key_of
 from pistage.core.scheduler.shapes import Shape
 from pistage.core.scheduler.task_queues import Band, WaitingLine
 from pistage.core.scheduler.view import QueuedTask, View
@@ -190,7 +189,7 @@ class Explainer:
             return None
         own, ahead, total = line.band, Counter[str](), 0
         level, share, _ = self._standing_of(own)
-        place = sort_key_of(entry.task)
+        place = entry.place
         before = sum(other.count_before(place) for other in own.all_lines())
         for band in self._view.bands.values():
             other_level, other_share, length = self._standing_of(band)

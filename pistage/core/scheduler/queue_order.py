@@ -5,11 +5,12 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Iterator
 
-from pistage.core.changes import WaitingTask
+from pistage.core.changes import TaskId, WaitingTask
 
-#: The sort key of a queued task: its run's creation time, the run ID, and its position in the run.
+#: The sort key of a queued task: its run's creation time, the run ID, and its rank in the run.
 Place = tuple[int, str, int]
 _GAP_MAX = 512
+_POSITIONS = 1 << 32  # a rank is the task's position, minus this for each second of its path
 
 
 class SortedTaskQueue:
@@ -53,6 +54,11 @@ class SortedTaskQueue:
         return bisect_left(self._places, place, lo=self._gap) - self._gap
 
 
-def sort_key_of(task: WaitingTask) -> Place:
-    """Return the key by which queued tasks are sorted: the oldest run first, then by position within the run."""
-    return task.created_at, task.run_id, task.position
+def sort_key_of(task: WaitingTask, path_s: int = 0) -> Place:
+    """Return the key by which queued tasks are sorted: the oldest run first, then the longest path, then position."""
+    return task.created_at, task.run_id, task.position - path_s * _POSITIONS
+
+
+def task_at(place: Place) -> TaskId:
+    """Return the task that has this sort key."""
+    return place[1], place[2] % _POSITIONS

@@ -6,16 +6,18 @@ decided but not yet committed.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from heapq import heapify, heappop, heappush
 from typing import assert_never
 
 from pistage.core import changes as ch
 from pistage.core.changes import QueueSettings, TaskId, WaitingTask
+from pistage.core.model import Feature
 from pistage.core.scheduler.agents import AgentLoad, Reservation, reservation_for
 from pistage.core.scheduler.fleet import Fleet
+from pistage.core.scheduler.hints import NO_HINT, RunHints, TaskHint, hint_for
 from pistage.core.scheduler.projects import ProjectLoad
-from pistage.core.scheduler.queue_order import sort_key_of
+from pistage.core.scheduler.queue_order import Place, sort_key_of
 from pistage.core.scheduler.quota_waits import QuotaBlockedShapes
 from pistage.core.scheduler.shapes import BandKey, Shape, Shapes
 from pistage.core.scheduler.task_queues import Band, ConcurrencyGate, RunLimits, WaitingLine
@@ -23,6 +25,7 @@ from pistage.value import Mutable, replace
 
 _IDLE_BANDS_MAX = 1_000
 _STALE_MAX = 4_096
+_LEAVE_DATA = frozenset((Feature.CHECKOUT, Feature.FILES, Feature.BUILD))  # on the agent, for later runs
 _OPEN = ConcurrencyGate()
 _BEGUN = ConcurrencyGate(is_begun=True)
 
@@ -36,6 +39,11 @@ class QueuedTask(Mutable, kw_only=False, eq=False):
 
     task: WaitingTask
     line: WaitingLine | None = None
+    hint: TaskHint = NO_HINT
+
+    @property
+    def place(self) -> Place:
+        return sort_key_of(self.task, self.hint.path_s)
 
 
 class TentativePlacement(Mutable, kw_only=False):
@@ -62,6 +70,8 @@ class View:
         self.due: dict[Shape, None] = {}  # groups of similar tasks in which a task may be placeable
         self.joined: list[WaitingLine] = []  # waiting lines that gained tasks since the last pass
         self.keeping_due = 0  # when to check for starving tasks again
+        self.wants_history: dict[str, None] = {}  # runs in which hints could matter; answer with `remember`
+        self._history: dict[str, Sequence[RunHints]] = {}  # by unfinished run
         self._waiting: dict[str, dict[int, QueuedTask]] = {}
         self._count = 0
         self._lines_of_group: dict[str, dict[WaitingLine, None]] = {}
@@ -185,6 +195,18 @@ class View:
             case _:
                 assert_never(change)
 
+    def remember(self, run_id: str, history: Sequence[RunHints]) -> None:
+        """Apply the hints from earlier runs, newest first, to a run's queued and future tasks."""
+        if run_id not in self.wants_history:  # it has ended meanwhile
+            return
+        del self.wants_history[run_id]
+        self._history[run_id] = history
+        for entry in self._waiting.get(run_id, {}).values():
+            before, entry.hint = entry.place, hint_for(entry.task.name, history)
+            if entry.line is not None and entry.place != before:
+                entry.line.remove(before)
+                entry.line.add(entry.place)
+
     def advance(self, now: int) -> list[TaskId]:
         """Bring the scheduler's model up to the time `now`, and return the tasks that have timed out in the queue.
 
@@ -279,6 +301,8 @@ class View:
             return
         self._remove(task.id)
         entry = QueuedTask(task)
+        if history := self._history.get(task.run_id):
+            entry.hint = hint_for(task.name, history)
         self._waiting.setdefault(task.run_id, {})[task.position] = entry
         self._count += 1
         if task.expires_at is not None:
@@ -341,8 +365,11 @@ class View:
                 self._lines_of_group.setdefault(gate.group, {})[line] = None
                 if not band.is_backfill:
                     self.gates.awaited.setdefault(gate.group, set()).add(line)
-        line.add(sort_key_of(task))
+        line.add(entry.place)
         entry.line = line
+        has_choice = len(self._waiting[task.run_id]) > 1 or not _LEAVE_DATA.isdisjoint(shape.demand.features)
+        if has_choice and task.run_id not in self._history:
+            self.wants_history[task.run_id] = None
         self._note_due_if_open((line,))
 
     def _note_due_if_open(self, lines: Iterable[WaitingLine]) -> None:
@@ -359,7 +386,7 @@ class View:
         line, entry.line = entry.line, None
         if line is None:
             return
-        line.remove(sort_key_of(entry.task))
+        line.remove(entry.place)
         if not line:
             del line.band.lines[line.shape][line.gate]
             if not line.band.lines[line.shape]:
@@ -450,6 +477,8 @@ class View:
         self._release_place(run_id)
         self._gangs.pop(run_id, None)
         self._volumes.pop(run_id, None)
+        self._history.pop(run_id, None)
+        self.wants_history.pop(run_id, None)
 
     def _begin(self, change: ch.AttemptPlaced) -> None:
         task = (change.run_id, change.position)

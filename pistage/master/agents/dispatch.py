@@ -8,6 +8,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Iterable, Sequence
+from itertools import islice
 from typing import assert_never
 
 from pistage import wire
@@ -31,7 +32,13 @@ from pistage.errors import Code, PistageError
 from pistage.master.agents.sessions import Sessions
 from pistage.master.consensus.replica import Replica
 from pistage.master.logs.store import OutputStore
-from pistage.master.state.queries import assignment_queries, attempt_queries, placement_queries, scheduler_queries
+from pistage.master.state.queries import (
+    assignment_queries,
+    attempt_queries,
+    hint_queries,
+    placement_queries,
+    scheduler_queries,
+)
 
 log = logging.getLogger(__name__)
 
@@ -57,6 +64,7 @@ class Dispatcher:
         self._explainer: tuple[float, Explainer] | None = None
         self._have_sessions_changed = False
         self._is_assigning = False
+        self._hints = hint_queries.HintLoader()
         replica.on_applied(self._on_applied)
 
     def explain(self, task: TaskId) -> Explanation | None:
@@ -132,6 +140,8 @@ class Dispatcher:
             self._update_view(view)
             effects, self._effects = self._effects, []
             await self._carry_out(effects)
+            if view.wants_history:
+                await self._load_history(view)
             wake_in_s = self._decide(view, group)
             is_idle = wake_in_s > 0 and view.next_at is None and not any(band.lines for band in view.bands.values())
             await wait_at_most(self._wake_up, None if is_idle else min(wake_in_s, _CHECK_EVERY_S))
@@ -215,6 +225,13 @@ class Dispatcher:
                 await self._replica.propose(RecordEvents(events=tuple(ends)))
 
     # --- decisions ----------------------------------------------------------------------------------------------
+
+    async def _load_history(self, view: View) -> None:
+        """Give the scheduler the hints for the next few runs. It does not wait for those of the remaining runs."""
+        async with self._replica.reader.single() as snapshot:
+            found = await self._hints.load(snapshot, list(islice(view.wants_history, scheduler.PLACED_AT_ONCE_MAX)))
+        for run_id, history in found.items():
+            view.remember(run_id, history)
 
     def _decide(self, view: View, group: asyncio.TaskGroup) -> float:
         """Run one round of scheduling: assign queued tasks to the agents that can take them.

@@ -438,6 +438,13 @@ class Snapshot:
         view._scope = self._scopes[asked]
         return view
 
+    async def of_run_alone(self, run_id: str) -> Snapshot:
+        """Return a view like `of_runs`, without the cost of unpacking the runs whose tasks this run reused."""
+        self._db.begin()
+        view = copy.copy(self)
+        view._scope = (run_id,) if await self.value("SELECT task_counts FROM run WHERE id = ?", (run_id,)) else ()
+        return view
+
     def note_unfinished(self, run_id: str) -> None:
         """Spare `of_runs` its query for a run that this snapshot shows as unfinished. Nothing it reads is compacted."""
         self._scopes[run_id,] = ()

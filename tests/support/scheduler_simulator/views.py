@@ -101,6 +101,7 @@ class Views:
 
     def _cold(self, view: View, master: Master, now: int) -> View:
         cold = View()
+        cold._history = dict(view._history)  # a new leader would also learn from runs that have ended since
         from tests.support.core.machine.snapshot import Snapshot
 
         for change in _all(scheduler_queries.changes(Snapshot(self.world.cluster.db))):  # type: ignore[arg-type]

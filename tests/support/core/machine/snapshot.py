@@ -19,6 +19,8 @@ class Snapshot:
         """Return this snapshot, because the simulation compacts nothing."""
         return self
 
+    of_run_alone = of_runs
+
     async def rows(self, sql: str, parameters: Any = ()) -> list[sqlite3.Row]:
         if self._pause is not None:
             await self._pause()

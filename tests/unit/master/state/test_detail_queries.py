@@ -12,6 +12,7 @@ from pistage.core.machine.history.details import TABLES
 from pistage.master.state import queries
 
 NAMES_A_TABLE = re.compile(rf"\b(FROM|JOIN)\s+({'|'.join(TABLES)})\b")
+UNPACKS = re.compile(r"@reads_details|\.of_runs\(|\.of_run_alone\(")
 #: `redirected` does not recognize a table that follows a comma.
 COMMA_JOIN = re.compile(rf"\bFROM [\w ]+, ({'|'.join(TABLES)})\b(?![.(])")
 #: Query functions that read those tables without `reads_details` or `of_runs`, by the reason why that is correct.
@@ -75,6 +76,6 @@ def test_every_query_on_the_compacted_tables_unpacks_its_runs_or_is_exempt() -> 
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 sql = sql_in(module, node)
                 assert not COMMA_JOIN.search(sql), f"{node.name}: write JOIN instead of a comma"
-                if NAMES_A_TABLE.search(sql) and not re.search(r"@reads_details|\.of_runs\(", ast.unparse(node)):
+                if NAMES_A_TABLE.search(sql) and not UNPACKS.search(ast.unparse(node)):
                     unaware.add(f"{module.__name__.rpartition('.')[2].removesuffix('_queries')}.{node.name}")
     assert unaware == {name for names in EXEMPT.values() for name in names.split()}

@@ -1,0 +1,60 @@
+"""Scheduling hints from earlier runs of a pipeline: where each task ran, and how long its remaining path was."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from graphlib import TopologicalSorter
+from typing import Final
+
+from pistage.value import Frozen
+
+_SAMPLES: Final = 3  # a single run underestimates a path if later tasks failed, were skipped or were reused
+
+
+class PastTask(Frozen):
+    """A task of a finished run. A job has its `matrix`. A task has an agent and a duration if it ran and passed."""
+
+    name: str
+    needs: Sequence[str] = ()
+    matrix: str | None = None
+    agent_id: str | None = None
+    duration_ms: int = 0
+
+
+class TaskHint(Frozen):
+    """A task's tie-breakers. `path_s` is its duration plus that of the longest chain of tasks that wait for it."""
+
+    agent_id: str = ""
+    path_s: int = 0  # whole seconds, so that noise does not reorder short tasks
+
+
+#: The hints from one run, by task name.
+RunHints = Mapping[str, TaskHint]
+NO_HINT: Final = TaskHint()
+
+
+def hints_of(tasks: Sequence[PastTask]) -> RunHints:
+    """Derive the hints from one run, in time linear in its tasks and their needs."""
+    dependents: dict[str, list[str]] = {task.name: [] for task in tasks}
+    durations_ms = dict.fromkeys(dependents, 0)
+    for task in tasks:
+        node = task.matrix or task.name  # a matrix takes as long as its longest job
+        durations_ms[node] = max(durations_ms[node], task.duration_ms)
+        for need in filter(dependents.__contains__, task.needs):
+            dependents[need].append(node)
+    after_ms: dict[str, int] = {}
+    for name in TopologicalSorter(dependents).static_order():
+        after_ms[name] = max((durations_ms[one] + after_ms[one] for one in dependents[name]), default=0)
+    return {
+        task.name: TaskHint(
+            agent_id=task.agent_id, path_s=(task.duration_ms + after_ms[task.matrix or task.name]) // 1000
+        )
+        for task in tasks
+        if task.agent_id is not None
+    }
+
+
+def hint_for(name: str, history: Sequence[RunHints]) -> TaskHint:
+    """Return a task's latest agent, and the longest of its latest paths. `history` starts with the newest run."""
+    found = [hints[name] for hints in history if name in hints][:_SAMPLES]
+    return TaskHint(agent_id=found[0].agent_id, path_s=max(one.path_s for one in found)) if found else NO_HINT

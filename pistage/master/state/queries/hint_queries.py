@@ -1,0 +1,87 @@
+"""Loads the scheduler's hints from the latest runs of a pipeline."""
+
+from __future__ import annotations
+
+import json
+import logging
+import zlib
+from collections.abc import Sequence
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.bounded_cache import BoundedCache
+from pistage.core.scheduler.hints import PastTask, RunHints, hints_of
+from pistage.master.state.database import Snapshot
+
+log = logging.getLogger(__name__)
+
+_RUNS: Final = 5
+_ORIGINALS_MAX: Final = 10  # further runs, whose results the latest run reused
+_LOADS_AT_ONCE: Final = 15  # after reading this many runs, the dispatcher continues with other work
+_NEEDS_BYTES_MAX: Final = 512 * limits.KIB  # the needs of a denser graph are ignored, since they would delay dispatch
+_HINT_BYTES: Final = 300
+_LATEST_IN: Final = f"""SELECT * FROM (SELECT id, is_untrusted FROM run INDEXED BY run_by_name_and_state
+  WHERE project = own.project AND name = own.name AND state = '{{}}' ORDER BY id DESC LIMIT {_RUNS})"""
+# An untrusted run must not draw trusted tasks to an agent on which its code ran.
+_LATEST: Final = f"""
+SELECT (SELECT json_group_array(id) FROM ({_LATEST_IN.format("succeeded")} UNION ALL {_LATEST_IN.format("failed")})
+  WHERE is_untrusted IS NULL), json_group_array(own.id)
+FROM json_each(?) AS asked CROSS JOIN run AS own ON own.id = asked.value
+GROUP BY own.project, own.name ORDER BY MIN(asked.key)
+"""
+_TASKS: Final = """
+SELECT task.position, task.name, IIF(leg_of IS NULL, needs, '[]') AS needs, leg_of,
+  kept_from, attempt.agent_id, MAX(attempt.finished_at - attempt.started_at, 0) AS duration_ms
+FROM task LEFT JOIN attempt ON attempt.id = task.attempt_id AND attempt.run_id = ?1 AND attempt.state = 'succeeded'
+WHERE task.run_id = ?1 ORDER BY task.position
+"""
+
+
+class HintLoader:
+    """Finds the history of waiting runs. A finished run never changes, so its hints are cached."""
+
+    def __init__(self) -> None:
+        self._known = BoundedCache[tuple[RunHints, list[str]]](48 * limits.MIB)
+        self._loads = 0
+
+    async def load(self, snapshot: Snapshot, run_ids: Sequence[str]) -> dict[str, Sequence[RunHints]]:
+        """Return the history of each run, newest first. Ask again for runs that were omitted to limit the delay."""
+        found: dict[str, Sequence[RunHints]] = {}
+        self._loads = 0
+        for earlier, waiting in await snapshot.rows(_LATEST, (json.dumps(run_ids),)):
+            if latest := sorted(json.loads(earlier), reverse=True)[:_RUNS]:
+                latest += (await self._of_run(snapshot, latest[0]))[1]
+            history = [(await self._of_run(snapshot, run_id))[0] for run_id in dict.fromkeys(latest)]
+            found |= dict.fromkeys(json.loads(waiting), history)
+            if self._loads >= _LOADS_AT_ONCE:
+                break
+        return found
+
+    async def _of_run(self, snapshot: Snapshot, run_id: str) -> tuple[RunHints, list[str]]:
+        if (known := self._known.get(run_id)) is None:
+            self._loads += 1
+            try:
+                known = await _load_run(snapshot, run_id)
+            except (zlib.error, ValueError, TypeError) as error:  # one unreadable run must not stop the dispatcher
+                log.error("run=%s gives no scheduling hints: %s", run_id, error)
+                known = {}, []
+            self._known.keep(run_id, known, _HINT_BYTES * len(known[0]))
+        return known
+
+
+async def _load_run(snapshot: Snapshot, run_id: str) -> tuple[RunHints, list[str]]:
+    """Return the hints from a finished run, and the latest runs whose tasks it reused or carried over."""
+    rows = await (await snapshot.of_run_alone(run_id)).rows(_TASKS, (run_id,))
+    names = {row["position"]: row["name"] for row in rows}
+    is_dense = sum(len(row["needs"]) for row in rows) > _NEEDS_BYTES_MAX
+    tasks = [
+        PastTask(
+            name=row["name"],
+            needs=() if is_dense else json.loads(row["needs"]),
+            matrix=names.get(row["leg_of"]),
+            agent_id=row["agent_id"],
+            duration_ms=row["duration_ms"] or 0,
+        )
+        for row in rows
+    ]
+    return hints_of(tasks), sorted({row["kept_from"] for row in rows} - {None}, reverse=True)[:_ORIGINALS_MAX]

@@ -323,9 +323,10 @@ def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None
     new = run_state(old, states)
     if new is old:
         return
-    if (new is State.SUCCEEDED and must_run_steps and (reason := empty_runs.find_reason(tx.db, run_id))) or (
-        cancel_reason and (reason := loaded_reason(tx.db, cancel_reason)).code is ReasonCode.RUN_DEADLINE
-    ):
+    if new is State.SUCCEEDED and must_run_steps and (reason := empty_runs.find_reason(tx.db, run_id)):
+        move_run(tx, run_id, old, State.FAILED, reason=reason)
+    elif cancel_reason and (reason := loaded_reason(tx.db, cancel_reason)).code is ReasonCode.RUN_DEADLINE:
+        commit_statuses.note_cancelled(tx, run_id)
         move_run(tx, run_id, old, State.FAILED, reason=reason)
     else:
         move_run(tx, run_id, old, new, reason=_run_reason(tx, run_id, new, cancel_reason))

@@ -3,6 +3,7 @@
 The check is green while a deployment waits for approval, but only if the other tasks have passed.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -95,6 +96,18 @@ async def test_cancelled_deployment_leaves_the_branch_green(
         )
         await ci.on_run("DELETE", 1)
         assert await ci.watched.rows("SELECT 1 FROM commit_status") == []
+
+
+@pytest.mark.parametrize("is_tested", [True, False])
+async def test_check_and_branch_agree_after_a_run_timeout(tmp_path: Path, is_tested: bool) -> None:
+    async with a_checked(tmp_path, "run_timeout: 1m\n" + SHIP + "  soak: {wait: 1h}\n" * (not is_tested)) as ci:
+        await push(ci, 1, "test")
+        await asyncio.sleep(60)  # in virtual time
+        run = await ci.watched.api.ended((await ci.on_run("GET", 1))["id"])
+        assert (run["state"], run["is_undeployed"]) == ("failed", is_tested)
+        await becomes(ci, "cancelled #1", DEPLOY)
+        assert (await ci.status()).startswith("success") == is_tested
+        assert (await ci.head())["summary"] == ("succeeded" if is_tested else "failed")
 
 
 async def test_superseded_commit_stays_green(tmp_path: Path) -> None:

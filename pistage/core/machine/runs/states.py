@@ -321,7 +321,7 @@ def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None
         waits.park_if_idle(tx, run_id)
     old = State(state)
     new = run_state(old, states)
-    if new is old:
+    if new is old or old.is_terminal:  # a late command may name a run that has failed without a failed task
         return
     if new is State.SUCCEEDED and must_run_steps and (reason := empty_runs.find_reason(tx.db, run_id)):
         move_run(tx, run_id, old, State.FAILED, reason=reason)

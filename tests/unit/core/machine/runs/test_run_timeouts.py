@@ -60,6 +60,15 @@ async def test_an_expired_run_fails_whatever_its_last_task_reports(result):
     assert leader.run() == EXPIRED
 
 
+async def test_a_late_command_leaves_an_expired_run_unchanged():
+    leader = leader_with("1m")
+    leader.run_to("a", DONE)
+    assert await is_due_after(leader, 60_000)
+    leader.run_to("clean", DONE)
+    leader.apply(c.ResolveTasks(resolutions=(c.Resolution(run_id="r1", position=1),)))
+    assert leader.run() == EXPIRED
+
+
 @pytest.mark.parametrize("key", ["call", "dep"])
 def test_the_timeout_of_a_called_pipeline_is_ignored_with_a_warning(key):
     made = planned(f"name: P\ntasks: {{a: {{{key}: Lib}}}}", {"Lib": "name: Lib\nimage: i\nrun_timeout: 1m\nrun: x"})

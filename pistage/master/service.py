@@ -467,7 +467,7 @@ class Master:
             retention=OutputRetention(replica, clock.earliest_ms),
             cleanup=Cleanup(replica, sessions, clock.earliest_ms, lost_agents_kept_s=settings.lost_agents_kept),
             resolver=RuntimeExpressionResolver(replica),
-            waits=WaitTimer(replica, clock.earliest_ms),
+            waits=WaitTimer(replica, clock.now_ms),
             approval_timeouts=ApprovalTimeouts(replica, clock.earliest_ms),
             **self._trigger_parts(stack, replica, planner, secrets, directory, excerpt=excerpt),
             **access,

@@ -24,7 +24,7 @@ class DueWait(Frozen):
 
 
 class AdvanceWaits(Tagged, tag="advance_waits", since=7):
-    """Release, probe or fail the tasks whose wait was due at `read_at`, a lower bound on the leader's time.
+    """Release, probe or fail the tasks whose wait was due at `read_at`, the time at which the leader read them.
 
     Also cancel the runs whose `run_timeout` had expired by then.
     """

@@ -112,13 +112,7 @@ class RunProgress:
         self._planned = TaskTree(plan["tasks"])
         self._matrices: dict[str, Mapping[str, Any]] = {}
         self.tasks = {task["name"]: self._add(task, task["name"]) for task in self._planned.uncalled}
-        for task in run.get("tasks") or []:
-            if (call := task.get("called_by") or "") in self._matrices:
-                self._add_item(task["name"], call)
-            elif task.get("leg_of"):
-                self.task(task["name"])
-            if task.get("kept_from") and (known := self.task(task["name"])) is not None:
-                _keep(known, task)
+        self.add_tasks_of(run)
         self._busy: set[str] = set()  # names of the tasks that are queued or running
         self._asking: set[str] = set()
         self.tail: deque[str] = deque(maxlen=TAIL_LINES)
@@ -134,6 +128,16 @@ class RunProgress:
     @property
     def is_over(self) -> bool:
         return self.run.state in FINISHED_STATES
+
+    def add_tasks_of(self, run: Run) -> None:
+        """Track what the plan does not list: the items, matrix jobs and kept results of `run`."""
+        for task in run.get("tasks") or []:
+            if (call := task.get("called_by") or "") in self._matrices:
+                self._add_item(task["name"], call)
+            elif task.get("leg_of"):
+                self.task(task["name"])
+            if task.get("kept_from") and (known := self.task(task["name"])) is not None:
+                _keep(known, task)
 
     def apply(self, event: Event) -> None:
         """Update the progress from an event. Unknown kinds of event, from a newer master, are ignored."""

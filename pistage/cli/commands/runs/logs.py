@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -23,6 +23,7 @@ from pistage.client import Client, Selection
 from pistage.client.workers import Workers
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
+from pistage.errors import PistageError
 
 if TYPE_CHECKING:
     from pistage.client import Run
@@ -139,8 +140,13 @@ async def _print_lines(
         source = client.follow_lines(progress.id, selection, **wanted.of_lines)
     else:
         source = client.follow_chunks(progress.id, selection, is_followed=wanted.is_followed)
+    looked_up: set[str] = set()
     async with aclosing(source) as items:
         async for item in items:
+            if item.step and progress.task(item.task) is None and item.task not in looked_up:  # a call has new items
+                looked_up.add(item.task)
+                with suppress(PistageError):  # only the names of steps depend on it
+                    progress.add_tasks_of(await client.fetch_run(progress.id))
             sys.stdout.writelines(printer.lines(item))
             if wanted.is_followed:
                 sys.stdout.flush()

@@ -39,6 +39,22 @@ def shown(pistage: Pistage, monkeypatch: pytest.MonkeyPatch) -> Pistage:
     return call
 
 
+def test_steps_of_items_made_while_following_have_their_names(
+    shown: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    master.plan["tasks"] = [
+        task("each") | {"call": {"title": "Lib"}, "matrix": {"max_parallel": 2}},
+        task("each:*") | {"call": {"title": "Lib"}, "called_by": "each"},
+        task("each:*/get", step("1", "fetch")) | {"called_by": "each:*"},
+    ]
+    items = [{"name": f"each:{item}", "called_by": "each"} for item in ("eu", "us")]
+    first, later = iter([master.run() | {"tasks": []}]), master.run() | {"tasks": items}
+    monkeypatch.setattr(master, "run", lambda: next(first, later))
+    master.printed.pieces = [Piece(f"{item['name']}/get", "1", "stdout", b"row\n") for item in items]
+    assert shown("logs", "-f", "demo#1") == 0
+    assert capsys.readouterr().out == "each:eu/get/fetch | row\neach:us/get/fetch | row\n"
+
+
 def test_terminal_gets_clean_lines_labeled_with_their_step(
     shown: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -39,7 +39,7 @@ export function shownOf(tasks, query) {
 function stepOfNote({ steps, failed_step: cause }) {
   const is = (wanted) => steps.find(({ state }) => state === wanted)
   const failed = steps.filter(({ state }) => hasFailed(state))
-  return is('held') ?? failed.find(({ id }) => id === cause) ?? is('running') ?? failed[0]
+  return is('held') ?? is('not_yet') ?? failed.find(({ id }) => id === cause) ?? is('running') ?? failed[0]
     ?? steps.findLast(hasPrinted) ?? steps.findLast(({ started_at: at }) => at)
 }
 

@@ -3,7 +3,7 @@
 
 import { get } from '../api.js'
 import { live } from '../live.js'
-import { isOver, wordOf } from '../states.js'
+import { isOver, withProbes, wordOf } from '../states.js'
 import { showInTab } from '../tab.js'
 import { inOrder } from './choice.js'
 import { withHeld } from './holds.js'
@@ -26,7 +26,7 @@ export function readingOf(id, frame, changed) {
   function take(answer) {
     if (request.signal.aborted) return // the page was closed
     if (self.run && self.run.state !== answer.state) frame.say(`${textOf(answer)}: ${wordOf(answer.state)}`)
-    self.run = { ...answer, tasks: inOrder(answer.tasks.map(withHeld)) }
+    self.run = { ...answer, tasks: inOrder(answer.tasks.map(withHeld).map(withProbes)) }
     showInTab(answer.state)
     changed(self.run)
     frame.draw()

@@ -404,6 +404,17 @@ async def test_attempts_without_a_node_are_shown_as_waiting(page: Page) -> None:
     assert spans == [{"kind": "waiting", "state": "queued", "from": 0, "to": 100}]
 
 
+async def test_a_probe_that_exited_with_75_is_not_shown_as_failed(page: Page) -> None:
+    await page.goto("/runs")
+    words = await page.evaluate("""async () => {
+      const { withProbes, wordOf } = await import('/console/states.js')
+      const steps = [{ id: '1', state: 'failed' }, { id: '2', state: 'failed' }]
+      const attempts = [true, false].map((is) => ({ state: 'failed', failed_step: '2', steps, is_not_yet: is }))
+      return withProbes({ attempts }).attempts.map((one) => [one, ...one.steps].map(({ state }) => wordOf(state)))
+    }""")
+    assert words == [["not yet", "failed", "not yet"], ["failed", "failed", "failed"]]
+
+
 async def test_task_is_shown_as_having_no_logs_only_if_no_step_printed(cluster: Served, page: Page) -> None:
     for first, last, shown in (
         ("echo built", "true", "built"),

@@ -111,6 +111,7 @@ nav:
           - operations/troubleshooting.md
   - Concepts:
       - concepts/checks.md
+      - concepts/path-filters.md
       - concepts/scheduling.md
       - concepts/security.md
       - concepts/untrusted-runs.md
@@ -128,6 +129,7 @@ nav:
       - reference/metrics.md
       - reference/support.md
       - reference/benchmarks.md
+      - reference/path-filters.md
       - reference/environments.md
       - reference/waits.md
       - reference/reasons.md

@@ -35,7 +35,7 @@ from tests.support.manual_pipelines import ACTIONS, DEFINITIONS, EXAMPLES
 from tests.support.paths import ROOT
 
 #: Examples that are planned, but not run. `changed` would need an earlier commit.
-OF_CHECKS = [one for one in examples_of("concepts/checks") if one.language == "yaml" and "changed:" not in one.text]
+OF_PATHS = [one for one in examples_of("concepts/path-filters") if "paths:" in one.text]
 COMMANDS = [example for example in EXAMPLES if example.language == "sh"]
 
 
@@ -43,7 +43,7 @@ def action_called(name: str) -> ActionText | None:
     return ActionText(name=name, text=ACTIONS[name], version=1) if name in ACTIONS else None
 
 
-@pytest.mark.parametrize("example", DEFINITIONS + OF_CHECKS, ids=lambda example: example.at)
+@pytest.mark.parametrize("example", DEFINITIONS + OF_PATHS, ids=lambda example: example.at)
 def test_every_example_pipeline_is_planned_without_warnings(example: Example) -> None:
     commit = a_commit(example.text) if example.is_of_repository else None
     planned = build_plan(example.text, actions=action_called, default_image="alpine:3", commit=commit)

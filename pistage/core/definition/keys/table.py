@@ -779,7 +779,7 @@ _OF_REPOSITORIES: Final = (
         "Skip the task if these files are unchanged since it last passed. `!` excludes files.",
         patterns_schema(),
         KeyPlacement.TASK,
-        more="See [checks](../concepts/checks.md#path-filters).",
+        more="See [path filters](../concepts/path-filters.md#path-filters).",
         example=["server", "!**/*.md"],
     ),
     KeySpec(
@@ -787,7 +787,7 @@ _OF_REPOSITORIES: Final = (
         "Run the task only if the push or pull request changes these files, whatever earlier runs did.",
         changed_schema(),
         KeyPlacement.TASK,
-        more="See [checks](../concepts/checks.md#changed-files).",
+        more="See [path filters](../concepts/path-filters.md#changed-files).",
         example=["migrations"],
     ),
     KeySpec(

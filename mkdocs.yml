@@ -130,6 +130,7 @@ nav:
       - reference/support.md
       - reference/benchmarks.md
       - reference/path-filters.md
+      - reference/result-reuse.md
       - reference/environments.md
       - reference/waits.md
       - reference/reasons.md

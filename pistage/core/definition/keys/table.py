@@ -190,7 +190,7 @@ _OF_STRUCTURE: Final = (
         "Whether this action changes something outside its task: `true`, `false`, or a condition.",
         word(),
         KeyPlacement.DEFINITION,
-        more="Its callers cannot have [`reuse`](../guides/result-reuse.md#tasks-that-cannot-be-reused).",
+        more="Its callers cannot have [`reuse`](result-reuse.md#tasks-that-cannot-be-reused).",
         home=WHOLE_DEFINITION,
         is_minor=True,
         default=False,

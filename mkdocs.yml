@@ -131,6 +131,7 @@ nav:
       - reference/benchmarks.md
       - reference/path-filters.md
       - reference/result-reuse.md
+      - reference/approvals.md
       - reference/environments.md
       - reference/waits.md
       - reference/reasons.md

@@ -100,6 +100,7 @@ nav:
           - operations/users.md
           - operations/sso.md
           - operations/projects.md
+          - operations/cluster-key.md
           - operations/audit-log.md
       - Maintain:
           - operations/sizing.md
@@ -132,6 +133,7 @@ nav:
       - reference/path-filters.md
       - reference/result-reuse.md
       - reference/approvals.md
+      - reference/secrets.md
       - reference/environments.md
       - reference/waits.md
       - reference/reasons.md

@@ -134,6 +134,7 @@ nav:
       - reference/result-reuse.md
       - reference/approvals.md
       - reference/secrets.md
+      - reference/backfills.md
       - reference/environments.md
       - reference/waits.md
       - reference/reasons.md

@@ -135,6 +135,7 @@ nav:
       - reference/approvals.md
       - reference/secrets.md
       - reference/backfills.md
+      - reference/pipelines.md
       - reference/environments.md
       - reference/waits.md
       - reference/reasons.md

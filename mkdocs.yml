@@ -136,6 +136,7 @@ nav:
       - reference/secrets.md
       - reference/backfills.md
       - reference/pipelines.md
+      - reference/debugging.md
       - reference/environments.md
       - reference/waits.md
       - reference/reasons.md

@@ -137,6 +137,7 @@ nav:
       - reference/backfills.md
       - reference/pipelines.md
       - reference/debugging.md
+      - reference/services.md
       - reference/environments.md
       - reference/waits.md
       - reference/reasons.md

@@ -138,6 +138,7 @@ nav:
       - reference/pipelines.md
       - reference/debugging.md
       - reference/services.md
+      - reference/notifications.md
       - reference/environments.md
       - reference/waits.md
       - reference/reasons.md

@@ -139,6 +139,7 @@ nav:
       - reference/debugging.md
       - reference/services.md
       - reference/notifications.md
+      - reference/checkout.md
       - reference/environments.md
       - reference/waits.md
       - reference/reasons.md

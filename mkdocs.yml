@@ -130,16 +130,16 @@ nav:
       - reference/metrics.md
       - reference/support.md
       - reference/benchmarks.md
-      - reference/path-filters.md
-      - reference/result-reuse.md
       - reference/approvals.md
-      - reference/secrets.md
       - reference/backfills.md
-      - reference/pipelines.md
-      - reference/debugging.md
-      - reference/services.md
-      - reference/notifications.md
       - reference/checkout.md
+      - reference/debugging.md
+      - reference/notifications.md
+      - reference/path-filters.md
+      - reference/pipelines.md
+      - reference/result-reuse.md
+      - reference/secrets.md
+      - reference/services.md
       - reference/environments.md
       - reference/waits.md
       - reference/reasons.md

@@ -281,7 +281,8 @@ CREATE INDEX run_by_name_and_ref ON run (project, name, git_ref, id) WHERE repos
 CREATE INDEX run_by_commit ON run (project, git_commit, git_file, id) WHERE git_commit IS NOT NULL;
 CREATE INDEX run_by_pull_request ON run (project, pull_request, repository, id) WHERE pull_request IS NOT NULL;
 CREATE INDEX run_by_deadline ON run (started_at + CAST(1000 * json_extract(plan, '$.run_timeout_s') AS INTEGER))
-  WHERE state = 'running' AND cancel_reason IS NULL AND instr(plan, '"run_timeout_s"') AND json_valid(plan);
+  WHERE state = 'running' AND cancel_reason IS NULL
+  AND IIF(json_valid(plan), json_extract(plan, '$.run_timeout_s'), NULL) NOT NULL;
 CREATE INDEX run_in_queue ON run (queue) WHERE state = 'running';
 CREATE UNIQUE INDEX run_by_number ON run (project, name, number);
 CREATE INDEX run_with_logs ON run (id) WHERE output_dropped_at IS NULL AND COALESCE(started_at, finished_at) IS NOT NULL;

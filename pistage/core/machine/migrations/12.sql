@@ -20,7 +20,8 @@ ALTER TABLE task ADD COLUMN call_of INTEGER;
 ALTER TABLE task ADD COLUMN call_kind TEXT;
 CREATE INDEX task_member ON task (run_id, call_of, state, late_state, position) WHERE call_of IS NOT NULL;
 CREATE INDEX run_by_deadline ON run (started_at + CAST(1000 * json_extract(plan, '$.run_timeout_s') AS INTEGER))
-  WHERE state = 'running' AND cancel_reason IS NULL AND instr(plan, '"run_timeout_s"') AND json_valid(plan);
+  WHERE state = 'running' AND cancel_reason IS NULL
+  AND IIF(json_valid(plan), json_extract(plan, '$.run_timeout_s'), NULL) NOT NULL;
 CREATE INDEX task_split_due ON task (run_id, position) WHERE late_state = 'due' AND state = 'pending'
   AND IIF(json_valid(spec), json_type(spec, '$.split') IS 'object', 0);
 CREATE INDEX task_unchanged_due ON task (run_id, position) WHERE late_state = 'due' AND state = 'pending'

@@ -21,13 +21,13 @@ from pistage.core.reasons import Reason, ReasonCode
 
 #: SQL expression for queries on `task`: the JSON of its `Wait`, or NULL.
 WAIT: Final = f"""IIF(instr({SPEC}, '"wait":{{') AND json_valid({SPEC}), json_extract({SPEC}, '$.wait'), NULL)"""
-#: SQL expression for queries on `run`: whether its plan may have a `run_timeout`.
-HAS_DEADLINE: Final = """instr(plan, '"run_timeout_s"')"""
+#: SQL expression for queries on `run`: whether its plan has a `run_timeout`.
+HAS_DEADLINE: Final = "IIF(json_valid(plan), json_extract(plan, '$.run_timeout_s'), NULL) NOT NULL"
 #: Selects the running runs that have a `run_timeout`, each with its `deadline`.
 RUN_DEADLINES: Final = f"""
 SELECT id, started_at, started_at + CAST(1000 * json_extract(plan, '$.run_timeout_s') AS INTEGER) AS deadline
 FROM run INDEXED BY run_by_deadline
-WHERE state = 'running' AND cancel_reason IS NULL AND {HAS_DEADLINE} AND json_valid(plan) AND deadline IS NOT NULL
+WHERE state = 'running' AND cancel_reason IS NULL AND {HAS_DEADLINE}
 """
 _BEGIN: Final = """
 UPDATE task SET wait_since = ?, wait_until = ?, wait_due_at = ?, wait_schedules = ?, wait_version = 0

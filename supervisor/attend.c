@@ -279,8 +279,8 @@ static void take_order(void) {
     carry_out(*head, count, words);
 }
 
-/* obey: execute a single request. With 'E', this is `run` for a command that has secrets, because an engine may store
- * the arguments and variables of an exec. Nothing starts unless the whole request arrives. */
+/* obey: execute a single request. With 'E', this is `run` with the arguments and variables on standard input.
+ * Nothing starts unless the whole request arrives. */
 int obey(int count, char **words) {
     (void)count, (void)words;
     take_order();
@@ -305,4 +305,11 @@ int attend(int count, char **words) {
         reap(NULL);
     }
     return 0;
+}
+
+/* respond: `attend` for a slot of a channel, which behaves like a connection to `keep`. */
+int respond(int count, char **words) {
+    if (!is_ready()) fail(HOME, "a step has removed what was there");
+    is_kept = 1;
+    return attend(count, words);
 }

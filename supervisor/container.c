@@ -201,11 +201,9 @@ static void copy(const char *key, const char *name, const char *offset, int to) 
  * of the output. Exits with 3 if the command is unknown, 0 if it was still running before reading started, and 1
  * otherwise. */
 int spool(int count, char **words) {
-    char path[64], digits[12];
     pid_t pids[3];
     if (count < 4 || !pids_of(words[0], pids)) return NOTHING_RUNS;
-    JOIN(path, "/proc/", digits_of(pids[0], digits));
-    int is_running = is_there(path);
+    int is_running = is_alive(pids[0]);
     write_all(1, words[3], length_of(words[3]));
     write_all(2, words[3], length_of(words[3]));
     copy(words[0], "out", words[1], 1);

@@ -50,7 +50,8 @@ int main(int count, char **words) {
         {"init", init}, {"run", run}, {"spool", spool}, {"drain", drain}, {"tell", tell}, {"guard", guard}, {"feed", feed},
         {"list", list}, {"contents", contents}, {"who", who}, {"rename", rename_variables}, {"hold", hold},
         {"attend", attend}, {"keep", keep}, {"launch", launch}, {"shell", shell}, {"forward", forward},
-        {"obey", obey}, {"oom", oom}, {"tunnel", tunnel}, {"seed", seed},
+        {"obey", obey}, {"oom", oom}, {"tunnel", tunnel}, {"seed", seed}, {"channel", channel}, {"respond", respond},
+        {"clear", clear},
     };
     for (size_t at = 0; count > 1 && at < sizeof verbs / sizeof *verbs; at++)
         if (is_same(words[1], verbs[at].name)) return verbs[at].verb(count - 2, words + 2);

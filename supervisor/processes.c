@@ -199,3 +199,22 @@ void kill_tree(const struct tree *tree) {
         }
     }
 }
+
+/* Check whether a process exists and has not exited. A channel that hangs leaves its children as zombies. */
+int is_alive(pid_t pid) {
+    char digits[12];
+    struct process process;
+    return described(digits_of(pid, digits), &process) && process.state != 'Z' && process.state != 'X';
+}
+
+/* clear: exit with 0 once a container has only process 1, the channel and this process. The channel kills the rest. */
+int clear(int count, char **words) {
+    struct list list = {0};
+    (void)count, (void)words;
+    for (int tries = 0; tries < 100 && is_there(READY); tries++) {
+        look(&list);
+        if (list.count == 3) return 0;
+        poll(NULL, 0, tries < 10 ? 1 : 20);
+    }
+    return 1;
+}

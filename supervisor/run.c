@@ -28,11 +28,6 @@ struct stream {
 static char trailer[128];       /* empty until the command exits */
 static int is_detached;
 
-static void close_once(int *fd) {
-    if (*fd >= 0) close(*fd);
-    *fd = -1;
-}
-
 static void store(struct stream *stream, size_t count) {
     if (write_all(stream->file, stream->bytes, count) && (is_detached || is_kept)) leave(NOT_BEGUN);
     stream->begin = 0;

@@ -43,11 +43,6 @@ static _Noreturn void end(void) {
     leave(0);
 }
 
-static void close_once(int *fd) {
-    if (*fd >= 0) close(*fd);
-    *fd = -1;
-}
-
 /* --- frames ----------------------------------------------------------------------------------------------- */
 
 static void begin_answer(char kind, size_t length) {

@@ -22,6 +22,8 @@ unsigned long long next_number(const char **text);
 unsigned long long number_in(const char *text);
 size_t read_text(const char *path, char *text, size_t size);
 int write_all(int fd, const char *bytes, size_t count);     /* returns 0 or the negated error number */
+void close_once(int *fd);
+void read_or_leave(char *bytes, size_t count);              /* exits with 0 at the end of standard input */
 const char *error_text(int error);
 
 /* Concatenate strings into a character array, truncating if necessary (JOIN), or write them to a file (SAY). */
@@ -36,6 +38,7 @@ struct tree {
     int depth;                  /* levels from the root down to the command, following first children */
     pid_t spared[BEFORE_MAX];   /* children of the root that do not belong to the command */
 };
+int is_alive(pid_t pid);
 void stop_tree(const struct tree *tree);
 void kill_tree(const struct tree *tree);
 
@@ -60,7 +63,7 @@ int open_spool(const char *key, const char *name);
 const char *become_user(const char *name);
 
 /* keep.c */
-extern int is_kept;             /* whether the standard streams are a connection to the socket of `keep` */
+extern int is_kept;             /* whether the standard streams belong to the socket of `keep` or to a channel */
 
 /* attend.c */
 /* Send at most 65,536 bytes to the agent, wrapped in a frame if `is_kept` is set. */
@@ -105,6 +108,9 @@ int shell(int count, char **words);
 int forward(int count, char **words);
 int feed(int count, char **words);
 int tunnel(int count, char **words);
+int channel(int count, char **words);
+int respond(int count, char **words);
+int clear(int count, char **words);
 int seed(int count, char **words);
 
 #endif

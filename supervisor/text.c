@@ -69,6 +69,16 @@ int write_all(int fd, const char *bytes, size_t count) {
     return 0;
 }
 
+void close_once(int *fd) {
+    if (*fd >= 0) close(*fd);
+    *fd = -1;
+}
+
+void read_or_leave(char *bytes, size_t count) {
+    for (long got; count; bytes += got, count -= got)
+        if ((got = read(0, bytes, count)) <= 0) leave(0);
+}
+
 size_t join(char *text, size_t size, const char *const words[]) {
     size_t length = 0;
     for (; *words; words++)

@@ -24,11 +24,6 @@ static void send_frame(char kind, int number, unsigned value) {
     if (write_all(1, head, sizeof head)) leave(0);
 }
 
-static void receive(char *bytes, size_t count) {
-    for (long got; count; bytes += got, count -= got)
-        if ((got = read(0, bytes, count)) <= 0) leave(0);
-}
-
 static void add_listener(unsigned port) {
     int fd = listener_count < PORTS_MAX ? listen_on_loopback(port, 0) : -1;
     if (fd >= 0) ports[listener_count] = port, listeners[listener_count++] = fd;
@@ -37,13 +32,13 @@ static void add_listener(unsigned port) {
 
 static void take_frame(void) {
     unsigned char head[6];
-    receive((char *)head, sizeof head);
+    read_or_leave((char *)head, sizeof head);
     unsigned value = (unsigned)head[2] << 24 | head[3] << 16 | head[4] << 8 | head[5];
     if (head[1] >= LINKS_MAX || value > CHUNK_MAX) leave(2);
     struct link *link = &links[head[1]];
     switch (head[0]) {
     case 'L': add_listener(value); break;
-    case 'D': receive(link->bytes, value), link->begin = 0, link->end = value; break;
+    case 'D': read_or_leave(link->bytes, value), link->begin = 0, link->end = value; break;
     case 'A': link->may_read = 1; break;
     case 'C': close(link->fd), link->fd = link->may_read = link->end = 0; break;
     default: leave(2);

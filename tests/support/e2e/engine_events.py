@@ -42,7 +42,7 @@ class Watch:
         return [one for one in self._volumes.values() if (one["Labels"] or {}).get("pistage.run") == run_id]
 
     def execs_of(self, container: dict[str, Any]) -> list[str]:
-        """Return the command line of each exec that ran a step in the container, in order."""
+        """Return the command line of each exec in the container, in order."""
         return self._execs.get(container["Id"], [])
 
     async def get(self, path: str) -> Any:

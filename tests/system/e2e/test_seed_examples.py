@@ -106,11 +106,7 @@ async def test_build_and_lint_runs_two_containers_in_parallel(seeded: Seeded) ->
     await until(lambda: len(watch.containers_of(done["id"])) == 2)
     containers = watch.containers_of(done["id"])
     assert [container["Config"]["Image"] for container in containers] == ["alpine/git"] * 2
-    seen = [
-        [[part for part in (CLONE, "make build", "make lint") if part in text] for text in watch.execs_of(each)]
-        for each in containers
-    ]
-    assert sorted(seen) == [[[CLONE], ["make build"]], [[CLONE], ["make lint"]]]
+    assert [[text.split()[-1] for text in watch.execs_of(each)] for each in containers] == [["channel"]] * 2
     attempts = [task["attempts"][0] for task in done["tasks"]]
     assert max(one["assigned_at"] for one in attempts) < min(one["finished_at"] for one in attempts)
     async with api.session.get(f"{api.url}/api/v1/runs/{done['id']}/logs") as response:

@@ -25,6 +25,7 @@ from pistage.agent.runtimes.common.contract import (
     ReportWaiting,
     RunningCommand,
     ShellLauncher,
+    ShellPipes,
     StepCommand,
     no_login,
     script_argv,
@@ -53,10 +54,14 @@ from pistage.agent.runtimes.docker.pulled_images import IMAGES_LABEL
 from pistage.agent.runtimes.docker.resources import DockerResources
 from pistage.agent.runtimes.docker.scripts import DockerPrograms
 from pistage.agent.runtimes.docker.services import Services, archive_of_links, refuse_links_over_volumes
-from pistage.agent.runtimes.docker.shared_container import SharedContainer, is_supervised_container
+from pistage.agent.runtimes.docker.shared_container import SharedContainer, image_home, is_supervised_container
 from pistage.agent.runtimes.docker.shell_exec import ShellExec
 from pistage.agent.runtimes.docker.step_files import StepFiles
+from pistage.agent.runtimes.docker.subcommands import (
+    start_subcommand,
+)
 from pistage.agent.runtimes.docker.supervised_service import ExecService, needs_supervisor
+from pistage.agent.runtimes.docker.workspace import WorkspaceAccess, WorkspaceTree, can_serve_workspace
 from pistage.agent.runtimes.gateway.attempt import AttemptGateway
 from pistage.agent.runtimes.supervisor.ports import forward_argv, wait_until_forwarding
 from pistage.background import all_of
@@ -117,8 +122,6 @@ class DockerExecutor:
         self._supervised: set[str] = set()
         self._supervisor_lock = asyncio.Lock()
         self._ports_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._workspace_container = ""
-        self._workspace_lock = asyncio.Lock()
         self._programs = DockerPrograms(self._engine, self._images, resources.packages, assign, create=self._create_as)
         self._services = Services(
             self._engine,
@@ -129,6 +132,9 @@ class DockerExecutor:
             is_podman=resources.is_podman,
         )
         self._private = self._engine_container(context) if (context := engine_of(assign.task)) else None
+        is_own = can_serve_workspace(assign.task) and not notebook.is_inherited
+        own = self._shared_container(assign.task.contexts[0]) if is_own else None
+        self._workspace = WorkspaceAccess(self._engine, own, self._start_workspace_helper)
 
     def _engine_container(self, context: Context) -> DockerEngineContainer:
         shared = self._shared[ENGINE] = SharedContainer(
@@ -152,9 +158,11 @@ class DockerExecutor:
         return self._private
 
     def gateway(self) -> AttemptGateway:
-        async def start(words: Sequence[str]) -> ShellExec:
+        async def start(words: Sequence[str]) -> ShellPipes:
             with translated_errors():
-                return await ShellExec.start(self._engine, f"{self._prefix}-{ENGINE}", "0", words=words)
+                if words[0] == "tunnel":  # it has its own multiplexing, and carries whole images
+                    return await ShellExec.start(self._engine, f"{self._prefix}-{ENGINE}", "0", words=words)
+                return await start_subcommand(self._engine, await self._shared[ENGINE].opened(), *words)
 
         flags = (flag.partition("=") for flag in self._resources.registry_flags)
         return AttemptGateway(
@@ -239,6 +247,7 @@ class DockerExecutor:
         return any(service.ports for service in self._assign.task.services)
 
     async def start(self, context: Context, command: StepCommand) -> RunningCommand:
+        self._workspace.note_step()
         command = output_files.with_directories(self._assign.task, command)
         with translated_errors():
             if command.program is not None:
@@ -250,6 +259,7 @@ class DockerExecutor:
                 return await self._start_own(context, command)
 
     async def shell(self, context: Context, command: StepCommand) -> ShellLauncher:
+        self._workspace.note_step()
         command = output_files.with_directories(self._assign.task, command)
         with translated_errors():
             if command.program is not None:  # the shell needs the program's environment variables
@@ -328,19 +338,14 @@ class DockerExecutor:
                 marked=partial(marked_if_private, self._assign.task, context, self.known_user),
                 keys={step.id for step in steps},
                 archives=self._output_archives(context),
-                timed=partial(self.pulls.time_pull_or_start, Phase.CONTAINER),
+                timed=lambda: self.pulls.time_pull_or_start(Phase.CONTAINER),
+                starts_early=can_serve_workspace(self._assign.task),
             )
         return self._shared[context.id]
 
     async def workspace(self) -> FileTree:
-        """Return the workspace, accessed through a dedicated container, because step containers exist only while they
-        run.
-        """
         step = self._assign.task.first_step()
-        context = self._assign.task.context_of(step)
-        user = step.user or await self._image_user(context)
-        opened = partial(self._workspace_keeper, context)
-        return ContainerTree(self._engine, opened, top=WORKSPACE, user=user)
+        return WorkspaceTree(self._workspace, step.user or await self._image_user(self._assign.task.context_of(step)))
 
     async def known_user(self, step: Step) -> str | None:
         if step.user or not (name := self._assign.task.context_of(step).image):
@@ -356,35 +361,35 @@ class DockerExecutor:
             context = self._assign.task.context_of(step)
             user = step.user or await self._image_user(context)
             opened = self._shared_container(context).opened
-            self._trees[step.id] = ContainerTree(self._engine, opened, top="/", user=user)
+            home = image_home(await self._image_config(context)).get("HOME", "")
+            self._trees[step.id] = ContainerTree(self._engine, opened, top="/", user=user, home=home)
         return self._trees[step.id]
 
     async def _image_user(self, context: Context) -> str:
-        with translated_errors():
-            image = await self._images.ensure(context.image, context.auth)
-        return (image.get("Config") or {}).get("User") or "0"
+        return (await self._image_config(context)).get("User") or "0"
 
-    async def _workspace_keeper(self, context: Context) -> str:
-        """Return the name of a helper container that mounts the workspace and runs no step. Start it if necessary."""
-        name = f"{self._prefix}-files"
-        async with self._workspace_lock:
-            if not self._workspace_container:
-                mounts, vetted = self._attachments.mounts_of(context)
-                spec = policy.ContainerSpec(
-                    image=context.image,
-                    entrypoint=(supervisor.PATH, "init"),
-                    command=("",),
-                    user="0",
-                    workdir="/",
-                    has_network=False,
-                    mounts=[one for one in mounts if f"{one.target}/".startswith(f"{WORKSPACE}/")],
-                )
-                with self.pulls.time_pull_or_start(Phase.CONTAINER):
-                    await self._create(name, spec, context.auth, vetted)
-                    # An inherited container may have the supervisor of an older agent, or none yet.
-                    await self._engine.unpack(name, supervisor.archive(self._engine.architecture))
-                    await retry_during_shortage(lambda: self._engine.start(name))
-                self._workspace_container = name
+    async def _image_config(self, context: Context) -> Mapping[str, Any]:
+        with translated_errors():
+            return (await self._images.ensure(context.image, context.auth)).get("Config") or {}
+
+    async def _start_workspace_helper(self) -> str:
+        """Start a container that mounts the workspace and runs no step, and return its name."""
+        name, context = f"{self._prefix}-files", self._assign.task.context_of(self._assign.task.first_step())
+        mounts, vetted = self._attachments.mounts_of(context)
+        spec = policy.ContainerSpec(
+            image=context.image,
+            entrypoint=(supervisor.PATH, "init"),
+            command=("",),
+            user="0",
+            workdir="/",
+            has_network=False,
+            mounts=[one for one in mounts if f"{one.target}/".startswith(f"{WORKSPACE}/")],
+        )
+        with self.pulls.time_pull_or_start(Phase.CONTAINER):
+            await self._create(name, spec, context.auth, vetted)
+            # An inherited container may have the supervisor of an older agent, or none yet.
+            await self._engine.unpack(name, supervisor.archive(self._engine.architecture))
+            await retry_during_shortage(lambda: self._engine.start(name))
         return name
 
     async def _start_own(self, context: Context, command: StepCommand) -> RunningCommand:
@@ -579,18 +584,23 @@ class DockerExecutor:
         return known is not None and known["State"]["Status"] != "created"
 
     async def outputs(self, context: Context) -> Mapping[str, bytes]:
-        return await self._step_files(context.id).small_files(output_files.DIRECTORY, output_files.VARIABLE)
+        return await (await self._step_files(context)).small_files(output_files.DIRECTORY, output_files.VARIABLE)
 
     async def variables(self, step: Step) -> Mapping[str, bytes]:
-        return await self._step_files(step.context).small_files(output_files.variables_directory(step.id), ENV)
+        files = await self._step_files(self._assign.task.context_of(step))
+        return await files.small_files(output_files.variables_directory(step.id), ENV)
 
     async def summary(self, step: Step, bytes_max: int) -> bytes:
+        files = await self._step_files(self._assign.task.context_of(step))
         directory = output_files.SUMMARIES if step.context in self._shared else _OWN_SUMMARIES
-        name = output_files.summary_name(step.id)
-        return await self._step_files(step.context).start_of_file(directory, name, bytes_max)
+        return await files.start_of_file(directory, output_files.summary_name(step.id), bytes_max)
 
-    def _step_files(self, context_id: str) -> StepFiles:
-        return StepFiles(self._engine, f"{self._prefix}-{context_id}")
+    async def _step_files(self, context: Context) -> StepFiles:
+        name = f"{self._prefix}-{context.id}"
+        with suppress(ExecutionError), translated_errors():  # `StepFiles` handles a stopped container and an outage
+            if await self._was_supervised(name):
+                await self._shared_container(context).opened()  # replaces an older supervisor, which has no channel
+        return StepFiles(self._engine, name)
 
     async def complaints(self) -> Sequence[str]:
         """Return messages that describe failed services."""
@@ -600,7 +610,9 @@ class DockerExecutor:
 
     def retire(self, context: Context) -> None:
         name = f"{self._prefix}-{context.id}"
-        if name not in self._made:
+        if self._workspace.take_over():
+            self._resources.in_background(self._workspace.kill_leftovers())
+        elif name not in self._made:
             self._gpus.release(context)
         elif name not in self._removals:
             self._removals[name] = removal = self._resources.remove_in_background(name, self._notebook)

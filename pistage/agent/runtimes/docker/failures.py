@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
+from pistage.agent.runtimes.docker.engine.errors import ChannelError, EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.resource_exhaustion import is_shortage
 from pistage.core.plans.plan import FailureClass
 
@@ -24,6 +24,8 @@ def translated_errors() -> Iterator[None]:
     """Re-raise engine errors as `ExecutionError` with the matching failure class."""
     try:
         yield
+    except ChannelError as error:
+        raise EngineExecutionError(FailureClass.LOST, f"its container became unreachable: {error}") from None
     except EngineGoneError as gone:
         raise EngineExecutionError(FailureClass.LOST, f"the engine became unreachable: {gone}") from None
     except EngineError as error:

@@ -116,8 +116,11 @@ class DockerResources:
 
     def remove_in_background(self, container: str, notebook: AttemptNotes) -> asyncio.Task[bool]:
         """Remove a container in the background. The returned task's result is whether the removal succeeded."""
+        return self.in_background(self._removed(container, notebook))
+
+    def in_background(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         assert self._background is not None, "`open` must be called first"
-        return start_in_group(self._background, self._removed(container, notebook))
+        return start_in_group(self._background, work)
 
     async def _removed(self, container: str, notebook: AttemptNotes) -> bool:
         try:

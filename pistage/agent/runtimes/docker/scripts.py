@@ -174,7 +174,4 @@ class DockerPrograms:
         await self._engine.start(container)
         nonce = os.urandom(12).hex()
         launch = partial(launch_exec, self._engine, container, command, words, nonce=nonce, user="0")
-        process = ExecProcess(
-            self._engine, container, command.key, nonce, user="0", relaunch=launch, stream=await launch()
-        )
-        return await process.ended(said)
+        return await ExecProcess(self._engine, container, command.key, nonce, user="0", relaunch=launch).ended(said)

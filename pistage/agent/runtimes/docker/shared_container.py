@@ -1,13 +1,9 @@
-"""Runs several steps in one container: the supervisor keeps it alive, and each command runs as an exec.
+"""Runs several steps in one container: the supervisor keeps it alive, and starts each command through the channel.
 
-An engine does not store the output of an exec. The supervisor's wrapper (run.c) therefore copies the command's stdout
-and stderr both to spool files in the container and to the exec's stream, which the agent reads. When the command exits,
-the wrapper appends a trailer with a nonce and the exit code to each. Once the agent has read both trailers, it has all
-output and the exit status, even if a background process still holds the streams open. A restarted agent reads the same
-data from the spool files.
-
-An engine may store the arguments and variables of an exec. For a command with secrets, the wrapper reads both from its
-standard input instead.
+The supervisor's wrapper (run.c) copies the command's stdout and stderr both to spool files in the container and to the
+channel. When the command exits, the wrapper appends a trailer with a nonce and the exit code to each. Once the agent
+has read both trailers, it has all output and the exit status, even if a background process still holds the streams
+open. After a restart or a broken channel, the agent reads the same data from the spool files.
 """
 
 from __future__ import annotations
@@ -15,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -33,23 +30,28 @@ from pistage.agent.runtimes.common.contract import (
 from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.agent.runtimes.docker import policy, secret_files, spool
 from pistage.agent.runtimes.docker.archives import can_redirect_downloads
-from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream
-from pistage.agent.runtimes.docker.engine.attached import close
 from pistage.agent.runtimes.docker.engine.client import Engine
-from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
+from pistage.agent.runtimes.docker.engine.errors import ChannelError, EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.process_end import has_seen_kill
 from pistage.agent.runtimes.docker.engine.resource_exhaustion import retry_during_shortage
 from pistage.agent.runtimes.docker.engine.tar_stream import without_padding
 from pistage.agent.runtimes.docker.main_process import wait_for_engine
-from pistage.agent.runtimes.docker.shell_exec import ShellExec
+from pistage.agent.runtimes.docker.subcommands import (
+    NOT_STARTED,
+    linked,
+    run_subcommand,
+    start_subcommand,
+)
+from pistage.agent.runtimes.supervisor.channel import ChannelProcess
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
-from pistage.agent.runtimes.supervisor.requests import start_arguments
+from pistage.agent.runtimes.supervisor.requests import archive_orders, start_arguments
 from pistage.agent.runtimes.supervisor.trailer import TrailerReader, exit_of
 from pistage.core.plans.plan import FailureClass
+from pistage.value import replace
 
 _POLL_S = 0.5
+_UNREACHABLE_S, _UNREACHABLE_TRIES = 120.0, 3  # after both, a container without a working channel is given up
 _STOPPING_S = 30.0
-_NO_SPOOL = 125  # exit code of the wrapper if it could not start
 _NOTHING_RUNS = 3
 _HAS_ENDED = 1
 _IS_RUNNING = 0
@@ -64,7 +66,7 @@ class _ContainerStoppedError(ExecutionError):
 
 
 class SharedContainer:
-    """A long-running container that runs several commands of a task, each through `docker exec`.
+    """A long-running container that runs several commands of a task.
 
     The container is created when its first command starts.
     """
@@ -85,6 +87,7 @@ class SharedContainer:
         keys: Collection[str] | None = None,
         archives: Sequence[bytes] = (),  # unpacked before it starts
         timed: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext,  # measures its start
+        starts_early: bool = False,  # before the checkout, so its directories are created later
     ) -> None:
         self._engine = engine
         self._notebook = notebook
@@ -99,8 +102,10 @@ class SharedContainer:
         self._keys = keys  # key prefixes of this container's commands; None matches all
         self._archives = archives
         self._timed = timed
+        self._starts_early = starts_early
+        self._directories = b""  # the request that creates them, while it is due
         self._lock = asyncio.Lock()
-        self._container = ""
+        self.container = ""  # its id, once it has started
         self._config: dict[str, Any] = {}
 
     async def start(self, command: StepCommand) -> RunningCommand:
@@ -111,40 +116,52 @@ class SharedContainer:
         try:
             return await (self._start_new(command, note) if nonce is None else self._found(command, nonce))
         except EngineError as error:
-            if await self._engine.status(self._container or self._name) == "running":
+            if await self._engine.status(self.container or self._name) == "running":
                 raise
             raise ExecutionError(FailureClass.LOST, f"its container is gone: {error.message}") from None
 
     async def opened(self) -> str:
+        """Return the id of the container once it is ready for commands."""
+        await self.started()
+        async with self._lock:
+            if self._directories:
+                async with linked(self._engine, self.container) as link:
+                    await link.carry_out(self._directories)
+                self._directories = b""
+        return self.container
+
+    async def started(self) -> str:
         """Return the id of the running container, creating and starting it if necessary."""
         async with self._lock:
-            if not self._container:
+            if not self.container:
                 with self._timed():
                     await self._open()
-        return self._container
+        return self.container
 
     async def shell(self, command: StepCommand) -> ShellLauncher:
         container, user = await self.opened(), self._user(command)
         if command.secret_files:
             await secret_files.write_files(self._engine, container, command, user)
-        pipes = await ShellExec.start(self._engine, container, user)
-        return ShellLauncher(pipes=pipes, env={**command.env, **secret_paths(command)}, workdir=command.workdir)
+        pipes = await start_subcommand(self._engine, container, "shell", user=user)
+        env = {**image_home(self._config), **command.env, **secret_paths(command)}
+        return ShellLauncher(pipes=pipes, env=env, workdir=command.workdir)
 
     async def forget_secrets(self, command: StepCommand) -> None:
         """Remove the command's secret files from the container."""
-        if self._container:
-            await secret_files.remove_files(self._engine, self._container, command, self._user(command))
+        if self.container:
+            await secret_files.remove_files(self._engine, self.container, command, self._user(command))
 
     async def _start_new(self, command: StepCommand, note: str) -> RunningCommand:
         if command.secret_files:
-            await secret_files.write_files(self._engine, self._container, command, self._user(command))
+            await secret_files.write_files(self._engine, self.container, command, self._user(command))
         nonce = os.urandom(12).hex()
         self._notebook.write(note, nonce)
         await self._notebook.flush()  # otherwise a command could start twice in a container that survives a reboot
-        stream, user = await self._launch(command, nonce), self._user(command)
-        # A command with secrets does not start if the connection breaks before they have arrived.
-        again = partial(self._launch, command, nonce) if command.has_secrets else None
-        return ExecProcess(self._engine, self._container, command.key, nonce, user=user, relaunch=again, stream=stream)
+        process = partial(ExecProcess, self._engine, self.container, command.key, nonce, user=self._user(command))
+        try:
+            return process(stream=await self._launch(command, nonce))
+        except ChannelError:  # the spool shows whether the command has arrived
+            return process(relaunch=partial(self._launch, command, nonce))
 
     async def _found(self, command: StepCommand, nonce: str) -> RunningCommand:
         try:
@@ -158,24 +175,23 @@ class SharedContainer:
         image = await self._image()
         self._config = image.get("Config") or {}
         workdirs, own = [await self._marked(one) if self._marked else one for one in (self._workdirs, self._own)]
+        words = [owner_of(user or self._config.get("User") for user in self._users), *workdirs, "--", *own]
+        if self._starts_early and not self._has_run():
+            self._directories, words = order(SupervisorOrder.DIRECTORIES, *words), words[:1]
         spec = policy.ContainerSpec(
-            image="",
-            entrypoint=(supervisor.PATH, "init"),
-            command=(
-                owner_of(user or self._config.get("User") for user in self._users),
-                *workdirs,
-                "--",
-                *own,
-            ),
-            user="0",
-            workdir="/",
+            image="", entrypoint=(supervisor.PATH, "init"), command=words, user="0", workdir="/"
         )
         container = await self._create(spec)
         if container is None or self._notebook.is_inherited:
             container = await self._inherited(container)
         else:
             await self._begin(container)
-        self._container = container
+        self.container = container
+
+    def _has_run(self) -> bool:
+        begun = (note.removeprefix("exec:").partition("-")[0] for note, _ in self._notebook.notes("exec:"))
+        has_ports = self._notebook.read(f"exec:ports-{self._context_id}") is not None
+        return has_ports or any(self._keys is None or key in self._keys for key in begun)
 
     async def _begin(self, container: str) -> None:
         await self._install(container, *self._archives)
@@ -193,15 +209,13 @@ class SharedContainer:
         replacement is used only if no command had run in the original. Otherwise `ExecutionError` (`lost`) is raised.
         """
         known = await self._engine.inspect(fresh or self._name)
-        begun = (note.removeprefix("exec:").partition("-")[0] for note, _ in self._notebook.notes("exec:"))
-        has_run = any(self._keys is None or key in self._keys for key in begun)
         status = known["State"]["Status"] if known else "gone"
-        if known and status == "running":
+        if known and status in {"running", "paused"}:
             if self._notebook.read(_SUPERVISOR + self._name) != supervisor.version():
                 # Another version created the container. The first one ran commands through a shell.
                 await self._install(known["Id"], is_ready=known["Path"] != supervisor.PATH)
             return str(known["Id"])
-        if known and status == "created" and not (has_run and fresh):
+        if known and (self._directories or (status == "created" and not (self._has_run() and fresh))):
             await self._begin(known["Id"])
             return str(known["Id"])
         if known is None or fresh:
@@ -209,11 +223,13 @@ class SharedContainer:
             raise ExecutionError(FailureClass.LOST, reason)
         raise _ContainerStoppedError(FailureClass.LOST, f"the container of context {self._context_id} is {status}")
 
-    async def _launch(self, command: StepCommand, nonce: str) -> Stream:
+    async def _launch(self, command: StepCommand, nonce: str) -> ChannelProcess:
         if command.archive:
-            await self._engine.unpack(self._container, command.archive)
+            async with linked(self._engine, self.container) as link:
+                await link.carry_out(*archive_orders(command.archive))
+        command = replace(command, env={**image_home(self._config), **command.env})
         words = container_argv(command, self._config.get("Entrypoint") or (), self._config.get("Cmd") or ())
-        return await launch_exec(self._engine, self._container, command, words, nonce=nonce, user=self._user(command))
+        return await launch_exec(self._engine, self.container, command, words, nonce=nonce, user=self._user(command))
 
     def _user(self, command: StepCommand) -> str:
         return command.user or self._config.get("User") or ""
@@ -221,33 +237,25 @@ class SharedContainer:
 
 async def launch_exec(
     engine: Engine, container: str, command: StepCommand, words: Sequence[str], *, nonce: str, user: str
-) -> Stream:
+) -> ChannelProcess:
     """Run the command line `words` under the supervisor's wrapper, and return the stream for an `ExecProcess`."""
     env = {**command.env, **secret_paths(command)}
-    if command.has_secrets:
-        arguments = start_arguments(
-            words, env, key=command.key, nonce=nonce, workdir=command.workdir, stdin=command.input
-        )
-        request = order(SupervisorOrder.EXEC, *arguments)
-        pipes = await ShellExec.start(engine, container, user, words=("obey", command.key))
-        command.launch.begin()
-        try:
-            await pipes.write(request)
-        except BaseException:
-            await pipes.close()
-            raise
-        return pipes.stream
-    body = {
-        "Cmd": [supervisor.PATH, "run", command.key, nonce, command.workdir, command.input or "/dev/null", *words],
-        "Env": [f"{name}={value}" for name, value in env.items()],
-        "User": user,
-        "WorkingDir": "/",
-        "AttachStdout": True,
-        "AttachStderr": True,
-    }
-    exec_id = await engine.create_exec(container, body)
+    arguments = start_arguments(words, env, key=command.key, nonce=nonce, workdir=command.workdir, stdin=command.input)
+    request = order(SupervisorOrder.EXEC, *arguments)
+    process = await start_subcommand(engine, container, "obey", command.key, user=user)
     command.launch.begin()
-    return await engine.start_exec(exec_id)
+    try:
+        await process.write_in(request)
+    except BaseException:
+        await process.close()
+        raise
+    return process
+
+
+def image_home(config: Mapping[str, Any]) -> dict[str, str]:
+    """Return the variable HOME if an image's configuration sets it. It then applies to every user."""
+    home = dict(one.partition("=")[::2] for one in config.get("Env") or ()).get("HOME")
+    return {"HOME": home} if home else {}
 
 
 def is_supervised_container(known: Mapping[str, Any]) -> bool:
@@ -258,7 +266,7 @@ def is_supervised_container(known: Mapping[str, Any]) -> bool:
 
 
 class ExecProcess:
-    """Follows a command that runs through `docker exec`, in a container that several commands share."""
+    """Follows a command in a container that several commands share."""
 
     def __init__(
         self,
@@ -268,8 +276,8 @@ class ExecProcess:
         nonce: str,
         *,
         user: str,
-        relaunch: Callable[[], Awaitable[Stream]] | None = None,
-        stream: Stream | None = None,
+        relaunch: Callable[[], Awaitable[ChannelProcess]] | None = None,
+        stream: ChannelProcess | None = None,
     ) -> None:
         self._engine = engine
         self.container = container
@@ -277,6 +285,7 @@ class ExecProcess:
         self._nonce = nonce
         self._user = user
         self._is_drained = False
+        self._failures: list[float] = []  # when channels failed, since the last one that worked
         self._relaunch = relaunch
         self._stream = stream
 
@@ -298,9 +307,23 @@ class ExecProcess:
         except (EngineError, EngineGoneError) as error:
             if await self._is_starved():
                 return await self._read_starved(sink)
-            if isinstance(error, EngineGoneError) or not await self._has_stopped():
+            if self._is_unreachable(error):
+                known = await self._engine.inspect(self.container)
+                if (
+                    known
+                    and has_seen_kill(self._engine, known)
+                    and await self._engine.processes(self.container) is None
+                ):
+                    return await self._read_starved(sink)
+                await self._engine.kill(self.container, "SIGKILL")
+                await self._engine.wait(self.container)
+            elif isinstance(error, EngineGoneError) or not await self._has_stopped():
                 raise
         return await self._read_stopped(sink)
+
+    def _is_unreachable(self, error: Exception) -> bool:
+        times = self._failures = [*self._failures, time.monotonic()] if isinstance(error, ChannelError) else []
+        return len(times) >= _UNREACHABLE_TRIES and times[-1] - times[0] >= _UNREACHABLE_S
 
     async def _is_starved(self) -> bool:
         """Return whether the wrapper has exited in a running container that has run out of memory.
@@ -310,8 +333,9 @@ class ExecProcess:
         known = await self._engine.inspect(self.container)
         if known is None or known["State"]["Status"] != "running" or not has_seen_kill(self._engine, known):
             return False
-        execs = [await self._engine.exec_state(one) for one in known.get("ExecIDs") or ()]
-        return not any(one and one["Running"] and self._key in one["ProcessConfig"]["arguments"] for one in execs)
+        wrappers = [f"{supervisor.PATH} {verb} {self._key} " for verb in ("obey", "run")]
+        lines = await self._engine.processes(self.container)
+        return lines is not None and not any(one in f"{line} " for one in wrappers for line in lines)
 
     async def _read_starved(self, sink: Sink) -> Exit:
         """Download the saved output of a command whose container is too full for an exec, and return the exit status.
@@ -352,7 +376,7 @@ class ExecProcess:
         raise ExecutionError(FailureClass.LOST, "its container stopped while the command was running")
 
     async def _listen(self, sink: Sink) -> Exit | None:
-        """Copy the command's live output from `docker exec` to `sink`, and return the exit status.
+        """Copy the command's live output from the channel to `sink`, and return the exit status.
 
         The step supervisor reports the status in a marker at the end of both stdout and stderr. Return None if the
         connection ends before both markers have arrived.
@@ -360,14 +384,8 @@ class ExecProcess:
         stream, self._stream = self._stream, None
         assert stream is not None
         reader = TrailerReader(self._nonce, sink)
-        try:
-            while reader.exit is None and (message := await stream.read_out()) is not None:
-                self._relaunch = None
-                await reader.feed(message.stream, message.data)
-        except OSError as error:
-            raise EngineGoneError(str(error)) from None
-        finally:
-            await close(stream)
+        with contextlib.suppress(ChannelError):
+            await _copy(stream, reader)
         return reader.exit
 
     async def _read_spool(self, sink: Sink) -> Exit:
@@ -377,58 +395,26 @@ class ExecProcess:
         appends.
         """
         while True:
-            if not self._is_drained:
-                await self._drain()
+            if not self._is_drained:  # a channel that still exists but is not read would block the command
+                with contextlib.suppress(ExecutionError):
+                    self._is_drained = await self._run("drain", user=self._user) == 0
             reader = TrailerReader(self._nonce, sink)
-            state = await self._read_once(reader)
+            offsets = map(str, reader.offsets.values())
+            helper = await start_subcommand(self._engine, self.container, "spool", self._key, *offsets, "")
+            await _copy(helper, reader)
+            state, self._failures = helper.code, []
             if reader.exit is not None:
                 return reader.exit
             if state == _NOTHING_RUNS and self._relaunch is not None:
                 # The agent stopped or lost its connection before the wrapper had the command, so that never ran.
                 self._stream, self._relaunch = await self._relaunch(), None
-                await self._listen(sink)
+                if (ended := await self._listen(sink)) is not None:
+                    return ended
             elif state != _IS_RUNNING:
                 return await self._untold(state, reader, sink)
             else:
+                self._relaunch = None
                 await asyncio.sleep(_POLL_S)
-
-    async def _drain(self) -> None:
-        """Start a helper process that discards the command's live output, so that unread pipes cannot block the
-        command.
-
-        From now on, the agent reads the output only from the copies that are saved to files in the container.
-        """
-        exec_id = await self._helper("drain", self._key, user=self._user)
-        await self._read_all(await self._engine.start_exec(exec_id))
-        self._is_drained = (await self._engine.exec_state(exec_id) or {}).get("ExitCode") == 0
-
-    async def _read_all(self, stream: Stream) -> bytes:
-        """Return the complete output of a helper exec, and close its stream."""
-        text = b""
-        try:
-            while (message := await stream.read_out()) is not None:
-                text += message.data
-        finally:
-            await close(stream)
-        return text
-
-    async def _read_once(self, reader: TrailerReader) -> int | None:
-        word = os.urandom(12).hex()
-        # The helper prints `word` first on each stream. `heads` has the part of it that has not arrived yet.
-        heads = dict.fromkeys(reader.offsets, word.encode())
-        exec_id = await self._helper("spool", self._key, *map(str, reader.offsets.values()), word)
-        stream = await self._engine.start_exec(exec_id)
-        try:
-            while (message := await stream.read_out()) is not None:
-                number, data = message.stream, message.data
-                head = heads.get(number, word.encode())
-                if not data.startswith(head) and not head.startswith(data):
-                    raise _error_of(data)
-                heads[number], data = head[len(data) :], data[len(head) :]
-                await reader.feed(number, data)
-        finally:
-            await close(stream)
-        return (await self._engine.exec_state(exec_id) or {}).get("ExitCode")
 
     async def _untold(self, state: int | None, reader: TrailerReader, sink: Sink) -> Exit:
         """Determine the exit status of a command whose output lacks the final marker that normally carries it.
@@ -445,7 +431,7 @@ class ExecProcess:
             return await self._read_stopped(sink)
         if state == _NOTHING_RUNS:
             reason = "the command could not be started in its container; see its log"
-            raise ExecutionError(FailureClass.FAILURE, reason, exit_code=_NO_SPOOL)
+            raise ExecutionError(FailureClass.FAILURE, reason, exit_code=NOT_STARTED)
         return Exit(code=137)
 
     async def _has_killed_for_memory(self, known: Mapping[str, Any]) -> bool:
@@ -454,33 +440,31 @@ class ExecProcess:
         Evidence from outside counts only if the supervisor cannot tell, because it may be missing or concern an earlier
         command.
         """
-        with contextlib.suppress(EngineError):
-            exec_id = await self._helper("oom", self._key)
-            await self._read_all(await self._engine.start_exec(exec_id))
-            if (code := (await self._engine.exec_state(exec_id) or {}).get("ExitCode")) in {
-                _HAS_KILLED,
-                _HAS_NOT_KILLED,
-            }:
-                return bool(code == _HAS_KILLED)
+        with contextlib.suppress(EngineError, ChannelError):
+            if (code := await self._run("oom")) in {_HAS_KILLED, _HAS_NOT_KILLED}:
+                return code == _HAS_KILLED
         return has_seen_kill(self._engine, known)
 
-    async def _helper(self, *words: str, user: str = "0") -> str:
-        body = {"Cmd": [supervisor.PATH, *words], "User": user, "AttachStdout": True, "AttachStderr": True}
-        return await self._engine.create_exec(self.container, body)
+    async def _run(self, verb: str, user: str = "") -> int | None:
+        return await run_subcommand(self._engine, self.container, verb, self._key, user=user)
 
     async def signal(self, name: str) -> None:
+        """Send the signal with an exec of its own, so that a channel that hangs cannot delay it."""
+        self._relaunch = None
+        body = {
+            "Cmd": [supervisor.PATH, "tell", name, self._key],
+            "User": "0",
+            "AttachStdout": True,
+            "AttachStderr": True,
+        }
         with contextlib.suppress(EngineGoneError, EngineError):
-            await self._engine.detach_exec(await self._helper("tell", name, self._key))
+            await self._engine.detach_exec(await self._engine.create_exec(self.container, body))
 
 
-def _error_of(said: bytes) -> ExecutionError | EngineGoneError:
-    """Return the exception to raise when `docker exec` printed the engine's error message `said` instead of the
-    expected output.
-
-    If a step has deleted Pistage's step supervisor from the container, the result is a permanent `ExecutionError`,
-    because no retry can succeed. Otherwise it is an `EngineGoneError`.
-    """
-    if supervisor.PATH.encode() in said and b"no such file" in said.lower():
-        reason = f"a step has removed {supervisor.PATH}, which is needed to run commands in its container"
-        return ExecutionError(FailureClass.FAILURE, f"{reason}; give the next step an 'image'")
-    return EngineGoneError(f"the engine reported: {said[:200].decode('utf-8', 'replace')}")
+async def _copy(process: ChannelProcess, reader: TrailerReader) -> None:
+    """Pass output to `reader` until both trailers have arrived or the process exits, and close the process."""
+    try:
+        while reader.exit is None and (output := await process.read_out()) is not None:
+            await reader.feed(*output)
+    finally:
+        await process.close()

@@ -1,4 +1,4 @@
-"""Runs the supervisor as a Docker exec with standard input, which carries debug shells and secrets.
+"""Runs the supervisor as a Docker exec with standard input, which carries a channel, a tunnel or a debug shell.
 
 An engine may store the request that creates an exec. It does not store the exec's streams, and closes its stdin when
 the agent disconnects.

@@ -24,7 +24,7 @@ _READ_S: Final = 120.0
 
 
 class StepFiles:
-    """Downloads a container's small files from the engine, or reads them through the supervisor if that is unsafe."""
+    """Reads a container's small files through its channel, or else downloads them from the engine if that is safe."""
 
     def __init__(self, engine: Engine, container: str) -> None:
         self._engine = engine
@@ -61,10 +61,7 @@ class StepFiles:
         with translated_errors():
             while True:
                 try:
-                    if not can_redirect_downloads(await self._engine.inspect(self._container)):
-                        return await download()
-                    async with asyncio.timeout(_READ_S):
-                        return await read()
+                    return await self._fetch_once(download, read)
                 except EngineGoneError as gone:
                     await wait_for_engine(self._engine, gone)
                 except TimeoutError:
@@ -73,6 +70,19 @@ class StepFiles:
                     if (delay_s := next(delays, None)) is None:
                         raise _unreadable(error.reason) from None
                     await asyncio.sleep(delay_s)
+
+    async def _fetch_once(self, download: Callable[[], Awaitable[T]], read: Callable[[], Awaitable[T]]) -> T:
+        if known := await self._engine.inspect(self._container):
+            self._container = known["Id"]
+        must_read = can_redirect_downloads(known)
+        if must_read or self._engine.channels.find(self._container):
+            try:
+                async with asyncio.timeout(_READ_S):
+                    return await read()
+            except (ExecutionError, TimeoutError):
+                if must_read:
+                    raise
+        return await download()
 
 
 def _unreadable(cause: str) -> ExecutionError:

@@ -1,4 +1,4 @@
-"""Runs a service's command through `docker exec`, like a step, instead of as its container's main process.
+"""Runs a service's command through the channel, like a step, instead of as its container's main process.
 
 Pistage's step supervisor launches the command, so the container engine never stores the service's secrets.
 """
@@ -31,7 +31,7 @@ def needs_supervisor(service: Service, image: Mapping[str, Any]) -> bool:
 
 
 class ExecService(SupervisedService):
-    """A service, such as a test database, that is started with `docker exec` in its container.
+    """A service, such as a test database, that is started through the channel of its container.
 
     The container's main process is Pistage's step supervisor. The class also implements `RunningCommand`. Callers must
     read the service's output through this object, because the object detects the service's exit only from that output.

@@ -21,7 +21,7 @@ from pistage.agent.runtimes.common.contract import (
     ShellLauncher,
     StepCommand,
 )
-from pistage.agent.runtimes.common.file_trees import ContentChunk, FileTree
+from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.common.private_engine import ENGINE, engine_of, reaches_engine
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
@@ -57,7 +57,6 @@ from pistage.core.plans.env_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, Step
 from pistage.value import replace
 from pistage.wire import Assign
-from pistage.wire.bundles import BundleEntry
 
 _STARTED: Final = "exec:"  # journal key prefix that marks a command as started
 _FILES: Final = "files"  # the helper container that mounts the workspace and runs no step
@@ -342,7 +341,3 @@ class OciTree(SupervisorFileTree):
 
     def broken(self, what: str) -> Exception:
         return LinkBrokenError(what)
-
-    async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
-        async with self.linked() as link:
-            await self.write_by(link, entries, contents)

@@ -13,15 +13,8 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Final
 
-from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
-from pistage.agent.runtimes.supervisor.frames import (
-    FrameReader,
-    SupervisorAnswer,
-    SupervisorFrame,
-    SupervisorOrder,
-    order,
-)
-from pistage.agent.runtimes.supervisor.listed_files import SupervisorCommandOutput
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.supervisor.file_requests import FramedLink
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass
 
@@ -69,7 +62,7 @@ def is_listening(bundle: Path) -> bool:
     return True
 
 
-class SocketLink:
+class SocketLink(FramedLink):
     """A connection to the step supervisor of an OCI container, over a Unix socket in the container's directory
     (`bundle`).
 
@@ -77,7 +70,7 @@ class SocketLink:
     """
 
     def __init__(self, bundle: Path) -> None:
-        self._frames = FrameReader(LinkBrokenError)
+        super().__init__(LinkBrokenError)
         try:
             with _address(bundle) as address:
                 self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
@@ -98,29 +91,6 @@ class SocketLink:
         async with _patience():
             await asyncio.get_running_loop().sock_sendall(self.socket, data)
 
-    async def ask(self, answer: SupervisorAnswer, *orders: bytes) -> None:
-        """Send the encoded requests `orders` to the step supervisor, and wait for the response.
-
-        `answer` is the expected type of the response. Raise `ExecutionError` if a request fails.
-        """
-        await self.write_in(b"".join(orders))
-        if (await self._next()).kind is not answer:
-            raise LinkBrokenError("its supervisor sent an unexpected response")
-
-    async def carry_out(self, *orders: bytes) -> None:
-        await self.ask(SupervisorAnswer.CLOCK, *orders, order(SupervisorOrder.PING))
-
-    async def turn_into(self, *words: str, before: bytes = b"") -> None:
-        await self.ask(SupervisorAnswer.VERB, before, order(SupervisorOrder.VERB, *words))
-
-    def take_unread(self) -> bytes:
-        """Return the bytes that were received after the last response."""
-        return self._frames.rest()
-
-    async def read_out(self) -> SupervisorCommandOutput:
-        kind, data = await self._next()
-        return SupervisorCommandOutput(STDERR if kind is SupervisorAnswer.STDERR else STDOUT, data)
-
     async def has_rung(self) -> bool:
         """Wait until the running command may have new output, and then return True.
 
@@ -132,15 +102,11 @@ class SocketLink:
         except OSError:
             return False
 
-    async def _next(self) -> SupervisorFrame:
-        while (found := self._frames.next()) is None:
-            async with _patience():
-                if not (data := await asyncio.get_running_loop().sock_recv(self.socket, _RECEIVED_BYTES)):
-                    raise ConnectionResetError
-            self._frames.feed(data)
-        if found.kind is SupervisorAnswer.ERROR:
-            raise ExecutionError(FailureClass.FAILURE, found.data.decode(errors="replace"))
-        return found
+    async def receive(self) -> bytes:
+        async with _patience():
+            if not (data := await asyncio.get_running_loop().sock_recv(self.socket, _RECEIVED_BYTES)):
+                raise ConnectionResetError
+        return data
 
 
 @asynccontextmanager

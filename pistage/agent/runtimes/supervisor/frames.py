@@ -71,10 +71,14 @@ def order(kind: SupervisorOrder, *words: object) -> bytes:
 
     Raises ExecutionError if an argument contains a NUL byte.
     """
+    return frame(kind, encode_words(*words))
+
+
+def encode_words(*words: object) -> bytes:
     text = "%s\0" * len(words) % words
     if text.count("\0") > len(words):
         raise ExecutionError(FailureClass.FAILURE, "a variable, an argument or a path has a zero byte")
-    return frame(kind, text.encode("utf-8", "surrogateescape"))
+    return text.encode("utf-8", "surrogateescape")
 
 
 def frame(kind: SupervisorOrder | SupervisorAnswer, data: bytes | bytearray | memoryview) -> bytes:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import io
+import tarfile
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
@@ -54,6 +56,16 @@ def file_orders(path: str, content: bytes, mode: int | None = None) -> Iterator[
         yield frame(SupervisorOrder.APPEND, content[at : at + PIECE_BYTES])
     if mode is not None:
         yield order(SupervisorOrder.MODE, path, mode)
+
+
+def archive_orders(archive: bytes) -> Iterator[bytes]:
+    """Yield the requests that unpack the files and symbolic links of the agent's own tar archive at `/`."""
+    with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
+        for member in tar:
+            if member.issym():
+                yield order(SupervisorOrder.LINK, f"/{member.name}", member.linkname)
+            elif file := tar.extractfile(member):
+                yield from file_orders(f"/{member.name}", file.read(), member.mode)
 
 
 def bundle_orders(provisions: Provisions) -> list[bytes]:

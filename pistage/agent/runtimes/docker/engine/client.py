@@ -33,6 +33,7 @@ from pistage.agent.runtimes.docker.engine import aiodocker_adapter
 from pistage.agent.runtimes.docker.engine.address import find_engine, socket_path
 from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream
 from pistage.agent.runtimes.docker.engine.attached import UrgentReads
+from pistage.agent.runtimes.docker.engine.channels import OpenChannels
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.facts import EngineFacts
 from pistage.agent.runtimes.docker.engine.tar_stream import without_padding
@@ -74,6 +75,7 @@ class Engine:
         self.absence_count = 0  # number of engine outages so far
         self._absences: deque[tuple[int, int, float]] = deque(maxlen=_ABSENCES_MAX)
         self.urgent = UrgentReads()
+        self.channels = OpenChannels()
         self.is_away = False  # whether the engine is down, as detected by `watch`
         self._docker: aiodocker.Docker | None = None
         self._connector: aiohttp.BaseConnector | None = None
@@ -156,6 +158,7 @@ class Engine:
 
     async def close(self) -> None:
         """Close every connection."""
+        await self.channels.close()
         if self._docker is not None:
             await self._docker.close()
             self._docker = None
@@ -457,6 +460,14 @@ class Engine:
                     raise
                 await asyncio.sleep(0.25)
         raise EngineGoneError(f"timed out removing container {container[:12]}")
+
+    async def processes(self, container: str) -> list[str] | None:
+        """Return the command lines in a container without starting a process there, or None if the engine cannot."""
+        for api, arguments in (("libpod/", "args"), ("", "-eww -o pid,args"), ("", "-o pid,args")):
+            with suppress(EngineError):
+                table = await self.json("GET", f"{api}containers/{container}/top", query={"ps_args": arguments})
+                return [row[-1] for row in table["Processes"] or ()]
+        return None
 
     async def create_exec(self, container: str, body: Mapping[str, Any]) -> str:
         """Create an exec in a running container and return its id."""

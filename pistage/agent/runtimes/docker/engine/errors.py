@@ -7,6 +7,10 @@ class EngineGoneError(Exception):
     """The container engine is unreachable, or stopped responding during a call."""
 
 
+class ChannelError(EngineGoneError):
+    """The channel to a container's supervisor has ended, or could not start a subcommand."""
+
+
 class EngineError(Exception):
     """The container engine rejected a call. `message` is the engine's own error message."""
 

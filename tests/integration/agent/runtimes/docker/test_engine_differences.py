@@ -19,13 +19,11 @@ from pistage.agent.gpus import GpuPool
 from pistage.agent.journal.entries import Journal
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand
-from pistage.agent.runtimes.docker.container_files import ContainerTree
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.executor import DockerExecutor
 from pistage.agent.runtimes.docker.policy import ContainerSpec
 from pistage.agent.runtimes.docker.runtime import DockerRuntime
 from pistage.config.services import AgentConfig
-from pistage.core.paths.selection import Selection
 from pistage.core.plans.plan import FailureClass
 from tests.support.agent.fake_master import an_assign, script, task
 
@@ -268,29 +266,3 @@ async def test_uploaded_archive_ends_at_its_end_marker(scene: Scene) -> None:
     scene.answers["PUT archive"] = [DONE]
     await scene.runtime.engine.unpack("c", (archive := tar_of(zeros=bytes(2048))) + bytes(8192))
     assert scene.bodies == [archive]
-
-
-class SilentEngine:
-    """A fake engine whose execs end without output. It also serves as their stream."""
-
-    async def create_exec(self, container: str, body: Any) -> str:
-        return "exec"
-
-    async def start_exec(self, exec_id: str) -> "SilentEngine":
-        return self
-
-    async def read_out(self) -> None:
-        return None
-
-    async def opened(self) -> str:
-        return "c"
-
-
-async def test_exec_without_output_is_not_an_empty_workspace(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pistage.agent.runtimes.docker.container_files.close", lambda _: asyncio.sleep(0))
-    engine: Any = SilentEngine()
-    tree = ContainerTree(engine, engine.opened, top="/workspace", user="0")
-    for read in (tree.home, lambda: tree.find(Selection(["*"]))):
-        with pytest.raises(ExecutionError) as caught:
-            await read()
-        assert caught.value.failure is FailureClass.LOST

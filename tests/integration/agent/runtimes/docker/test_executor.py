@@ -182,13 +182,9 @@ async def test_package_install_shared_by_two_attempts_survives_the_cancellation_
 ) -> None:
     engine = SlowEngine()
 
-    async def launch(_: object, container: str, *arguments: object, **options: object) -> None:
-        await engine.start(container)
-
     async def ended(process: ExecProcess, _: object) -> Exit:
         return Exit(code=await engine.wait(process.container))
 
-    monkeypatch.setattr("pistage.agent.runtimes.docker.scripts.launch_exec", launch)
     monkeypatch.setattr(ExecProcess, "ended", ended)
     program = Program(
         language="python", text="x", command=("python",), requirements=("requests",), installer=Installer.PIP

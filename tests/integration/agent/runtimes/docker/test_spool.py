@@ -8,15 +8,21 @@ import tarfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
-from aiodocker.stream import Message
 
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
-from pistage.agent.runtimes.docker.engine.errors import EngineError
+from pistage.agent.runtimes.docker.engine.channels import OpenChannels
+from pistage.agent.runtimes.docker.engine.errors import ChannelError, EngineError
 from pistage.agent.runtimes.docker.shared_container import ExecProcess
 from pistage.agent.runtimes.docker.spool import read_stopped
+from tests.support.agent.runtimes.channels import (
+    ChannelEngine,
+    QueuedPipes,
+    ScriptedSupervisor,
+)
 
 NONCE = "0" * 24
 COMPLAINT = b'connection error: desc = "transport: Error while dialing dial unix containerd.sock"\r\n'
@@ -40,60 +46,23 @@ class Kept:
         raise AssertionError("a spool misses nothing")
 
 
-class Said:
-    """A fake exec stream that returns the given messages."""
+async def test_engine_errors_and_broken_channels_change_neither_log_nor_result() -> None:
+    trailer, verbs = b"\x01%s:7\n" % NONCE.encode(), []
 
-    def __init__(self, *messages: Message) -> None:
-        self._messages = list(messages)
+    def respond(words: list[str]) -> tuple[list[tuple[int, bytes]], int | None]:
+        verbs.append(words[0])
+        if words[0] == "drain":
+            return [], 0
+        rest = b"first\nsecond\n"[int(words[2]) :] + trailer
+        return ([(STDOUT, rest[:-9])], None) if len(verbs) == 2 else ([(STDOUT, rest), (STDERR, trailer)], 1)
 
-    async def read_out(self) -> Message | None:
-        return self._messages.pop(0) if self._messages else None
-
-    async def close(self) -> None:
-        pass
-
-
-class RestartedEngine:
-    """A fake engine whose first two execs fail with an error message. `spool` is the spooled standard output."""
-
-    def __init__(self, spool: bytes) -> None:
-        self.spool, self.started, self.drained = spool, 0, 0
-
-    async def create_exec(self, container: str, body: Any) -> str:
-        self._words = body["Cmd"][1:]
-        return "e"
-
-    async def start_exec(self, exec_id: str) -> Said:
-        self.started += 1
-        if self.started < 3:
-            return Said(Message(STDOUT, COMPLAINT))
-        if self._words[0] == "drain":
-            self.drained += 1
-            return Said()
-        word = self._words[-1].encode()
-        trailer = b"\x01%s:7\n" % NONCE.encode()
-        whole = word + self.spool[int(self._words[2]) :] + trailer
-        pieces = [Message(STDOUT, whole[at : at + 5]) for at in range(0, len(whole), 5)]
-        return Said(*pieces, Message(STDERR, word + trailer))
-
-    async def exec_state(self, exec_id: str) -> dict[str, Any]:
-        return {"ExitCode": 0 if self.started > 2 else 126}
-
-    async def inspect(self, container: str) -> dict[str, Any]:
-        return {"State": {"Status": "running"}}
-
-    async def json(self, *arguments: Any, **given: Any) -> dict[str, Any]:
-        return {}
-
-
-async def test_engine_error_messages_are_not_logged_as_output() -> None:
-    engine: Any = RestartedEngine(b"first\nsecond\n")
-    process = ExecProcess(engine, "c", "1", NONCE, user="")
+    engine: Any = ChannelEngine(QueuedPipes(COMPLAINT), ScriptedSupervisor(respond), ScriptedSupervisor(respond))
     sink = Kept()
     sink.streams[STDOUT] = b"fir"  # received before the engine went down
-    assert (await process.ended(sink)).code == 7
+    assert (await ExecProcess(engine, "c", "1", NONCE, user="").ended(sink)).code == 7
+    await engine.close()
     assert sink.streams == {STDOUT: b"first\nsecond\n", STDERR: b""}
-    assert engine.drained == 1, "what was not begun is begun again"
+    assert verbs == ["drain", "spool", "spool"]
 
 
 class PackingEngine:
@@ -139,7 +108,15 @@ async def test_truncated_tar_is_downloaded_again_and_then_an_engine_error(tar: b
 class RefusingEngine:
     """A fake engine that rejects execs while the container keeps running."""
 
+    channels = OpenChannels()
+
+    async def status(self, container: str) -> str:
+        return "running"
+
     async def create_exec(self, container: str, body: Any) -> str:
+        return "e"
+
+    async def start_exec(self, exec_id: str) -> None:
         raise EngineError(500, "no room for an exec")
 
     async def inspect(self, container: str) -> dict[str, Any]:
@@ -155,10 +132,13 @@ async def test_spool_of_a_running_container_is_not_downloaded() -> None:
     assert raised.value.is_cut_off
 
 
-class StarvedEngine(PackingEngine):
+class StarvedEngine(PackingEngine, RefusingEngine):
     """A fake engine whose container runs, but has no memory for an exec. `owner` is the user of its steps."""
 
-    create_exec = RefusingEngine.create_exec
+    lines: tuple[str, ...] | None = (f"{supervisor.PATH} obey 11",)
+
+    async def processes(self, container: str) -> tuple[str, ...] | None:
+        return self.lines
 
     def __init__(self, owner: str, spool: bytes) -> None:
         super().__init__(tar_of(spool))
@@ -192,3 +172,25 @@ async def test_download_from_a_starved_container_is_logged_only_if_its_steps_run
     engine, sink = StarvedEngine(owner, b"first second" + trailer), KeptWithGaps(received)
     assert (await ExecProcess(engine, "c", "1", NONCE, user=owner).ended(sink)).code == (7 if trailer else 137)
     assert (sink.streams, sink.gaps) == ({STDOUT: logged, STDERR: logged}, gaps)
+
+
+@pytest.mark.parametrize("lines", [None, (f"{supervisor.PATH} obey 1",), (f"{supervisor.PATH} run 1 nonce",)])
+async def test_command_that_may_still_run_is_not_reported_as_killed(lines: tuple[str, ...] | None) -> None:
+    engine = StarvedEngine("", b"")
+    engine.lines = lines
+    with pytest.raises(ExecutionError, match="no room for an exec"):
+        await ExecProcess(engine, "c", "1", NONCE, user="").ended(Kept())
+
+
+@pytest.mark.parametrize("lines", [None, (f"{supervisor.PATH} obey 1",)])
+async def test_container_without_a_working_channel_is_given_up(lines: tuple[str, ...] | None) -> None:
+    engine: Any = StarvedEngine("", b"last words")
+    engine.start_exec, engine.lines = AsyncMock(side_effect=ChannelError("no memory")), lines
+    engine.json, engine.kill, engine.wait = AsyncMock(), AsyncMock(), AsyncMock()
+    ended = ExecProcess(engine, "c", "1", NONCE, user="").ended(sink := Kept())
+    if lines is None:
+        assert (await ended).is_oom
+    else:
+        with pytest.raises(ExecutionError, match="its container stopped"):
+            await ended
+    assert (sink.streams[STDOUT], engine.kill.called) == (b"last words", lines is not None)

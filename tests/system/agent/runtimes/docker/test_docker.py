@@ -10,10 +10,10 @@ import os
 from typing import Any
 
 import pytest
-from aiodocker.stream import Stream
 
 from pistage.agent.attempt.cancellation import Stop, StopController
 from pistage.agent.runtimes.docker.engine.client import Engine
+from pistage.agent.runtimes.supervisor.channel import ChannelProcess
 from pistage.agent.service import AgentService
 from pistage.core import limits
 from pistage.core.commands import StepStarted
@@ -239,23 +239,22 @@ async def test_output_printed_before_the_engine_confirms_the_start_is_stored(
     master: FakeMaster, monkeypatch: pytest.MonkeyPatch, steps: int
 ) -> None:
     may_answer, is_asked = asyncio.Event(), asyncio.Event()
-    start, start_exec, request = Engine.start, Engine.start_exec, StopController.request
+    start, write_in, request = Engine.start, ChannelProcess.write_in, StopController.request
 
     async def late_start(engine: Engine, container: str) -> None:
         await start(engine, container)
         await (may_answer.wait() if steps == 1 else asyncio.sleep(0))
 
-    async def late_start_exec(engine: Engine, exec_id: str) -> Stream:
-        stream = await start_exec(engine, exec_id)
+    async def late_write_in(process: ChannelProcess, data: bytes) -> None:
+        await write_in(process, data)
         await may_answer.wait()
-        return stream
 
     def noted_request(brake: StopController, stop: Stop, **fields: float) -> None:
         request(brake, stop, **fields)
         is_asked.set()
 
     monkeypatch.setattr(Engine, "start", late_start)
-    monkeypatch.setattr(Engine, "start_exec", late_start_exec)
+    monkeypatch.setattr(ChannelProcess, "write_in", late_write_in)
     monkeypatch.setattr(StopController, "request", noted_request)
     commands = [script("echo printed; trap 'echo stopped; exit 3' TERM; sleep 100 & wait"), script("true", id="2")]
     assign = await master.assign(task(*commands[:steps]))

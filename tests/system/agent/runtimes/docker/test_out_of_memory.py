@@ -1,6 +1,6 @@
 """Tests that out-of-memory kills are reported even if the engine misses them, as Docker does on cgroup v2."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -15,6 +15,9 @@ from pistage.core.plans.plan import FailureClass, HealthCheck, Resources, Servic
 from pistage.core.plans.service_steps import service_step
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, StopAgent
+from tests.support.agent.runtimes.channels import (
+    replace_subcommand,
+)
 from tests.support.agent.runtimes.contexts import client_of, with_contexts
 
 pytestmark = [pytest.mark.engine]
@@ -126,15 +129,15 @@ async def test_commands_that_started_without_the_supervisor_are_resumed_without_
 async def test_health_check_that_cannot_start_is_repeated(
     master: FakeMaster, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    create_exec, failed = Engine.create_exec, []
+    failed = []
 
-    async def killed_once(client: Engine, container: str, body: dict[str, Any]) -> str:
-        if not failed and any(word.startswith("check-") for word in body["Cmd"]):
-            failed.append(body)
-            body = body | {"Cmd": ["sh", "-c", "kill -9 $$"]}
-        return await create_exec(client, container, body)
+    def killed_once(words: Sequence[str]) -> str:
+        if failed or not words[-1].startswith("check-"):
+            return ""
+        failed.append(words)
+        return "kill -9 $$"
 
-    monkeypatch.setattr(Engine, "create_exec", killed_once)
+    replace_subcommand(monkeypatch, killed_once)
     await start("2")
     health = HealthCheck(command="true", interval_s=0.1, retries=2)
     service = Service(name="db", image="busybox", command=("sleep", "600"), health=health, memory_bytes=LIMIT)

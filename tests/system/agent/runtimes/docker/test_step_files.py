@@ -3,6 +3,7 @@
 import json
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -10,11 +11,15 @@ import pytest
 from pistage.agent.runtimes.docker.container_files import ContainerTree
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
+from pistage.agent.runtimes.docker.failures import translated_errors
 from pistage.core.model import State
 from pistage.core.plans.plan import FailureClass, Task
 from pistage.core.plans.runtime_expressions import Output
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, nothing_left
+from tests.support.agent.runtimes.channels import (
+    replace_subcommand,
+)
 
 pytestmark = [pytest.mark.engine]
 
@@ -56,11 +61,16 @@ async def check_files_arrive(master: FakeMaster, body: Task) -> None:
 
 
 @pytest.mark.parametrize("users", [("1001",), ("1001", "1001"), ("0", "1001"), ("0", "root")], ids="+".join)
-async def test_running_container_is_downloaded_from_only_if_all_steps_run_as_root(
+async def test_running_container_is_not_downloaded_from(
     master: FakeMaster, downloads: list[str], users: Sequence[str]
 ) -> None:
     await check_files_arrive(master, writing(*users))
-    assert bool(downloads) == ("1001" not in users)
+    assert not downloads
+
+
+async def test_files_of_root_are_downloaded_if_the_supervisor_is_gone(master: FakeMaster, downloads: list[str]) -> None:
+    await check_files_arrive(master, replace(writing("0", first="rm /.pistage/supervisor"), hold_s=60))
+    assert downloads
 
 
 @pytest.mark.parametrize("event", ["connection breaks", "exec is refused", "container stops"])
@@ -75,7 +85,8 @@ async def test_interrupted_read_is_repeated(
         if len(calls) == 1 and event == "connection breaks":
             raise EngineGoneError("the connection was reset")
         if len(calls) == 1 and event == "exec is refused":
-            raise EngineError(500, "OCI runtime exec failed")
+            with translated_errors():
+                raise EngineError(500, "OCI runtime exec failed")
         if event == "container stops":
             await tree._engine.kill(await tree._opened(), "SIGKILL")
             await tree._engine.wait(await tree._opened())
@@ -93,13 +104,7 @@ async def test_files_are_not_downloaded_if_the_supervisor_does_not_respond(
     master: FakeMaster, downloads: list[str], monkeypatch: pytest.MonkeyPatch, text: str
 ) -> None:
     """Otherwise a step could force a download by filling its container's memory."""
-    create_exec = Engine.create_exec
-
-    async def replaced(client: Engine, container: str, body: dict[str, Any]) -> str:
-        is_listing = body["Cmd"][1] == "list"
-        return await create_exec(client, container, body | {"Cmd": ["sh", "-c", text]} if is_listing else body)
-
-    monkeypatch.setattr(Engine, "create_exec", replaced)
+    replace_subcommand(monkeypatch, lambda words: text if words[0] == "respond" else "")
     monkeypatch.setattr("pistage.agent.runtimes.docker.step_files._DELAYS_S", (0.0,))
     monkeypatch.setattr("pistage.agent.runtimes.docker.step_files._READ_S", 1.0)
     end = await master.run(writing("1001"))

@@ -24,9 +24,11 @@ from pistage.agent.runtimes.process.child import ProcessSpec
 from pistage.agent.runtimes.process.guarded_child import GuardedProcess
 from pistage.agent.runtimes.process.namespaces import SYSTEM
 from pistage.agent.runtimes.process.shell_child import ShellChild
+from pistage.agent.runtimes.supervisor.channel import SupervisorChannel
 from pistage.agent.runtimes.supervisor.frames import FrameReader, SupervisorAnswer, SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.requests import file_orders
 from pistage.agent.runtimes.supervisor.shell import SupervisedShell
+from pistage.background import running
 from pistage.wire import ShellTerminal
 from tests.support.paths import ROOT
 
@@ -88,6 +90,17 @@ async def test_shell_gets_a_terminal_of_the_requested_size(program: list[str], t
     finally:
         await pipes.close()
     assert (printed, answer.data) == (b"24 300\r\n", b"3")
+
+
+async def test_channel_carries_input_output_and_the_exit_code(program: list[str], tmp_path: Path) -> None:
+    channel = SupervisorChannel(
+        ShellChild(ProcessSpec(argv=[*program, "channel"], env={}, directory=tmp_path)), EOFError
+    )
+    process, data = channel.start(["/bin/sh", "-c", "head -c 700000 | sha256sum >&2; exit 3"]), os.urandom(700_000)
+    async with running(channel.run()):
+        await process.write_in(data)
+        assert await process.read_out() == (2, f"{hashlib.sha256(data).hexdigest()}  -\n".encode())
+        assert (await process.read_out(), process.code) == (None, 3)
 
 
 def needed(name: str, package: str) -> str:

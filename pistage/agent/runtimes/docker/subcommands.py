@@ -1,0 +1,122 @@
+"""Runs the supervisor's subcommands in a Docker container, through the container's channel."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from typing import Final
+
+from pistage.agent.runtimes import supervisor
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.docker.engine.client import Engine
+from pistage.agent.runtimes.docker.engine.errors import ChannelError, EngineError, EngineGoneError
+from pistage.agent.runtimes.docker.shell_exec import ShellExec
+from pistage.agent.runtimes.supervisor.channel import UNKNOWN_USER, ChannelProcess, SupervisorChannel
+from pistage.agent.runtimes.supervisor.file_requests import FramedLink
+from pistage.core.plans.plan import FailureClass
+
+NOT_STARTED: Final = 125  # the exit code of a command that could not start
+_PAUSED_POLL_S: Final = 1.0
+_CONNECT_S: Final = 120.0
+
+
+async def start_subcommand(engine: Engine, container: str, *words: str, user: str = "") -> ChannelProcess:
+    """Start a subcommand in the container with this id, by default as root. The caller must close the result."""
+    if channel := engine.channels.find(container):
+        with suppress(ChannelError):  # the channel may have ended unnoticed
+            return await _start(channel, words, user)
+    try:
+        connect, is_paused = partial(_connect, engine, container), partial(_is_paused, engine, container)
+        return await _start(await engine.channels.ensure(container, connect, is_paused), words, user)
+    except ChannelError as error:  # an engine reports a failed exec in the exec's output
+        if supervisor.PATH in str(error) and "no such file" in str(error).lower():
+            raise _removed() from None
+        raise
+
+
+async def run_subcommand(engine: Engine, container: str, *words: str, user: str = "") -> int | None:
+    """Run a subcommand, discard its output and return its exit code."""
+    process = await start_subcommand(engine, container, *words, user=user)
+    try:
+        while await process.read_out():
+            pass
+    finally:
+        await process.close()
+    return process.code
+
+
+@asynccontextmanager
+async def linked(engine: Engine, container: str, user: str = "") -> AsyncIterator[FramedLink]:
+    """Yield a connection on which the supervisor executes requests as `user`."""
+    process = await start_subcommand(engine, container, "respond", user=user)
+    try:
+        yield _ChannelLink(process)
+    finally:
+        await process.close()
+
+
+def complete_user(user: str) -> str:
+    """Return USER[:GROUP] without an empty part, which engines allow."""
+    name, _, group = user.partition(":")
+    return f"{name or 0}:{group}".removesuffix(":")
+
+
+class _ChannelLink(FramedLink):
+    def __init__(self, process: ChannelProcess) -> None:
+        super().__init__(ChannelError)
+        self._process = process
+
+    async def write_in(self, data: bytes) -> None:
+        await self._process.write_in(data)
+
+    async def receive(self) -> bytes:
+        if (output := await self._process.read_out()) is None:
+            raise ChannelError(f"its container's supervisor exited with {self._process.code}")
+        return output.data
+
+
+async def _is_paused(engine: Engine, container: str) -> bool:
+    with suppress(EngineError, EngineGoneError):
+        return await engine.status(container) == "paused"
+    return False
+
+
+async def _connect(engine: Engine, container: str) -> ShellExec:
+    refusals = 0
+    while True:
+        try:
+            async with asyncio.timeout(_CONNECT_S):
+                return await ShellExec.start(engine, container, "0", words=("channel",))
+        except TimeoutError:
+            raise ChannelError("the engine did not start an exec in time") from None
+        except EngineError:
+            refusals = 0 if await _is_paused(engine, container) else refusals + 1
+            if refusals > 1:  # a pause may have ended just after the first
+                raise
+        await asyncio.sleep(0 if refusals else _PAUSED_POLL_S)
+
+
+async def _start(channel: SupervisorChannel, words: Sequence[str], user: str) -> ChannelProcess:
+    process = channel.start((supervisor.PATH, *words), "" if user in {"", "0", "root"} else complete_user(user))
+    async with AsyncExitStack() as on_failure:
+        on_failure.push_async_callback(process.close)
+        if not (error := await process.started()):
+            on_failure.pop_all()
+            return process
+    if error == errno.ENOENT:
+        raise _removed()
+    if error == UNKNOWN_USER:
+        reason = f"its image has no user or group {user}: set 'user' to one that it has, or to a number"
+    elif error in {errno.EPERM, errno.EACCES, errno.ENOEXEC}:
+        reason = f"its container cannot run {supervisor.PATH} as user {user or 0} ({errno.errorcode[error]})"
+    else:
+        raise ChannelError(f"its container could not start a process (error {error})")
+    raise ExecutionError(FailureClass.FAILURE, reason, exit_code=NOT_STARTED)
+
+
+def _removed() -> ExecutionError:
+    reason = f"a step has removed {supervisor.PATH}, which is needed to run commands in its container"
+    return ExecutionError(FailureClass.FAILURE, f"{reason}; give the next step an 'image'")

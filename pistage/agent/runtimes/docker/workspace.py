@@ -1,0 +1,111 @@
+"""Chooses the container through which the agent reads and writes a task's workspace.
+
+A task's only container serves the workspace while no process of a step runs there: before its first command, and after
+the leftovers of its last command were killed. Otherwise a helper container does, which runs no step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import Final
+
+from pistage.agent.runtimes.common.containers import WORKSPACE
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.file_trees import ContentChunk, FoundFiles
+from pistage.agent.runtimes.common.linked_paths import way_to
+from pistage.agent.runtimes.docker.container_files import ContainerTree
+from pistage.agent.runtimes.docker.engine.client import Engine
+from pistage.agent.runtimes.docker.failures import translated_errors
+from pistage.agent.runtimes.docker.shared_container import SharedContainer
+from pistage.agent.runtimes.docker.subcommands import run_subcommand
+from pistage.core.paths.selection import Selection
+from pistage.core.plans.plan import Task
+from pistage.wire.bundles import BundleEntry, FileKind
+
+_CLEAR_S: Final = 10.0
+
+
+def can_serve_workspace(task: Task) -> bool:
+    """Return whether the task has a single container that can start before its steps, and outlive them, at no cost."""
+    if not task.shares_workspace or len(task.contexts) != 1:
+        return False
+    context, steps = task.contexts[0], list(task.steps())
+    return (
+        not (context.resources.memory_bytes or context.resources.gpus)
+        and (context.resources.cpus_milli or 1000) >= 1000
+        and all(f"{mount.target}/".startswith(f"{WORKSPACE}/") for mount in context.mounts)
+        and not any(step.program and step.program.requirements for step in steps)
+        # Any other single step may be the main process, and rely on PID 1 or on an unchanged root directory.
+        and (task.is_shared(context) or any(step.cache or step.secrets for step in steps))
+    )
+
+
+class WorkspaceAccess:
+    """Provides a running container with the workspace: `own`, the task's only one, or that of `start_helper`."""
+
+    def __init__(self, engine: Engine, own: SharedContainer | None, start_helper: Callable[[], Awaitable[str]]) -> None:
+        self.engine, self.own, self._start_helper = engine, own, start_helper
+        self._helper, self._lock = "", asyncio.Lock()
+        self._has_processes = self._has_steps = False
+
+    def note_step(self) -> None:
+        self._has_processes = self._has_steps = True
+
+    def take_over(self) -> bool:
+        """Record that all steps have finished, and return whether their container is still needed."""
+        self._has_steps = False
+        return self.own is not None and not self._helper
+
+    async def kill_leftovers(self) -> None:
+        async with self._lock:
+            with suppress(ExecutionError), translated_errors():  # `opened` tries again
+                if self.own is not None and self.own.container:
+                    await self._clear(self.own.container)
+
+    async def opened(self, *, needs_helper: bool = False) -> str:
+        async with self._lock:
+            if self.own is not None and not (self._helper or self._has_steps):
+                container = self.own.container if self._has_processes else await self.own.started()
+                if container and await self._clear(container) and not needs_helper:
+                    return container
+            self._helper = self._helper or await self._start_helper()
+            return self._helper
+
+    async def _clear(self, container: str) -> bool:
+        """Kill the processes that steps have left, and return whether the container is still usable."""
+        if self._has_processes:
+            with suppress(ExecutionError, TimeoutError), translated_errors():
+                async with asyncio.timeout(_CLEAR_S):
+                    self._has_processes = await run_subcommand(self.engine, container, "clear") != 0
+        if self._has_processes:
+            await self.engine.kill(container, "SIGKILL")
+        return not self._has_processes
+
+
+class WorkspaceTree(ContainerTree):
+    """The workspace. Only the helper works below a link, which might lead to other files of the steps' container."""
+
+    def __init__(self, access: WorkspaceAccess, user: str) -> None:
+        super().__init__(access.engine, access.opened, top=WORKSPACE, user=user)
+        self._access = access
+
+    async def find(self, selection: Selection) -> FoundFiles:
+        await self._avoid_links(selection.roots, ())
+        return await super().find(selection)
+
+    async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
+        await self._avoid_links((one.path for one in entries), entries)
+        await super().write(entries, contents)
+
+    async def _avoid_links(self, paths: Iterable[str], written: Sequence[BundleEntry]) -> None:
+        """Switch to the helper if a parent of one of `paths` is a link, or is about to become one."""
+        if self._access.own is None:
+            return
+        parents = {part for parent in {path.rpartition("/")[0] for path in paths} - {""} for part in way_to(parent)}
+        if any(
+            one.kind is FileKind.LINK and one.path in parents for one in (*await self.look_at([*parents]), *written)
+        ):
+            with translated_errors():
+                await self._access.opened(needs_helper=True)

@@ -1,0 +1,213 @@
+"""The channel, which multiplexes the streams of many programs in a container over one connection (channel.c).
+
+A step can replace the supervisor, so a frame that is unexpected or exceeds a window ends the channel.
+See docs/internals/decisions/0038-supervisor-channel.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+from pistage.agent.runtimes.common.contract import ShellPipes
+from pistage.agent.runtimes.supervisor.frames import encode_words
+from pistage.agent.runtimes.supervisor.listed_files import SupervisorCommandOutput
+from pistage.background import running
+from pistage.core import limits
+
+#: A frame's header: the kind, the number of a slot, and a value. The supervisor's frames also end with NUL, so that an
+#: engine's error message cannot complete one.
+_HEAD: Final = struct.Struct(">cBI")
+_OPEN: Final = b"O"  # the size of USER PROGRAM WORD…, which follows; in the response, 0 or an error number
+_INPUT, _OUTPUTS = b"0", (b"1", b"2")  # the size of the data that follows
+_CREDIT: Final = b"A"  # the peer may send this many more bytes
+_EXIT: Final = b"X"  # the exit code, after all output
+_CLOSE: Final = b"C"  # closes the program's streams; the response frees the slot
+_PING: Final = b"P"
+_SLOTS_MAX, _INPUT_WINDOW, _CHUNK_BYTES_MAX, _FRAME_COST, UNKNOWN_USER = 64, 524_288, 65_536, 128, 4096  # channel.c
+_OUTPUT_WINDOW: Final = 512 * limits.KIB
+_PING_S: Final = 15.0
+_PINGS_MAX: Final = 4  # pings are counted instead of seconds, so that a stall of the agent does not look like a hang
+
+
+class SupervisorChannel:
+    """The agent's end of a channel. After its end, its processes raise `broken`."""
+
+    def __init__(self, pipes: ShellPipes, broken: type[Exception]) -> None:
+        self._pipes, self.broken = pipes, broken
+        self._slots: dict[int, ChannelProcess] = {}
+        self._pings = 0  # since the last frame arrived
+        self._unanswered = 0
+        self.has_frames = asyncio.Event()
+        self.end_reason = ""
+
+    @property
+    def has_free_slot(self) -> bool:
+        return not self.end_reason and len(self._slots) < _SLOTS_MAX
+
+    def start(self, words: Sequence[str], user: str = "") -> ChannelProcess:
+        """Start a program in a free slot, as `user` or as the channel's own user. The caller must close the result."""
+        number = min(set(range(_SLOTS_MAX)) - set(self._slots))
+        self._slots[number] = ChannelProcess(self, number, encode_words(user, *words))
+        return self._slots[number]
+
+    async def run(self, is_paused: Callable[[], Awaitable[bool]] | None = None) -> None:
+        """Relay frames until the connection ends or hangs, or the container violates the protocol."""
+        reason = "the channel to its container was closed"
+        try:
+            async with running(self._write_frames(), self._ping(is_paused)):
+                await self._read_frames()
+        except ConnectionError as error:
+            reason = str(error) or reason
+        finally:
+            self.end_reason = reason
+            for process in self._slots.values():
+                process.has_changed.set()
+            await self._pipes.close()
+
+    async def _ping(self, is_paused: Callable[[], Awaitable[bool]] | None) -> None:
+        while self._pings <= _PINGS_MAX:
+            await asyncio.sleep(_PING_S)
+            if self._pings and is_paused and await is_paused():
+                self._pings = 0
+            self._pings += 1
+            self.has_frames.set()
+        raise ConnectionError(f"its container has not answered for {_PINGS_MAX * _PING_S:g} s")
+
+    async def _write_frames(self) -> None:
+        while await self.has_frames.wait():
+            self.has_frames.clear()
+            frames = b"".join([process.take_frames() for process in self._slots.values()])
+            self._unanswered += bool(self._pings)
+            await self._pipes.write(frames + _HEAD.pack(_PING, 0, 0) if self._pings else frames)
+
+    async def _read_frames(self) -> None:
+        unread = b""
+        while data := await self._pipes.read():
+            unread, at = unread + data, 0
+            while len(unread) - at > _HEAD.size:
+                kind, number, value = _HEAD.unpack_from(unread, at)
+                size = value if kind in _OUTPUTS else 0
+                if (end := at + _HEAD.size + size) >= len(unread) and size <= _CHUNK_BYTES_MAX:
+                    break
+                if (
+                    size > _CHUNK_BYTES_MAX
+                    or unread[end]
+                    or not self._accept(kind, number, value, unread[end - size : end])
+                ):
+                    # Only an engine's message is quoted. A frame has NUL bytes, and may hold a part of a secret.
+                    text = unread[at : at + 400].partition(b"\0")[0].decode(errors="replace")
+                    raise ConnectionError(f"unexpected output: {text}")
+                at, self._pings = end + 1, 0
+            unread = unread[at:]
+
+    def _accept(self, kind: bytes, number: int, value: int, data: bytes) -> bool:
+        if kind == _PING:
+            self._unanswered -= 1
+            return self._unanswered >= 0
+        if (process := self._slots.get(number)) is None:
+            return False
+        if kind == _CLOSE and process.is_closed:
+            del self._slots[number]
+            return True
+        return process.accept(kind, value, data)
+
+
+class ChannelProcess:
+    """A program that was started through a channel. Implements `SupervisorCommandStreams` and `ShellPipes`."""
+
+    def __init__(self, channel: SupervisorChannel, number: int, request: bytes) -> None:
+        self._channel, self._number = channel, number
+        self._frames: list[bytes] = []
+        self._output: deque[SupervisorCommandOutput] = deque()  # the supervisor waits while it fills the window
+        self._credit, self._owed = 0, _OUTPUT_WINDOW  # credit for output: granted, and still to be granted
+        self._queued = self._sent = 0  # bytes of input that the supervisor has not confirmed
+        self._start_error: int | None = None
+        self._writing = asyncio.Lock()
+        self.has_changed = asyncio.Event()
+        self.is_closed = False
+        self.code: int | None = None
+        self._send(_OPEN, request)
+
+    async def started(self) -> int:
+        """Wait for the start, and return 0, a Linux error number or `UNKNOWN_USER`."""
+        await self._until(lambda: self._start_error is not None)
+        return self._start_error or 0
+
+    async def read_out(self) -> SupervisorCommandOutput | None:
+        """Return the next output, or None once the program has exited with `code`."""
+        await self._until(lambda: bool(self._output) or self.code is not None)
+        if not self._output:
+            return None
+        self._owed += len(self._output[0].data) + _FRAME_COST
+        if self._owed >= _OUTPUT_WINDOW // 4:
+            self._channel.has_frames.set()
+        return self._output.popleft()
+
+    async def write_in(self, data: bytes) -> None:
+        """Write to the program's standard input, and wait until all of it is in the pipe."""
+        size = _INPUT_WINDOW // 4
+        async with self._writing:
+            for at in range(0, len(data), size):
+                await self._until(lambda: self._queued + self._sent + size <= _INPUT_WINDOW)
+                self._send(_INPUT, chunk := data[at : at + size])
+                self._queued += len(chunk)
+            await self._until(lambda: not self._queued + self._sent)
+
+    async def read(self) -> bytes:
+        with suppress(self._channel.broken):
+            if output := await self.read_out():
+                return output.data
+        return b""
+
+    async def write(self, data: bytes) -> None:
+        with suppress(self._channel.broken):
+            await self.write_in(data)
+
+    async def close(self) -> None:
+        """Close the program's streams, without signalling it."""
+        self._send(_CLOSE, b"")
+        self.is_closed = True
+        self.has_changed.set()
+
+    def take_frames(self) -> bytes:
+        """Return the frames to send. Only these open the windows, so a peer that does not read cannot add more."""
+        frames, self._frames = self._frames, []
+        if self._owed and not self.is_closed:
+            frames.append(_HEAD.pack(_CREDIT, self._number, self._owed))
+        self._credit, self._owed = self._credit + self._owed, 0
+        self._sent, self._queued = self._sent + self._queued, 0
+        return b"".join(frames)
+
+    def accept(self, kind: bytes, value: int, data: bytes) -> bool:
+        """Apply a frame of the supervisor, and return whether it was valid."""
+        is_running = self._start_error == 0 and self.code is None
+        if kind == _OPEN and self._start_error is None and value <= UNKNOWN_USER:
+            self._start_error = value
+        elif kind in _OUTPUTS and is_running and 0 < value <= self._credit - _FRAME_COST:
+            self._credit -= value + _FRAME_COST
+            self._output.append(SupervisorCommandOutput(int(kind), data))
+        elif kind == _CREDIT and 0 < value <= self._sent:
+            self._sent -= value
+        elif kind == _EXIT and is_running and value < 256:
+            self.code = value
+        else:
+            return False
+        self.has_changed.set()
+        return True
+
+    def _send(self, kind: bytes, data: bytes) -> None:
+        if not self.is_closed:
+            self._frames += (_HEAD.pack(kind, self._number, len(data)), data)
+            self._channel.has_frames.set()
+
+    async def _until(self, is_reached: Callable[[], bool]) -> None:
+        while not is_reached():
+            if self._channel.end_reason or self.is_closed:
+                raise self._channel.broken(self._channel.end_reason or "the program's streams were closed")
+            self.has_changed.clear()
+            await self.has_changed.wait()

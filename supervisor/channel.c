@@ -1,0 +1,179 @@
+/* channel: run many programs for the agent, and carry their standard streams over this process's own.
+ *
+ * Each frame starts with a kind, the number of a slot and a 32-bit value. pistage/agent/runtimes/supervisor/channel.py
+ * describes the kinds. Each direction of a slot has its own window, so a slow reader never blocks the other slots.
+ * The subcommand exits with 0 when its input ends, and with 2 after an invalid frame. The programs outlive it. */
+
+#include "supervisor.h"
+
+#define HEAD 6
+#define SLOTS_MAX 64
+#define WORDS_MAX 255
+#define INPUT_WINDOW 524288
+#define CHUNK_MAX 65536
+#define FRAME_COST 128          /* credit that an output frame uses besides its data */
+#define CREDIT_MAX (1u << 30)
+#define UNKNOWN_USER 4096       /* above all error numbers */
+#define INVALID 2
+
+static struct slot {
+    int is_open, fds[3];        /* our ends of the program's streams; -1 once closed */
+    pid_t pid;                  /* 0 once it has exited */
+    int code;                   /* -1 unless an exit code is still to be sent */
+    unsigned credit;
+    char *input;                /* ring buffer */
+    size_t begin, count, used;  /* the range that is still to be written, and the end of all that was ever stored */
+} slots[SLOTS_MAX];
+
+static char frame[HEAD + CHUNK_MAX + 1];
+
+static size_t smaller(size_t one, size_t other) { return one < other ? one : other; }
+
+static void send_frame(char kind, const struct slot *slot, unsigned value, size_t length) {
+    frame[0] = kind, frame[1] = slot - slots;
+    for (int at = 2; at < HEAD; at++) frame[at] = value >> 8 * (HEAD - 1 - at);
+    frame[HEAD + length] = 0;
+    if (write_all(1, frame, HEAD + length + 1)) leave(0);
+}
+
+static void receive_input(struct slot *slot, size_t count) {
+    if (count > INPUT_WINDOW - slot->count) leave(INVALID);
+    if (!slot->count) slot->begin = 0;
+    for (size_t more; count; count -= more, slot->count += more) {
+        size_t end = (slot->begin + slot->count) % INPUT_WINDOW;
+        read_or_leave(slot->input + end, more = smaller(count, INPUT_WINDOW - end));
+        if (end + more > slot->used) slot->used = end + more;
+    }
+}
+
+/* USER PROGRAM WORD…: exec the program. Returns the error number on failure. */
+static int become_program(char **words) {
+    unsigned user, group;
+    new_session();
+    if (*words[0] && !has_found(words[0], &user, &group)) return UNKNOWN_USER;
+    if (*words[0] && become_user(words[0])) return EPERM;
+    reset_signal(SIGPIPE);
+    unblock_signals();
+    return -execve(words[1], words + 1, environ);
+}
+
+/* Start a program with three new pipes. Returns 0 or the error number, which the child sends through a fourth. */
+static int start_program(struct slot *slot, char **words) {
+    int ends[4][2], error = 0;
+    for (int at = 0; at < 4; at++) {
+        ends[at][0] = ends[at][1] = -1;
+        if (!error) error = -make_pipe(ends[at]);
+    }
+    pid_t child = error ? -error : fork();
+    if (!child) {
+        for (int at = 0; at < 3; at++) copy_fd(ends[at][at > 0], at);
+        error = become_program(words);
+        write_all(ends[3][1], (char *)&error, sizeof error);
+        leave(126);
+    }
+    for (int at = 0; at < 4; at++) close(ends[at][at > 0]);
+    for (int at = 0; at < 3; at++) never_block(slot->fds[at] = ends[at][!at]);
+    if (child < 0) error = -child;
+    else read(ends[3][0], &error, sizeof error);
+    close(ends[3][0]);
+    slot->pid = error ? 0 : child;
+    return error;
+}
+
+static void open_slot(struct slot *slot, size_t length) {
+    char *words[WORDS_MAX + 1];
+    size_t count = 0;
+    if (!slot->input && !(slot->input = grow("", 0, INPUT_WINDOW))) leave(1);
+    receive_input(slot, length);
+    if (!length || slot->input[length - 1]) leave(INVALID);
+    for (char *word = slot->input; word < slot->input + length; word += length_of(word) + 1) {
+        if (count == WORDS_MAX) leave(INVALID);
+        words[count++] = word;
+    }
+    if (count < 2) leave(INVALID);
+    words[count] = NULL;
+    /* No fork escapes this call, which spares only the caller and process 1. Only in a container is there no parent. */
+    if (count == 3 && is_same(words[2], "clear") && !getppid() && is_there(READY)) kill(-1, SIGKILL);
+    slot->is_open = 1, slot->code = -1, slot->count = slot->credit = 0;
+    send_frame('O', slot, start_program(slot, words), 0);
+}
+
+static void close_slot(struct slot *slot) {
+    for (int at = 0; at < 3; at++) close_once(&slot->fds[at]);
+    while (slot->used) slot->input[--slot->used] = 0;   /* the input may have had secrets */
+    slot->is_open = slot->pid = slot->count = 0;
+    send_frame('C', slot, 0, 0);
+}
+
+static void take_frame(void) {
+    unsigned char head[HEAD];
+    read_or_leave((char *)head, HEAD);
+    unsigned value = (unsigned)head[2] << 24 | head[3] << 16 | head[4] << 8 | head[5];
+    if (head[1] >= SLOTS_MAX) leave(INVALID);
+    struct slot *slot = &slots[head[1]];
+    if (*head == 'P') send_frame('P', slot, 0, 0);
+    else if (*head == 'O' && !slot->is_open) open_slot(slot, value);
+    else if (*head == '0' && slot->is_open) receive_input(slot, value);
+    else if (*head == 'A' && slot->is_open && value <= CREDIT_MAX - slot->credit) slot->credit += value;
+    else if (*head == 'C' && slot->is_open) close_slot(slot);
+    else leave(INVALID);
+}
+
+/* Write buffered input to the program. Input is discarded once the program has closed its end. */
+static void pass_input(struct slot *slot) {
+    long count = write(slot->fds[0], slot->input + slot->begin, smaller(slot->count, INPUT_WINDOW - slot->begin));
+    if (count == -EAGAIN) return;
+    if (count < 0) count = slot->count;
+    slot->begin = (slot->begin + count) % INPUT_WINDOW;
+    slot->count -= count;
+    send_frame('A', slot, count, 0);
+}
+
+/* Output waits until the credit suffices for both streams, so that neither can starve the other. */
+static int has_credit(const struct slot *slot) { return slot->credit >= 2 * (CHUNK_MAX + FRAME_COST); }
+
+static void pass_output(struct slot *slot, int stream) {
+    long count = read(slot->fds[stream], frame + HEAD, CHUNK_MAX);
+    if (count > 0) slot->credit -= count + FRAME_COST, send_frame('0' + stream, slot, count, count);
+    else if (count != -EAGAIN) close_once(&slot->fds[stream]);
+}
+
+static void serve_slot(struct slot *slot, const struct pollfd waits[3]) {
+    if (waits[0].revents) pass_input(slot);
+    for (int stream = 1; stream < 3; stream++)
+        if (waits[stream].revents) pass_output(slot, stream);
+    if (slot->code >= 0 && slot->fds[1] < 0 && slot->fds[2] < 0) send_frame('X', slot, slot->code, 0), slot->code = -1;
+}
+
+static void reap_programs(int signals) {
+    int status;
+    for (struct heard heard; read(signals, &heard, sizeof heard) > 0;);
+    for (pid_t ended; (ended = reap(&status)) > 0;)
+        for (struct slot *slot = slots; slot < slots + SLOTS_MAX; slot++)
+            if (slot->pid == ended) slot->pid = 0, slot->code = code_of(status);
+}
+
+int channel(int count, char **words) {
+    (void)count, (void)words;
+    forbid_tracing();
+    block_signals();
+    static struct pollfd waits[2 + 3 * SLOTS_MAX];
+    waits[0] = (struct pollfd){0, POLLIN, 0};
+    waits[1] = (struct pollfd){open_signals(), POLLIN, 0};
+    for (;;) {
+        struct pollfd *next = waits + 2;
+        for (struct slot *slot = slots; slot < slots + SLOTS_MAX; slot++)
+            for (int at = 0; slot->is_open && at < 3; at++) {
+                int is_wanted = at ? has_credit(slot) : slot->count > 0;
+                *next++ = (struct pollfd){is_wanted ? slot->fds[at] : -1, at ? POLLIN : POLLOUT, 0};
+            }
+        int result = poll(waits, next - waits, -1);
+        if (result == -EINTR) continue;
+        if (result < 0) return 1;
+        if (waits[1].revents) reap_programs(waits[1].fd);
+        next = waits + 2;
+        for (struct slot *slot = slots; slot < slots + SLOTS_MAX; slot++)
+            if (slot->is_open) serve_slot(slot, next), next += 3;
+        if (waits[0].revents) take_frame();
+    }
+}

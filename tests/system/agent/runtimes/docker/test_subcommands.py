@@ -1,0 +1,214 @@
+"""Tests commands and files on the channel of a real container, and the choice of the container for the workspace."""
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from pistage.agent.runtimes.docker.engine.client import Engine
+from pistage.agent.runtimes.docker.executor import DockerExecutor
+from pistage.agent.runtimes.docker.shared_container import SharedContainer
+from pistage.agent.runtimes.docker.shell_exec import ShellExec
+from pistage.agent.runtimes.supervisor.channel import SupervisorChannel
+from pistage.core.model import State
+from pistage.core.plans.artifacts_and_caches import Artifact, FilesFrom
+from pistage.core.plans.plan import Block, FailureClass, Step, Task
+from pistage.core.plans.runtime_expressions import Output
+from pistage.wire import StoredFiles
+from pistage.wire.bundles import BundleEntry, FileKind
+from tests.support.agent.fake_master import FakeMaster, program, script, task
+from tests.support.agent.fixtures import StartAgent, StopAgent, nothing_left
+from tests.support.agent.runtimes.contexts import client_of
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.engine]
+
+CHANNEL = """$(ps -o pid,args | awk '$3 == "channel" {print $1}')"""
+
+
+@pytest.fixture(params=["engine", pytest.param("podman_engine", marks=pytest.mark.podman)])
+def address(request: pytest.FixtureRequest) -> str:
+    return str(request.getfixturevalue(request.param))
+
+
+@pytest.fixture(autouse=True)
+async def agent(address: str, start_agent: StartAgent) -> AsyncIterator[Any]:
+    yield (agent := await start_agent("docker", engine=address, pull="never"))
+    await nothing_left(address, agent.agent_id)
+
+
+@pytest.fixture
+def calls(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
+    counts: Counter[str] = Counter()
+
+    def count(name: str, call: Any) -> None:
+        monkeypatch.setattr(Engine, name, lambda *given, **named: counts.update([name]) or call(*given, **named))
+
+    for name in ("create", "create_exec", "unpack", "packed"):
+        count(name, getattr(Engine, name))
+    return counts
+
+
+def job(*steps: Step, path: str = "out", **fields: object) -> Task:
+    return task(
+        script("true", id="9", user=steps[0].user),
+        *steps,
+        artifacts=(Artifact(name="out", paths=(path,)),),
+        shares_workspace=True,
+        **fields,
+    )
+
+
+async def bundle_of(master: FakeMaster, body: Task, **fields: object) -> str:
+    end = await master.run(body, **fields)
+    assert end.result.state is State.SUCCEEDED, (end.result.reason, master.stderr(end.attempt_id))
+    return master.artifacts_of(end.attempt_id)["out"].bundle
+
+
+@pytest.mark.parametrize("user", [None, "1001"])
+async def test_job_needs_one_container_one_exec_and_one_upload(
+    master: FakeMaster, calls: Counter[str], user: str | None
+) -> None:
+    first = await bundle_of(master, job(script("mkdir -p out/real; ln -s real out/link; seq 2 >out/a", user=user)))
+    steps = (
+        script("cp ../../a .; mkdir /workspace/out", user=user, workdir="/workspace/in/link/new"),
+        program('cp in/real/new/a out; echo 1 | tee "$PISTAGE_SUMMARY" "$PISTAGE_OUTPUTS/x"', id="2", user=user),
+    )
+    body = job(
+        *steps, outputs=(Output(name="x", declared="{}"),), files=(FilesFrom(directory="in", task="a", artifact="out"),)
+    )
+    second = await bundle_of(master, body, files=(StoredFiles(directory="in", bundle=first),))
+    assert master.files.contents(second) == {"a": b"1\n2\n"}
+    assert calls == {"create": 2, "create_exec": 2, "unpack": 2}
+
+
+async def test_leftover_processes_are_killed_before_artifacts_are_read(master: FakeMaster, calls: Counter[str]) -> None:
+    loop = "sh -c 'while :; do echo >>out/$0; done'"
+    text = f"mkdir out; {loop} a & setsid {loop} b >/dev/null 2>&1 & until [ -s out/a -a -s out/b ]; do :; done"
+    assert set(master.files.contents(await bundle_of(master, job(script(text))))) == {"a", "b"}
+    assert calls["create"] == 1
+
+
+async def test_helper_reads_the_workspace_of_a_damaged_container(master: FakeMaster, calls: Counter[str]) -> None:
+    bundle = await bundle_of(master, job(script("mkdir out; echo >out/a; rm -r /.pistage")))
+    assert (master.files.contents(bundle), calls["create"]) == ({"a": b"\n"}, 2)
+
+
+async def test_artifact_below_a_link_has_no_other_file_of_the_container(master: FakeMaster) -> None:
+    steps = script("mkdir -m 700 /private; echo >/private/a"), script("ln -s /private out", id="2", user="1001")
+    end = await master.run(job(*steps, path="out/a"))
+    assert end.result.reason == "artifact out: no file was found at out/a in the workspace"
+
+
+async def test_container_that_stopped_before_its_first_command_is_started_again(
+    master: FakeMaster, agent: Any, address: str, start_agent: StartAgent, stop_agent: StopAgent
+) -> None:
+    started: asyncio.Queue[str] = asyncio.Queue()
+
+    async def stall(shared: SharedContainer) -> None:
+        started.put_nowait(await shared.started())
+        await asyncio.Event().wait()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(SharedContainer, "opened", stall)
+        assign = await master.assign(job(script("echo >a", user="1001", workdir="/workspace/out")))
+        container = await started.get()
+        await stop_agent(agent)
+    async with client_of(address) as client:
+        await client.kill(container, "SIGKILL")
+        await client.wait(container)
+    await start_agent("docker", engine=address, pull="never")
+    end = await master.finished(assign)
+    assert end.result.state is State.SUCCEEDED, end.result.reason
+
+
+@pytest.mark.parametrize("signal", ["KILL", "STOP"])
+async def test_log_is_exact_after_the_channel_dies_or_hangs(
+    master: FakeMaster, monkeypatch: pytest.MonkeyPatch, signal: str
+) -> None:
+    monkeypatch.setattr("pistage.agent.runtimes.supervisor.channel._PING_S", 1.0)
+    both = "seq 100000; seq 100000 >&2"
+    end = await master.run(
+        task(script(f"echo once >>ran; {both}; kill -{signal} {CHANNEL}; {both}"), script("cat ran", id="2"))
+    )
+    printed = b"".join(b"%d\n" % number for number in range(1, 100_001)) * 2
+    assert master.stdout(end.attempt_id, "2") == b"once\n", end.result.reason
+    assert (master.stdout(end.attempt_id), master.stderr(end.attempt_id)) == (printed, printed)
+
+
+async def test_new_channel_waits_for_a_paused_container(
+    master: FakeMaster, monkeypatch: pytest.MonkeyPatch, address: str, calls: Counter[str]
+) -> None:
+    monkeypatch.setattr("pistage.agent.runtimes.supervisor.channel._PING_S", 0.5)
+    run = SupervisorChannel.run
+    monkeypatch.setattr(SupervisorChannel, "run", lambda channel, _: run(channel))  # the pause ends the first channel
+    assign = await master.assign(task(script("echo on; until [ -e /go ]; do sleep 0.1; done"), script("true", id="2")))
+    await master.until(lambda: bool(master.stdout(assign.attempt_id)))
+    async with client_of(address) as client:
+        name = f"pistage-{assign.attempt_id}-c1"
+        assert "/.pistage/supervisor obey 1" in map(str.strip, await client.processes(name))
+        await client.json("POST", f"containers/{name}/pause")
+        await until(lambda: calls["create_exec"] > 2)
+        await client.json("POST", f"containers/{name}/unpause")
+        await client.detach_exec(await client.create_exec(name, {"Cmd": ["touch", "/go"], "AttachStdout": True}))
+    assert (await master.finished(assign)).result.state is State.SUCCEEDED
+
+
+async def test_more_steps_than_slots_run_at_once(master: FakeMaster, calls: Counter[str]) -> None:
+    text = ": >$$; until set -- *; [ $# = 70 ]; do sleep 0.5; done"
+    end = await master.run(
+        task(Block(kind="parallel", children=tuple(script(text, id=str(at)) for at in range(1, 71))))
+    )
+    assert (end.result.state, calls["create_exec"]) == (State.SUCCEEDED, 2), end.result.reason
+
+
+async def test_users_are_those_of_an_exec(master: FakeMaster, address: str) -> None:
+    users = ("ada", "ada:crew", "1500", "1500:7", "2000", "root")
+    setup = "echo ada:x:1500:1501::/home/ada:/bin/sh >>/etc/passwd; echo crew:x:1600:ada >>/etc/group"
+    show = "id -u; id -g; id -G | xargs -n1 | sort -u; umask; grep -E 'CapEff|CapBnd|Seccomp:' /proc/self/status"
+    steps = [script(show, id=str(at), user=user) for at, user in enumerate(users, 2)]
+    last = script('echo "$HOME"; until [ -e /go ]; do sleep 0.1; done', id="9", user="ada")
+    assign = await master.assign(task(script(setup), *steps, last, script("true", id="10", user="eve")))
+    await master.until(lambda: bool(master.stdout(assign.attempt_id, "9")))
+    expected = []
+    async with client_of(address) as client:
+        for user, text in (*((user, show) for user in users), ("0", "touch /go")):
+            words = ("feed", "/dev/null", "sh", "-c", text)
+            pipes, printed = await ShellExec.start(client, f"pistage-{assign.attempt_id}-c1", user, words=words), b""
+            while data := await pipes.read():
+                printed += data
+            await pipes.close()
+            expected.append(printed)
+    result = (await master.finished(assign)).result
+    assert [master.stdout(assign.attempt_id, step.id) for step in (*steps, last)] == [*expected[:-1], b"/home/ada\n"]
+    assert (result.failure, result.exit_code) == (FailureClass.FAILURE, 125)
+    assert "its image has no user or group eve" in result.reason
+
+
+async def test_artifact_below_a_link_replaces_no_file_of_the_container(
+    master: FakeMaster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    given = (StoredFiles(directory="in/link", bundle=await bundle_of(master, job(script("mkdir out; echo >out/a")))),)
+    prepare = DockerExecutor.prepare
+
+    async def no_contents() -> AsyncIterator[bytes]:
+        yield b""
+
+    async def check_out_link(executor: DockerExecutor) -> None:
+        await prepare(executor)
+        link = BundleEntry(path="in/link", kind=FileKind.LINK, mode=0o777, mtime_ns=0, target="/tmp")
+        await (await executor.workspace()).write([link], no_contents())
+
+    monkeypatch.setattr(DockerExecutor, "prepare", check_out_link)
+    end = await master.run(job(script("ls /tmp; readlink in/link; echo >out")), files=given)
+    assert master.stdout(end.attempt_id) == b"/tmp\n", end.result.reason
+
+
+async def test_wrapper_that_a_stopped_channel_cannot_reap_has_ended(
+    master: FakeMaster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pistage.agent.runtimes.supervisor.channel._PING_S", 1.0)
+    end = await master.run(job(script(f"kill -STOP {CHANNEL}; kill -9 $PPID; sleep 600")))
+    assert end.result.exit_code == 137, end.result.reason

@@ -45,6 +45,7 @@ _PHRASES: Final = (
     "input/output error",
     "context deadline exceeded",
     "iptables failed",  # Docker's chains are missing, for example during a firewall reload
+    "could not find bridge",  # Docker can miss an existing bridge while other interfaces come and go
 )
 #: The engine lacks the driver for an existing GPU. Waiting does not fix this.
 _LACKING: Final = "could not select device driver"

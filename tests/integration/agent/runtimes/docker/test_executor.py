@@ -235,6 +235,7 @@ class ShortEngine(SlowEngine):
     [
         ("network", POOL),
         ("network", "Failed to program NAT chain: iptables failed: Chain 'DOCKER' does not exist"),
+        ("network", "adding interface veth0 to bridge docker0 failed: could not find bridge docker0"),
         ("create", "mkdir /var/lib/docker/overlay2/x: no space left on device"),
     ],
 )

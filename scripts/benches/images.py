@@ -78,7 +78,7 @@ async def measure(directory: Path, arguments: argparse.Namespace) -> None:
 
 
 async def remove_layer_caches(agent_directory: Path) -> None:
-    for agent_id in agent_directory.rglob("id"):
+    for agent_id in agent_directory.glob("id"):
         label = f"label=pistage.layers={agent_id.read_text().strip()}"
         for volume in (await output_of("docker", "volume", "ls", "--quiet", "--filter", label)).split():
             await docker("volume", "rm", volume)

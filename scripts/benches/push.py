@@ -1,4 +1,4 @@
-"""A monorepo from `git push` to a green commit: cold, warm, and with one package changed.
+"""A monorepo from the webhook to a green commit: cold, warm, with one package changed, and over a working day.
 
 The bare commands, Pistage and Woodpecker each test four TypeScript packages and push an image. This needs root, the
 engine and images of `scripts/engine`, Gitea (on PATH or in PISTAGE_TEST_GITEA) and the npm registry. Woodpecker takes
@@ -11,14 +11,13 @@ import argparse
 import hashlib
 import os
 import shutil
+import sqlite3
 import ssl
 from collections import defaultdict
 from collections.abc import AsyncIterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
-from datetime import datetime
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from aiohttp.test_utils import RawTestServer
 
@@ -27,23 +26,16 @@ from benches.groups import free_ports
 from benches.images import ENGINE, a_registry
 from benches.load import spread
 from benches.programs import cache_directory
-from benches.push_contestants import (
-    CLONE_IMAGE,
-    Contestant,
-    PushedPistage,
-    Site,
-    WebhookReceiver,
-    bare_commands,
-    pushed_pistage,
-    pushed_woodpecker,
-)
-from benches.push_project import LOCK, PACKAGES, Project
+from benches.push_contestants import Contestant, Delivery, Pushed, Site, WebhookReceiver, bare_commands
+from benches.push_day import PULL_REQUESTS, work_on
+from benches.push_pistage import pushed_pistage
+from benches.push_project import LOCK, PACKAGES, SCRIPTS, Project
+from benches.push_woodpecker import CLONE_IMAGE, pushed_woodpecker
 from benches.rounds import add_parts, in_turn, show
 from tests.support.gitea.server import ADMINISTRATOR, a_gitea
 
 _NODE = "node:22-slim"
-_BARE, _OURS, _PEER = "the bare commands", "Pistage", "Woodpecker"
-_PUSH, _WEBHOOK, _OWN = "git push", "until Gitea sends its webhook", "all but Gitea and the steps"
+_BARE, _OURS, _OCI, _PEER = "the bare commands", "Pistage", "Pistage on oci", "Woodpecker"
 #: The packages that each case changes.
 _CASES = {"cold": PACKAGES, "warm": PACKAGES, "one": PACKAGES[:1]}
 _TITLES = {"cold": "cold: nothing is cached", "warm": "warm: every package changed", "one": "one package changed"}
@@ -52,7 +44,8 @@ _PAUSE_S = 2.0
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    add_parts(parser, tuple(_CASES))
+    add_parts(parser, (*_CASES, "day"))
+    parser.add_argument("--oci", action="store_true", help="also measure the oci runtime, except for the working day")
     parser.add_argument("--cold-rounds", type=int, default=1, help="rounds of the cold case (default: 1)")
     parser.add_argument("--modules", type=int, default=12, help="modules and test files in a package (default: 12)")
 
@@ -60,6 +53,8 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 async def measure(directory: Path, arguments: argparse.Namespace) -> None:
     """Start new contestants for each cold round. The last ones keep their caches for the other cases."""
     starters = {_BARE: bare_commands, _OURS: pushed_pistage}
+    if arguments.oci:
+        starters[_OCI] = partial(pushed_pistage, runtime="oci")
     if shutil.which("woodpecker-server") and shutil.which("woodpecker-agent"):
         starters[_PEER] = pushed_woodpecker
     else:
@@ -74,7 +69,7 @@ async def measure(directory: Path, arguments: argparse.Namespace) -> None:
             await stack.aclose()
             contestants = {}
             for name, start in starters.items():
-                project = Project(directory / f"{number}-{start.__name__}" / "tree", image, arguments.modules)
+                project = Project(directory / f"{number}-{len(contestants)}" / "tree", image, arguments.modules)
                 project.write("package-lock.json", lock)
                 contestants[name] = await stack.enter_async_context(start(site, project))
             await results["cold"].add_rounds(contestants, _CASES["cold"], 1)
@@ -82,74 +77,67 @@ async def measure(directory: Path, arguments: argparse.Namespace) -> None:
             if case != "cold":
                 await results[case].add_rounds(contestants, _CASES[case], arguments.n)
             results[case].show(_TITLES[case])
+        if "day" in arguments.parts:
+            await _measure_day(
+                {name: one for name, one in contestants.items() if isinstance(one, Pushed) and name != _OCI}
+            )
 
 
 class _Results:
-    """The seconds of each contestant in one case, and the parts of Pistage's seconds."""
+    """The deliveries of each contestant in one case."""
 
     def __init__(self) -> None:
-        self._seconds: defaultdict[str, list[float]] = defaultdict(list)
-        self._parts: list[dict[str, float]] = []
+        self._deliveries: defaultdict[str, list[Delivery]] = defaultdict(list)
 
     async def add_rounds(self, contestants: dict[str, Contestant], changed: Sequence[str], rounds: int) -> None:
-        calls = {name: partial(self._deliver, one, changed) for name, one in contestants.items()}
-        for name, seconds in (await in_turn(calls, rounds, pause_s=_PAUSE_S)).items():
-            self._seconds[name] += seconds
+        calls = {name: partial(_deliver, one, changed) for name, one in contestants.items()}
+        for name, deliveries in (await in_turn(calls, rounds, pause_s=_PAUSE_S)).items():
+            self._deliveries[name] += deliveries
 
     def show(self, title: str) -> None:
-        show(title, "s", self._seconds)
-        if _PEER in self._seconds:
-            ratios = (ours / peer for ours, peer in zip(self._seconds[_OURS], self._seconds[_PEER], strict=True))
-            print(f"  Pistage against Woodpecker: ratio {spread(ratios, 2)}")
-        shares = (100 * parts[_OWN] / bare for parts, bare in zip(self._parts, self._seconds[_BARE], strict=True))
-        print(f"  Pistage's own time, against the bare commands: {spread(shares, 1)} %")
-        print("  Pistage's critical path:")
-        for name in dict.fromkeys(name for parts in self._parts for name in parts):
-            print(f"    {name:<30} {spread((parts.get(name, 0) for parts in self._parts), 2):>28} s")
-
-    async def _deliver(self, contestant: Contestant, changed: Sequence[str]) -> float:
-        """Change packages and time their delivery. Then check that the pushed image has the current sources."""
-        contestant.project.change(changed)
-        seconds, tag = await contestant.deliver(changed)
-        printed = (await output_of("docker", "run", "--rm", image := f"{contestant.repository}:{tag}")).split()
-        await docker("image", "rm", "--no-prune", image)
-        if printed != (expected := contestant.project.expected_output()):
-            raise SystemExit(f"expected {image} to print {expected}, got {printed}")
-        if isinstance(contestant, PushedPistage):
-            self._parts.append(_critical_path(contestant))
-        return seconds
+        show(title, "s", seconds := {name: [one.seconds for one in own] for name, own in self._deliveries.items()})
+        for name in (name for name in (_OURS, _OCI) if name in seconds):
+            if _PEER in seconds:
+                ratios = (ours / peer for ours, peer in zip(seconds[name], seconds[_PEER], strict=True))
+                print(f"  {name} against {_PEER}: ratio {spread(ratios, 2)}")
+            print(f"  the critical path of {name}:")
+            rounds = [one.parts for one in self._deliveries[name]]
+            for part in dict.fromkeys(part for parts in rounds for part in parts):
+                print(f"    {part:<30} {spread((parts.get(part, 0) for parts in rounds), 2):>28} s")
 
 
-def _critical_path(pistage: PushedPistage) -> dict[str, float]:
-    """Divide the seconds of the last push. The path leads back through the job that freed each job's slot."""
-    jobs = list(pistage.jobs)
-    created_at, finished_at = _time_of(pistage.run, "created_at"), _time_of(pistage.run, "finished_at")
-    until, phases = finished_at, []
-    while earlier := [job for job in jobs if _time_of(job, "finished_at") <= until]:
-        jobs.remove(job := max(earlier, key=partial(_time_of, key="finished_at")))
-        group = "image" if job["name"] == "image" else "packages"
-        phases[:0] = [
-            (f"{group}: {one['name']}", one["duration_s"]) for one in job["phases"] if one["name"] != "waiting"
-        ]
-        until = _time_of(job["attempts"][0], "started_at")
-    parts = defaultdict(float, {_PUSH: pistage.pushed_at - pistage.began_at})
-    delivered_at = pistage.site.receiver.delivered_at.get(pistage.project.name, 0)
-    if not pistage.pushed_at < delivered_at < created_at:  # a poll has found the push, so all of the wait counts
-        delivered_at = pistage.pushed_at
-    parts[_WEBHOOK] = delivered_at - pistage.pushed_at
-    parts["until the run is created"] = created_at - delivered_at
-    for name, seconds in phases:
-        parts[name] += seconds
-    parts["between jobs"] = finished_at - created_at - sum(seconds for _, seconds in phases)
-    parts["until the status is green"] = pistage.green_at - finished_at
-    own_s = sum(
-        seconds for name, seconds in parts.items() if name not in {_PUSH, _WEBHOOK} and not name.endswith(": step")
-    )
-    return parts | {_OWN: own_s}
+async def _measure_day(contestants: dict[str, Pushed]) -> None:
+    """Let the contestants take turns by pull request, and print their total time until green."""
+    left = {name: iter(PULL_REQUESTS.values()) for name in contestants}
+
+    async def work(name: str) -> list[Delivery]:
+        deliveries = await work_on(contestants[name], next(left[name]))
+        await _check_image(contestants[name], deliveries[-1].tag)
+        print(f"  {name}: {', '.join(f'{one.jobs} scripts in {one.seconds:.1f} s' for one in deliveries)}")
+        return deliveries
+
+    calls = {name: partial(work, name) for name in reversed(contestants)}
+    days = await in_turn(calls, len(PULL_REQUESTS), pause_s=_PAUSE_S)
+    seconds = {name: [sum(one.seconds for one in pushes) for pushes in day] for name, day in days.items()}
+    show("a pull request and its merge", "s", seconds)
+    show("the working day", "s", {name: [sum(own)] for name, own in seconds.items()})
 
 
-def _time_of(record: dict[str, Any], key: str) -> float:
-    return datetime.fromisoformat(record[key]).timestamp()
+async def _deliver(contestant: Contestant, changed: Sequence[str]) -> Delivery:
+    contestant.project.change(changed)
+    delivery = await contestant.deliver(changed)
+    if delivery.jobs != len(SCRIPTS) * len(changed):
+        raise SystemExit(f"expected only the scripts of {', '.join(changed)} to run, but {delivery.jobs} ran")
+    await _check_image(contestant, delivery.tag)
+    return delivery
+
+
+async def _check_image(contestant: Contestant, tag: str) -> None:
+    """Exit unless the pushed image has the current sources."""
+    printed = (await output_of("docker", "run", "--rm", image := f"{contestant.repository}:{tag}")).split()
+    await docker("image", "rm", "--no-prune", image)
+    if printed != (expected := contestant.project.expected_output()):
+        raise SystemExit(f"expected {image} to print {expected}, got {printed}")
 
 
 @asynccontextmanager
@@ -170,9 +158,10 @@ async def _a_site(directory: Path) -> AsyncIterator[tuple[Site, str]]:
                 await docker("rm", container)
             try:
                 await docker("push", image)
-                home = directory / "registry"
                 address, token = f"127.0.0.1:{port}", made["sha1"]
-                yield Site(gitea=gitea, token=token, registry=address, registry_home=home, receiver=receiver), image
+                with closing(sqlite3.connect(directory / "gitea" / "gitea.db")) as database:
+                    site = Site(gitea=gitea, gitea_database=database, token=token, registry=address, receiver=receiver)
+                    yield site, image
             finally:
                 await docker("image", "rm", "--force", image)
 

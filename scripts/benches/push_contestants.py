@@ -1,49 +1,51 @@
-"""The contestants of `scripts/bench push`: the bare commands, Pistage and Woodpecker, each with its own project."""
+"""What the contestants of `scripts/bench push` share, and their baseline: the bare commands."""
 
 from __future__ import annotations
 
 import asyncio
-import json
-import re
 import secrets
-import shutil
+import sqlite3
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
-from pathlib import Path
-from typing import Any
+from dataclasses import dataclass, field
 
-import aiohttp
 from aiohttp import web
 
-from benches.contestants import at_home
 from benches.engine import docker, output_of
-from benches.groups import TOKEN, Pistage, Servers, an_agent, free_ports, running
-from benches.images import ENGINE, remove_layer_caches
-from benches.load import ask, request
+from benches.images import ENGINE
 from benches.logs_cluster import engine_socket
-from benches.push_project import PACKAGES, Project, commands_of, inputs_of
-from pistage.master.secrets.cluster_key import make_key_file
-from tests.support.gitea.server import ADMINISTRATOR, PASSWORD, Gitea
+from benches.push_project import INSTALL, SCRIPTS, Project, command_of
+from tests.support.gitea.server import ADMINISTRATOR, Gitea
 
-CLONE_IMAGE = "woodpeckerci/plugin-git"
-#: The number of packages that each contestant works on at once.
+#: The number of scripts that each contestant runs at once.
 SLOTS = 2
 _WAIT_S = 1_200.0
+_POLL_S = 0.02
+_STATUSES = "SELECT context, state, target_url, description FROM commit_status WHERE sha = ? ORDER BY id"
 
 
 class WebhookReceiver:
-    """Records when Gitea last delivered a webhook for each project. No CI system can start earlier."""
+    """Records when Gitea announced each commit of `main` or of a pull request."""
 
     def __init__(self, port: int) -> None:
         self.url = f"http://127.0.0.1:{port}"
-        self.delivered_at: dict[str, float] = {}
+        self._delivered_at: dict[str, float] = {}
 
     async def handle(self, request: web.BaseRequest) -> web.Response:
-        self.delivered_at[request.path.strip("/")] = time.time()
+        now, event = time.time(), await request.json()
+        if "pull_request" in event:
+            self._delivered_at.setdefault(event["pull_request"]["head"]["sha"], now)
+        elif event.get("ref") == "refs/heads/main":
+            self._delivered_at.setdefault(event["after"], now)
         return web.Response()
+
+    async def time_of(self, commit: str) -> float:
+        async with asyncio.timeout(_WAIT_S):
+            while commit not in self._delivered_at:
+                await asyncio.sleep(_POLL_S)
+        return self._delivered_at[commit]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,244 +53,155 @@ class Site:
     """The servers that all contestants share. `token` belongs to Gitea's administrator."""
 
     gitea: Gitea
+    gitea_database: sqlite3.Connection
     token: str
     registry: str
-    registry_home: Path
     receiver: WebhookReceiver
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Delivery:
+    """One green commit. `jobs` counts the package scripts that ran, and `parts` divides the seconds."""
+
+    tag: str
+    seconds: float
+    jobs: int
+    parts: dict[str, float] = field(default_factory=dict)
+
+
 class Contestant(ABC):
-    """Tests the changed packages of a project, and pushes an image with all packages."""
+    """Compiles and tests the changed packages of a project, and pushes an image with all packages."""
 
     def __init__(self, site: Site, project: Project) -> None:
         self.site, self.project, self.repository = site, project, f"{site.registry}/{project.name}"
 
     @abstractmethod
-    async def deliver(self, changed: Sequence[str]) -> tuple[float, str]:
-        """Deliver the working tree. Return the seconds until it was green, and the tag of its image."""
+    async def deliver(self, changed: Sequence[str]) -> Delivery:
+        """Deliver the working tree, in which these packages have changed."""
 
 
 class Bare(Contestant):
-    """The commands alone. Their containers are already running, and the sources are copied before the clock starts."""
+    """The commands alone, in containers that are already running. They share one working tree, and install once."""
 
-    async def deliver(self, changed: Sequence[str]) -> tuple[float, str]:
-        home, name, tag = self.project.directory.parent, self.project.name, secrets.token_hex(8)
-        for job in (*changed, "image"):
-            shutil.rmtree(home / "jobs" / job, ignore_errors=True)
-            shutil.copytree(self.project.directory, home / "jobs" / job)
-        slots = asyncio.Semaphore(SLOTS)
+    async def deliver(self, changed: Sequence[str]) -> Delivery:
+        slots, tag = asyncio.Semaphore(SLOTS), secrets.token_hex(8)
 
-        async def test(package: str) -> None:
-            script = "\n".join([f"cd /jobs/{package}", *commands_of(package), _keep(package)])
+        async def run(container: str, commands: list[str]) -> None:
             async with slots:
-                await output_of("docker", "exec", f"{name}-node", "sh", "-ec", script)
+                await output_of("docker", "exec", f"{self.project.name}-{container}", "sh", "-ec", "\n".join(commands))
 
+        jobs = [[command_of("build", package), keep_command(package)] for package in changed]
+        jobs += [[command_of("test", package)] for package in changed]
         started = time.perf_counter()
-        await asyncio.gather(*map(test, changed))
-        script = "\n".join(["cd /jobs/image", *_build(f"{self.repository}:{tag}")])
-        await output_of("docker", "exec", f"{name}-docker", "sh", "-ec", script)
-        return time.perf_counter() - started, tag
+        if not (self.project.directory / "node_modules").exists():
+            await run("node", [INSTALL])
+        await asyncio.gather(*(run("node", commands) for commands in jobs))
+        await run("docker", image_commands(f"{self.repository}:{tag}"))
+        return Delivery(tag=tag, seconds=time.perf_counter() - started, jobs=len(jobs))
 
 
 class Pushed(Contestant):
-    """A CI system, timed from the start of `git push` until Gitea has a successful status for the commit."""
+    """A CI system, timed from Gitea's webhook until Gitea has a successful status for the commit."""
+
+    #: The API path of the open pull request.
+    pull_request: str | None = None
 
     async def create_repository(self) -> int:
         """Create the repository with an empty commit, and return its id."""
         self.path = f"{ADMINISTRATOR}/{self.project.name}"
         made = await self.site.gitea.call("POST", "/user/repos", {"name": self.project.name, "default_branch": "main"})
-        await self._git("init", "--initial-branch=main")
-        await self._git("remote", "add", "origin", made["clone_url"].replace("//", f"//{self.site.token}@"))
-        await self._git("commit", "--allow-empty", "--message=Start")
-        await self._git("push", "--quiet", "origin", "main")
-        while (await self._get(f"/repos/{self.path}"))["empty"]:
+        await self.git("init", "--initial-branch=main")
+        await self.git("remote", "add", "origin", made["clone_url"].replace("//", f"//{self.site.token}@"))
+        await self.git("commit", "--allow-empty", "--message=Start")
+        await self.git("push", "--quiet", "origin", "main")
+        while (await self.site.gitea.call("GET", f"/repos/{self.path}"))["empty"]:
             await asyncio.sleep(0.1)
-        hook = {"url": f"{self.site.receiver.url}/{self.project.name}", "content_type": "json"}
+        hook = {"url": self.site.receiver.url, "content_type": "json"}
         await self.site.gitea.call(
-            "POST", f"/repos/{self.path}/hooks", {"type": "gitea", "active": True, "config": hook}
+            "POST",
+            f"/repos/{self.path}/hooks",
+            {"type": "gitea", "active": True, "config": hook, "events": ["push", "pull_request"]},
         )
         return int(made["id"])
 
-    async def deliver(self, changed: Sequence[str]) -> tuple[float, str]:
-        await self._git("add", "--all")
-        await self._git("commit", f"--message=Change {', '.join(changed)}")
-        commit = await self._git("rev-parse", "HEAD")
-        self.began_at = time.time()
-        await self._git("push", "--quiet", "origin", "main")
-        self.pushed_at = time.time()
+    async def deliver(self, changed: Sequence[str]) -> Delivery:
+        return await self.wait_for(await self._push())
+
+    async def propose(self, changed: Sequence[str]) -> Delivery:
+        """Push the working tree to the open pull request, or to a new one. A pull request builds no image."""
+        if self.pull_request:
+            commit = await self._push()
+        else:
+            await self.git("switch", "--create", branch := f"change-{secrets.token_hex(4)}")
+            commit, pulls = await self._push(), f"/repos/{self.path}/pulls"
+            made = await self.site.gitea.call("POST", pulls, {"title": branch, "head": branch, "base": "main"})
+            self.pull_request = f"{pulls}/{made['number']}"
+        await self.site.receiver.time_of(commit)
+        if (delivery := await self.wait_for(commit)).jobs < len(SCRIPTS) * len(changed):
+            raise SystemExit(f"expected the scripts of {', '.join(changed)} to run, but only {delivery.jobs} ran")
+        return delivery
+
+    async def merge(self) -> Delivery:
+        """Squash the open pull request into `main`."""
+        assert self.pull_request
         async with asyncio.timeout(_WAIT_S):
-            statuses = await self._until_green(commit)
-        self.green_at = time.time()
-        if (count := await self.count_jobs(statuses)) != len(changed) + 1:
-            raise SystemExit(f"expected a job for each of {', '.join(changed)} and for the image, but {count} ran")
-        return self.green_at - self.began_at, commit
+            while not (await self.site.gitea.call("GET", self.pull_request))["mergeable"]:
+                await asyncio.sleep(0.2)
+        await self.git("switch", "main")
+        await self.site.gitea.call("POST", f"{self.pull_request}/merge", {"Do": "squash"})
+        self.pull_request = None
+        await self.git("pull", "--ff-only", "origin", "main")
+        return await self.wait_for(await self.git("rev-parse", "HEAD"))
 
     @abstractmethod
-    async def count_jobs(self, statuses: list[Any]) -> int:
-        """Return the number of jobs that ran for the last push, whose commit has these statuses."""
+    async def wait_for(self, commit: str) -> Delivery:
+        """Wait until a pushed commit is green."""
 
-    async def _until_green(self, commit: str) -> list[Any]:
-        """Poll Gitea. That takes CPU time from the jobs, so polls are rare until the registry has the image."""
-        tags = self.site.registry_home / "docker/registry/v2/repositories" / self.project.name / "_manifests/tags"
-        while True:
-            for _ in range(100):
-                await asyncio.sleep(0.02)
-                if is_pushed := (tags / commit).exists():
-                    break
-            status = await self._get(f"/repos/{self.path}/commits/{commit}/status")
-            if status["state"] in {"failure", "error"}:
-                raise SystemExit("\n".join(f"{one['context']}: {one['description']}" for one in status["statuses"]))
-            if is_pushed and status["state"] == "success":
-                return list(status["statuses"])
+    async def until_green(self, commit: str) -> tuple[float, str]:
+        """Return when the commit became green, and its run's URL. Polling the API would take CPU from the jobs."""
+        async with asyncio.timeout(_WAIT_S):
+            while True:
+                latest = list({row[0]: row for row in self.site.gitea_database.execute(_STATUSES, (commit,))}.values())
+                if (states := {row[1] for row in latest}) == {"success"}:
+                    return time.time(), latest[0][2]
+                if states & {"failure", "error"}:
+                    raise SystemExit(f"expected {commit} to pass, got {latest}")
+                await asyncio.sleep(_POLL_S)
 
-    async def _get(self, path: str) -> Any:
-        # With a password instead of a token, Gitea would compute a slow hash for each request.
-        return json.loads(await ask(self.site.gitea.url, request("GET", f"/api/v1{path}", token=self.site.token), 60))
-
-    async def _git(self, *words: str) -> str:
+    async def git(self, *words: str) -> str:
         user = ("-c", "user.name=Bench", "-c", "user.email=bench@example.org")
         return await output_of("git", "-C", str(self.project.directory), *user, *words)
 
-
-class PushedPistage(Pushed):
-    """A matrix with a cache and `reuse`, and a `build` step. `run` and `jobs` describe the last push."""
-
-    def __init__(self, site: Site, project: Project, master: Pistage) -> None:
-        super().__init__(site, project)
-        self._master, name = master, "{{ .matrix.name }}"
-        install, *others = commands_of("$PISTAGE_MATRIX_NAME")
-        cache = {"paths": ["~/.npm/_cacache"], "key": "npm", "files": ["package-lock.json"]}
-        packages = {
-            "image": project.image,
-            "matrix": {"name": PACKAGES},
-            "reuse": {"paths": inputs_of(name)},
-            "artifacts": {"dist": f"packages/{name}/dist/"},
-            "steps": [{"run": install, "cache": cache}, *({"run": command} for command in others)],
-        }
-        build = {"tags": self.repository + ":{{ .git.commit }}", "push": True}
-        # As by default, FROM gets the registry's compressed layers instead of the agent's copy.
-        image = {"needs": "packages", "files": {"out/": "packages.dist"}, "build": build, "pull": "always"}
-        project.write(".pistage/ci.yaml", {"name": "CI", "on": "push", "tasks": {"packages": packages, "image": image}})
-
-    async def count_jobs(self, statuses: list[Any]) -> int:
-        path = f"/api/v1/runs/{statuses[0]['target_url'].rpartition('/')[2]}"
-        self.run = json.loads(await ask(self._master.urls[0], request("GET", path, token=TOKEN), 60))
-        self.jobs = [one for one in self.run["tasks"] if one["attempts"] and not (one["reuse"] or {}).get("is_hit")]
-        return len(self.jobs)
-
-
-class PushedWoodpecker(Pushed):
-    """A workflow with a path filter for each package. Volumes hold npm's cache and the compiled packages."""
-
-    def __init__(self, site: Site, project: Project) -> None:
-        super().__init__(site, project)
-        home = project.directory.parent
-        out = f"{home}/out:/out"
-        for name in PACKAGES:
-            step = {"image": project.image, "commands": [*commands_of(name), _keep(name)]}
-            self._write(name, step | {"volumes": [f"{home}/npm:/root/.npm", out]}, {"path": inputs_of(name)}, [])
-        step = {"image": ENGINE, "commands": _build(self.repository + ":${CI_COMMIT_SHA}")}
-        self._write("image", step | {"volumes": [f"{engine_socket()}:/var/run/docker.sock", out]}, {}, PACKAGES)
-
-    async def count_jobs(self, statuses: list[Any]) -> int:
-        return len(statuses)
-
-    def _write(self, name: str, step: dict[str, Any], when: dict[str, Any], needs: Sequence[str]) -> None:
-        # Gitea listens on loopback, which only the host's network has.
-        clone = {"name": "clone", "image": CLONE_IMAGE, "network_mode": "host", "settings": {"lfs": False}}
-        workflow = {"when": [{"event": "push"} | when], "clone": [clone], "steps": [{"name": name} | step]}
-        workflow |= {"depends_on": [{"name": one, "optional": True} for one in needs]} if needs else {}
-        self.project.write(f".woodpecker/{name}.yaml", workflow)
+    async def _push(self) -> str:
+        await self.git("add", "--all")
+        await self.git("commit", "--message=Change")
+        await self.git("push", "--quiet", "origin", "HEAD")
+        return await self.git("rev-parse", "HEAD")
 
 
 @asynccontextmanager
 async def bare_commands(site: Site, project: Project) -> AsyncIterator[Contestant]:
     home = project.directory.parent
-    start = ("run", "--detach", "--pull=never", "--entrypoint=sleep", f"-v={home}/jobs:/jobs", f"-v={home}/out:/out")
+    start = (
+        "run",
+        "--detach",
+        "--pull=never",
+        "--entrypoint=sleep",
+        f"-v={project.directory}:/tree",
+        "-w=/tree",
+        f"-v={home}/out:/out",
+    )
     socket = f"-v={engine_socket()}:/var/run/docker.sock"
     async with AsyncExitStack() as stack:
-        for name, *words in (("node", f"-v={home}/npm:/root/.npm", project.image), ("docker", socket, ENGINE)):
+        for name, *words in (("node", project.image), ("docker", socket, ENGINE)):
             await docker(*start, f"--name={project.name}-{name}", *words, "1d")
             stack.push_async_callback(docker, "rm", "--force", "--volumes", f"{project.name}-{name}")
         yield Bare(site, project)
 
 
-@asynccontextmanager
-async def pushed_pistage(site: Site, project: Project) -> AsyncIterator[Contestant]:
-    home = project.directory.parent
-    make_key_file(home / "key")
-    (home / "token").write_text(site.token)
-    master = Pistage(home / "master", free_ports(1), nodes=1, cluster_key=home / "key")
-    how = ("--runtime", "docker", "--pull", "missing", "--allow-build")  # the others do not resolve tags either
-    try:
-        async with running(master), an_agent(master, home / "agent", how, slots=SLOTS):
-            await (contestant := PushedPistage(site, project, master)).create_repository()
-            environ = master.environ() | {"PISTAGE_SERVER": master.urls[0]}
-            forge = ("forge", "add", "git", "--gitea", site.gitea.url, "--token-file", str(home / "token"))
-            for words in (forge, ("repo", "add", f"git/{contestant.path}")):
-                await output_of(*master.program, *words, env=environ)
-            yield contestant
-    finally:
-        await remove_layer_caches(home / "agent")
-
-
-@asynccontextmanager
-async def pushed_woodpecker(site: Site, project: Project) -> AsyncIterator[Contestant]:
-    woodpecker = _WoodpeckerServers(project.directory.parent / "servers", site.gitea.url)
-    woodpecker.client = await site.gitea.add_application(f"{woodpecker.urls[0]}/authorize")
-    repository_id = await (contestant := PushedWoodpecker(site, project)).create_repository()
-    async with running(woodpecker):
-        await woodpecker.activate(repository_id)
-        yield contestant
-
-
-class _WoodpeckerServers(Servers):
-    """Node 0 is the server, and node 1 the agent."""
-
-    name = "Woodpecker"
-
-    def __init__(self, directory: Path, gitea_url: str) -> None:
-        super().__init__(directory, free_ports(2), nodes=2)
-        self._gitea_url, self._secret, self.client = gitea_url, secrets.token_hex(), ("", "")
-
-    def command(self, node: int) -> list[str]:
-        return [("woodpecker-server", "woodpecker-agent")[node]]
-
-    def environ(self) -> dict[str, str]:
-        web, grpc = (f"127.0.0.1:{port}" for port in self.ports)
-        settings = {"HOST": self.urls[0], "SERVER_ADDR": web, "GRPC_ADDR": grpc, "SERVER": grpc, "ADMIN": ADMINISTRATOR}
-        settings |= {"GITEA": "true", "GITEA_URL": self._gitea_url, "PLUGINS_TRUSTED_CLONE": CLONE_IMAGE}
-        settings |= {"GITEA_CLIENT": self.client[0], "GITEA_SECRET": self.client[1], "AGENT_SECRET": self._secret}
-        settings |= {"DATABASE_DATASOURCE": f"{self.directory}/db", "AGENT_CONFIG_FILE": f"{self.directory}/agent"}
-        settings |= {"BACKEND": "docker", "MAX_WORKFLOWS": str(SLOTS), "CONNECT_RETRY_COUNT": "60"}
-        settings |= {"DISABLE_VERSION_CHECK": "true", "HEALTHCHECK": "false"}
-        return at_home(self.directory) | {f"WOODPECKER_{key}": value for key, value in settings.items()}
-
-    async def leads(self, node: int) -> bool:
-        """Report the agent as the leader once it has registered, which is when it writes its file."""
-        return node == 1 and (self.directory / "agent").exists()
-
-    async def activate(self, repository_id: int) -> None:
-        """Log in through Gitea as a browser does, then add the repository and trust it with volumes and networks."""
-        url, gitea = self.urls[0], self._gitea_url
-        async with aiohttp.ClientSession(cookie_jar=aiohttp.CookieJar(unsafe=True), raise_for_status=True) as browser:
-
-            async def submit(page: str, action: str, **fields: str) -> None:
-                hidden = re.findall(r'type="hidden" name="(\w+)" value="(.*?)"', await (await browser.get(page)).text())
-                await (await browser.post(action, data=dict(hidden) | fields)).read()
-
-            await submit(f"{gitea}/user/login", f"{gitea}/user/login", user_name=ADMINISTRATOR, password=PASSWORD)
-            await submit(f"{url}/authorize", f"{gitea}/login/oauth/grant", granted="true")
-            config = await (await browser.get(f"{url}/web-config.js")).text()
-            browser.headers["X-CSRF-TOKEN"] = re.findall(r'WOODPECKER_CSRF = "(.*?)"', config)[0]
-            added = await (await browser.post(f"{url}/api/repos?forge_remote_id={repository_id}")).json()
-            trusted = {"trusted": {"network": True, "volumes": True}}
-            await (await browser.patch(f"{url}/api/repos/{added['id']}", json=trusted)).read()
-
-
-def _keep(package: str) -> str:
+def keep_command(package: str) -> str:
     return f"rm -rf /out/{package} && cp -r packages/{package}/dist /out/{package}"
 
 
-def _build(tag: str) -> list[str]:
-    return ["cp -r /out out", f"docker buildx build --push --tag {tag} ."]
+def image_commands(tag: str) -> list[str]:
+    return ["cp -r /out .", f"docker buildx build --push --tag {tag} ."]

@@ -8,6 +8,9 @@ from collections.abc import Iterable
 from pathlib import Path
 
 PACKAGES = ("billing", "catalog", "orders", "stock")
+#: The npm scripts of each package. They are independent, and `build` leaves `packages/PACKAGE/dist`.
+SCRIPTS = ("build", "test")
+MANIFESTS = ["package.json", "package-lock.json", "packages/*/package.json"]
 INSTALL = "npm ci --prefer-offline --no-audit --no-fund"
 #: Only packages that were published before this date enter the lock file, so it is the same every time.
 LOCK = "npm install --package-lock-only --no-audit --no-fund --before=2025-09-01"
@@ -69,6 +72,7 @@ class Project:
         self.write(
             "Dockerfile", _DOCKERFILE.format(image=image, project=self.name, manifests=manifests, install=INSTALL)
         )
+        self.write(".dockerignore", ".git\nnode_modules\n")
         root = {"name": "shop", "workspaces": ["packages/*"], "devDependencies": _TOOLS, "overrides": _OVERRIDES}
         self.write("package.json", root)
         for name in PACKAGES:
@@ -85,6 +89,8 @@ class Project:
         file.write_text(content if isinstance(content, str) else json.dumps(content, indent=2))
 
     def change(self, packages: Iterable[str]) -> None:
+        """Change the README, and the sources of these packages."""
+        self.write("README.md", secrets.token_hex())
         for name in packages:
             self.revisions[name] += 1
             self.write(f"packages/{name}/src/revision.ts", f'console.log("{self.name}/{name}/{self.revisions[name]}");')
@@ -94,11 +100,10 @@ class Project:
         return [f"{self.name}/{name}/{revision}" for name, revision in self.revisions.items()]
 
 
-def commands_of(package: str) -> list[str]:
-    """Return the commands that install, compile and test a package. They leave `packages/PACKAGE/dist`."""
-    return [INSTALL, f"npm run build --workspace packages/{package}", f"npm test --workspace packages/{package}"]
+def command_of(script: str, package: str) -> str:
+    return f"npm run {script} --workspace packages/{package}"
 
 
 def inputs_of(package: str) -> list[str]:
-    """Return the patterns of the files that those commands read."""
-    return ["package.json", "package-lock.json", "packages/*/package.json", f"packages/{package}/**"]
+    """Return the patterns of the files that a package's scripts read."""
+    return [*MANIFESTS, f"packages/{package}/**"]

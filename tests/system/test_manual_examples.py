@@ -9,6 +9,7 @@ explains why no test runs the block.
 
 import asyncio
 import json
+import os
 import re
 import shlex
 import subprocess
@@ -30,7 +31,8 @@ from pistage.core.definition.templates.template import parse_template, render
 from pistage.core.definition.templates.values import Fuel
 from pistage.predefined import predefined_actions
 from tests.support.core.definition.commits import a_commit
-from tests.support.manual_examples import Example, Reader, assert_printed, examples_of
+from tests.support.engine import require_engine
+from tests.support.manual_examples import Example, Reader, a_free_port, assert_printed, examples_of
 from tests.support.manual_pipelines import ACTIONS, DEFINITIONS, EXAMPLES
 from tests.support.paths import ROOT
 
@@ -55,7 +57,7 @@ def command_lines(text: str) -> Iterator[list[str]]:
     for line in text.replace("\\\n", " ").splitlines():
         lexer = shlex.shlex(line, posix=True, punctuation_chars="|&;<>")
         lexer.whitespace_split = True
-        for command in re.split(r"\0[|&;]+\0", "\0".join(lexer)):
+        for command in re.split(r"\0[|&;]+(?:\0|$)", "\0".join(lexer)):
             words = re.sub(r"\0[<>]+\0[^\0]*", "", command).split("\0")
             if words[0] == "pistage":
                 yield words[1:]
@@ -216,3 +218,16 @@ async def test_the_slack_example_posts_a_message_about_a_failed_run(tmp_path: Pa
     finally:
         reader.leave()
     assert json.loads((tmp_path / "posted").read_bytes())["text"] == "Nightly#1 failed"
+
+
+@pytest.mark.curl
+@pytest.mark.engine
+def test_the_master_and_agent_of_the_readme_run_a_job_from_curl(tmp_path: Path) -> None:
+    require_engine()
+    (example,) = (one for one in examples_of("README") if one.section == "Start a master and an agent")
+    reader, address = Reader(tmp_path), f"127.0.0.1:{a_free_port()}"
+    reader.env |= {"DOCKER_HOST": os.environ["DOCKER_HOST"], "PISTAGE_PULL": "never"}
+    reader.env |= {"PISTAGE_LISTEN": address, "PISTAGE_MASTERS": f"http://{address}"}
+    commands = example.text.replace("127.0.0.1:8470", address)
+    printed = reader.type(f"{commands}jobs -p >servers; kill $(cat servers); wait")
+    assert re.search(r"(?<!echo )hello$", printed, re.MULTILINE), printed

@@ -6,12 +6,14 @@ import asyncio
 import logging
 import os
 import platform
+from collections import ChainMap
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any
 
 from pistage.agent import runtimes
 from pistage.agent.admission import Admission
+from pistage.agent.attempt.builders import WarmBuilders
 from pistage.agent.attempt.runner import Runner
 from pistage.agent.attempt.secrets import login_fetcher, secret_fetcher
 from pistage.agent.checkout.checkouts import Checkouts
@@ -119,6 +121,7 @@ class AgentService:
         self._housekeeper = Housekeeper(
             settings.data_dir, settings.disk_free_min, self._admission, lambda: self.attempt_count > 0
         )
+        self._builders = WarmBuilders(self._runtime, settings, self._run_in_background)
         self._orphans = OrphanSweeper(self._runtime, self._session.calls)
         self._background: asyncio.TaskGroup | None = None
         self._gpus = GpuPool()
@@ -179,6 +182,7 @@ class AgentService:
                 stop = group.create_task(self._wait_for_stop(), name="stop")
                 await asyncio.wait([work, stop], return_when=asyncio.FIRST_COMPLETED)
                 if not work.done():
+                    await self._builders.close()
                     await self._wait_for_removals()
                 work.cancel()
                 stop.cancel()
@@ -301,7 +305,8 @@ class AgentService:
     def _disk_caches(self) -> list[DiskCache]:
         caches = self._own_caches()
         if isinstance(self._runtime, CachingRuntime):
-            caches += self._runtime.disk_caches(lambda: {name for one in self._held() for name in one.task.images})
+            own = self._runtime.disk_caches(lambda: {name for one in self._held() for name in one.task.images})
+            caches += self._builders.before_caches(own)
         return caches
 
     async def _keep_session(self) -> None:
@@ -380,7 +385,7 @@ class AgentService:
         for verdict in welcome.verdicts:
             if not verdict.is_kept:
                 self._abandon(verdict.attempt_id, verdict.reason or "the masters have no record of it")
-        self._runs.tidy(welcome, self._entries.keys())
+        self._runs.tidy(welcome, ChainMap[str, Any](self._entries, self._builders.by_id))
         self._orphans.cluster_id = welcome.cluster_id
         self._check_offer()
 
@@ -479,7 +484,8 @@ class AgentService:
             self._refuse(assign, f"the agent {self._name} has `{setting}: false`")
             return
         self._runs.note_assigned(assign.run_id)
-        self._run_in_background(self._begin(self._pending.add(with_engine(assign, self._settings.engine_image))))
+        assign = self._builders.without_engine(with_engine(assign, self._settings.engine_image))
+        self._run_in_background(self._begin(self._pending.add(assign)))
 
     def _on_open_shell(self, asked: OpenShell) -> None:
         work = serve_shell(self._access, self._session.known_masters()[0], asked, self._serve_shell)
@@ -565,6 +571,7 @@ class AgentService:
             mask_files=self._mask_files,
             image_files=ImageFiles(self._settings),
             settings=self._settings,
+            builders=self._builders,
         )
         for event in entry.events:
             self._reports.add(event)

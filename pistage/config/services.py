@@ -437,6 +437,9 @@ class AgentConfig(_Section):
     ] = False
     allow_untrusted_docker: Annotated[bool, "with `allow_docker`: accept `docker: true` in untrusted runs too"] = False
     engine_image: Annotated[str, "image of the private engine for `build` and `docker: true`"] = ENGINE_IMAGE
+    builder_keep: Annotated[
+        Wait, "runtimes `docker` and `oci` only: how long an idle builder stays warm; 0 starts one for each attempt"
+    ] = 900.0
     keep_build_tags: Annotated[
         bool, "runtime `docker` only: give images that are built without a push their tags, as `pistage run` does"
     ] = False

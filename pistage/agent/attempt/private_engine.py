@@ -1,15 +1,18 @@
-"""Starts and stops the private engine of one attempt."""
+"""Starts and stops the private engine of one attempt, or borrows a warm builder for it."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 from pistage.agent.attempt import results
 from pistage.agent.attempt.build_results import BuildResults, GatewayHost
+from pistage.agent.attempt.builders import BuilderClient, WarmBuilders, builder_context
+from pistage.agent.attempt.secrets import AttemptSecrets
 from pistage.agent.attempt.step_defaults import AttemptDefaults
+from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common import private_engine
 from pistage.agent.runtimes.common.contract import (
     EngineContainer,
@@ -21,8 +24,10 @@ from pistage.agent.runtimes.common.contract import (
 )
 from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.background import running
-from pistage.core.model import Result
+from pistage.core.attempt_events import Finished
+from pistage.core.model import Result, State
 from pistage.core.plans.build_options import BuildOptions
+from pistage.core.plans.build_storage import short_hash
 from pistage.core.plans.builds import ENGINE_HOST
 from pistage.core.plans.plan import FailureClass, Step
 from pistage.value import replace
@@ -41,8 +46,14 @@ class AttemptEngine:
     """
 
     def __init__(
-        self, assign: Assign, executor: Executor, defaults: AttemptDefaults, builds: BuildResults | None = None
+        self,
+        assign: Assign,
+        executor: Executor,
+        defaults: AttemptDefaults,
+        builds: BuildResults | None = None,
+        loan: BuilderLoan | None = None,
     ) -> None:
+        self._loan = loan
         self._assign, self._executor, self._defaults, self.builds = assign, executor, defaults, builds
         self._ready: EngineContainer | None = None
         self._started: asyncio.Queue[RunningCommand] = asyncio.Queue(1)  # the engine starts once
@@ -68,16 +79,21 @@ class AttemptEngine:
         async with running(read(), serve()):
             yield
 
+    async def prepare(self) -> None:
+        """Choose the attempt's builder, if any. Call this before a container is created. Raises ExecutionError."""
+        if self._loan is not None:
+            await self._loan.begin(self._executor, self._defaults.under({}, {}))
+
     async def start(self, *, is_new: bool) -> None:
         """Start the engine or reattach to it, and wait until it is ready. Raises ExecutionError on failure."""
-        task = self._assign.task
-        if not isinstance(self._executor, EngineHost) or private_engine.engine_of(task) is None:
+        task, builder = self._assign.task, self._loan.builder if self._loan else None
+        if not isinstance(self._executor, EngineHost) or not (builder or private_engine.engine_of(task)):
             raise refused("this agent's runtime cannot start a private engine for `build` or `docker: true`")
         command = private_engine.engine_command(task, self._defaults.under({}, {}))
         command = replace(command, has_secrets=bool(self._defaults.secrets), is_resumed=not is_new)
-        engine = self._executor.private_engine()
+        engine = builder.engine if builder else self._executor.private_engine()
         try:
-            await engine.start(command, self._started.put_nowait)
+            await (builder.start(command) if builder else engine.start(command, self._started.put_nowait))
         except ExecutionError as failure:
             is_lost = failure.failure is FailureClass.FAILURE and await _has_dockerd(engine)
             raise ExecutionError(
@@ -86,6 +102,8 @@ class AttemptEngine:
         self._ready = engine
         if isinstance(self._executor, GatewayHost):
             self._gateway = self._executor.gateway()
+            if builder is not None:
+                self._gateway.start = builder.gateway.start
             if self.builds is not None:
                 self.builds.connect(self._gateway)
             self._has_gateway.set()
@@ -122,6 +140,43 @@ class AttemptEngine:
                 if self._assign.task.has_docker and self._assign.layer_cache:
                     await self._ready.check("clear", private_engine.CLEAR, OutputTail())
         return ()
+
+    async def release(self, finished: Finished | None) -> None:
+        """Give back the builder, if any. Call this once the attempt's containers are gone."""
+        if self._loan is not None:
+            has_succeeded = finished is not None and finished.result.state is State.SUCCEEDED
+            await self._loan.end(may_stay=has_succeeded and not (self._gateway is None or self._gateway.has_lent_login))
+
+
+class BuilderLoan:
+    """One attempt's use of a warm builder."""
+
+    def __init__(self, builders: WarmBuilders, entry: JournalEntry, secrets: AttemptSecrets) -> None:
+        self._builders, self._entry, self._secrets = builders, entry, secrets
+        self.builder = builders.resume(entry)
+        self._ending = asyncio.Lock()  # an expired lease removes an attempt concurrently
+
+    async def begin(self, executor: Executor, env: Mapping[str, str]) -> None:
+        """Borrow a builder with the variables `env`, unless the task has its own engine."""
+        assign = self._entry.assign
+        if private_engine.engine_of(assign.task) or not isinstance(executor, BuilderClient):
+            await self._builders.free_cache(assign)
+            return
+        if self.builder is None:
+            engine = builder_context(assign)
+            identity = await executor.engine_identity(engine.image)
+            # BuildKit remembers from which hosts it may pull, and that depends on the policy.
+            policies = [step.build.pull for step in assign.task.steps() if step.build]
+            key = short_hash(identity, repr(engine.resources), env, policies, self._secrets.fingerprint)
+            self.builder = await self._builders.acquire(self._entry, key)
+        self.builder.executor.provisions = executor.provisions
+        await self.builder.prepare(self._entry)
+
+    async def end(self, *, may_stay: bool) -> None:
+        async with self._ending:
+            builder, self.builder = self.builder, None
+            if builder is not None:
+                await self._builders.release(builder, self._entry, may_stay=may_stay)
 
 
 async def _has_dockerd(engine: EngineContainer) -> bool:

@@ -12,6 +12,7 @@ from functools import partial
 from pistage.agent.attempt import env_vars, hints, results
 from pistage.agent.attempt.added_masks import AddedMasks
 from pistage.agent.attempt.build_results import BuildResults
+from pistage.agent.attempt.builders import WarmBuilders
 from pistage.agent.attempt.built_images import AttemptBuiltImages
 from pistage.agent.attempt.caches import StepCaches
 from pistage.agent.attempt.cancellation import NO_CASES, Stop, StopController, StoppedError
@@ -21,7 +22,7 @@ from pistage.agent.attempt.image_reports import ImageReports
 from pistage.agent.attempt.masked_events import masked
 from pistage.agent.attempt.outputs import AttemptOutputs
 from pistage.agent.attempt.phases import PhaseTimer
-from pistage.agent.attempt.private_engine import AttemptEngine
+from pistage.agent.attempt.private_engine import AttemptEngine, BuilderLoan
 from pistage.agent.attempt.publishing import AttemptPublisher
 from pistage.agent.attempt.report_files import ReportFiles
 from pistage.agent.attempt.reuse_inputs import InputObserver
@@ -108,6 +109,7 @@ class Runner:
         mask_files: SecretFiles | None = None,
         image_files: ImageFiles | None = None,
         settings: AgentConfig | None = None,
+        builders: WarmBuilders | None = None,
     ) -> None:
         self._free_more, self._began_ns = free_more, time.time_ns()
         self._entry, self._assign = entry, entry.assign
@@ -139,7 +141,8 @@ class Runner:
         )
         built = None if image_files is None else AttemptBuiltImages(entry, transfers, image_files, self._report)
         builds = None if built is None else BuildResults(entry, self._executor, built, self._secrets, self._remarks.add)
-        self._engine = AttemptEngine(entry.assign, self._executor, given, builds)
+        loan = None if builders is None else BuilderLoan(builders, entry, self._secrets)
+        self._engine = AttemptEngine(entry.assign, self._executor, given, builds, loan)
         self._publisher = AttemptPublisher(entry.assign, settings, self._secrets.login, built.fetch if built else None)
         self._steps = self._step_runner(transfers, agent_name, grace_s)
         self._services = AttemptServices(
@@ -419,6 +422,7 @@ class Runner:
         """Remove all resources of the attempt, retrying while the engine is unavailable."""
         await self.shells.end()
         await self._retry(self._executor.close, _REMOVAL_RETRY_S)
+        await self._engine.release(self.finished)
 
     async def _retry(self, job: Callable[[], Awaitable[None]], wait_s: float) -> None:
         last_reason = ""
@@ -600,6 +604,8 @@ class Runner:
                     await self._executor.prepare()
                 is_new = not self._steps.has_begun(self._assign.task.body)
                 if self._assign.task.needs_engine and not self._steps.has_ended(self._assign.task.body):
+                    with self._phases.timed(Phase.ENGINE):
+                        await self._engine.prepare()
                     await all_of((self._provide(is_new=is_new), self._start_engine(is_new=is_new)))
                 else:
                     await self._provide(is_new=is_new)

@@ -165,6 +165,11 @@ class AttemptSecrets:
         """Return the secret values, all of which must be masked."""
         return (*self._values.values(), *self._of_agent)
 
+    @property
+    def fingerprint(self) -> str:
+        """Return a digest that changes with any secret's value. It must stay in memory, because it has no salt."""
+        return hashlib.sha256(ascii(sorted(self._values.items())).encode()).hexdigest()
+
     def title_of(self, value: str) -> str:
         """Return a label by which error messages can refer to a secret without revealing its `value`.
 

@@ -197,6 +197,7 @@ async def _agent(
         allow_build=True,  # the user's own machine; untrusted runs still need an explicit permission
         allow_docker=True,
         keep_build_tags=True,
+        builder_keep=0,  # a killed command would leave a privileged container on a personal machine
         bind_paths=choice.open_paths,
         disk_free_min=0,  # no other agent could take the task, so it would wait forever
         **_agent_settings("PISTAGE_PULL", "PISTAGE_STEP_DEFAULTS", "PISTAGE_ENGINE_IMAGE", "PISTAGE_ALLOW_UNTRUSTED_"),

@@ -4,6 +4,7 @@ import asyncio
 import base64
 import json
 import os
+import signal
 import subprocess
 import urllib.request
 from collections.abc import AsyncIterator, Iterator
@@ -190,6 +191,7 @@ async def builder(
         for name, value in (("token", TOKEN), ("password", PASSWORD)):
             await api.call("PUT", f"/api/v1/secrets/{name}", json={"value": value})
         yield Builder(owned, api, registry)
+        owned.kill("agent", signal.SIGTERM)  # removes its warm builders
         await nothing_left(engine)
 
 

@@ -1,4 +1,4 @@
-"""The private engine: a privileged container that runs `dockerd` for one attempt, for `build` and `docker: true`.
+"""The private engine: a privileged container that runs `dockerd` for `build` and `docker: true`.
 
 `with_engine` adds it to the assignment as a container without steps. A runtime must give that container:
 
@@ -7,6 +7,7 @@
 - the layer cache or, without one, a scratch volume at `DATA`; this must not be on an overlay file system
 
 Containers for which `reaches_engine` is true mount `SHARED` read-only, and join the engine's network namespace.
+If a task has builds but no engine, they mount `SHARED` of a warm builder instead, and have no network.
 """
 
 from __future__ import annotations
@@ -27,6 +28,8 @@ from pistage.wire import Assign
 
 #: The id of the engine's container in the task, and the key of its main command.
 ENGINE: Final = "engine"
+#: The journal key with the attempt id of the warm builder that an attempt uses; see `attempt.builders`.
+BUILDER: Final = "builder"
 #: The engine's data root.
 DATA: Final = "/var/lib/docker"
 #: The directory that has the engine's socket and a copy of its client.

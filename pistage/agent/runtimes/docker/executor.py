@@ -32,7 +32,7 @@ from pistage.agent.runtimes.common.contract import (
 )
 from pistage.agent.runtimes.common.devices import AttemptGpus
 from pistage.agent.runtimes.common.file_trees import FileTree
-from pistage.agent.runtimes.common.private_engine import ENGINE, engine_of, reaches_engine
+from pistage.agent.runtimes.common.private_engine import BUILDER, ENGINE, engine_of, reaches_engine
 from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.step_users import marked_if_private
 from pistage.agent.runtimes.common.volumes import own_volumes
@@ -49,7 +49,7 @@ from pistage.agent.runtimes.docker.image_configuration import ConfiguredImages
 from pistage.agent.runtimes.docker.inits import SYSTEM_INITS, brings_init, is_missing
 from pistage.agent.runtimes.docker.main_process import MainProcess, wait_for_engine
 from pistage.agent.runtimes.docker.networks_and_volumes import is_engine
-from pistage.agent.runtimes.docker.private_engine import DockerEngineContainer
+from pistage.agent.runtimes.docker.private_engine import DockerEngineContainer, socket_mounts
 from pistage.agent.runtimes.docker.pulled_images import IMAGES_LABEL
 from pistage.agent.runtimes.docker.resources import DockerResources
 from pistage.agent.runtimes.docker.scripts import DockerPrograms
@@ -156,6 +156,10 @@ class DockerExecutor:
     def private_engine(self) -> EngineContainer:
         assert self._private is not None, "the task has a private engine"
         return self._private
+
+    async def engine_identity(self, image: str) -> str:
+        with translated_errors():
+            return f"{(await self._images.ensure(image, None))['Id']} {self._resources.registry_flags}"
 
     def gateway(self) -> AttemptGateway:
         async def start(words: Sequence[str]) -> ShellPipes:
@@ -473,10 +477,12 @@ class DockerExecutor:
         mounts, vetted = self._attachments.mounts_of(context)
         mounts += await self._programs.mounts(context, self.provisions.installer_env)
         mounts += [] if self._private is None else self._private.mounts_of(context)
+        mounts += (of_builder := socket_mounts(self._assign, context, self._notebook.read(BUILDER)))
         devices = await self._gpus.of(context)
         spec = replace(
             spec,
             gpus=devices,
+            has_network=not of_builder,
             image=context.image,
             labels={"pistage.context": context.id},
             networks=() if reaches_engine(self._assign.task, context) else self._attachments.networks_of(context),

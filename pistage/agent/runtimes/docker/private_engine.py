@@ -32,6 +32,12 @@ _ALMOST_PRIVILEGED: Final = {
 }
 
 
+def socket_mounts(assign: Assign, context: Context, attempt_id: str | None) -> list[VolumeMount]:
+    """Return the volume with the socket of the engine of `attempt_id`, if the container `context` may use it."""
+    mount = VolumeMount(source=f"pistage-{attempt_id}-{ENGINE}", target=SHARED, is_read_only=True)
+    return [mount] if attempt_id and reaches_engine(assign.task, context) else []
+
+
 class DockerEngineContainer:
     """The `EngineContainer` of the docker runtime. `prefix` starts the names of the attempt's containers."""
 
@@ -65,8 +71,7 @@ class DockerEngineContainer:
         """Return the engine's volumes that the container `context` mounts."""
         if context.id == ENGINE:
             return [VolumeMount(source=self.name, target=SHARED), VolumeMount(source=self._data, target=DATA)]
-        is_client = reaches_engine(self._assign.task, context)
-        return [VolumeMount(source=self.name, target=SHARED, is_read_only=True)] if is_client else []
+        return socket_mounts(self._assign, context, self._assign.attempt_id)
 
     def with_rights(self, name: str, body: Mapping[str, Any]) -> Mapping[str, Any]:
         """Add privileges or the engine's network to the creation request for the container `name`, if it gets them."""

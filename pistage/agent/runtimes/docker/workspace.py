@@ -38,7 +38,10 @@ def can_serve_workspace(task: Task) -> bool:
         and all(f"{mount.target}/".startswith(f"{WORKSPACE}/") for mount in context.mounts)
         and not any(step.program and step.program.requirements for step in steps)
         # Any other single step may be the main process, and rely on PID 1 or on an unchanged root directory.
-        and (task.is_shared(context) or any(step.cache or step.secrets for step in steps))
+        and (
+            task.is_shared(context)
+            or any(one.cache or one.secrets or (one.build and one.build.may_push) for one in steps)
+        )
     )
 
 

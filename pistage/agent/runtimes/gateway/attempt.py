@@ -33,7 +33,8 @@ _ADDRESS: Final = f"http://127.0.0.1:{MIRROR_PORT}"
 #: Docker 29 asks the registry itself unless a host has the capability `referrers`, and Docker 28 rejects that word. A
 #: host without `capabilities` would get every push too, and Docker 28 does not tell it for which registry.
 _SET_MIRROR: Final = f"""
-case $(dockerd --version) in "Docker version 28."*) more= ;; *) more=', "referrers"' ;; esac
+[ -s /run/engine-version ] || dockerd --version >/run/engine-version
+case $(cat /run/engine-version) in "Docker version 28."*) more= ;; *) more=', "referrers"' ;; esac
 mirror=$(printf '[host."{_ADDRESS}"]\\ncapabilities = ["pull", "resolve"%s]' "$more")
 """
 _ANSWER_S, _RECONNECT_S, _PING_S = 60.0, 1.0, 20.0
@@ -49,6 +50,13 @@ class AttemptGateway:
     `unrunnable` is the reason, if any, why the runtime cannot start containers from unpushed images.
     """
 
+    #: Whether the engine may have contacted a registry itself with a build's login. BuildKit then caches the login.
+    has_lent_login = False
+    #: Removes the configuration that gateways have written in an engine.
+    reset_script = (
+        f'for one in $(grep -lF {_ADDRESS} {_CONFIGURATION}/*/hosts.toml); do rm "$one"; rmdir "${{one%/*}}" || :; done'
+    )
+
     def __init__(
         self,
         store: GatewayStore,
@@ -61,7 +69,7 @@ class AttemptGateway:
         insecure: Collection[str] = (),
         unrunnable: str = "",
     ) -> None:
-        self._store, self._assign, self._start, self._unrunnable = store, assign, start, unrunnable
+        self._store, self._assign, self.start, self._unrunnable = store, assign, start, unrunnable
         self._remark, self._insecure = remark, insecure
         self._mirror = RegistryMirror(store, assign, fetch_login, self._is_nested, remark)
         self._pushes = RegistryPushes(store, assign, notebook, self._is_nested)
@@ -90,7 +98,7 @@ class AttemptGateway:
         """Keep the tunnel to the running engine open until cancelled."""
         while True:
             with suppress(ExecutionError):
-                pipes = await self._start(["tunnel"])
+                pipes = await self.start(["tunnel"])
                 try:
                     tunnel = PortTunnel(pipes, self._servers)
                     async with running(self._hold_ports(tunnel)):
@@ -98,6 +106,7 @@ class AttemptGateway:
                 finally:
                     self._is_connected.clear()
                     await pipes.close()
+            self.has_lent_login = True  # without the tunnel, the engine falls back to the registries
             await asyncio.sleep(_RECONNECT_S)
 
     async def _hold_ports(self, tunnel: PortTunnel) -> None:
@@ -111,7 +120,13 @@ class AttemptGateway:
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         # After a redirect, the engine resolves the relative URL of an upload against the gateway.
         is_push = request.path.startswith(f"{PUSH_PATH}/") or request.method == "PUT"
-        return await (self._pushes if is_push else self._mirror).handle(request)
+        is_served = False
+        try:
+            response = await (self._pushes if is_push else self._mirror).handle(request)
+            is_served = response.status != (307 if is_push else 404)
+            return response
+        finally:
+            self.has_lent_login |= not is_served and any(one and one.logins for one in self._steps.values())
 
     async def connect(self) -> None:
         """Make the engine use the gateway, and wait until that works. Raises ExecutionError on failure."""
@@ -156,6 +171,7 @@ class AttemptGateway:
         self._share_logins()
         if options is not None:
             await self._pushes.expect(options, self._insecure)
+            self.has_lent_login |= any(one in self._insecure for one in options.logins)
         pull = next((one.pull for one in reversed(self._steps.values()) if one), None)
         self._mirror.policy = pull or self._store.own.tags.default
         async with self._configuring:
@@ -198,20 +214,21 @@ class AttemptGateway:
     async def export(self, name: str) -> bool:
         """Push the built image `name` from the engine to the build registry, and return whether that has worked."""
         docker, target = f"docker -H {DOCKER_HOST} image", f"{BUILD_REGISTRY}/image:{name.rpartition(':')[2]}"
-        return await self._succeeds(f"({docker} tag {name} {target} && {docker} push -q {target}) >&2")
+        return await self.succeeds(f"({docker} tag {name} {target} && {docker} push -q {target}) >&2")
 
     async def _is_nested(self, registry: str) -> bool:
         """Return whether `registry` is on loopback, and a service or container of the attempt listens on its port."""
         if not (port := loopback_port(registry)) or port in self._servers:
             return False
-        return await self._succeeds(f"cat /proc/net/tcp /proc/net/tcp6 | grep -q ':{port:04X} 0*:0000 0A'")
+        return await self.succeeds(f"cat /proc/net/tcp /proc/net/tcp6 | grep -q ':{port:04X} 0*:0000 0A'")
 
     async def _require(self, script: str) -> None:
-        if not await self._succeeds(script):
+        if not await self.succeeds(script):
             raise _unreachable()
 
-    async def _succeeds(self, script: str) -> bool:
-        pipes = await self._start(["feed", "/dev/null", "/bin/sh", "-c", f"exec 2>/dev/null; {script} && echo"])
+    async def succeeds(self, script: str) -> bool:
+        """Run a script that prints nothing in the engine's container. Raises ExecutionError if it cannot start."""
+        pipes = await self.start(["feed", "/dev/null", "/bin/sh", "-c", f"exec 2>/dev/null; {script} && echo"])
         try:
             return bool(await pipes.read())
         finally:

@@ -22,7 +22,7 @@ from pistage.agent.runtimes.common.contract import (
     StepCommand,
 )
 from pistage.agent.runtimes.common.file_trees import FileTree
-from pistage.agent.runtimes.common.private_engine import ENGINE, engine_of, reaches_engine
+from pistage.agent.runtimes.common.private_engine import BUILDER, ENGINE, engine_of, reaches_engine
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.registry.documents import RegistryError
@@ -36,7 +36,7 @@ from pistage.agent.runtimes.oci.containers import AttemptContainers
 from pistage.agent.runtimes.oci.images.store import StoredImage
 from pistage.agent.runtimes.oci.machine import OciMachine
 from pistage.agent.runtimes.oci.mounts import check_volumes, empty_volumes, mounts_of
-from pistage.agent.runtimes.oci.private_engine import OciEngine
+from pistage.agent.runtimes.oci.private_engine import OciEngine, with_socket
 from pistage.agent.runtimes.oci.scripts import OciPackages
 from pistage.agent.runtimes.oci.services import OciService
 from pistage.agent.runtimes.oci.specification import HOME, OciContainerOptions
@@ -125,6 +125,9 @@ class OciExecutor:
             machine=self._machine,
             assign=self._assign,
         )
+
+    async def engine_identity(self, image: str) -> str:
+        return (await self._images.ensure(image, None)).id
 
     def gateway(self) -> AttemptGateway:
         store, start = self._machine.images.gateway, partial(self._pipes_to, ENGINE)
@@ -222,7 +225,10 @@ class OciExecutor:
         with self.pulls.time_pull_or_start(Phase.CONTAINER), mounts_of(self._machine, self._assign, context) as mounts:
             resources = possible_resources(context.resources, self._machine)
             wish = OciContainerOptions(mounts=[*mounts, *packages], resources=resources, shm_bytes=context.shm_bytes)
-            if reaches_engine(self._assign.task, context):
+            if reaches_engine(self._assign.task, context) and engine_of(self._assign.task) is None:
+                builder = self._notebook.read(BUILDER) or self._assign.attempt_id  # none after an early cancellation
+                await container.start(image, with_socket(wish, self._machine, builder), None)
+            elif reaches_engine(self._assign.task, context):
                 await self.private_engine().start_client(container, image, wish)
             else:
                 await container.start(image, wish, self._networks(context))

@@ -55,8 +55,7 @@ class OciEngine(OciService):
 
     async def start_client(self, container: OciContainer, image: StoredImage, wish: OciContainerOptions) -> None:
         """Start a step container that has the engine's socket and shares the engine's network namespace."""
-        shared = _mount(self._scratch / "shared", SHARED)
-        wish = replace(wish, mounts=[*wish.mounts, replace(shared, is_read_only=True)])
+        wish = with_socket(wish, self._machine, self._assign.attempt_id)
         await container.start(image, wish, self._networks, network_of=self._containers.named(ENGINE))
 
     async def launch(self, words: Sequence[str]) -> None:
@@ -74,6 +73,12 @@ class OciEngine(OciService):
         with mounts_of(self._machine, self._assign, self._context) as mounts:
             wish = OciContainerOptions(mounts=[*mounts, *own], resources=resources)
             await container.start(image, wish, self._networks, is_privileged=True)
+
+
+def with_socket(wish: OciContainerOptions, machine: OciMachine, attempt_id: str) -> OciContainerOptions:
+    """Give a container the socket of the engine of `attempt_id`."""
+    shared = _mount(machine.attempts / attempt_id / f"{ENGINE}-files" / "shared", SHARED)
+    return replace(wish, mounts=[*wish.mounts, replace(shared, is_read_only=True)])
 
 
 def _mount(directory: Path, target: str) -> DirectoryMount:

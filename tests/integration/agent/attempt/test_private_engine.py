@@ -1,11 +1,18 @@
 """Tests of who may use a private engine, and of what a pipeline cannot change about it."""
 
+from pathlib import Path
+
 import pytest
 
+from pistage.agent.attempt.builders import WarmBuilders
 from pistage.agent.runtimes.common.private_engine import engine_of, reaches_engine, with_engine
+from pistage.agent.runtimes.docker.runtime import DockerRuntime
+from pistage.agent.runtimes.docker.workspace import can_serve_workspace
+from pistage.config.services import AgentConfig
 from pistage.core.model import State
-from pistage.core.plans.builds import Build
+from pistage.core.plans.builds import Build, BuildValue
 from pistage.core.plans.plan import Attachment, Context, Mount, RegistryAuth, Resources, Step
+from pistage.value import replace
 from tests.support.agent.fake_master import FakeMaster, an_assign, script, task
 from tests.support.agent.fixtures import StartAgent
 from tests.support.agent.runtimes.contexts import with_contexts
@@ -67,3 +74,14 @@ def test_engine_of_steps_has_their_networks_and_workspace_mounts() -> None:
     networks = (Attachment(network="n"),)
     assert engine_of(made) == Context(id="engine", image="the-agents", mounts=MOUNTS[1:], networks=networks)
     assert [reaches_engine(made, one) for one in made.contexts] == [True, True, False]
+
+
+@pytest.mark.parametrize(("keep_s", "owner", "is_warm"), [(60, "a", True), (0, "a", False), (60, "", False)])
+async def test_a_push_with_a_warm_builder_needs_one_container(
+    tmp_path: Path, keep_s: int, owner: str, is_warm: bool
+) -> None:
+    settings = AgentConfig(data_dir=tmp_path, engine=f"unix://{tmp_path}/none", allow_build=True, builder_keep=keep_s)
+    builders = WarmBuilders(DockerRuntime(settings, str), settings, lambda job: job.close())
+    work = task(replace(BUILD, build=Build(push=BuildValue(text="true"))), shares_workspace=True)
+    made = builders.without_engine(with_engine(an_assign(work, layer_cache=owner, is_trusted=True), "a")).task
+    assert (engine_of(made) is None, can_serve_workspace(made)) == (is_warm, is_warm)

@@ -36,6 +36,7 @@ pytestmark = pytest.mark.engine
 
 SETTINGS: dict[str, Any] = {"allow_build": True, "allow_docker": True, "allow_untrusted_build": True, "pull": "missing"}
 SETTINGS["registry_mirrors"] = {"docker.io": f"http://127.0.0.1:{free_port()}"}  # the agent never asks Docker Hub
+SETTINGS["builder_keep"] = "0s"  # test_builders.py tests the gateway with warm builders
 INDEX = "application/vnd.oci.image.index.v1+json"
 
 

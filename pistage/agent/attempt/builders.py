@@ -1,0 +1,255 @@
+"""Warm builders: private engines that outlive an attempt, and serve the next builds of the same cache owner.
+
+To its runtime, a builder is an attempt of its own, which has an engine but neither a workspace nor a run's networks.
+The attempt that uses it mounts only its socket, and keeps a copy of its notes in the journal for a restarted agent.
+An idle builder is in no journal, so the sweep after a crash removes it. See decision 0036.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
+from typing import Any, Final, Protocol, runtime_checkable
+
+from pistage.agent.attempt.build_results import GatewayHost
+from pistage.agent.gpus import GpuPool
+from pistage.agent.housekeeping import log_errors, retry_until_done
+from pistage.agent.journal.entries import JournalEntry, JournalError
+from pistage.agent.runtimes.common.contract import EngineHost, ExecutionError, RunningCommand, Runtime, StepCommand
+from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
+from pistage.agent.runtimes.common.layer_caches import DEBUGGED
+from pistage.agent.runtimes.common.output_tail import OutputTail
+from pistage.agent.runtimes.common.private_engine import BUILDER, DOCKER_HOST, ENGINE, reaches_engine, with_engine
+from pistage.agent.runtimes.common.registry.attempt_tags import PIN
+from pistage.background import all_of, running, wait_at_most
+from pistage.config.services import AgentConfig
+from pistage.core import limits
+from pistage.core.plans.builds import Build
+from pistage.core.plans.plan import Context, SequenceBlock, Step, Task
+from pistage.value import replace
+from pistage.wire import Assign, new_id
+
+_NOTES: Final = "builder-notes"  # journal key
+_WAIT_S: Final = 20.0  # for a script in a builder, or for its release or removal
+#: Tags would hide newer images. The routes show later whether the container has lost its network.
+_RESET: Final = f"docker -H {DOCKER_HOST} image prune --all --force >&2 && cat /proc/net/route >/run/routes"
+_PROBE: Final = f'docker -H {DOCKER_HOST} ps >&2 && [ "$(cat /proc/net/route)" = "$(cat /run/routes)" ]'
+
+
+@runtime_checkable
+class BuilderClient(Protocol):
+    """An `Executor` whose `build` steps use the builder in the note `BUILDER`, if the task has no engine."""
+
+    async def engine_identity(self, image: str) -> str:
+        """Pull `image` if necessary, and return a string that changes whenever a new engine would differ."""
+
+
+def builder_context(assign: Assign) -> Context:
+    """Return the container of the engine that a task's builds need."""
+    image = next(one.image for one in assign.task.contexts if reaches_engine(assign.task, one))
+    return with_engine(assign, image).task.contexts[-1]
+
+
+class WarmBuilders:
+    """Lends builders to attempts, one at a time, and removes those that stay idle. `spawn` starts a background task."""
+
+    def __init__(
+        self, runtime: Runtime, settings: AgentConfig, spawn: Callable[[Coroutine[Any, Any, None]], None]
+    ) -> None:
+        self._runtime, self._spawn = runtime, spawn
+        self._idle_s = settings.builder_keep if settings.allow_build and runtime.name in {"docker", "oci"} else 0
+        self.by_id: dict[str, WarmBuilder] = {}
+        self._idle: dict[WarmBuilder, asyncio.TimerHandle] = {}  # the longest idle comes first
+
+    def without_engine(self, assign: Assign) -> Assign:
+        """Remove the engine's container from a task that uses a builder instead."""
+        task = assign.task
+        if not (self._idle_s and assign.layer_cache and assign.is_trusted) or task.has_docker or task.services:
+            return assign
+        return replace(assign, task=replace(task, contexts=tuple(one for one in task.contexts if one.id != ENGINE)))
+
+    def resume(self, entry: JournalEntry) -> WarmBuilder | None:
+        """Return the builder that an attempt had before the agent restarted."""
+        if not (builder_id := entry.read(BUILDER)):
+            return None
+        notes = _BuilderNotes(entry.read(_NOTES), is_inherited=True, is_of_this_boot=entry.is_of_this_boot)
+        return self._add(builder_id, entry, "", notes)
+
+    async def acquire(self, entry: JournalEntry, key: str) -> WarmBuilder:
+        """Lend an attempt a working builder with the same owner and `key`, or else a new one. Call `release` later."""
+        owner, task = entry.assign.layer_cache, entry.assign.task.name
+        await self._settle(owner)
+        while matching := [one for one in reversed(self._idle) if (one.owner, one.key) == (owner, key)]:
+            builder, is_usable = min(matching, key=lambda one: one.task != task), False
+            self._idle.pop(builder).cancel()
+            try:
+                if is_usable := await builder.succeeds(_PROBE):
+                    builder.notes.entry, builder.task = entry, task
+                    builder.is_released.clear()
+                    return builder
+            finally:
+                if not is_usable:
+                    self._retire(builder)
+        await self.free_cache(entry.assign)
+        pin = PIN + builder_context(entry.assign).image
+        return self._add(new_id(), entry, key, _BuilderNotes({pin: entry.read(pin)}))
+
+    async def free_cache(self, assign: Assign) -> None:
+        """Remove the idle builders that a task has used last, so that its new engine gets their layer cache."""
+        await self._settle(assign.layer_cache)
+        self._retire(*(one for one in self._idle if (one.owner, one.task) == (assign.layer_cache, assign.task.name)))
+        await self._settle(assign.layer_cache)
+
+    async def release(self, builder: WarmBuilder, entry: JournalEntry, *, may_stay: bool) -> None:
+        """Take a builder back once the attempt's containers are gone. On return, it is idle or removed."""
+        builder.notes.values[DEBUGGED] = entry.read(DEBUGGED)
+        may_stay = may_stay and not (entry.read(DEBUGGED) or builder.notes.is_inherited)
+        if may_stay and await builder.succeeds(f"{builder.gateway.reset_script} && {_RESET}") and self._idle_s:
+            with suppress(JournalError):
+                entry.write(BUILDER, "")
+                builder.notes.entry = None
+                self._idle[builder] = asyncio.get_running_loop().call_later(self._idle_s, self._retire, builder)
+                builder.is_released.set()
+                self._retire(*list(self._idle)[: -limits.IDLE_BUILDERS_MAX])
+                return
+        self._retire(builder)
+        await builder.is_released.wait()
+
+    def before_caches(self, caches: Sequence[DiskCache]) -> list[DiskCache]:
+        """Return a runtime's caches, after entries that remove the idle builders when a disk runs low.
+
+        The layer caches and the image of those builders can then be evicted in the same pass.
+        """
+
+        async def remove_idle() -> Sequence[CachedItem]:
+            await self._remove_idle()
+            return ()
+
+        directories = {one.directory for one in caches if self._idle_s}
+        return [*(DiskCache(directory=one, list_unused=remove_idle) for one in directories), *caches]
+
+    async def close(self) -> None:
+        """Remove all builders except those of running attempts, and keep no further ones."""
+        self._idle_s = 0
+        await self._remove_idle()
+
+    async def _remove_idle(self) -> None:
+        self._retire(*self._idle)
+        await self._settle()
+
+    async def _settle(self, owner: str | None = None) -> None:
+        """Wait for the builders that are about to become idle or to be removed."""
+        ending = (one for one in self.by_id.values() if one.is_ending and owner in {None, one.owner})
+        await all_of([wait_at_most(one.is_released, _WAIT_S) for one in ending])
+
+    def _retire(self, *builders: WarmBuilder) -> None:
+        for builder in builders:
+            if timer := self._idle.pop(builder, None):
+                timer.cancel()
+            builder.is_released.clear()
+            builder.is_retired.set()
+
+    def _add(self, builder_id: str, entry: JournalEntry, key: str, notes: _BuilderNotes) -> WarmBuilder:
+        notes.entry = entry
+        builder = self.by_id[builder_id] = WarmBuilder(self._runtime, _assign_of(builder_id, entry.assign), key, notes)
+        contextvars.Context().run(self._spawn, self._serve(builder))  # the attempt's context has its secrets
+        return builder
+
+    async def _serve(self, builder: WarmBuilder) -> None:
+        async def follow() -> None:
+            with suppress(ExecutionError):
+                await log_errors(builder.follow(), f"builder={builder.id}")
+            if builder in self._idle:
+                self._retire(builder)
+
+        async with running(follow()):
+            await builder.is_retired.wait()
+        await retry_until_done(builder.executor.close, f"builder={builder.id} removal")
+        del self.by_id[builder.id]
+        builder.is_released.set()
+
+
+class WarmBuilder:
+    """One builder. Only attempts with the same cache `owner` and `key` share it. `task` is the last one's name."""
+
+    def __init__(self, runtime: Runtime, assign: Assign, key: str, notes: _BuilderNotes) -> None:
+        self.id, self.owner, self.task = assign.attempt_id, assign.layer_cache, assign.task.name
+        self.key, self.notes = key, notes
+        self.executor = executor = runtime.executor(assign, notes, GpuPool())
+        assert isinstance(executor, EngineHost) and isinstance(executor, GatewayHost)
+        # This gateway only runs scripts. Each attempt serves the engine through its own.
+        self.engine, self.gateway = executor.private_engine(), executor.gateway()
+        self.is_retired, self.is_released = asyncio.Event(), asyncio.Event()
+        self._started: asyncio.Queue[RunningCommand] = asyncio.Queue(1)  # the engine starts once
+        self._is_ready = False
+
+    @property
+    def is_ending(self) -> bool:
+        return self.is_retired.is_set() or (self.notes.entry is not None and self.notes.entry.is_over)
+
+    async def prepare(self, entry: JournalEntry) -> None:
+        """Record the builder in an attempt's journal, and create the volume that its `build` steps mount."""
+        entry.write(_NOTES, dict(self.notes.values))
+        entry.write(BUILDER, self.id)
+        if not self._is_ready:
+            await self.executor.prepare()
+
+    async def start(self, command: StepCommand) -> None:
+        """Start the engine unless it is running, and wait until it is ready. Raises ExecutionError on failure."""
+        if not self._is_ready:
+            await self.engine.start(command, self._started.put_nowait)
+            self._is_ready = True
+
+    async def follow(self) -> None:
+        """Read the engine's log until it exits."""
+        await (await self._started.get()).ended(OutputTail())
+
+    async def succeeds(self, script: str) -> bool:
+        with suppress(ExecutionError, TimeoutError):
+            async with asyncio.timeout(_WAIT_S):
+                return await self.gateway.succeeds(script)
+        return False
+
+
+class _BuilderNotes:
+    """The `AttemptNotes` of a builder. They are copied to `entry`, the journal of the attempt that uses it."""
+
+    def __init__(self, values: dict[str, Any], *, is_inherited: bool = False, is_of_this_boot: bool = True) -> None:
+        self.values, self.is_inherited, self.is_of_this_boot = dict(values), is_inherited, is_of_this_boot
+        self.entry: JournalEntry | None = None
+
+    def read(self, key: str) -> Any:
+        return self.values.get(key)
+
+    def notes(self, prefix: str) -> Iterable[tuple[str, Any]]:
+        return [(key, note) for key, note in self.values.items() if key.startswith(prefix)]
+
+    def write(self, key: str, note: Any) -> None:
+        self.values[key] = note
+        if self.entry is not None:
+            self.entry.write(_NOTES, dict(self.values))
+
+    async def flush(self) -> None:
+        if self.entry is not None:
+            with suppress(JournalError):  # a full disk must not prevent the removal, and no builder survives a reboot
+                await self.entry.flush()
+
+
+def _assign_of(builder_id: str, user: Assign) -> Assign:
+    """Return the assignment from which a runtime creates a builder. Its only step never runs."""
+    client = replace(builder_context(user), id="c1")
+    body = SequenceBlock(children=(Step(id="1", name="build", context=client.id, build=Build()),))
+    assign = Assign(
+        attempt_id=builder_id,
+        fence=0,
+        run_id=builder_id,
+        run_number=0,
+        run_name="",
+        number=1,
+        cluster_id=user.cluster_id,
+        task=Task(name=user.task.name, body=body, contexts=(client,)),
+        layer_cache=user.layer_cache,
+    )
+    return with_engine(assign, client.image)

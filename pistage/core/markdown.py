@@ -9,11 +9,12 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from itertools import groupby
-from typing import Final, NotRequired, TypedDict
+from typing import TYPE_CHECKING, Final, NotRequired, TypedDict
 from urllib.parse import unquote
 
-from markdown_it import MarkdownIt
-from markdown_it.token import Token
+if TYPE_CHECKING:
+    from markdown_it import MarkdownIt
+    from markdown_it.token import Token
 
 
 class MarkdownElement(TypedDict):
@@ -61,6 +62,8 @@ def parse_markdown(text: str) -> list[MarkdownNode]:
     An image becomes a link. Common HTML tags such as `<details>` are dropped and their content is kept. All other
     HTML stays text. Control characters are replaced.
     """
+    from markdown_it import MarkdownIt  # noqa: PLC0415 - slow to import, and most runs have no summary
+
     text = _CONTROL.sub("\ufffd", re.sub(r"\r\n?", "\n", text))
     columns = max((row.count("|") for row in _DELIMITER_ROW.findall(text)), default=0)
     parser = MarkdownIt("commonmark", {"html": False}).enable("strikethrough").disable("text_join")

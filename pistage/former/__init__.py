@@ -85,6 +85,8 @@ def _find(module: ModuleType, own: Callable[[str], Any] | None, name: str) -> An
     This function is installed as the module's `__getattr__`, and returns the object from its current location. `own` is
     the module's original `__getattr__`, if any, and is tried first.
     """
+    if name == "__path__":  # every `from module import name` looks for this
+        raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
     words = _table()[module.__name__]
     places = [word for word in words if "=" not in word]
     elsewhere = dict(word.split("=") for word in words if "=" in word)
@@ -96,7 +98,7 @@ def _find(module: ModuleType, own: Callable[[str], Any] | None, name: str) -> An
     if own is not None:
         with suppress(AttributeError):
             return own(name)
-    # The import system looks up `__path__` on a module, and a submodule's name on its package before loading the
+    # The import system looks up special names on a module, and a submodule's name on its package before loading the
     # submodule. These lookups must fail normally.
     is_asked_by_import = name.startswith("__") or PathFinder.find_spec(name, vars(module).get("__path__", []))
     if not is_asked_by_import:

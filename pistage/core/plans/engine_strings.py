@@ -16,11 +16,11 @@ from typing import Final
 from pistage.core.plans.plan import Network, Task, Volume
 from pistage.core.values.nodes import shortened
 
-_NON_ASCII: Final = "\xa1-\U0010ffff"
+_NON_ASCII: Final = r"[^\x00-\xa0]"  # the equivalent range takes milliseconds to compile
 _WORD: Final = r"[A-Za-z0-9_][A-Za-z0-9_.+-]*"
 # Only a port may follow a colon before a slash: Podman's libraries read `dir:some/path` as a directory of the host.
 _REGISTRY: Final = rf"(?:{_WORD}|\[[0-9A-Fa-f:.]+\])(?::[0-9]+)?"
-_ACCOUNT: Final = rf"[A-Za-z0-9_.@+$\\{_NON_ASCII}-]*"
+_ACCOUNT: Final = rf"(?:[A-Za-z0-9_.@+$\\-]|{_NON_ASCII})*"
 
 
 class Alphabet(Enum):
@@ -30,10 +30,10 @@ class Alphabet(Enum):
     """
 
     MOUNT_PATH = (
-        rf"/[A-Za-z0-9 !#$%&'(*)._+/:;<=>?@\[\]^`{{|}}~{_NON_ASCII}-]*",
+        rf"/(?:[A-Za-z0-9 !#$%&'(*)._+/:;<=>?@\[\]^`{{|}}~-]|{_NON_ASCII})*",
         "an absolute path without a comma, a double quote or a backslash",
     )
-    PATH = (rf"[ -~{_NON_ASCII}]*", "a path of printable characters")
+    PATH = (rf"(?:[ -~]|{_NON_ASCII})*", "a path of printable characters")
     NAME = (r"[A-Za-z0-9][A-Za-z0-9_.-]*", "letters, digits, '_', '.' and '-'")
     DRIVER = (r"[A-Za-z0-9][A-Za-z0-9_./:@-]*", "the name of a driver or a plugin, such as local or vendor/plugin:1")
     IMAGE = (
@@ -41,7 +41,7 @@ class Alphabet(Enum):
         "[REGISTRY/]NAME[:TAG][@DIGEST]",
     )
     USER = (rf"{_ACCOUNT}(?::{_ACCOUNT})?", "a name or a number, optionally with a group, as in 1000:1000")
-    VARIABLE = (rf"[!-<>-~{_NON_ASCII}]+", "a name without spaces or '='")
+    VARIABLE = (rf"(?:[!-<>-~]|{_NON_ASCII})+", "a name without spaces or '='")
 
     def __init__(self, pattern: str, expected: str) -> None:
         self._pattern, self.expected = re.compile(pattern), expected

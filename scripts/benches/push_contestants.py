@@ -204,4 +204,4 @@ def keep_command(package: str) -> str:
 
 
 def image_commands(tag: str) -> list[str]:
-    return ["cp -r /out .", f"docker buildx build --push --tag {tag} ."]
+    return ["cp -r /out .", f"BUILDX_GIT_INFO=false docker buildx build --provenance=false --push --tag {tag} ."]

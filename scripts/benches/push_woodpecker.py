@@ -6,6 +6,7 @@ import re
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from itertools import product
 from pathlib import Path
 
 import aiohttp
@@ -24,8 +25,9 @@ CLONE_IMAGE = "woodpeckerci/plugin-git"
 class PushedWoodpecker(Pushed):
     """One workflow with one clone. Steps have path filters, and volumes hold `node_modules` and the compiled packages.
 
-    Woodpecker does not limit parallel steps, so they form `SLOTS` chains. The volumes are sound only on one agent, and
-    only while no pull request changes the lock file.
+    Woodpecker does not limit parallel steps, so they form `SLOTS` chains. It runs them in stages, each of which waits
+    for its slowest step, so a stage has the same script of different packages. The scripts of a single package run side
+    by side. The volumes are sound only on one agent, and only while no pull request changes the lock file.
     """
 
     def __init__(self, site: Site, project: Project) -> None:
@@ -36,8 +38,8 @@ class PushedWoodpecker(Pushed):
         node = {"image": project.image, "volumes": volumes}
         steps = [{"name": "install", "commands": [INSTALL], "when": [{"path": MANIFESTS}], **node}]
         chains: list[list[dict[str, object]]] = [[] for _ in range(SLOTS)]
-        for number, package in enumerate(PACKAGES):
-            for offset, script in enumerate(SCRIPTS):
+        for first, (offset, script) in product(range(0, len(PACKAGES), SLOTS), enumerate(SCRIPTS)):
+            for number, package in enumerate(PACKAGES[first : first + SLOTS]):
                 name, chain = f"{script}-{package}", chains[(number + offset) % SLOTS]
                 commands = [command_of(script, package), f": >/ran/{name}"]
                 if script == "build":

@@ -109,6 +109,7 @@ nav:
           - operations/backup.md
           - operations/retention.md
           - operations/upgrading.md
+          - operations/upgrading-older.md
           - operations/troubleshooting.md
   - Concepts:
       - concepts/checks.md
@@ -129,6 +130,7 @@ nav:
       - reference/limits.md
       - reference/metrics.md
       - reference/support.md
+      - reference/upgrade-compatibility.md
       - reference/benchmarks.md
       - reference/approvals.md
       - reference/backfills.md

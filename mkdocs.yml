@@ -136,6 +136,7 @@ nav:
       - reference/backfills.md
       - reference/checkout.md
       - reference/debugging.md
+      - reference/import.md
       - reference/notifications.md
       - reference/path-filters.md
       - reference/pipelines.md

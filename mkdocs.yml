@@ -138,6 +138,7 @@ nav:
       - reference/debugging.md
       - reference/import.md
       - reference/notifications.md
+      - reference/oci.md
       - reference/path-filters.md
       - reference/pipelines.md
       - reference/result-reuse.md

@@ -135,6 +135,7 @@ nav:
       - reference/approvals.md
       - reference/backfills.md
       - reference/checkout.md
+      - reference/console.md
       - reference/debugging.md
       - reference/import.md
       - reference/notifications.md

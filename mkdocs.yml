@@ -134,6 +134,7 @@ nav:
       - reference/benchmarks.md
       - reference/approvals.md
       - reference/backfills.md
+      - reference/backups.md
       - reference/checkout.md
       - reference/console.md
       - reference/debugging.md

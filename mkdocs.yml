@@ -129,6 +129,7 @@ nav:
       - reference/roles.md
       - reference/limits.md
       - reference/metrics.md
+      - reference/monitoring.md
       - reference/support.md
       - reference/upgrade-compatibility.md
       - reference/benchmarks.md

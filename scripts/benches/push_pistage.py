@@ -25,7 +25,7 @@ class PushedPistage(Pushed):
     def __init__(self, site: Site, project: Project, master: Pistage) -> None:
         super().__init__(site, project)
         self._master, name = master, "{{ .matrix.name }}"
-        modules = {"paths": ["node_modules"]}
+        modules = {"paths": ["node_modules"], "touch": False}
         install = {"image": project.image, "reuse": {"paths": MANIFESTS}, "artifacts": {"modules": modules}}
         tasks: dict[str, dict[str, object]] = {"install": {**install, "run": INSTALL}}
         for script in SCRIPTS:
